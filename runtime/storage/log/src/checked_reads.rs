@@ -116,10 +116,52 @@ impl Reader {
     /// # Errors
     /// Names the first such file.
     pub fn check_inventory(&self) -> Result<(), ReadError> {
-        self.checked(Read::Inventory, || self.verify_inventory())
+        let index = self.shared.purged();
+        let checkpoint = self.checked(Read::Checkpoint { index }, || self.find_checkpoint(index));
+        self.checked(Read::Inventory, || self.verify_inventory()).and(checkpoint)
     }
 
-    /// Notes as damage why the store's file is not the file that the store has open. `None` ends that damage.
+    /// The checkpoints whose reads have failed, except for those before the last purge. Does not block.
+    pub fn damaged_checkpoints(&self) -> Vec<LogIndex> {
+        let reads = self.shared.failed_reads.reads().into_iter();
+        let needed = reads.filter_map(|read| match read {
+            Read::Checkpoint { index } if index >= self.shared.purged() => Some(index),
+            _ => None,
+        });
+        needed.collect()
+    }
+
+    /// Reads the checkpoints from this entry on, only to find damage. The call waits for the disk.
+    pub fn check_checkpoints(&self, from: LogIndex) {
+        // The inventory reports a directory that cannot be listed.
+        let listed = checkpoint::list(self.disk()).unwrap_or_default().into_iter();
+        let indexes = listed.map(|(index, _)| index).chain([self.shared.purged()]);
+        for index in indexes.filter(|&index| index >= from && index > LogIndex::ZERO) {
+            let _ = self.checked(Read::Checkpoint { index }, || self.verify_checkpoint(index));
+        }
+    }
+
+    /// Repeats the failed reads of checkpoints, blocking on the disk.
+    pub fn recheck_checkpoints(&self) {
+        let is_chosen = |read| matches!(read, Read::Checkpoint { .. });
+        self.shared.failed_reads.repeat_some(is_chosen, |read| self.repeat(read));
+    }
+
+    /// Whether a read of the store has failed and has not succeeded since. Does not block.
+    pub fn is_store_damaged(&self) -> bool {
+        self.is_damaged() && self.shared.failed_reads.reads().into_iter().any(Read::is_of_store)
+    }
+
+    /// Repeats the failed reads of the store, blocking on the disk. Returns why one of them still fails.
+    pub fn recheck_store(&self) -> Option<String> {
+        let lasting = self.shared.failed_reads.repeat_some(Read::is_of_store, |it| self.repeat(it));
+        lasting.map(|error| match error {
+            ReadError::DamagedStore { why } => why,
+            error => error.to_string(),
+        })
+    }
+
+    /// Notes as damage why the store's file must be replaced. `None` ends that damage.
     pub fn report_store_file(&self, why: Option<String>) {
         self.shared.failed_reads.set_store_file(why);
         let _ = self.checked(Read::StoreFile, || self.repeat(Read::StoreFile));

@@ -62,6 +62,11 @@ pub(crate) fn path(index: LogIndex, origin: Origin) -> String {
     format!("{DIR}/{}", name(index, origin))
 }
 
+/// Path of the file of a checkpoint that this node writes, in its data directory.
+pub fn own_path(index: LogIndex) -> String {
+    path(index, Origin::Own)
+}
+
 fn parse_name(name: &str) -> Option<(LogIndex, Origin)> {
     let (digits, suffix) = name.split_once('.')?;
     let origin = [Origin::Own, Origin::Installed].into_iter().find(|it| it.suffix() == suffix)?;
@@ -82,12 +87,12 @@ fn owner_hash(owner: Identity) -> [u8; 8] {
 /// Whether the file is an intact checkpoint that another node has written.
 pub(crate) fn is_foreign(disk: &dyn Disk, path: &str, owner: Identity) -> io::Result<bool> {
     let mut hash = [0; 8];
-    match disk.open(path) {
+    let file = match disk.open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        opened => opened?.read_at(&mut hash, 16)?,
+        opened => opened?,
     };
-    Ok(hash != owner_hash(owner)
-        && small_file::read(disk, path)?.and_then(|it| decode(&it)).is_some())
+    let is_own = file.read_at(&mut hash, 16).is_ok() && hash == owner_hash(owner);
+    Ok(!is_own && small_file::read_unless_bad(disk, path)?.and_then(|it| decode(&it)).is_some())
 }
 
 /// Writes a checkpoint durably and removes old checkpoints. If it fails, the older checkpoints are
@@ -215,13 +220,23 @@ pub(crate) fn list(disk: &dyn Disk) -> io::Result<Vec<(LogIndex, Origin)>> {
     Ok(names.iter().rev().filter_map(|name| parse_name(name)).collect())
 }
 
-/// Reads a checkpoint; `None` if it is damaged.
+/// The oldest intact checkpoint of this entry or a later one, for a peer that has lost its own. It reads whole files.
+pub fn first_intact(disk: &dyn Disk, from: LogIndex) -> io::Result<Option<LogIndex>> {
+    for (index, origin) in list(disk)?.into_iter().rev().filter(|(index, _)| *index >= from) {
+        if read(disk, index, origin)?.is_some() {
+            return Ok(Some(index));
+        }
+    }
+    Ok(None)
+}
+
+/// Reads a checkpoint; `None` if it is damaged or unreadable.
 pub(crate) fn read(
     disk: &dyn Disk,
     index: LogIndex,
     origin: Origin,
 ) -> io::Result<Option<Checkpoint>> {
-    let bytes = small_file::read(disk, &path(index, origin))?;
+    let bytes = small_file::read_unless_bad(disk, &path(index, origin))?;
     Ok(bytes.and_then(|bytes| decode(&bytes)).filter(|checkpoint| checkpoint.index == index))
 }
 

@@ -9,7 +9,6 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
-use rustix::io::Errno;
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset, Position};
 
@@ -18,7 +17,7 @@ use crate::disk::Disk;
 use crate::error::ReadError;
 use crate::small_file;
 
-/// The file with the failed reads, next to IDENTITY. Each line is a read that has failed.
+/// The file with the failed reads, next to IDENTITY. Each line is a read that has failed, and a crc32c follows.
 const FILE: &str = "UNREADABLE";
 /// The maximum number of failed reads. Further damage is neither remembered nor logged: the node must be replaced
 /// anyway.
@@ -59,6 +58,10 @@ impl fmt::Display for Read {
 }
 
 impl Read {
+    pub(crate) const fn is_of_store(self) -> bool {
+        matches!(self, Self::Store { .. } | Self::StoreFile)
+    }
+
     pub(crate) fn parse(line: &str) -> Option<Self> {
         let index = |text: &str| text.parse().ok().map(LogIndex::new);
         Some(match *line.split(' ').collect::<Vec<_>>() {
@@ -100,7 +103,7 @@ pub(crate) struct FailedReads {
     is_damaged: AtomicBool,
     /// The contents of the file; `None` until it is loaded. Held during I/O.
     saved: Mutex<Option<String>>,
-    /// Why the file of the store is not the file that the store has open. Only the store can check that.
+    /// Why the file of the store must be replaced. Only the store can check that.
     store_file: Mutex<Option<String>>,
     /// Damaged files that the start has dropped, because it could do without them.
     pub(crate) repaired: OnceLock<Vec<String>>,
@@ -113,6 +116,10 @@ impl FailedReads {
 
     pub(crate) fn errors(&self) -> Vec<String> {
         lock(&self.reads).keys().cloned().collect()
+    }
+
+    pub(crate) fn reads(&self) -> Vec<Read> {
+        lock(&self.reads).values().copied().collect()
     }
 
     pub(crate) fn set_store_file(&self, why: Option<String>) {
@@ -137,6 +144,27 @@ impl FailedReads {
         }
     }
 
+    /// Repeats the chosen failed reads, and forgets those that succeed. Returns the error of one that still fails.
+    pub(crate) fn repeat_some(
+        &self,
+        is_chosen: impl Fn(Read) -> bool,
+        repeat: impl Fn(Read) -> Result<(), ReadError>,
+    ) -> Option<ReadError> {
+        let known = lock(&self.reads).clone();
+        let mut lasting = None;
+        for (text, read) in known.into_iter().filter(|(_, read)| is_chosen(*read)) {
+            match repeat(read) {
+                Ok(()) | Err(ReadError::Purged { .. }) => {
+                    let mut reads = lock(&self.reads);
+                    reads.remove(&text);
+                    self.is_damaged.store(!reads.is_empty(), Ordering::Relaxed);
+                }
+                Err(error) => lasting = Some(error),
+            }
+        }
+        lasting
+    }
+
     /// Repeats all failed reads, forgets the reads that succeed, and saves the others. The first
     /// call also repeats the reads that an earlier process has saved.
     pub(crate) fn recheck(
@@ -145,16 +173,9 @@ impl FailedReads {
         repeat: impl Fn(Read) -> Result<(), ReadError>,
     ) -> io::Result<()> {
         let mut saved = lock(&self.saved);
-        let known = lock(&self.reads).clone();
-        for (error, read) in known {
-            if matches!(repeat(read), Ok(()) | Err(ReadError::Purged { .. })) {
-                let mut reads = lock(&self.reads);
-                reads.remove(&error);
-                self.is_damaged.store(!reads.is_empty(), Ordering::Relaxed);
-            }
-        }
+        self.repeat_some(|_| true, &repeat);
         if saved.is_none() {
-            let bytes = small_file::read(disk, FILE)?.unwrap_or_default();
+            let bytes = small_file::read_checked(disk, FILE)?.unwrap_or_default();
             let text = saved.insert(String::from_utf8_lossy(&bytes).into_owned());
             for read in text.lines().filter_map(Read::parse) {
                 if let Err(error) = repeat(read) {
@@ -167,7 +188,7 @@ impl FailedReads {
             if text.is_empty() {
                 small_file::remove(disk, FILE).map(drop)?
             } else {
-                small_file::replace(disk, "", FILE, &[text.as_bytes()])?
+                small_file::replace_checked(disk, FILE, text.as_bytes())?
             }
             *saved = Some(text);
         }
@@ -187,10 +208,7 @@ fn is_damage(error: &ReadError) -> bool {
         | ReadError::WrongFile { .. }
         | ReadError::Missing { .. } => true,
         ReadError::Purged { .. } => false,
-        ReadError::Io { source, .. } => !matches!(
-            Errno::from_io_error(source),
-            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::INTR | Errno::AGAIN)
-        ),
+        ReadError::Io { source, .. } => !small_file::is_shortage(source),
     }
 }
 
@@ -201,6 +219,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
     use crate::disk::MemoryDisk;
 

@@ -212,8 +212,8 @@ fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
     assert_eq!(Model::resume(&disk).model.ids, model.ids);
 }
 
-/// The last segment, IDENTITY or a checkpoint cannot be read at the start. The start must fail
-/// without changing anything, so that the next start can succeed.
+/// The last segment or IDENTITY cannot be read at the start. The start must fail without changing anything, so that
+/// the next start can succeed. A checkpoint that cannot be read is only damaged.
 #[test]
 fn start_fails_if_a_file_is_unreadable() {
     let disk = MemoryDisk::new();
@@ -221,7 +221,7 @@ fn start_fails_if_a_file_is_unreadable() {
     write(&mut log, &mut writer, vec![events(1, &[(1, 4)])], None).unwrap();
     model.apply(&mut log, &events(1, &[(1, 4)]));
     model.checkpoint(&disk, &mut log).unwrap();
-    for path in ["IDENTITY", ".seg", "ckpt"] {
+    for path in ["IDENTITY", ".seg"] {
         disk.plan(Fault::on(DiskCall::Read).of(path).for_ever());
         let n_changes = disk.n_changes();
         let error = start(&disk).map(drop).unwrap_err();
@@ -229,6 +229,7 @@ fn start_fails_if_a_file_is_unreadable() {
         assert_eq!(disk.n_changes(), n_changes);
         disk.heal();
     }
+    disk.plan(Fault::on(DiskCall::Read).of("ckpt").for_ever());
     assert_eq!(Model::resume(&disk).model.ids, model.ids);
 }
 

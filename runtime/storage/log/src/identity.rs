@@ -146,10 +146,12 @@ impl IdentityFile {
         Ok(Self { version, identity, known, tail_cut, first_voters })
     }
 
-    /// Reads the file; `None` if it does not exist.
+    /// Reads the file; `None` if it does not exist. No peer has a copy, so one flipped bit is corrected.
     pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Self>, OpenError> {
         let failed = |source| OpenError::Io { what: format!("reading {FILE}"), source };
-        small_file::read(disk, FILE).map_err(failed)?.map(|bytes| Self::decode(&bytes)).transpose()
+        let Some(bytes) = small_file::read(disk, FILE).map_err(failed)? else { return Ok(None) };
+        let corrected = || small_file::correct_one_bit(FILE, &bytes, |it| Self::decode(it).ok());
+        Self::decode(&bytes).or_else(|error| corrected().ok_or(error)).map(Some)
     }
 
     /// Writes the file atomically.
@@ -210,6 +212,11 @@ mod tests {
             other[at] ^= 0x10;
             assert!(IdentityFile::decode(&other).is_err(), "byte {at}");
             assert!(IdentityFile::decode(&bytes[..at]).is_err(), "{at} bytes");
+        }
+        for bit in 0..8 * bytes.len() as u64 {
+            disk.flip(FILE, bit);
+            assert_eq!(IdentityFile::read(&disk).unwrap().unwrap().encode(), bytes, "bit {bit}");
+            disk.flip(FILE, bit);
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::error::{OpenError, ReadError};
 use crate::identity::{self, Identity};
 use crate::reader::Reader;
 use crate::segment::{self, HeaderRead, Segment};
+use crate::verify::checkpoint_failed;
 use crate::{archive_index, checkpoint};
 
 const MISSING: &str = "it is missing";
@@ -36,6 +37,15 @@ impl Reader {
         let failed = |source| ReadError::Io { what: "listing the files".to_owned(), source };
         let found = self.find_wrong_file().map_err(failed)?;
         found.map_or(Ok(()), |(file, why)| Err(ReadError::WrongFile { file, why }))
+    }
+
+    /// Checks that the checkpoint exists up to which the log is purged.
+    pub(crate) fn find_checkpoint(&self, purged: LogIndex) -> Result<(), ReadError> {
+        let found = checkpoint::list(self.disk()).map_err(checkpoint_failed(purged))?;
+        if purged == LogIndex::ZERO || found.iter().any(|(index, _)| *index == purged) {
+            return Ok(());
+        }
+        Err(ReadError::WrongFile { file: checkpoint::own_path(purged), why: MISSING })
     }
 
     fn find_wrong_file(&self) -> io::Result<Option<(String, &'static str)>> {
@@ -73,15 +83,10 @@ impl Reader {
     /// because files come and go meanwhile.
     fn find_missing(&self) -> io::Result<Option<String>> {
         let mut missing = self.needed_files();
-        let purged = self.shared.purged();
         for dir in [segment::DIR, archive_index::DIR] {
             for name in self.disk().list(dir)? {
                 missing.remove(&format!("{dir}/{name}"));
             }
-        }
-        let has_checkpoint = checkpoint::list(self.disk())?.iter().any(|it| it.0 == purged);
-        if !has_checkpoint && purged != LogIndex::ZERO && purged == self.shared.purged() {
-            return Ok(Some(checkpoint::path(purged, checkpoint::Origin::Own)));
         }
         Ok(missing.intersection(&self.needed_files()).next().cloned())
     }

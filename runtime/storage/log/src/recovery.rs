@@ -214,7 +214,9 @@ fn find_start(
             damaged.push(checkpoint::path(index, origin));
             continue;
         };
-        match segment_without_index(used, earlier, log_end, &local, index) {
+        // The archive has the events of purged entries, so that checkpoint needs no index, and can come from a peer.
+        let without_index = segment_without_index(used, earlier, log_end, &local, index);
+        match without_index.filter(|_| index > purged) {
             None => return Ok(RecoveryStart { checkpoint: Some(checkpoint), local, damaged }),
             Some(number) => {
                 tracing::warn!(

@@ -17,6 +17,8 @@ pub enum DamagedPart {
     Events { topic: TopicId, first: Offset, end: Offset },
     /// The entries from `first` to `last`.
     Entries { first: LogIndex, last: LogIndex },
+    /// Rows of the store, as a phrase that names their table and their keys.
+    Rows(String),
     /// A file, by its path in the data directory.
     File(String),
 }
@@ -28,7 +30,7 @@ impl fmt::Display for DamagedPart {
                 write!(f, "the events of {topic} from offset {first} to before {end}")
             }
             Self::Entries { first, last } => write!(f, "the entries {first} to {last}"),
-            Self::File(path) => f.write_str(path),
+            Self::Rows(text) | Self::File(text) => f.write_str(text),
         }
     }
 }

@@ -34,7 +34,7 @@ pub struct Scrubber {
 impl Scrubber {
     /// Continues the pass that an earlier process has begun, if there is one.
     pub fn open(reader: Reader) -> io::Result<Self> {
-        let bytes = small_file::read(&*reader.shared.disk, FILE)?.unwrap_or_default();
+        let bytes = small_file::read_checked(reader.disk(), FILE)?.unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
         let (finished_ms, last_step) = text.split_once('\n').unwrap_or_default();
         let mut scrubber = Self {
@@ -107,12 +107,8 @@ impl Scrubber {
     fn save(&mut self, last_step: &str) -> io::Result<()> {
         self.unsaved_bytes = 0;
         let finished = self.finished_ms.map(|ms| ms.to_string()).unwrap_or_default();
-        small_file::replace(
-            &*self.reader.shared.disk,
-            "",
-            FILE,
-            &[format!("{finished}\n{last_step}").as_bytes()],
-        )
+        let text = format!("{finished}\n{last_step}");
+        small_file::replace_checked(self.reader.disk(), FILE, text.as_bytes())
     }
 }
 

@@ -141,6 +141,15 @@ impl CheckpointSchedule {
         self.durable.range(index..).next().copied()
     }
 
+    pub(crate) fn has(&self, index: LogIndex) -> bool {
+        self.durable.contains(&index)
+    }
+
+    /// Stops counting on a checkpoint whose file is damaged.
+    pub(crate) fn forget(&mut self, index: LogIndex) {
+        self.durable.remove(&index);
+    }
+
     pub(crate) fn newest(&self) -> LogIndex {
         self.durable.last().copied().unwrap_or_default()
     }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use tidings_log::{Checkpoint, Compactor, Disk, Horizons, Reader, checkpoint};
-use tidings_store::{Store, StoreError};
+use tidings_store::{ExportedPage, RepairStep, Store, StoreError};
 
 use crate::interface::{DiskTask, Input};
 use crate::wipe_task::{WipeError, WipeTask};
@@ -31,6 +31,8 @@ impl DiskTask {
                 let made = Checkpoint { index, term, consensus, state: state.encode(), local };
                 reader.reserve_for_checkpoint((made.state.len() + made.local.len()) as u64);
                 let written = checkpoint::write_keeping(disk, &made, &keep);
+                // It may have replaced a damaged file of the same entry.
+                reader.recheck_checkpoints();
                 let input = match written {
                     Ok(()) => Input::CheckpointWritten { index },
                     Err(_) => Input::CheckpointFailed { index },
@@ -85,8 +87,9 @@ impl DiskTask {
                 (Input::RowsExported(page.map(|page| page.encode().into())), None)
             }
             Self::AnswerRepair { to, request } => {
-                (Input::RepairAnswered { to, reply: request.answer(reader) }, None)
+                (Input::RepairAnswered { to, reply: request.answer(reader, store) }, None)
             }
+            Self::RepairStore { page } => repair_store(page, store),
             Self::Wipe(task) => wipe(task, reader, store),
             Self::ImportRows { needed, page } => match store.import(needed, page.as_ref()) {
                 Ok(next) => (Input::RowsImported { needed, next }, Some(Written::Store(Ok(())))),
@@ -106,6 +109,17 @@ fn compact(
     // A step without work must not hide the error of another write.
     let written = (has_worked != Some(false)).then(|| Written::Archive(outcome(result)));
     (Input::Compacted { compactor, has_worked }, written)
+}
+
+fn repair_store(page: Option<ExportedPage>, store: &Store) -> (Input, Option<Written>) {
+    match store.repair(page) {
+        // Only the last step says that the store can be written again.
+        Ok(step) => {
+            let written = (step == RepairStep::Replaced).then_some(Written::Store(Ok(())));
+            (Input::StoreRepairStepped(Some(step)), written)
+        }
+        Err(error) => (Input::StoreRepairStepped(None), Some(Written::Store(Err(error)))),
+    }
 }
 
 fn wipe(task: WipeTask, reader: &Reader, store: &Store) -> (Input, Option<Written>) {

@@ -11,7 +11,7 @@ use tidings_log::{
     ArchiveFile, Block, Checkpoint, Compactor, Entry, Horizons, Persisted, WriteJob,
 };
 use tidings_state_machine::StateMachine;
-use tidings_store::ExportedPage;
+use tidings_store::{ExportedPage, RepairStep};
 use tidings_types::effect::{CommandReply, Effect, GroupSnapshot, Refused};
 use tidings_types::id::{NodeId, Token, TopicId};
 use tidings_types::layout::entry::SectionKind;
@@ -93,6 +93,8 @@ pub enum Input {
     },
     /// [`DiskTask::ImportRows`] has failed. The leader sends the snapshot again.
     ImportFailed,
+    /// The result of [`DiskTask::RepairStore`]; `None` if it has failed. It is repeated after a pause then.
+    StoreRepairStepped(Option<RepairStep>),
     /// The driver has passed on the inputs that were waiting when
     /// [`Replica::is_gathering`](crate::Replica::is_gathering) became true.
     Gathered,
@@ -229,6 +231,8 @@ pub enum DiskTask {
     /// Add rows of a snapshot with [`tidings_store::Store::import`]. Reply with [`Input::RowsImported`] or
     /// [`Input::ImportFailed`]. One at a time.
     ImportRows { needed: LogIndex, page: Option<ExportedPage> },
+    /// Call [`tidings_store::Store::repair`]. Reply with [`Input::StoreRepairStepped`]. One at a time.
+    RepairStore { page: Option<ExportedPage> },
     /// Take a step of a wipe. Reply with [`Input::WipeTaskDone`] or [`Input::WipeTaskFailed`]. One at a time.
     Wipe(WipeTask),
     /// Read the data that a peer needs for a repair. It returns as [`Input::RepairAnswered`].

@@ -69,6 +69,8 @@ mod event_fetch;
 
 mod row_fetch;
 
+mod row_repair;
+
 mod snapshot_receiver;
 
 mod snapshot_transfers;
@@ -78,6 +80,8 @@ mod admission;
 mod proposal_queue;
 
 mod checkpoint_schedule;
+
+mod checkpoint_repair;
 
 mod flush_schedule;
 

@@ -60,10 +60,16 @@ pub enum OpenError {
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The store lacks writes that no replay would repeat.
+    /// The file of the store is missing or cannot be used, and the node has no peer.
+    #[error(
+        "{0}. No other node has its rows; bring the file back, or use a backup: `tidings backup restore`"
+    )]
+    StoreLost(#[source] StoreError),
+    /// The store of a stopped node lacks writes that no replay would repeat.
     #[error(
         "the store has the rows up to entry {flushed}, but the checkpoint needs the rows up to entry \
-         {needed}: store/rows.redb is missing or an old copy; replace this node"
+         {needed}: store/rows.redb is missing or an old copy. A start fetches the rows from other nodes. A lone \
+         node needs a backup: `tidings backup restore`"
     )]
     StoreBehind { flushed: LogIndex, needed: LogIndex },
     /// A committed entry is malformed, or contradicts the store.
@@ -121,6 +127,7 @@ impl OpenError {
             Self::State(_)
             | Self::Version(_)
             | Self::Incomplete(_)
+            | Self::StoreLost(_)
             | Self::StoreBehind { .. }
             | Self::Damaged(_)
             | Self::Malformed(_)
@@ -142,6 +149,13 @@ fn check(entry: &Entry) -> Result<(), Malformed> {
         Some(_) => MembershipChange::decode(entry.data.clone()).map(drop),
         None => Err(UNKNOWN_KIND),
     }
+}
+
+/// Opens the store for a replay after the checkpoint, also if its file is lost.
+pub(crate) fn open_store(recovered: &RecoveredLog, cache_bytes: usize) -> Result<Store, OpenError> {
+    let consensus = recovered.checkpoint.as_ref().map(ConsensusState::decode).transpose()?;
+    let needed = consensus.map_or(LogIndex::ZERO, |it| it.last_write);
+    Ok(Store::open_for_replica(recovered.log.reader(), cache_bytes, needed)?)
 }
 
 pub(crate) fn open(

@@ -3,7 +3,11 @@
 //! ```text
 //!   all       version u8 · kind u8 · variant u8 · 0 u8 · id u64
 //!   request   events:  topic u32 · first offset u64 · end offset u64
+//!             rows:    the key at which the page starts
+//!             checkpoint: index u64 · position u64
 //!   reply     no copy: nothing
+//!             rows:    an exported page
+//!             checkpoint: index u64 · size of the file u64 · bytes
 //!             events:  an archive file
 //! ```
 //!
@@ -14,7 +18,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 use tidings_types::id::TopicId;
 use tidings_types::layout::{ByteReader, Malformed};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 use crate::wire::VERSION;
 
@@ -23,6 +27,8 @@ const REPLY: u8 = 41;
 
 const NO_COPY: u8 = 0;
 const EVENTS: u8 = 1;
+const ROWS: u8 = 4;
+const CHECKPOINT: u8 = 5;
 
 /// A message between a node that repairs its files and one of its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +56,11 @@ pub struct RepairReply {
 pub(crate) enum Wanted {
     /// The first of these events that the peer can read.
     Events { topic: TopicId, events: Range<Offset> },
+    /// The current rows from this key on, as far as the peer can read them.
+    Rows { start: Bytes },
+    /// A part of the file of a checkpoint. For the first part, the peer chooses its oldest intact checkpoint from
+    /// `index` on.
+    Checkpoint { index: LogIndex, at: u64 },
 }
 
 /// The content of a reply.
@@ -59,6 +70,10 @@ pub(crate) enum Answer {
     NoCopy,
     /// An archive file with some of the wanted events.
     Events(Bytes),
+    /// An encoded [`tidings_store::ExportedPage`].
+    Rows(Bytes),
+    /// The wanted part of a checkpoint whose file has `total` bytes.
+    Checkpoint { index: LogIndex, total: u64, bytes: Bytes },
 }
 
 impl Answer {
@@ -67,6 +82,7 @@ impl Answer {
         match self {
             Self::NoCopy => 0,
             Self::Events(file) => file.len(),
+            Self::Rows(bytes) | Self::Checkpoint { bytes, .. } => bytes.len(),
         }
     }
 }
@@ -91,12 +107,27 @@ pub(crate) fn encode(message: &RepairMessage) -> Bytes {
                 bytes.put_u64_le(events.end.get());
                 bytes
             }
+            Wanted::Rows { start } => [&header(REQUEST, ROWS, *id), &start[..]].concat(),
+            Wanted::Checkpoint { index, at } => {
+                let mut bytes = header(REQUEST, CHECKPOINT, *id);
+                bytes.put_u64_le(index.get());
+                bytes.put_u64_le(*at);
+                bytes
+            }
         },
         RepairMessage::Reply(RepairReply { id, answer }) => match answer {
             Answer::NoCopy => header(REPLY, NO_COPY, *id),
             Answer::Events(file) => {
                 let mut bytes = header(REPLY, EVENTS, *id);
                 bytes.put_slice(file);
+                bytes
+            }
+            Answer::Rows(page) => [&header(REPLY, ROWS, *id), &page[..]].concat(),
+            Answer::Checkpoint { index, total, bytes: part } => {
+                let mut bytes = header(REPLY, CHECKPOINT, *id);
+                bytes.put_u64_le(index.get());
+                bytes.put_u64_le(*total);
+                bytes.put_slice(part);
                 bytes
             }
         },
@@ -132,6 +163,10 @@ fn take_wanted(reader: &mut ByteReader, variant: u8) -> Result<Wanted, Malformed
             topic: TopicId::new(reader.u32()?),
             events: Offset::new(reader.u64()?)..Offset::new(reader.u64()?),
         }),
+        ROWS => Ok(Wanted::Rows { start: reader.bytes(reader.n_left())? }),
+        CHECKPOINT => {
+            Ok(Wanted::Checkpoint { index: LogIndex::new(reader.u64()?), at: reader.u64()? })
+        }
         _ => Err(reader.malformed("unknown kind of request")),
     }
 }
@@ -140,6 +175,12 @@ fn take_answer(reader: &mut ByteReader, variant: u8) -> Result<Answer, Malformed
     match variant {
         NO_COPY => Ok(Answer::NoCopy),
         EVENTS => Ok(Answer::Events(reader.bytes(reader.n_left())?)),
+        ROWS => Ok(Answer::Rows(reader.bytes(reader.n_left())?)),
+        CHECKPOINT => Ok(Answer::Checkpoint {
+            index: LogIndex::new(reader.u64()?),
+            total: reader.u64()?,
+            bytes: reader.bytes(reader.n_left())?,
+        }),
         _ => Err(reader.malformed("unknown kind of reply")),
     }
 }
@@ -161,6 +202,20 @@ mod tests {
             ),
             (reply(Answer::NoCopy), b"\x01\x29\0\0\x07\0\0\0\0\0\0\0"),
             (reply(Answer::Events("abc".into())), b"\x01\x29\x01\0\x07\0\0\0\0\0\0\0abc"),
+            (request(Wanted::Rows { start: "k".into() }), b"\x01\x28\x04\0\x07\0\0\0\0\0\0\0k"),
+            (reply(Answer::Rows("abc".into())), b"\x01\x29\x04\0\x07\0\0\0\0\0\0\0abc"),
+            (
+                request(Wanted::Checkpoint { index: LogIndex::new(3), at: 5 }),
+                b"\x01\x28\x05\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0",
+            ),
+            (
+                reply(Answer::Checkpoint {
+                    index: LogIndex::new(3),
+                    total: 9,
+                    bytes: "abc".into(),
+                }),
+                b"\x01\x29\x05\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0abc",
+            ),
         ] {
             let bytes = encode(&message);
             assert_eq!(bytes, golden);

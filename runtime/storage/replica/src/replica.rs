@@ -35,17 +35,19 @@ use tidings_types::version::ClusterVersion;
 use crate::admission::BufferShares;
 use crate::apply::Applier;
 use crate::archive_schedule::ArchiveSchedule;
+use crate::checkpoint_repair::CheckpointRepair;
 use crate::checkpoint_schedule::CheckpointSchedule;
 use crate::cluster_clock::ClusterClock;
 use crate::disk_health::DiskHealth;
 use crate::flush_schedule::FlushSchedule;
 use crate::interface::{Damage, Input, Output, ProposeRefused};
-use crate::open::{OpenError, RecoveredLog, open};
+use crate::open::{OpenError, RecoveredLog, open, open_store};
 use crate::options::ReplicaOptions;
 use crate::proposal_queue::ProposalQueue;
 use crate::ready::Consensus;
 use crate::recovery_wire;
 use crate::repair_wire;
+use crate::row_repair::RowRepair;
 use crate::snapshot_transfers::SnapshotTransfers;
 use crate::snapshot_wire::{self, SnapshotPayload};
 use crate::status::{ReplicaStatus, Role};
@@ -59,6 +61,9 @@ mod members;
 mod repairs;
 mod space;
 mod wipe;
+
+/// Sets the ids of the requests for rows apart from the ids of other repairs.
+const ROW_REPAIR_IDS: u64 = 1 << 62;
 
 /// One replica of the log and its state machine.
 pub struct Replica {
@@ -75,7 +80,9 @@ pub struct Replica {
     proposed_shares: Option<DiskShares>,
     share_limits: fn(u64) -> ShareLimits,
     checkpoints: CheckpointSchedule,
+    checkpoint_repair: CheckpointRepair,
     flushes: FlushSchedule,
+    row_repair: RowRepair,
     archive: ArchiveSchedule,
     snapshots: SnapshotTransfers,
     wipes: WipeSchedule,
@@ -119,7 +126,7 @@ impl Replica {
         out: &mut Vec<Output>,
     ) -> Result<Self, OpenError> {
         let reader = recovered.log.reader();
-        let store = Store::open_with_cache(reader.clone(), options.cache_bytes)?;
+        let store = open_store(&recovered, options.cache_bytes)?;
         let (storage, applier) = open(options.node, recovered, &store)?;
         let checkpoints = CheckpointSchedule::new(storage.log.checkpoints(), now.mono);
         // A wipe purges its entries. So a later index belongs to another copy of the directory.
@@ -142,7 +149,9 @@ impl Replica {
             proposed_shares: None,
             share_limits: options.share_limits,
             checkpoints,
+            checkpoint_repair: CheckpointRepair::default(),
             flushes: FlushSchedule::new(options.flush_bytes),
+            row_repair: RowRepair::new(options.seed ^ ROW_REPAIR_IDS),
             archive: ArchiveSchedule::default(),
             snapshots: SnapshotTransfers::default(),
             wipes,
@@ -156,6 +165,13 @@ impl Replica {
             damage: None,
             replies: Vec::new(),
         };
+        // Before the first checkpoint with rows, the replay has repeated all writes.
+        if let Some(error) = replica.store().lost_file()
+            && replica.store().flushed() > LogIndex::ZERO
+            && replica.repair_peers().is_empty()
+        {
+            return Err(OpenError::StoreLost(error));
+        }
         replica.trim_archive();
         replica.consensus.begin_step(now.mono);
         replica.consensus.settle_recovery(out);
@@ -179,7 +195,7 @@ impl Replica {
             Input::Gathered => self.proposals.end_gathering(),
             Input::AnnounceCommit => self.consensus.announce_commit(),
             Input::Message { from, bytes } => {
-                if let Err(damage) = self.message(from, bytes, out) {
+                if let Err(damage) = self.message(from, bytes, now, out) {
                     return self.halt(damage, out);
                 }
             }
@@ -230,6 +246,9 @@ impl Replica {
                 self.snapshots.rows_imported(needed, next, &self.consensus, out);
             }
             Input::ImportFailed => self.snapshots.stored(false, &self.consensus, out),
+            Input::StoreRepairStepped(step) => {
+                self.row_repair.stepped(step, self.applier.state(), self.reader.repairs(), now);
+            }
             Input::WipeTaskDone { rest } => self.wipe_task_done(rest, now),
             Input::WipeTaskFailed => self.wipes.task_failed(now.mono),
             Input::RepairAnswered { to, reply } => self.repair_answered(to, reply, out),
@@ -247,9 +266,10 @@ impl Replica {
     }
 
     /// Whether [`Input::Tick`] must come at its interval. The only replica of a cluster sends no heartbeats and holds no
-    /// elections, so its ticks may be rare unless it wipes its files.
+    /// elections, so its ticks may be rare unless it wipes or repairs its files.
     pub fn needs_ticks(&self) -> bool {
-        !self.is_leader || self.wipes.is_running() || self.members().len() > 1
+        let is_repairing = !self.row_repair.is_idle() || !self.checkpoint_repair.is_idle();
+        !self.is_leader || self.wipes.is_running() || is_repairing || self.members().len() > 1
     }
 
     /// Lets the acks that wait for other sections go without them. Returns whether [`Input::Wake`] is needed now.
@@ -337,12 +357,18 @@ impl Replica {
         self.consensus.forks()
     }
 
-    fn message(&mut self, from: NodeId, bytes: Bytes, out: &mut Vec<Output>) -> Result<(), Damage> {
+    fn message(
+        &mut self,
+        from: NodeId,
+        bytes: Bytes,
+        now: StepTime,
+        out: &mut Vec<Output>,
+    ) -> Result<(), Damage> {
         let result = if recovery_wire::is_recovery_message(&bytes) {
             self.consensus.recovery_message(from, bytes, out);
             Ok(())
         } else if repair_wire::is_repair_message(&bytes) {
-            self.repair_message(from, bytes, out);
+            self.repair_message(from, bytes, now, out);
             Ok(())
         } else if self.consensus.ignores(from) {
             Ok(())
@@ -393,6 +419,10 @@ impl Replica {
         }
         self.snapshots.tick(&mut self.consensus, out);
         self.tick_wipes(now, out);
+        self.repair_checkpoints(now, out);
+        if self.store().needs_repair() {
+            self.row_repair.begin();
+        }
     }
 
     /// Repeats until nothing more can be done without the disk or another replica.
@@ -420,6 +450,7 @@ impl Replica {
             self.settle_change(out);
             self.snapshots.settle(self.applier.state(), &mut self.consensus, out);
             self.settle_wipe(now, out);
+            self.repair_rows(now, out);
             self.flushes.settle(&mut self.consensus, now.mono, out);
             self.purge(now, out);
             self.consensus.read_entries(out);

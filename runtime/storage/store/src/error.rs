@@ -4,6 +4,7 @@ use std::io;
 
 use thiserror::Error;
 use tidings_log::page_file::STORE_PATH;
+use tidings_types::id::ClusterId;
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
 
@@ -19,6 +20,12 @@ pub enum StoreError {
     CatchingUp { applied: LogIndex, newest: LogIndex },
     #[error("{STORE_PATH} is damaged: {why}")]
     Damaged { why: String },
+    /// The file is intact, so no repair overwrites it.
+    #[error(
+        "{STORE_PATH} cannot be used: it belongs to cluster {found}, not to {expected}; move it out of the data \
+         directory"
+    )]
+    Foreign { found: ClusterId, expected: ClusterId },
     /// No row was lost, and the call can be repeated.
     #[error("cannot use {STORE_PATH}: {why}")]
     Io { why: String },
@@ -42,7 +49,9 @@ impl StoreError {
             Self::CatchingUp { .. } | Self::Io { .. } | Self::NoRoomForCopy { .. } => {
                 RetryClass::SameRequest
             }
-            Self::Damaged { .. } | Self::SyncFailed { .. } => RetryClass::Never,
+            Self::Damaged { .. } | Self::Foreign { .. } | Self::SyncFailed { .. } => {
+                RetryClass::Never
+            }
         }
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct Files {
     cache_bytes: usize,
     /// The file at [`INCOMING_PATH`], if it is open.
     pub(crate) incoming: Option<RowFile>,
-    /// The file at [`NEW_PATH`], while the store's file is being rewritten.
+    /// The file at [`NEW_PATH`], while the store's file is being rewritten or repaired.
     pub(crate) copy: Option<FreshCopy>,
 }
 
@@ -44,6 +44,8 @@ impl FreshCopy {
     pub(crate) fn follow(self, batch: &WriteBatch, coverage: Coverage) -> Option<Self> {
         let keys = Bytes::new()..self.end.clone();
         let (copied, _) = batch.excerpt(&keys, Direction::Forward, usize::MAX, usize::MAX);
+        // The rows that a repair has got from a peer can be newer than all rows of the store's file.
+        let coverage = coverage.including(self.file.coverage.newest);
         Some(Self { file: self.file.write(&copied, coverage).ok()?, end: self.end })
     }
 }
@@ -92,6 +94,11 @@ impl Files {
         RowFile::create(&self.backend_of(pages), batch, coverage)
     }
 
+    /// Takes the copy, unless it has missed a flush: a commit can reach the store's file and still report a failure.
+    pub(crate) fn take_copy(&mut self, of: Coverage) -> Option<FreshCopy> {
+        self.copy.take().filter(|copy| copy.file.coverage.complete == of.complete)
+    }
+
     pub(crate) fn rename_into_place(&self, path: &str) -> Result<(), StoreError> {
         let disk = self.reader.disk();
         disk.rename(path, STORE_PATH)?;
@@ -104,15 +111,24 @@ impl Files {
             return Ok(Some(file));
         }
         match self.open(INCOMING_PATH).inspect_err(|error| self.import_failed(error)) {
-            Err(StoreError::Damaged { .. }) => Ok(None),
+            Err(error) if self.is_damage(&error) => Ok(None),
             opened => opened,
         }
     }
 
     /// Removes the incoming file after damage, so that the import starts again with its first page.
     pub(crate) fn import_failed(&self, error: &StoreError) {
-        if matches!(error, StoreError::Damaged { .. }) {
+        if self.is_damage(error) {
             self.remove_incoming();
+        }
+    }
+
+    /// Whether a file cannot be used any more. Only the log knows whether a failed call was the read of a bad sector.
+    fn is_damage(&self, error: &StoreError) -> bool {
+        match error {
+            StoreError::Damaged { .. } | StoreError::Foreign { .. } => true,
+            StoreError::Io { .. } => self.reader.is_store_damaged(),
+            _ => false,
         }
     }
 
@@ -121,6 +137,12 @@ impl Files {
         if self.incoming.take_if(|file| file.coverage.complete <= index).is_some() {
             self.remove_incoming();
         }
+    }
+
+    pub(crate) fn remove_copy(&mut self) {
+        self.copy = None;
+        // If the file stays, the next copy removes it.
+        let _ = small_file::remove(self.reader.disk(), NEW_PATH);
     }
 
     fn remove_incoming(&self) {

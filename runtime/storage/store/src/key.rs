@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use tidings_types::id::GroupId;
-use tidings_types::store::{KeyRange, Table};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::store::{KeyRange, MoveTable, Table};
 
 pub(crate) const PREFIX_BYTES: usize = Table::State(GroupId::new(0)).prefix().len();
 
@@ -25,6 +25,37 @@ impl MapKey {
         let mut words = [[0; size_of::<u64>()]; 3];
         words.as_flattened_mut().iter_mut().zip(&bytes).for_each(|(to, from)| *to = *from);
         Self { head: words.map(u64::from_be_bytes).into(), bytes }
+    }
+}
+
+/// A key, and the table that it belongs to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TableKey {
+    pub table: Table,
+    pub key: Bytes,
+}
+
+impl TableKey {
+    /// Splits a key that has the prefix of its table. `None` for the keys before and after all tables.
+    pub(crate) fn parse(full: &Bytes) -> Option<Self> {
+        let prefix = *full.first_chunk::<PREFIX_BYTES>()?;
+        let [_, owner @ ..] = prefix;
+        let group = GroupId::new(u32::from_be_bytes(owner));
+        let topic = TopicId::new(u32::from_be_bytes(owner));
+        let tables = [
+            Table::State(group),
+            Table::Timers(group),
+            Table::DeadLetters(group),
+            Table::Scheduled(topic),
+            Table::ScheduledIds(topic),
+            Table::Entries(group),
+            Table::Asks(group),
+            Table::Move(MoveTable::Journal),
+            Table::Move(MoveTable::Taken),
+            Table::Move(MoveTable::Staged),
+        ];
+        let table = tables.into_iter().find(|table| table.prefix() == prefix)?;
+        Some(Self { table, key: without_prefix(full) })
     }
 }
 

@@ -14,8 +14,12 @@ pub(crate) struct Layers {
     pub(crate) buffer: Buffer,
     /// The buffer that is being flushed.
     pub(crate) frozen: Option<Arc<Buffer>>,
-    /// The flushed rows; `None` until the first flush.
+    /// The flushed rows; `None` until the first flush, and while the file is lost.
     pub(crate) file: Option<Arc<RowFile>>,
+    /// Why the file must be replaced.
+    pub(crate) damage: Option<String>,
+    /// The entry up to which a lost file had the writes. The buffers have all later writes.
+    pub(crate) lost_through: LogIndex,
     /// A counter that changes whenever writes leave `buffer`.
     pub(crate) generation: u64,
 }
@@ -39,7 +43,18 @@ pub(crate) struct Base {
 
 impl Layers {
     pub(crate) fn coverage(&self) -> Coverage {
-        self.file.as_ref().map(|file| file.coverage).unwrap_or_default()
+        let lost = Coverage { complete: self.lost_through, newest: EntryId::default() };
+        self.file.as_ref().map_or(lost, |file| file.coverage)
+    }
+
+    /// Whether no flushed row can be read, because the start has found no usable file.
+    pub(crate) const fn is_file_lost(&self) -> bool {
+        self.file.is_none() && self.damage.is_some()
+    }
+
+    /// Fails if the file must be replaced.
+    pub(crate) fn check_damage(&self) -> Result<(), StoreError> {
+        self.damage.clone().map_or(Ok(()), |why| Err(StoreError::Damaged { why }))
     }
 
     /// The entry from which the newest row comes.
@@ -48,8 +63,12 @@ impl Layers {
         self.coverage().newest.max(buffered.unwrap_or_default())
     }
 
-    /// The layers below the write buffer. It fails while the file has rows of entries that are not applied yet.
+    /// The layers below the write buffer. It fails while the file is lost, or has rows of entries that are not
+    /// applied yet.
     pub(crate) fn base(&self) -> Result<Base, StoreError> {
+        if self.is_file_lost() {
+            self.check_damage()?;
+        }
         let applied = self.applied;
         let newest = self.newest();
         if applied < newest.index {
@@ -66,6 +85,7 @@ impl Layers {
         let complete = file.coverage.complete;
         let is_older = |buffer: &Buffer| buffer.last.is_none_or(|last| last.index <= complete);
         self.generation += 1;
+        self.damage = None;
         Self {
             buffer: if is_older(&self.buffer) {
                 std::mem::take(&mut self.buffer)

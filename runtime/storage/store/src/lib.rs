@@ -12,7 +12,7 @@
 //!
 //! The crate has no thread and no clock, and uses files only through [`tidings_log::Disk`].
 //!
-//! The `README.md` of this crate explains flushes and copies.
+//! The `README.md` of this crate explains flushes, copies and repairs.
 
 // In reading order; each module uses only the modules above it.
 mod error;
@@ -47,13 +47,17 @@ mod transfer;
 
 mod rewrite;
 
+mod repair;
+
 #[cfg(test)]
 mod store_test;
 
 pub use direction::Direction;
 pub use error::StoreError;
 pub use exported_page::ExportedPage;
+pub use key::TableKey;
 pub use reads::{Read, WithRow};
+pub use repair::{MissingRows, RepairStep};
 pub use store::Store;
 pub use view::Page;
 pub use write_batch::WriteBatch;

@@ -12,7 +12,7 @@ impl Store {
     /// The applier waits meanwhile, so there should be few keys.
     pub fn get_in_memory(&self, table: Table, keys: &[Bytes]) -> Option<Vec<Option<Bytes>>> {
         let layers = self.layers();
-        if layers.applied < layers.newest().index {
+        if layers.applied < layers.newest().index || layers.is_file_lost() {
             return None;
         }
         let value_of = |key: &Bytes| {

@@ -15,7 +15,7 @@ use crate::error::StoreError;
 use crate::key::{self, MapKey};
 use crate::layers::Base;
 use crate::store::Store;
-use crate::view::{Page, PageLimits, View};
+use crate::view::{Page, PageLimits, Scan, View};
 use crate::write_batch::WriteBatch;
 
 /// The number of rows and tombstones of the write buffer that a scan first copies besides the rows that it wants.
@@ -94,7 +94,7 @@ impl Store {
         n_rows_max: usize,
         bytes_max: usize,
     ) -> Result<Read<Page>, StoreError> {
-        let limits = PageLimits { n_rows_max, bytes_max };
+        let limits = PageLimits { n_rows_max, bytes_max, ends_before_damage: false };
         let (base, mut page) = self.scan_keys(key::range(table, keys), limits)?;
         page.rows.iter_mut().for_each(|(key, _)| *key = key::without_prefix(key));
         Ok(Read { applied: base.applied, value: page })
@@ -123,7 +123,7 @@ impl Store {
                 value: WithRow { row: value.row, entries: Page::default() },
             });
         }
-        let limits = PageLimits { n_rows_max, bytes_max };
+        let limits = PageLimits { n_rows_max, bytes_max, ends_before_damage: false };
         let (base, mut value) = self.scan_layers(&keys, direction, limits, Some(&row_key))?;
         value.entries.rows.iter_mut().for_each(|(key, _)| *key = key::without_prefix(key));
         Ok(Read { applied: base.applied, value })
@@ -161,7 +161,8 @@ impl Store {
                 (excerpt, row_key.and_then(|key| buffer.get(key)))
             })?;
             let scan = |view: View<'_>| view.scan(complete.clone(), direction, limits);
-            let (page, tombstone_runs) = self.read(&base, Some(&excerpt), scan)?;
+            let Scan { page, tombstone_runs, error } = self.read(&base, Some(&excerpt), scan)?;
+            error.inspect(|error| self.read_failed(&base, error));
             // A queue is deleted at its front. Without this, each scan would pass all these tombstones again.
             for run in tombstone_runs {
                 let mut layers = self.layers();
@@ -195,8 +196,13 @@ impl Store {
     ) -> Result<T, StoreError> {
         let frozen = base.frozen.as_ref().map(|it| &it.batch);
         let batches: Vec<_> = excerpt.into_iter().chain(frozen).collect();
-        read(View { batches: &batches, file: base.file.as_deref() }).inspect_err(|_| {
-            base.file.iter().for_each(|file| self.reopen(&self.files(), file));
-        })
+        read(View { batches: &batches, file: base.file.as_deref() })
+            .inspect_err(|error| self.read_failed(base, error))
+    }
+
+    fn read_failed(&self, base: &Base, error: &StoreError) {
+        if let Some(file) = &base.file {
+            self.failed(&self.files(), file, error);
+        }
     }
 }

@@ -7,11 +7,13 @@
 //! Flushes run between the steps, and repeat their writes in the part that is copied already. So a flush waits for
 //! one step at most, and reads never wait. A copy that fails or is interrupted starts again.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_log::page_file::{STORE_DIR, STORE_PATH};
+use tidings_log::page_file::STORE_DIR;
 use tidings_log::small_file;
+use tidings_types::offset::EntryId;
 use tidings_types::store::successor;
 
 use crate::direction::Direction;
@@ -20,15 +22,24 @@ use crate::files::{Files, FreshCopy, INCOMING_PATH, NEW_PATH};
 use crate::key;
 use crate::row_file::RowFile;
 use crate::store::Store;
-use crate::view::{PageLimits, View};
+use crate::view::{Page, PageLimits, Scan, View};
 use crate::write_batch::WriteBatch;
 
 /// The rows and the bytes that one step copies.
-const STEP_LIMITS: PageLimits = if cfg!(test) {
-    PageLimits { n_rows_max: 16, bytes_max: 1 << 10 }
+pub(crate) const STEP_LIMITS: PageLimits = if cfg!(test) {
+    PageLimits { n_rows_max: 16, bytes_max: 1 << 10, ends_before_damage: true }
 } else {
-    PageLimits { n_rows_max: 16_384, bytes_max: 4 << 20 }
+    PageLimits { n_rows_max: 16_384, bytes_max: 4 << 20, ends_before_damage: true }
 };
+
+/// The rows that one step adds to the copy.
+pub(crate) struct Part {
+    pub(crate) rows: WriteBatch,
+    /// The key at which the next part starts.
+    pub(crate) end: Bytes,
+    /// The newest entry from which a row can come.
+    pub(crate) newest: EntryId,
+}
 
 impl Store {
     /// Takes a step towards files without the rows whose deletion was flushed before the first step. Returns
@@ -38,24 +49,25 @@ impl Store {
     /// If the disk has no room for a copy, or the rows cannot be copied. They are unchanged then.
     pub fn rewrite(&self) -> Result<bool, StoreError> {
         let mut files = self.files();
-        let copy = files.copy.take();
-        if copy.is_none() {
-            self.remove_leftovers(&mut files)?;
-        }
+        // The copy belongs to a repair then, and may be older than the deletions.
+        self.layers().check_damage()?;
+        let start = self.resume_copy(&mut files)?;
         let Some(file) = self.layers().file.clone() else { return Ok(true) };
-        let copy = self.extend(&files, &file, copy).inspect_err(|_| {
-            // Other writes may be waiting for this disk space. If the file stays, the next attempt removes it.
-            let _ = small_file::remove(files.reader.disk(), NEW_PATH);
-        })?;
-        if copy.end != key::END {
-            files.copy = Some(copy);
-            return Ok(false);
-        }
-        files.rename_into_place(NEW_PATH)?;
-        self.layers().file = Some(Arc::new(copy.file));
+        let part = self.read_part(&files, &file, start).inspect_err(|_| files.remove_copy())?;
+        let is_complete = self.extend_copy(&mut files, &part)?;
         // Closing the old file frees its blocks, for which no flush should wait.
         drop(files);
-        Ok(true)
+        Ok(is_complete)
+    }
+
+    /// The key at which the copy continues.
+    pub(crate) fn resume_copy(&self, files: &mut Files) -> Result<Bytes, StoreError> {
+        let coverage = self.layers().coverage();
+        files.copy = files.take_copy(coverage);
+        match &files.copy {
+            Some(copy) => Ok(copy.end.clone()),
+            None => self.remove_leftovers(files).map(|()| Bytes::new()),
+        }
     }
 
     /// Removes an interrupted copy, and an interrupted import whose rows are older than the store's own rows.
@@ -70,36 +82,61 @@ impl Store {
         Ok(disk.sync_dir(STORE_DIR)?)
     }
 
-    /// Adds the next rows of the file to its copy.
-    fn extend(
+    /// The next rows of the file, as far as they can be read.
+    pub(crate) fn read_part(
         &self,
         files: &Files,
         file: &RowFile,
-        copy: Option<FreshCopy>,
-    ) -> Result<FreshCopy, StoreError> {
-        let start = copy.as_ref().map_or_else(Bytes::new, |copy| copy.end.clone());
-        let read = View { batches: &[], file: Some(file) }.scan(
-            start..key::END,
-            Direction::Forward,
-            STEP_LIMITS,
-        );
-        let (page, _) = read.inspect_err(|_| self.reopen(files, file))?;
+        start: Bytes,
+    ) -> Result<Part, StoreError> {
+        let page = self.scan_file(files, file, start..key::END, Direction::Forward)?;
         let last = page.rows.last().filter(|_| page.has_more);
         let end = last.map_or(key::END, |(key, _)| successor(key));
-        let rows: WriteBatch = page.rows.into_iter().collect();
-        let written = match copy {
-            Some(copy) => {
-                // Pages may be half empty.
-                check_room(files, 2 * rows.n_bytes() as u64)?;
-                copy.file.write(&rows, file.coverage)?
-            }
-            None => {
-                let file_bytes = files.reader.disk().open(STORE_PATH)?.len_bytes()?;
-                check_room(files, file_bytes.saturating_sub(file.unused_bytes))?;
-                files.create(NEW_PATH, &rows, file.coverage)?
-            }
-        };
-        Ok(FreshCopy { file: written, end })
+        Ok(Part { rows: page.rows.into_iter().collect(), end, newest: file.coverage.newest })
+    }
+
+    /// The rows of one step, or the rows before the first damage. It fails if damage comes first.
+    pub(crate) fn scan_file(
+        &self,
+        files: &Files,
+        file: &RowFile,
+        keys: Range<Bytes>,
+        direction: Direction,
+    ) -> Result<Page, StoreError> {
+        let scanned = View { batches: &[], file: Some(file) }.scan(keys, direction, STEP_LIMITS);
+        let Scan { page, error, .. } = scanned.inspect_err(|it| self.failed(files, file, it))?;
+        error.inspect(|error| self.failed(files, file, error));
+        Ok(page)
+    }
+
+    /// Adds a part to the copy. With the last part, the copy becomes the store's file. Returns whether it has.
+    pub(crate) fn extend_copy(&self, files: &mut Files, part: &Part) -> Result<bool, StoreError> {
+        // Other writes may be waiting for the disk space of a copy that has failed.
+        let file = self.write_part(files, part).inspect_err(|_| files.remove_copy())?;
+        if part.end != key::END {
+            files.copy = Some(FreshCopy { file, end: part.end.clone() });
+            return Ok(false);
+        }
+        files.rename_into_place(NEW_PATH)?;
+        let mut layers = self.layers();
+        layers.file = Some(Arc::new(file));
+        layers.damage = None;
+        drop(layers);
+        self.end_damage(files);
+        Ok(true)
+    }
+
+    fn write_part(&self, files: &mut Files, part: &Part) -> Result<RowFile, StoreError> {
+        // Pages may be half empty.
+        let part_bytes = 2 * part.rows.n_bytes() as u64;
+        if let Some(FreshCopy { file, .. }) = files.copy.take() {
+            check_room(files, part_bytes)?;
+            return file.write(&part.rows, file.coverage.including(part.newest));
+        }
+        let original = self.layers().file.clone();
+        check_room(files, original.map_or(Ok(part_bytes), |it| it.used_bytes())?)?;
+        let coverage = self.layers().coverage();
+        files.create(NEW_PATH, &part.rows, coverage.including(part.newest))
     }
 }
 

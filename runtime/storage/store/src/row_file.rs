@@ -24,7 +24,7 @@ const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const HEAD: TableDefinition<'_, (), Head> = TableDefinition::new("head");
 type Head = ([u8; 16], u64, u64, u64, u64);
 
-/// The entries whose writes a file has. The two indexes differ only after a snapshot, whose pages
+/// The entries whose writes a file has. The two indexes differ only after a snapshot or a repair, whose pages
 /// were read at different times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Coverage {
@@ -38,6 +38,11 @@ impl Coverage {
     /// The coverage of a file that has pages with both coverages.
     pub(crate) fn with(self, other: Self) -> Self {
         Self { complete: self.complete.min(other.complete), newest: self.newest.max(other.newest) }
+    }
+
+    /// The coverage of a file that also has rows of this entry.
+    pub(crate) fn including(self, entry: EntryId) -> Self {
+        Self { newest: self.newest.max(entry), ..self }
     }
 }
 
@@ -97,6 +102,11 @@ impl RowFile {
             backend.defer_header(false);
             database.commit(&WriteBatch::default(), self.coverage, self.coverage, 0)
         })
+    }
+
+    /// About the disk space that a fresh copy takes.
+    pub(crate) fn used_bytes(&self) -> Result<u64, StoreError> {
+        Ok(redb::StorageBackend::len(&self.database.backend)?.saturating_sub(self.unused_bytes))
     }
 
     /// Whether a failure of the other commit has affected this commit too.
@@ -188,8 +198,7 @@ impl Database {
         let found = ClusterId::new(cluster);
         let expected = self.backend.cluster();
         if found != expected {
-            let why = format!("it belongs to cluster {found}, not to {expected}");
-            return Err(StoreError::Damaged { why });
+            return Err(StoreError::Foreign { found, expected });
         }
         let newest = EntryId { index: LogIndex::new(newest), term: Term::new(term) };
         let coverage = Coverage { complete: LogIndex::new(complete), newest };

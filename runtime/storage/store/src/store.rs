@@ -27,6 +27,9 @@ const STEP_BYTES_MIN: u64 = 1 << 20;
 /// The bytes of the disk that new rows leave to deletions and to the next start.
 const LAST_FREE_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 3 << 20 };
 
+const MISSING: &str = "it is missing";
+const OLD_COPY: &str = "it is an old copy";
+
 /// The tables of one replica. Clones share them.
 #[derive(Clone)]
 pub struct Store(Arc<Shared>);
@@ -48,17 +51,38 @@ impl Store {
     /// # Errors
     /// If the file is damaged, or cannot be read or written.
     pub fn open(reader: Reader) -> Result<Self, StoreError> {
-        Self::open_with_cache(reader, CACHE_BYTES)
+        let store = Self::open_for_replica(reader, CACHE_BYTES, LogIndex::ZERO)?;
+        store.layers().check_damage()?;
+        Ok(store)
     }
 
-    /// As [`Store::open`], with this much memory for the pages of the file. It is taken only as pages are used.
+    /// Opens a store whose file must have the writes up to the entry `needed`, because the replay starts after it. If
+    /// the file is missing, older or cannot be opened, the store [needs a repair](Store::needs_repair). Until then it
+    /// takes writes, and refuses reads and flushes.
+    ///
+    /// The memory for the pages of the file is taken only as pages are used.
     ///
     /// # Errors
-    /// As [`Store::open`].
-    pub fn open_with_cache(reader: Reader, cache_bytes: usize) -> Result<Self, StoreError> {
+    /// If the file belongs to another cluster, or a call of the disk fails without a sign of damage.
+    pub fn open_for_replica(
+        reader: Reader,
+        cache_bytes: usize,
+        needed: LogIndex,
+    ) -> Result<Self, StoreError> {
         let mut files = Files::new(reader, cache_bytes);
         files.incoming = files.take_incoming()?;
-        Ok(Self::new(files.open(STORE_PATH)?, files))
+        let why = match files.open(STORE_PATH) {
+            Ok(None) if needed > LogIndex::ZERO => MISSING.to_owned(),
+            Ok(Some(file)) if file.coverage.complete < needed => OLD_COPY.to_owned(),
+            Ok(file) => return Ok(Self::new(file, files)),
+            Err(StoreError::Damaged { why }) => why,
+            Err(StoreError::Io { why }) if files.reader.recheck_store().is_some() => why,
+            Err(error) => return Err(error),
+        };
+        let store = Self::new(None, files);
+        store.layers().lost_through = needed;
+        store.note_damage(why);
+        Ok(store)
     }
 
     /// Opens the store of a stopped node without changing its directory. It must not be flushed.
@@ -113,7 +137,10 @@ impl Store {
     /// Whether the next flush compacts the file. That stops all reads for a while, so it is done only if it adds at
     /// least half to the spare space of the disk. Otherwise new rows reuse the space of deleted rows.
     pub fn needs_compaction(&self) -> bool {
-        let unused_bytes = self.layers().file.as_ref().map_or(0, |file| file.unused_bytes);
+        let layers = self.layers();
+        let intact = layers.file.as_ref().filter(|_| layers.damage.is_none());
+        let unused_bytes = intact.map_or(0, |file| file.unused_bytes);
+        drop(layers);
         unused_bytes >= COMPACTION_BYTES_MIN.max(self.0.reader.spare_bytes() / 2)
     }
 
@@ -187,17 +214,20 @@ impl Store {
         batch: &WriteBatch,
         coverage: Coverage,
     ) -> Result<(), StoreError> {
-        let copy = files.copy.take();
         let before = self.layers().file.clone();
         let written = match &before {
-            Some(file) => file.write(batch, coverage).inspect_err(|_| self.reopen(files, file))?,
+            Some(file) => {
+                file.write(batch, coverage).inspect_err(|error| self.failed(files, file, error))?
+            }
             None => {
+                self.layers().check_damage()?;
                 let file = files.create(NEW_PATH, batch, coverage)?;
                 files.rename_into_place(NEW_PATH)?;
                 file
             }
         };
         self.layers().file = Some(Arc::new(written));
+        let copy = before.and_then(|before| files.take_copy(before.coverage));
         files.copy = copy.and_then(|copy| copy.follow(batch, coverage));
         Ok(())
     }
@@ -206,7 +236,7 @@ impl Store {
         let _no_reads = self.0.pages.write().unwrap_or_else(PoisonError::into_inner);
         let files = self.files();
         let Some(file) = self.layers().file.clone() else { return Ok(()) };
-        let compacted = file.compact().inspect_err(|_| self.reopen(&files, &file))?;
+        let compacted = file.compact().inspect_err(|error| self.failed(&files, &file, error))?;
         self.layers().file = Some(Arc::new(compacted));
         Ok(())
     }
@@ -220,16 +250,20 @@ impl Store {
     }
 
     fn open_again(&self, files: &Files) -> Result<Option<RowFile>, StoreError> {
+        self.layers().check_damage()?;
         let own = self.layers().file.as_ref().map(|file| file.coverage.complete);
         let damaged = |why: &str| Err(StoreError::Damaged { why: why.to_owned() });
         let opened = files.open_read_only().and_then(|found| match &found {
-            None if own.is_some() => damaged("it is missing"),
-            Some(found) if Some(found.coverage.complete) < own => damaged("it is an old copy"),
+            None if own.is_some() => damaged(MISSING),
+            Some(found) if Some(found.coverage.complete) < own => damaged(OLD_COPY),
             _ => Ok(found),
         });
         match &opened {
             Ok(_) => self.0.reader.report_store_file(None),
             Err(StoreError::Damaged { why }) => self.0.reader.report_store_file(Some(why.clone())),
+            Err(StoreError::Foreign { found, .. }) => {
+                self.0.reader.report_store_file(Some(format!("it belongs to cluster {found}")));
+            }
             Err(_) => {}
         }
         opened
@@ -248,7 +282,7 @@ impl Store {
         let Some(file) = self.open_again(&files)? else { return Ok(None) };
         let mut n_read = 0;
         for row in file.range(&(start..key::END)) {
-            let (key, value) = row?;
+            let (key, value) = row.inspect_err(|error| self.note_if_damage(error))?;
             n_read += key.len() + value.len();
             if n_read >= n_bytes {
                 return Ok(Some(successor(&key)));
@@ -257,13 +291,38 @@ impl Store {
         Ok(None)
     }
 
-    /// Replaces a file that has failed, unless that was done before. If it cannot be opened, the next
+    /// Opens a file again that has failed, unless that was done before. If it cannot be opened, the next
     /// read or flush fails too, and tries again.
-    pub(crate) fn reopen(&self, _locked: &Files, failed: &RowFile) {
+    pub(crate) fn failed(&self, _locked: &Files, failed: &RowFile, error: &StoreError) {
         let current = self.layers().file.clone().filter(|it| it.has_failed_with(failed));
-        if let Some(Ok(file)) = current.as_ref().map(|it| it.reopen()) {
-            self.layers().file = Some(Arc::new(file));
+        let Some(current) = current else { return };
+        self.note_if_damage(error);
+        match current.reopen() {
+            Ok(file) => self.layers().file = Some(Arc::new(file)),
+            Err(error) => self.note_if_damage(&error),
         }
+    }
+
+    fn note_if_damage(&self, error: &StoreError) {
+        if let StoreError::Damaged { why } = error {
+            self.note_damage(why.clone());
+        }
+    }
+
+    /// Records that the file must be replaced. The log shows the first reason as damage until then.
+    pub(crate) fn note_damage(&self, why: String) {
+        let first = self.layers().damage.get_or_insert(why).clone();
+        self.0.reader.report_store_file(Some(first));
+    }
+
+    /// Tells the log that the file was replaced.
+    pub(crate) fn end_damage(&self, _locked: &Files) {
+        self.0.reader.report_store_file(None);
+        self.0.reader.recheck_store();
+    }
+
+    pub(crate) fn reader(&self) -> &Reader {
+        &self.0.reader
     }
 
     /// Keeps the pages of the file in their places.

@@ -14,6 +14,8 @@ use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use crate::{Direction, ExportedPage, Page, Store, StoreError, WithRow};
 
+mod repair_test;
+
 const GROUP: GroupId = GroupId::new(255);
 const TABLE: Table = Table::State(GROUP);
 const ENTRIES: Table = Table::Entries(GROUP);
@@ -233,7 +235,8 @@ fn reads_equal_a_map_across_flushes_and_crashes() {
 #[test]
 fn large_cache_keeps_the_pages_of_a_flush() {
     let mut subject = Subject::new();
-    subject.store = Store::open_with_cache(subject.reader.clone(), 64 << 20).unwrap();
+    subject.store =
+        Store::open_for_replica(subject.reader.clone(), 64 << 20, LogIndex::ZERO).unwrap();
     subject.apply((0..3_000).map(|number| put(number, vec![7; 400])).collect());
     subject.flush().unwrap();
     assert_eq!(subject.store.flushed(), LogIndex::new(1));

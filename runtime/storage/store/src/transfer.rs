@@ -30,12 +30,13 @@ const PAGE_ROWS_MAX: usize = 8192;
 
 /// All of these calls block on the disk.
 impl Store {
-    /// The page at `start`. It ends after the row with which it exceeds `bytes_max`.
+    /// The page at `start`. It ends after the row with which it exceeds `bytes_max`, or before a row that cannot be
+    /// read.
     ///
     /// # Errors
     /// As [`Store::get`].
     pub fn export(&self, start: Bytes, bytes_max: usize) -> Result<ExportedPage, StoreError> {
-        let limits = PageLimits { n_rows_max: PAGE_ROWS_MAX, bytes_max };
+        let limits = PageLimits { n_rows_max: PAGE_ROWS_MAX, bytes_max, ends_before_damage: true };
         let (base, page) = self.scan_keys(start.clone()..key::END, limits)?;
         let rows = page.rows.into_iter().collect();
         Ok(ExportedPage {
@@ -80,11 +81,14 @@ impl Store {
             files.incoming = Some(file);
             return Ok(page.next());
         }
-        files.copy = None;
+        if files.copy.is_some() {
+            files.remove_copy();
+        }
         files.rename_into_place(INCOMING_PATH)?;
         let replaced = self.layers().install(Arc::new(file));
         // Their memory is freed after the lock is released.
         drop(replaced);
+        self.end_damage(&files);
         Ok(None)
     }
 

@@ -31,6 +31,17 @@ pub(crate) struct PageLimits {
     pub(crate) n_rows_max: usize,
     /// The page ends after the row with which its keys and values exceed this size.
     pub(crate) bytes_max: usize,
+    /// Whether the page ends before a row that cannot be read. Otherwise such a row fails the whole scan.
+    pub(crate) ends_before_damage: bool,
+}
+
+/// The result of [`View::scan`].
+pub(crate) struct Scan {
+    pub(crate) page: Page,
+    /// The ranges in which the scan has found many tombstones and no row.
+    pub(crate) tombstone_runs: Vec<Range<Bytes>>,
+    /// Why the row after the page cannot be read.
+    pub(crate) error: Option<StoreError>,
 }
 
 /// A key with its value, or with a tombstone.
@@ -51,14 +62,13 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The first rows of a range that is not empty. Also returns the ranges in which it has found many
-    /// tombstones and no row.
+    /// The first rows of a range that is not empty.
     pub(crate) fn scan(
         self,
         keys: Range<Bytes>,
         direction: Direction,
         limits: PageLimits,
-    ) -> Result<(Page, Vec<Range<Bytes>>), StoreError> {
+    ) -> Result<Scan, StoreError> {
         let mut page = Page::default();
         let mut runs = Vec::new();
         let mut n_bytes = 0;
@@ -76,7 +86,14 @@ impl<'a> View<'a> {
             Some(start..above.unwrap_or(&keys.end).clone())
         };
         for row in self.rows(keys.clone(), direction) {
-            let (key, Some(value)) = row? else {
+            let row = match row {
+                Err(error) if limits.ends_before_damage && !page.rows.is_empty() => {
+                    page.has_more = true;
+                    return Ok(Scan { page, tombstone_runs: runs, error: Some(error) });
+                }
+                row => row?,
+            };
+            let (key, Some(value)) = row else {
                 n_tombstones += 1;
                 continue;
             };
@@ -89,7 +106,7 @@ impl<'a> View<'a> {
             page.rows.push((key, value));
         }
         runs.extend(run_until(None, &page, n_tombstones));
-        Ok((page, runs))
+        Ok(Scan { page, tombstone_runs: runs, error: None })
     }
 
     /// Rows and tombstones in the order of the scan. Deleted ranges are skipped without a read.

@@ -58,7 +58,9 @@ impl From<StoreError> for Stop {
             StoreError::Io { .. }
             | StoreError::SyncFailed { .. }
             | StoreError::NoRoomForCopy { .. } => Self::Disk(error.to_string()),
-            StoreError::Damaged { .. } => Self::Refused(error.to_string()),
+            StoreError::Damaged { .. } | StoreError::Foreign { .. } => {
+                Self::Refused(error.to_string())
+            }
             StoreError::CatchingUp { .. } => Self::Wrong(error.to_string()),
         }
     }

@@ -285,7 +285,10 @@ impl Simulation {
             let is_store = matches!(
                 task,
                 Task::Replica(
-                    DiskTask::FlushStore | DiskTask::ImportRows { .. } | DiskTask::Wipe(_)
+                    DiskTask::FlushStore
+                        | DiskTask::ImportRows { .. }
+                        | DiskTask::RepairStore { .. }
+                        | DiskTask::Wipe(_)
                 )
             );
             disk.memory().fail_after(self.rng.below(if is_store { 40 } else { 12 }));

@@ -251,6 +251,7 @@ impl Simulation {
                 | DiskTask::WriteSnapshot { .. }
                 | DiskTask::FlushStore
                 | DiskTask::ImportRows { .. }
+                | DiskTask::RepairStore { .. }
                 | DiskTask::Wipe(_),
             ) => {
                 self.record_checkpoint(at, &task);

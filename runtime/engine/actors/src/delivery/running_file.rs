@@ -54,7 +54,9 @@ impl RunningFile {
         let options = File::options().create(true).truncate(false).read(true).write(true).clone();
         let file = options.open(data.join(NAME))?;
         let mut bytes = Vec::new();
-        io::Read::read_to_end(&mut &file, &mut bytes)?;
+        if let Err(error) = io::Read::read_to_end(&mut &file, &mut bytes) {
+            warn!(%error, "cannot read all running events of the last process; going on without them");
+        }
         Ok((Self { file: Some(file), ..Self::default() }, parse(&bytes)))
     }
 

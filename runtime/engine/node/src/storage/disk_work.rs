@@ -79,7 +79,12 @@ impl DiskWork {
         let is_flush = matches!(task, Task::Replica(DiskTask::FlushStore));
         // A test that crashes its disk during such a task would end the process.
         let writes_rows = is_flush
-            || matches!(task, Task::Replica(DiskTask::ImportRows { .. } | DiskTask::Wipe(_)));
+            || matches!(
+                task,
+                Task::Replica(
+                    DiskTask::ImportRows { .. } | DiskTask::RepairStore { .. } | DiskTask::Wipe(_)
+                )
+            );
         let is_read = matches!(
             task,
             Task::ReadEvents(_) | Task::ReadStore(_) | Task::ReadScheduled(_) | Task::ReadAsks(_)

@@ -17,14 +17,43 @@ impl Replica {
         }
     }
 
+    /// Starts a checkpoint of the applied state that no entry has asked for. The schedule must be idle.
+    pub(super) fn local_checkpoint(&mut self, now: StepTime, out: &mut Vec<Output>) {
+        let keep = self.kept_checkpoints(now);
+        self.checkpoints.start_local(self.state().applied(), keep.clone());
+        self.write_checkpoint(keep, out);
+    }
+
+    /// Replaces the checkpoints that are damaged or missing.
+    pub(super) fn repair_checkpoints(&mut self, now: StepTime, out: &mut Vec<Output>) {
+        let purged = self.consensus.log().purged().index;
+        self.checkpoint_repair.tick(&self.reader, &mut self.checkpoints, purged, now);
+        if let Some(needed) = self.checkpoint_repair.needed() {
+            self.cover_by_checkpoint(needed, now, out);
+        }
+    }
+
+    /// Starts a checkpoint for a repair of this replica or of a peer, unless one covers this entry.
+    pub(super) fn cover_by_checkpoint(
+        &mut self,
+        needed: LogIndex,
+        now: StepTime,
+        out: &mut Vec<Output>,
+    ) {
+        let applied = self.state().applied();
+        if self.checkpoint_repair.must_write(needed, applied, &self.checkpoints, now.mono) {
+            self.local_checkpoint(now, out);
+        }
+    }
+
     /// The older checkpoints that a purge or a new replica may need.
-    pub(super) fn kept_checkpoints(&self, now: StepTime) -> Vec<LogIndex> {
+    fn kept_checkpoints(&self, now: StepTime) -> Vec<LogIndex> {
         let purged = self.consensus.log().purged().index;
         let steps = self.checkpoints.purge_steps(purged, self.wanted_purge(now));
         self.state().checkpoints().chain([purged]).chain(steps).collect()
     }
 
-    pub(super) fn write_checkpoint(&mut self, keep: Vec<LogIndex>, out: &mut Vec<Output>) {
+    fn write_checkpoint(&mut self, keep: Vec<LogIndex>, out: &mut Vec<Output>) {
         let EntryId { index, term } = self.applier.applied();
         let last_write = self.applier.last_write();
         let task = DiskTask::WriteCheckpoint {

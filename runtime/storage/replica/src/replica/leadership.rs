@@ -34,7 +34,8 @@ impl Replica {
         let newest =
             (is_elected && applied.term == self.consensus.term()).then(|| self.store().newest());
         match newest {
-            Some(EntryId { index, .. }) if index > applied.index => {
+            // A repair can bring rows of a later term to a leader that has not heard of that term yet.
+            Some(EntryId { index, term }) if index > applied.index && term <= applied.term => {
                 Err(Damage::StoreAhead { index })
             }
             _ => Ok(()),

@@ -2,25 +2,36 @@
 
 use bytes::Bytes;
 use tidings_types::id::NodeId;
+use tidings_types::seam::StepTime;
 
 use super::Replica;
 use crate::interface::{DiskTask, Output};
 use crate::repair_answer::ANSWERS_MAX;
-use crate::repair_wire::{self, RepairMessage, RepairReply};
+use crate::repair_wire::{self, RepairMessage, RepairReply, Wanted};
 
 impl Replica {
-    pub(super) fn repair_message(&mut self, from: NodeId, bytes: Bytes, out: &mut Vec<Output>) {
+    pub(super) fn repair_message(
+        &mut self,
+        from: NodeId,
+        bytes: Bytes,
+        now: StepTime,
+        out: &mut Vec<Output>,
+    ) {
         // The files of another history have other data at the same offsets and indexes.
         if self.forks().any(|(peer, _)| peer == from) {
             return;
         }
         match repair_wire::decode(bytes) {
             Ok(RepairMessage::Request(request)) if self.n_answers < ANSWERS_MAX => {
+                if let Wanted::Checkpoint { index, at: 0 } = request.wanted {
+                    // The peer may have purged its log beyond all checkpoints of this replica.
+                    self.cover_by_checkpoint(index, now, out);
+                }
                 self.n_answers += 1;
                 out.push(Output::Run(DiskTask::AnswerRepair { to: from, request }));
             }
             Ok(RepairMessage::Request(_)) => {}
-            Ok(RepairMessage::Reply(reply)) => self.repair_replied(from, &reply, out),
+            Ok(RepairMessage::Reply(reply)) => self.repair_replied(from, &reply, now, out),
             Err(error) => tracing::warn!(%from, %error, "dropping a malformed message"),
         }
     }
@@ -36,7 +47,23 @@ impl Replica {
     }
 
     /// Offers a reply to each kind of repair. Only the search that has sent the request takes it.
-    fn repair_replied(&mut self, _from: NodeId, _reply: &RepairReply, _out: &mut Vec<Output>) {}
+    fn repair_replied(
+        &mut self,
+        from: NodeId,
+        reply: &RepairReply,
+        now: StepTime,
+        _out: &mut Vec<Output>,
+    ) {
+        self.row_repair.replied(now.mono, from, reply);
+    }
+
+    /// Takes the next step of a running repair of the store.
+    pub(super) fn repair_rows(&mut self, now: StepTime, out: &mut Vec<Output>) {
+        if !self.row_repair.is_idle() {
+            let peers = self.repair_peers();
+            self.row_repair.settle(now.mono, &peers, self.reader.repairs(), out);
+        }
+    }
 
     /// The nodes that could have a good copy.
     pub(super) fn repair_peers(&self) -> Vec<NodeId> {

@@ -27,6 +27,7 @@ use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused
 use crate::membership::{MembershipChange, MembershipStep};
 use crate::open::{OpenError, RecoveredLog};
 use crate::options::ReplicaOptions;
+use crate::repair_wire::is_repair_message;
 use crate::replica::Replica;
 use crate::snapshot_wire;
 use crate::status::Role;
@@ -37,6 +38,8 @@ mod commit_notice_test;
 mod faults_test;
 
 mod history_test;
+
+mod row_repair_test;
 
 mod snapshot_test;
 
@@ -145,6 +148,8 @@ struct World {
     purges: bool,
     /// Messages from the first node to the second one are lost.
     cuts: BTreeSet<(u32, u32)>,
+    /// Whether all messages are lost, except for those of repairs.
+    drops_raft_messages: bool,
     /// Processes that are suspended. Their messages wait.
     paused: BTreeSet<usize>,
     /// Parts of snapshots that were sent: sender, receiver and message.
@@ -196,6 +201,7 @@ impl World {
             newest_checkpoint: LogIndex::ZERO,
             purges: false,
             cuts: BTreeSet::new(),
+            drops_raft_messages: false,
             paused: BTreeSet::new(),
             parts: Vec::new(),
             n_leases: 0,
@@ -472,7 +478,7 @@ impl World {
 
     fn send(&mut self, from: u32, to: NodeId, bytes: Bytes) {
         let to = to.get() as usize - 1;
-        if to >= self.nodes.len() {
+        if to >= self.nodes.len() || self.drops_raft_messages && !is_repair_message(&bytes) {
             return;
         }
         let mut bytes = bytes;

@@ -72,11 +72,7 @@ impl Replica {
                 self.wipes.roll_started(job.id);
                 self.consensus.write(job, out);
             }
-            Some(WipeStep::Checkpoint) => {
-                let keep = self.kept_checkpoints(now);
-                self.checkpoints.start_local(log.applied, keep.clone());
-                self.write_checkpoint(keep, out);
-            }
+            Some(WipeStep::Checkpoint) => self.local_checkpoint(now, out),
             Some(WipeStep::Run(task)) => out.push(Output::Run(DiskTask::Wipe(task))),
             None => {}
         }
@@ -89,11 +85,13 @@ impl Replica {
         }
     }
 
-    /// The last entry that the log should lose: as the state allows, or as a wipe needs.
+    /// The last entry that the log should lose: as the state allows, or as a wipe or a repair needs.
     pub(super) fn wanted_purge(&self, now: StepTime) -> LogIndex {
         let needed = self.wipes.wants_purge(now.mono).then(|| self.wipes.needed());
         let for_wipe = needed.and_then(|needed| self.checkpoints.first_from(needed));
-        self.state().purged().max(for_wipe.unwrap_or_default())
+        let damaged = self.checkpoint_repair.needed();
+        let for_repair = damaged.and_then(|damaged| self.checkpoints.first_from(damaged));
+        self.state().purged().max(for_wipe.max(for_repair).unwrap_or_default())
     }
 
     /// Checks that a later state still has all erasures that these files need. It forgets an erasure only after all

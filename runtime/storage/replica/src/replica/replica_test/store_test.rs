@@ -8,7 +8,7 @@ use super::snapshot_test::purge;
 use super::*;
 use crate::directory_check::check_directory;
 
-fn world_with_topic(n_nodes: u32, voters: &[u32]) -> (World, usize) {
+pub(super) fn world_with_topic(n_nodes: u32, voters: &[u32]) -> (World, usize) {
     let mut world = World::new(1, n_nodes, voters);
     world.run_for(2_000 * MS);
     let leader = world.leader().unwrap();
@@ -18,7 +18,7 @@ fn world_with_topic(n_nodes: u32, voters: &[u32]) -> (World, usize) {
 }
 
 /// Schedules one event for each number, and so writes rows. The number is also the token.
-fn schedule(world: &mut World, numbers: std::ops::Range<u64>) {
+pub(super) fn schedule(world: &mut World, numbers: std::ops::Range<u64>) {
     for number in numbers {
         let mut records = RecordsBuilder::with_capacity(0);
         let id = number.to_string();
@@ -40,7 +40,7 @@ fn schedule(world: &mut World, numbers: std::ops::Range<u64>) {
     }
 }
 
-fn rows(world: &World, idx: usize) -> WriteBatch {
+pub(super) fn rows(world: &World, idx: usize) -> WriteBatch {
     world.replica(idx).store().export(Bytes::new(), usize::MAX).unwrap().rows
 }
 
@@ -106,7 +106,7 @@ fn start_from_an_older_checkpoint_has_the_same_rows_and_start_without_the_file_i
     check().unwrap();
     disk.lose(STORE_PATH);
     assert!(matches!(check(), Err(OpenError::StoreBehind { .. })));
-    assert!(matches!(world.open(0, &mut Vec::new()), Err(OpenError::StoreBehind { .. })));
+    assert!(matches!(world.open(0, &mut Vec::new()), Err(OpenError::StoreLost(_))));
 }
 
 /// Only the log goes back to an old copy. Otherwise the node would skip the writes of its new entries.

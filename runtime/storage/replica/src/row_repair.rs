@@ -1,0 +1,164 @@
+//! Row repair: drives the [repair of the store](tidings_store::Store::repair), and fetches the pages that it needs.
+//!
+//! ```text
+//!   damage ─▶ step ─┬─ copied ───────────────────────────────▶ next step
+//!                   ├─ needs rows ─▶ a page of any peer ─────▶ next step
+//!                   └─ replaced
+//! ```
+//!
+//! Meanwhile the replica stores entries, applies them and votes as usual, because its log is intact. The store decides
+//! whether a page is new enough.
+
+use std::time::Duration;
+
+use tidings_log::page_file::STORE_PATH;
+use tidings_log::{DamagedPart, RepairProgress, RepairRecord};
+use tidings_state_machine::StateMachine;
+use tidings_store::{ExportedPage, MissingRows, RepairStep, TableKey};
+use tidings_types::id::NodeId;
+use tidings_types::seam::StepTime;
+use tidings_types::store::Table;
+
+use crate::interface::{DiskTask, Output};
+use crate::repair::CopySearch;
+use crate::repair_wire::{Answer, RepairReply, Wanted};
+
+/// The pause after a step that has failed, and between the tries of rows that the own file cannot provide.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
+
+/// The repair of one replica's store. One step runs at a time.
+pub(crate) struct RowRepair {
+    phase: Phase,
+    search: CopySearch,
+    /// The page of a peer, until a step takes it.
+    page: Option<ExportedPage>,
+    /// The rows that the search is for.
+    missing: Option<DamagedPart>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Idle,
+    /// The next step starts at this time, or as soon as there is a page.
+    Waiting {
+        until: Duration,
+    },
+    Running,
+}
+
+impl RowRepair {
+    /// `first_id` is for [`CopySearch::new`].
+    pub(crate) const fn new(first_id: u64) -> Self {
+        Self { phase: Phase::Idle, search: CopySearch::new(first_id), page: None, missing: None }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.phase == Phase::Idle
+    }
+
+    /// Begins a repair, unless one is under way.
+    pub(crate) fn begin(&mut self) {
+        if self.is_idle() {
+            self.phase = Phase::Waiting { until: Duration::ZERO };
+        }
+    }
+
+    /// Starts the next step or sends the next request, if one is due.
+    pub(crate) fn settle(
+        &mut self,
+        now: Duration,
+        peers: &[NodeId],
+        record: &RepairRecord,
+        out: &mut Vec<Output>,
+    ) {
+        let Phase::Waiting { until } = self.phase else { return };
+        if self.page.is_some() || now >= until {
+            self.phase = Phase::Running;
+            return out.push(Output::Run(DiskTask::RepairStore { page: self.page.take() }));
+        }
+        self.search.poll(now, peers, out);
+        if let Some((rows, silent)) = self.missing.as_ref().zip(self.search.failure()) {
+            record.update(rows, RepairProgress::NoCopy { silent });
+        }
+    }
+
+    /// Takes the page in a reply, if the reply is for this repair.
+    pub(crate) fn replied(&mut self, now: Duration, from: NodeId, reply: &RepairReply) {
+        let Some(Answer::Rows(page)) = self.search.replied(now, from, reply) else { return };
+        match ExportedPage::decode(page) {
+            Ok(page) => self.page = Some(page),
+            Err(malformed) => tracing::warn!(%from, %malformed, "invalid message dropped"),
+        }
+    }
+
+    /// Takes the result of a step. `state` has the names of the tables.
+    pub(crate) fn stepped(
+        &mut self,
+        step: Option<RepairStep>,
+        state: &StateMachine,
+        record: &RepairRecord,
+        now: StepTime,
+    ) {
+        let missing = match &step {
+            Some(RepairStep::Needs(rows)) => Some(rows),
+            _ => None,
+        };
+        self.search.want(missing.map(|rows| Wanted::Rows { start: rows.start.clone() }));
+        let missing = missing.map(|rows| DamagedPart::Rows(describe(rows, state)));
+        if let Some(earlier) = self.missing.take_if(|earlier| Some(&*earlier) != missing.as_ref()) {
+            record.cancel(&earlier);
+        }
+        self.missing = missing;
+
+        let file = DamagedPart::File(STORE_PATH.to_owned());
+        let pause = match step {
+            Some(RepairStep::Copied) => Duration::ZERO,
+            Some(RepairStep::Needs(_)) | None => RETRY_AFTER,
+            Some(RepairStep::Intact) => {
+                record.cancel(&file);
+                return self.end();
+            }
+            Some(RepairStep::Replaced) => {
+                record.finish(file, now.wall_ms);
+                return self.end();
+            }
+        };
+        record.update(&file, RepairProgress::Running);
+        self.phase = Phase::Waiting { until: now.mono + pause };
+    }
+
+    fn end(&mut self) {
+        self.phase = Phase::Idle;
+        self.page = None;
+    }
+}
+
+/// Names rows for an operator, such as `the rows after key "ann" of the state of carts and before key "bob" of …`.
+fn describe(rows: &MissingRows, state: &StateMachine) -> String {
+    let place = |TableKey { table, key }: &TableKey| {
+        format!("key \"{}\" of {}", key.escape_ascii(), table_name(*table, state))
+    };
+    match (rows.after(), &rows.before) {
+        (Some(after), Some(before)) => {
+            format!("the rows after {} and before {}", place(&after), place(before))
+        }
+        (Some(after), None) => format!("the rows after {}, and all later tables", place(&after)),
+        (None, Some(before)) => format!("all rows before {}", place(before)),
+        (None, None) => "all rows of the store".to_owned(),
+    }
+}
+
+fn table_name(table: Table, state: &StateMachine) -> String {
+    let group = |id| state.group_by_id(id).map_or_else(|| id.to_string(), |it| it.name.to_string());
+    let topic = |id| state.topic_name(id).map_or_else(|| id.to_string(), ToString::to_string);
+    match table {
+        Table::State(id) => format!("the state of {}", group(id)),
+        Table::Timers(id) => format!("the timers of {}", group(id)),
+        Table::DeadLetters(id) => format!("the dead letters of {}", group(id)),
+        Table::Entries(id) => format!("the entries of {}", group(id)),
+        Table::Asks(id) => format!("the asks of {}", group(id)),
+        Table::Scheduled(id) => format!("the scheduled events of {}", topic(id)),
+        Table::ScheduledIds(id) => format!("the ids of the scheduled events of {}", topic(id)),
+        Table::Move(_) => "a move between cells".to_owned(),
+    }
+}
