@@ -42,6 +42,8 @@ pub mod codec;
 
 pub mod key;
 
+pub mod runs;
+
 pub mod event;
 
 pub mod filter;

@@ -73,6 +73,12 @@ struct Calls {
     waiting: BTreeMap<u64, oneshot::Sender<Bytes>>,
 }
 
+/// A call that waits for the reply with its id.
+pub(crate) struct OpenCall {
+    pub(crate) id: u64,
+    pub(crate) reply: oneshot::Receiver<Bytes>,
+}
+
 impl Link {
     /// Waits until the log has recorded that the cluster is a cell. `seed` is a random number.
     pub async fn open(host: Arc<dyn Host>, broker: Arc<dyn Broker>, seed: u64) -> Self {
@@ -131,7 +137,7 @@ impl Link {
         body: Bytes,
         within: Duration,
     ) -> Result<Bytes, LinkError> {
-        let (id, reply) = self.begin_call()?;
+        let OpenCall { id, reply } = self.begin_call()?;
         let deadline_ms = self.host.wall_ms() + millis(within);
         let call = Message::Call(Call { id, caller: self.cell.number, deadline_ms, kind, body });
         let calling = async {
@@ -144,7 +150,7 @@ impl Link {
         timeout(within, calling).await.unwrap_or(Err(LinkError::NoReply(channel)))
     }
 
-    pub(crate) fn begin_call(&self) -> Result<(u64, oneshot::Receiver<Bytes>), LinkError> {
+    pub(crate) fn begin_call(&self) -> Result<OpenCall, LinkError> {
         let mut calls = self.calls();
         if calls.waiting.len() >= CALLS_MAX {
             calls.waiting.retain(|_, caller| !caller.is_closed());
@@ -152,11 +158,11 @@ impl Link {
         if calls.waiting.len() >= CALLS_MAX {
             return Err(LinkError::TooManyCalls);
         }
-        let (sender, receiver) = oneshot::channel();
+        let (sender, reply) = oneshot::channel();
         calls.last_id += 1;
         let id = calls.last_id;
         calls.waiting.insert(id, sender);
-        Ok((id, receiver))
+        Ok(OpenCall { id, reply })
     }
 
     pub(crate) fn end_call(&self, id: u64, reply: Bytes) {

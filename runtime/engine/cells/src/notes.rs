@@ -24,7 +24,17 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REPEAT_AFTER: Duration = Duration::from_secs(2);
 const REPEAT_AFTER_MAX: Duration = Duration::from_secs(300);
 
-type Numbered = (u64, Arc<OutgoingNote>);
+struct NumberedNote {
+    number: u64,
+    outgoing: Arc<OutgoingNote>,
+}
+
+/// Some of the unconfirmed notes.
+struct Unconfirmed {
+    /// The number of the newest note, which may be confirmed already.
+    last_note: u64,
+    by_channel: BTreeMap<Channel, Vec<NumberedNote>>,
+}
 
 /// The oldest unconfirmed note to one channel.
 struct Oldest {
@@ -50,7 +60,8 @@ pub(crate) async fn run(link: &Link) {
         let now = Instant::now();
         let is_check = check_at.is_some_and(|at| at <= now);
         let after = if is_check { 0 } else { last_sent };
-        let (last_note, mut by_channel) = link.persist(Part::Notes, || read(link, after)).await;
+        let Unconfirmed { last_note, mut by_channel } =
+            link.persist(Part::Notes, || read(link, after)).await;
         if is_check {
             let n_before = mem::replace(&mut n_incidents, link.broker.n_incidents());
             let has_incidents = n_incidents != n_before;
@@ -67,9 +78,9 @@ pub(crate) async fn run(link: &Link) {
             check_at.get_or_insert(now + CHECK_INTERVAL);
         }
         for (&channel, notes) in by_channel.iter_mut().filter(|_| is_check) {
-            let number = notes.first().map_or(0, |(number, _)| *number);
+            let number = notes.first().map_or(0, |it| it.number);
             if !is_overdue(&mut oldest, channel, number, now) {
-                notes.retain(|(number, _)| *number > last_sent);
+                notes.retain(|it| it.number > last_sent);
             }
         }
         last_sent = last_note;
@@ -83,17 +94,17 @@ pub(crate) async fn run(link: &Link) {
     }
 }
 
-/// The number of the newest note, and the unconfirmed notes after a number.
-async fn read(
-    link: &Link,
-    after: u64,
-) -> Result<(u64, BTreeMap<Channel, Vec<Numbered>>), LinkError> {
+/// The unconfirmed notes after a number.
+async fn read(link: &Link, after: u64) -> Result<Unconfirmed, LinkError> {
     let query = move |state: &StateMachine| {
         let mut by_channel = BTreeMap::<_, Vec<_>>::new();
         for (number, note) in state.link().notes_after(after) {
-            by_channel.entry(note.to).or_default().push((number, Arc::clone(note)));
+            by_channel
+                .entry(note.to)
+                .or_default()
+                .push(NumberedNote { number, outgoing: Arc::clone(note) });
         }
-        (state.link().last_note(), by_channel)
+        Unconfirmed { last_note: state.link().last_note(), by_channel }
     };
     Ok(link.read(query).await?)
 }
@@ -120,12 +131,14 @@ fn is_overdue(
     is_overdue
 }
 
-async fn send(link: &Link, channel: Channel, notes: Vec<Numbered>) -> Result<(), LinkError> {
+async fn send(link: &Link, channel: Channel, notes: Vec<NumberedNote>) -> Result<(), LinkError> {
     let mut notes = notes.into_iter().peekable();
     while notes.peek().is_some() {
         let mut batch = Vec::new();
         let mut n_bytes = 0;
-        while let Some((number, outgoing)) = notes.next_if(|_| n_bytes < MESSAGE_BYTES) {
+        while let Some(NumberedNote { number, outgoing }) =
+            notes.next_if(|_| n_bytes < MESSAGE_BYTES)
+        {
             n_bytes += codec::encoded_bytes(&outgoing.note);
             batch.push((number, outgoing.note.clone()));
         }

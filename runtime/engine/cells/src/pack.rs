@@ -1,7 +1,5 @@
 //! A pack: the events that one cell sends to one partition at a time. No I/O.
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::cell::{LogPlace, Serial};
@@ -12,6 +10,7 @@ use tidings_types::layout::records::{Event, Records, RecordsBuilder};
 use tidings_types::layout::{headers, leb128};
 use tidings_types::name::TopicName;
 use tidings_types::offset::LogIndex;
+use tidings_types::runs::Runs;
 
 /// The uncompressed size from which on a pack takes no further event. A larger event travels alone.
 const PACK_BYTES: usize = 384 << 10;
@@ -70,11 +69,9 @@ pub(crate) struct Outgoing<'a> {
     pub(crate) event: &'a Event,
 }
 
-/// Collects the events of a pack. Events of different keys change places if that makes the runs longer.
+/// Collects the events of a pack.
 pub(crate) struct PackBuilder {
-    runs: Vec<RunBuilder>,
-    /// The index of the last run with each key hash, unless that is the first run.
-    last_runs: HashMap<u64, usize>,
+    runs: Runs<RunBuilder>,
     n_bytes: usize,
     headers: Vec<u8>,
     pub(crate) first: Serial,
@@ -93,8 +90,7 @@ struct RunBuilder {
 impl PackBuilder {
     pub(crate) fn new(first: Serial) -> Self {
         Self {
-            runs: Vec::new(),
-            last_runs: HashMap::new(),
+            runs: Runs::default(),
             n_bytes: 0,
             headers: Vec::new(),
             first,
@@ -109,7 +105,7 @@ impl PackBuilder {
     }
 
     pub(crate) fn has_room_for(&self, event: &Event) -> bool {
-        self.n_bytes + event.encoded_bytes() <= PACK_BYTES && self.runs.len() < RUNS_MAX
+        self.n_bytes + event.encoded_bytes() <= PACK_BYTES && self.runs.n_runs() < RUNS_MAX
     }
 
     /// Adds an event that has a higher serial than the others.
@@ -117,22 +113,13 @@ impl PackBuilder {
         let fits = |run: &RunBuilder| {
             run.is_direct == is_direct && run.last.era == serial.era && run.topic == *topic
         };
-        let earliest = self.last_runs.get(&event.key_hash).copied().unwrap_or(0);
-        let idx = self.runs.iter().rposition(fits).filter(|&idx| idx >= earliest);
-        let idx = idx.unwrap_or_else(|| {
-            self.runs.push(RunBuilder {
-                topic: topic.clone(),
-                is_direct,
-                last: Serial { era: serial.era, ..Serial::default() },
-                serials: Vec::new(),
-                records: RecordsBuilder::with_capacity(0),
-            });
-            self.runs.len() - 1
+        let run = self.runs.run_for(event.key_hash, fits, || RunBuilder {
+            topic: topic.clone(),
+            is_direct,
+            last: Serial { era: serial.era, ..Serial::default() },
+            serials: Vec::new(),
+            records: RecordsBuilder::with_capacity(0),
         });
-        if idx > 0 {
-            self.last_runs.insert(event.key_hash, idx);
-        }
-        let run = self.runs.get_mut(idx).expect("it was found or added");
         leb128::put(serial.place.index.get() - run.last.place.index.get(), &mut run.serials);
         leb128::put(serial.place.at.into(), &mut run.serials);
         leb128::put(serial.offset.since(run.last.offset), &mut run.serials);
@@ -155,6 +142,6 @@ impl PackBuilder {
             serials: Vec::into(serials),
             section: RecordsBuilder::finish_compressed(records, TopicId::default()),
         };
-        self.runs.into_iter().map(finish).collect()
+        self.runs.finish().into_iter().map(finish).collect()
     }
 }

@@ -75,6 +75,19 @@ struct Tap {
     last_stored_ms: u64,
 }
 
+/// Where packs are missing.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Gap {
+    sender: u16,
+    partition: u16,
+}
+
+/// The last request to fill a gap.
+struct LastRequest {
+    round: u64,
+    at: Instant,
+}
+
 struct Receiving<'a> {
     link: &'a Link,
     part: Part,
@@ -91,8 +104,7 @@ struct Receiving<'a> {
     delivered_notes: Vec<u64>,
     confirmations: BTreeMap<u16, Vec<u64>>,
     record_at: Option<Instant>,
-    /// The round and the time of the last request to each sender and partition.
-    asked: BTreeMap<(u16, u16), (u64, Instant)>,
+    asked: BTreeMap<Gap, LastRequest>,
     /// Why the first arrival is not stored.
     failure: Option<String>,
 }
@@ -339,11 +351,12 @@ impl Receiving<'_> {
         let now = Instant::now();
         match action {
             Action::AskAgain { cell, resend } => {
-                let last = self.asked.get(&(cell, resend.partition));
-                if last
-                    .is_none_or(|&(round, at)| round != resend.round || at + ASK_AGAIN_AFTER <= now)
-                {
-                    self.asked.insert((cell, resend.partition), (resend.round, now));
+                let gap = Gap { sender: cell, partition: resend.partition };
+                let is_outdated = |last: &LastRequest| {
+                    last.round != resend.round || last.at + ASK_AGAIN_AFTER <= now
+                };
+                if self.asked.get(&gap).is_none_or(is_outdated) {
+                    self.asked.insert(gap, LastRequest { round: resend.round, at: now });
                     self.send(cell, Message::Resend(resend));
                 }
             }

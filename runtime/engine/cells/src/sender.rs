@@ -69,6 +69,13 @@ struct CurrentPack {
     retry_after: Duration,
 }
 
+/// A pack that has to be appended to the channel of its partition.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct DuePack {
+    pub(crate) partition: u16,
+    pub(crate) pack: Pack,
+}
+
 impl Sender {
     /// A sender that begins with an empty pack to each partition that has had one. No earlier sender has used `round`.
     pub(crate) fn new(sent: Sent, n_partitions: u16, round: u64, now: Instant) -> Self {
@@ -176,10 +183,12 @@ impl Sender {
     }
 
     /// The packs that have to be sent now. Each needs a call of [`Self::confirmed`] or [`Self::failed`].
-    pub(crate) fn due_packs(&mut self, now: Instant) -> Vec<(u16, Pack)> {
+    pub(crate) fn due_packs(&mut self, now: Instant) -> Vec<DuePack> {
         let outlets = (0..).zip(&mut self.outlets);
         outlets
-            .filter_map(|(partition, it)| Some((partition, it.due_pack(self.scanned, now)?)))
+            .filter_map(|(partition, it)| {
+                Some(DuePack { partition, pack: it.due_pack(self.scanned, now)? })
+            })
             .collect()
     }
 

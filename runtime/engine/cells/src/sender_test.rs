@@ -48,7 +48,7 @@ impl Fixture {
     fn only_pack(&mut self) -> Pack {
         let mut packs = self.sender.due_packs(self.now);
         assert_eq!(packs.len(), 1);
-        packs.remove(0).1
+        packs.remove(0).pack
     }
 
     fn confirm(&mut self, partition: u16) {
@@ -87,7 +87,7 @@ fn the_floor_waits_for_the_slowest_partition() {
     it.take(1, FOREIGN_KEY);
     it.take(2, OWN_KEY);
     let packs = it.sender.due_packs(it.now);
-    let are_direct: Vec<_> = packs.iter().map(|(_, pack)| pack.runs[0].is_direct).collect();
+    let are_direct: Vec<_> = packs.iter().map(|due| due.pack.runs[0].is_direct).collect();
     assert_eq!(are_direct, [true, false]);
     it.confirm(0);
     assert_eq!(it.floor(), None);
@@ -107,7 +107,7 @@ fn the_next_leader_leaves_out_the_recorded_packs() {
     new.take(1, FOREIGN_KEY);
     new.take(2, OWN_KEY);
     let numbers: Vec<_> =
-        new.sender.due_packs(new.now).iter().map(|it| numbers_of(&it.1.runs)).collect();
+        new.sender.due_packs(new.now).iter().map(|it| numbers_of(&it.pack.runs)).collect();
     assert_eq!(numbers, [vec![], vec![1]]);
 }
 

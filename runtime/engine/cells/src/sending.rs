@@ -19,7 +19,7 @@ use crate::host::HostError;
 use crate::link::{Link, LinkError, RETRY_PAUSE};
 use crate::lost::LostEvents;
 use crate::scan::{LogScan, find_start};
-use crate::sender::Sender;
+use crate::sender::{DuePack, Sender};
 use crate::status::Part;
 use crate::view::Progress;
 use crate::wire::{Message, Resend};
@@ -166,7 +166,7 @@ impl Sending<'_> {
             self.n_incidents = n_incidents;
             self.sender.probe_all(now);
         }
-        for (partition, pack) in self.sender.due_packs(now) {
+        for DuePack { partition, pack } in self.sender.due_packs(now) {
             self.appends.push(Box::pin(async move {
                 let offset = link.send(Channel::Partition(partition), &Message::Pack(pack)).await;
                 Appended { partition, offset }

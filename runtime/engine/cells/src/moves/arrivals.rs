@@ -13,6 +13,7 @@ use tidings_types::layout::records::{RecordsBuilder, with_topic};
 use tidings_types::layout::transfer::{
     Fate, MovedEvent, MovedEvents, PlacedFate, Record, key_of_row,
 };
+use tidings_types::runs::Runs;
 use tidings_types::store::{MoveTable, StoreWrite, Table};
 
 /// Knows the data of a move that an erasure has covered since. Only a restored cell can still come across such data.
@@ -170,28 +171,27 @@ impl Arrivals {
     }
 }
 
-/// Collects events. Those of different keys change places if that makes the sections longer.
+/// Collects events.
 #[derive(Default)]
 struct Sections {
-    runs: Vec<(TopicId, RecordsBuilder)>,
-    /// The index of the last run with each key hash, unless that is the first run.
-    last_runs: BTreeMap<u64, usize>,
-    fates: Vec<PlacedFate>,
+    runs: Runs<Section>,
     headers: Vec<u8>,
+}
+
+struct Section {
+    topic: TopicId,
+    records: RecordsBuilder,
+    /// They get the number of the section at the end.
+    fates: Vec<PlacedFate>,
 }
 
 impl Sections {
     fn push(&mut self, MovedEvent { position, event, fate }: MovedEvent, is_shared: bool) {
-        let earliest = self.last_runs.get(&event.key_hash).copied().unwrap_or(0);
-        let idx = self.runs.iter().rposition(|(topic, _)| *topic == position.topic);
-        let idx = idx.filter(|&idx| idx >= earliest).unwrap_or_else(|| {
-            self.runs.push((position.topic, RecordsBuilder::with_capacity(0)));
-            self.runs.len() - 1
-        });
-        if idx > 0 {
-            self.last_runs.insert(event.key_hash, idx);
-        }
-        let (_, records) = self.runs.get_mut(idx).expect("it was found or added");
+        let topic = position.topic;
+        let begin =
+            || Section { topic, records: RecordsBuilder::with_capacity(0), fates: Vec::new() };
+        let Section { records, fates, .. } =
+            self.runs.run_for(event.key_hash, |it| it.topic == topic, begin);
         // With its key, a placeholder would replace the newest event of that key in a compacted topic.
         let content = if fate.dead_letter.is_some() {
             NewEvent { id: "placeholder", key: &[], ..event.as_new() }
@@ -199,13 +199,7 @@ impl Sections {
             event.as_new()
         };
         if fate != Fate::default() {
-            let section = idx as u32;
-            self.fates.push(PlacedFate {
-                section,
-                idx: records.n_events(),
-                source: position,
-                fate,
-            });
+            fates.push(PlacedFate { section: 0, idx: records.n_events(), source: position, fate });
         }
         self.headers.clear();
         if is_shared {
@@ -216,9 +210,12 @@ impl Sections {
         records.push_with(&NewEvent { headers: &self.headers, ..content }, event.check);
     }
 
-    fn finish(mut self) -> MovedEvents {
-        self.fates.sort_by_key(|it| (it.section, it.idx));
-        let sections = self.runs.into_iter().map(|(topic, it)| it.finish_compressed(topic).into());
-        MovedEvents { sections: sections.collect(), fates: self.fates }
+    fn finish(self) -> MovedEvents {
+        let mut events = MovedEvents::default();
+        for (section, Section { topic, records, fates }) in (0..).zip(self.runs.finish()) {
+            events.sections.push(records.finish_compressed(topic).into());
+            events.fates.extend(fates.into_iter().map(|fate| PlacedFate { section, ..fate }));
+        }
+        events
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::host::HostError;
-use crate::link::{Link, LinkError, RETRY_PAUSE};
+use crate::link::{Link, LinkError, OpenCall, RETRY_PAUSE};
 use crate::status::Part;
 use crate::wire::{Message, MoveMessage, MoveReply};
 
@@ -104,7 +104,7 @@ pub(super) async fn post(
     to: u16,
     body: MoveMessage,
 ) -> Result<PendingReply, MoveError> {
-    let (id, reply) = link.begin_call()?;
+    let OpenCall { id, reply } = link.begin_call()?;
     link.send(Channel::Moves(to), &Message::Move { id, body: Box::new(body) }).await?;
     Ok(PendingReply(reply))
 }

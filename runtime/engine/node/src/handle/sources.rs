@@ -3,7 +3,7 @@
 //! A reader asks for the position, reads the events after it, and appends them as a [`SourceBatch`]. After any error
 //! it asks for the position again. Readers need no lock: of two batches after one position, the log refuses the second.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_actors::error::CommandError;
@@ -18,6 +18,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::LogIndex;
+use tidings_types::runs::Runs;
 
 use crate::handle::NodeHandle;
 
@@ -41,10 +42,14 @@ pub struct SourceBatch {
     after: u64,
     through: u64,
     bookmarks: BTreeMap<u32, Bytes>,
-    sections: Vec<(Destination, RecordsBuilder)>,
-    /// For the hash of each key, the index of the last section with that key.
-    last_sections: HashMap<u64, usize>,
+    sections: Runs<Section>,
     n_event_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Section {
+    destination: Destination,
+    records: RecordsBuilder,
 }
 
 impl SourceBatch {
@@ -74,20 +79,16 @@ impl SourceBatch {
         check: DuplicateCheck,
     ) -> bool {
         let n_event_bytes = self.n_event_bytes + event.encoded_bytes();
-        if n_event_bytes + self.sections.len() * SECTION_OVERHEAD_BYTES > EVENT_BYTES_MAX {
+        if n_event_bytes + self.sections.n_runs() * SECTION_OVERHEAD_BYTES > EVENT_BYTES_MAX {
             return false;
         }
-        let last_of_key = self.last_sections.entry(key_hash(event.key, event.id)).or_default();
-        let mut later = self.sections.iter_mut().enumerate().skip(*last_of_key);
-        if let Some((idx, (_, records))) = later.rfind(|(_, (to, _))| *to == destination) {
-            records.push_with(event, check);
-            *last_of_key = idx;
-        } else {
-            let mut records = RecordsBuilder::with_capacity(event.encoded_bytes());
-            records.push_with(event, check);
-            *last_of_key = self.sections.len();
-            self.sections.push((destination, records));
-        }
+        let fits = |section: &Section| section.destination == destination;
+        let begin = || Section {
+            destination,
+            records: RecordsBuilder::with_capacity(event.encoded_bytes()),
+        };
+        let section = self.sections.run_for(key_hash(event.key, event.id), fits, begin);
+        section.records.push_with(event, check);
         self.through = position;
         self.n_event_bytes = n_event_bytes;
         true
@@ -165,8 +166,9 @@ impl NodeHandle {
         batch: SourceBatch,
     ) -> Result<u64, CommandError> {
         let SourceBatch { after, through, bookmarks, sections: builders, .. } = batch;
-        let mut sections = Vec::with_capacity(builders.len());
-        for (Destination { topic, timing }, mut records) in builders {
+        let mut sections = Vec::with_capacity(builders.n_runs());
+        for Section { destination: Destination { topic, timing }, mut records } in builders.finish()
+        {
             // The state machine would refuse them too, but only after they have taken space in the log.
             self.publisher().check_room(topic, timing)?;
             if timing == EventTiming::Scheduled {
@@ -202,8 +204,11 @@ mod tests {
         {
             assert!(push(&mut batch, topic, key, b""));
         }
-        let sections =
-            batch.sections.iter().map(|(to, records)| (to.topic.get(), records.n_events()));
+        let sections = batch
+            .sections
+            .finish()
+            .into_iter()
+            .map(|it| (it.destination.topic.get(), it.records.n_events()));
         assert_eq!(sections.collect::<Vec<_>>(), [(1, 2), (2, 2), (1, 2)]);
     }
 
