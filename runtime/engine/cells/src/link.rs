@@ -12,7 +12,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, Channel};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::TopicId;
-use tidings_types::layout::cell_command::CellCommand;
+use tidings_types::layout::cell_command::{CellCommand, Note};
 use tidings_types::layout::command::Command;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
@@ -125,6 +125,42 @@ impl Link {
         Ok(())
     }
 
+    /// Waits until the other cells have confirmed the answers that this cell has given to their tickets. It has no
+    /// deadline of its own.
+    ///
+    /// # Errors
+    /// If the node or the broker does not answer.
+    pub async fn flush_ticket_answers(&self) -> Result<(), LinkError> {
+        let cells = self.cells().await?;
+        let last_note = self.read(|state| state.link().last_note()).await?;
+        loop {
+            // A forged ticket can name a cell that does not exist.
+            let channels: Vec<_> = cells.iter().copied().map(Channel::Cell).collect();
+            let has_answer = move |state: &StateMachine| {
+                let mut notes =
+                    state.link().notes_after(0).take_while(|(number, _)| *number <= last_note);
+                notes.any(|(_, it)| {
+                    matches!(it.note, Note::TicketAnswer { .. }) && channels.contains(&it.to)
+                })
+            };
+            if !self.read(has_answer).await? {
+                return Ok(());
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// The numbers of the cells that the broker knows of and that are not retired, in ascending order.
+    ///
+    /// # Errors
+    /// If the node or the broker does not answer.
+    pub async fn cells(&self) -> Result<Vec<u16>, LinkError> {
+        let mut cells = self.broker.cells().await?;
+        let retired = self.read(|state| state.link().retired.clone()).await?;
+        cells.retain(|number| !retired.contains(number));
+        Ok(cells)
+    }
+
     /// Lets the [`Host`] of a cell, or of the owner of a partition, answer a question. A question to a partition comes
     /// after the events that this cell has applied, and waits for the end of a move.
     ///
@@ -204,6 +240,16 @@ impl Link {
         offsets: Range<u64>,
         mut visit: impl FnMut(Envelope) -> Option<T>,
     ) -> Result<Option<T>, LinkError> {
+        self.search_with_times(channel, offsets, |envelope, _| visit(envelope)).await
+    }
+
+    /// As [`Self::search`], with the wall time at which the broker has stored each message.
+    pub(crate) async fn search_with_times<T>(
+        &self,
+        channel: Channel,
+        offsets: Range<u64>,
+        mut visit: impl FnMut(Envelope, u64) -> Option<T>,
+    ) -> Result<Option<T>, LinkError> {
         if offsets.is_empty() {
             return Ok(None);
         }
@@ -212,7 +258,8 @@ impl Link {
         loop {
             let silent = || BrokerFailure(format!("the channel of {channel} delivers no messages"));
             let stored = timeout(READ_TIMEOUT, reader.next()).await.map_err(|_| silent())??;
-            let found = assembler.push(stored.bytes).ok().flatten().and_then(&mut visit);
+            let envelope = assembler.push(stored.bytes).ok().flatten();
+            let found = envelope.and_then(|envelope| visit(envelope, stored.stored_ms));
             if found.is_some() || stored.offset + 1 >= offsets.end {
                 return Ok(found);
             }
@@ -274,7 +321,7 @@ impl Link {
     }
 
     /// Waits until the cell is admitted, and sure of its partitions.
-    pub(crate) async fn until_running(&self) {
+    pub async fn until_running(&self) {
         self.until(|layout| layout.is_running).await;
     }
 }

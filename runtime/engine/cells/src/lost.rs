@@ -42,12 +42,17 @@ impl LostEvents {
     }
 }
 
-pub(crate) fn is_emitted(event: &Event) -> bool {
+fn is_emitted(event: &Event) -> bool {
     event.header(CAUSE).is_some()
 }
 
 pub(crate) fn name_of(topic: &str, event: &Event) -> u64 {
     hash(&[topic, event.id(), event.header(SOURCE).unwrap_or_default()].map(str::as_bytes))
+}
+
+/// The hash by which the events that a handler emits name the event with this id as their cause.
+pub(crate) fn cause_hash(id: &str) -> u64 {
+    hash(&[id.as_bytes()])
 }
 
 fn content_of(event: &Event) -> u64 {

@@ -34,6 +34,7 @@ use crate::link::Link;
 use crate::moves::common::{make_offer, run};
 
 pub use common::MoveError;
+pub use import::{ImportEnd, end_import};
 
 /// The partitions that are to move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -48,6 +48,8 @@ pub(crate) async fn run(link: &Link) {
     let mut progress = link.progress.subscribe();
     let mut last_sent = 0;
     let mut oldest = BTreeMap::new();
+    // The failure of a channel lasts until a send to it succeeds, or it has no notes.
+    let mut failures = BTreeMap::new();
     let mut check_at = None;
     let mut n_incidents = link.broker.n_incidents();
     let mut had_incidents = false;
@@ -61,7 +63,7 @@ pub(crate) async fn run(link: &Link) {
         let is_check = check_at.is_some_and(|at| at <= now);
         let after = if is_check { 0 } else { last_sent };
         let Unconfirmed { last_note, mut by_channel } =
-            link.persist(Part::Notes, || read(link, after)).await;
+            link.persist(Part::State, || read(link, after)).await;
         if is_check {
             let n_before = mem::replace(&mut n_incidents, link.broker.n_incidents());
             let has_incidents = n_incidents != n_before;
@@ -72,6 +74,7 @@ pub(crate) async fn run(link: &Link) {
             }
             had_incidents = has_incidents;
             oldest.retain(|channel, _| by_channel.contains_key(channel));
+            failures.retain(|channel, _| by_channel.contains_key(channel));
             check_at = None;
         }
         if !by_channel.is_empty() {
@@ -84,13 +87,16 @@ pub(crate) async fn run(link: &Link) {
             }
         }
         last_sent = last_note;
-        let sent =
-            join_all(by_channel.into_iter().map(|(channel, notes)| send(link, channel, notes)))
-                .await;
-        link.set_failure(
-            Part::Notes,
-            sent.into_iter().find_map(Result::err).map(|it| it.to_string()),
-        );
+        by_channel.retain(|_, notes| !notes.is_empty());
+        let channels: Vec<_> = by_channel.keys().copied().collect();
+        let sends = by_channel.into_iter().map(|(channel, notes)| send(link, channel, notes));
+        for (channel, sent) in channels.into_iter().zip(join_all(sends).await) {
+            match sent {
+                Ok(()) => failures.remove(&channel),
+                Err(error) => failures.insert(channel, error.to_string()),
+            };
+        }
+        link.set_failure(Part::Notes, failures.values().next().cloned());
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Nothing of the search is committed but its result for the partitions. A new leader searches again.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::cell_command::{
     CellCommand, Note, Received, RecoveryReport, RequestName,
 };
+use tidings_types::layout::headers::CAUSE;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::Offset;
 use tokio::sync::watch;
@@ -24,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::link::{Link, LinkError};
-use crate::lost::{LOST_EVENTS_MAX, Likeness, LostEvents, is_emitted, name_of};
+use crate::lost::{LOST_EVENTS_MAX, Likeness, LostEvents, cause_hash, name_of};
 use crate::moves::export::disown;
 use crate::receiving::{Reading, follow};
 use crate::scan::{LogScan, find_start};
@@ -47,17 +49,18 @@ const ANSWERS_BYTES: usize = 512 << 10;
 #[derive(Default)]
 struct Found {
     lost: LostEvents,
-    /// The names of the lost events that handlers have emitted.
-    emitted: HashSet<u64>,
+    /// The names of the lost events that handlers have emitted, each with the hash of its cause.
+    emitted: HashMap<u64, u64>,
     /// The lost requests, each with its answer if that has come.
     requests: BTreeMap<RequestName, Option<Answer>>,
     is_incomplete: bool,
+    searched: Vec<Searched>,
 }
 
-/// Where the search of a channel has ended.
+/// The part of a channel that was searched, and the marks of this cell in it.
 struct Searched {
     partition: u16,
-    end: u64,
+    offsets: Range<u64>,
     released: Vec<Release>,
 }
 
@@ -79,9 +82,13 @@ pub(crate) async fn begin<'a>(
     }
     let lost = Arc::new(found.lost);
     to_sender.send_replace(Some(Arc::clone(&lost)));
-    let replay = Replay { link, recovery, lost, missing: found.emitted, requests: found.requests };
+    let Found { mut emitted, requests, searched, .. } = found;
     Some(async move {
-        replay.run().await;
+        let gone =
+            link.persist(Part::Recovery, || find_gone_causes(link, &searched, &emitted)).await;
+        emitted.retain(|_, cause| !gone.contains(cause));
+        let missing = emitted.into_keys().collect();
+        Replay { link, recovery, lost, missing, requests }.run().await;
         link.persist(Part::Recovery, || link.flush()).await;
         sleep(LOST_KEPT_FOR).await;
         to_sender.send_replace(None);
@@ -95,8 +102,8 @@ async fn confirm(link: &Link, recovery: &Recovery) -> Result<Found, LinkError> {
         let mut found = found.lock().expect("nothing panics under this lock");
         if !found.lost.insert(topic, event) {
             found.is_incomplete = true;
-        } else if is_emitted(event) {
-            found.emitted.insert(name_of(topic, event));
+        } else if let Some(cause) = event.header(CAUSE) {
+            found.emitted.insert(name_of(topic, event), cause_hash(cause));
         }
         if event.reply_address().is_some() && !found.is_incomplete {
             found.requests.insert(request_name(topic, event), None);
@@ -107,9 +114,52 @@ async fn confirm(link: &Link, recovery: &Recovery) -> Result<Found, LinkError> {
     let marks = searched.iter().flat_map(|it| &it.released).map(|it| (it.attempt, it.clone()));
     let released: Vec<_> = marks.collect::<BTreeMap<_, _>>().into_values().collect();
     disown(link, released.clone()).await?;
-    let ends = searched.iter().map(|it| (it.partition, it.end)).collect();
+    let ends = searched.iter().map(|it| (it.partition, it.offsets.end)).collect();
     link.run(CellCommand::Confirm { released, ends }).await?;
-    Ok(found.into_inner().expect("nothing panics under this lock"))
+    Ok(Found { searched, ..found.into_inner().expect("nothing panics under this lock") })
+}
+
+/// Those causes of the emitted events that no handler of this cell gets again, because their keys were erased or have
+/// moved away. Their events cannot come again, and are not missing.
+async fn find_gone_causes(
+    link: &Link,
+    searched: &[Searched],
+    emitted: &HashMap<u64, u64>,
+) -> Result<HashSet<u64>, LinkError> {
+    let mut gone = HashSet::new();
+    if emitted.is_empty() {
+        return Ok(gone);
+    }
+    let erased = link.read(StateMachine::erased_keys).await?;
+    let causes: HashSet<_> = emitted.values().copied().collect();
+    for Searched { partition, offsets, released } in searched {
+        if released.is_empty() && erased.is_empty() {
+            continue;
+        }
+        // A partition can return, so only the causes before a mark have moved.
+        let mut unmoved = Vec::new();
+        let visit = |Envelope { from, message }, stored_ms| {
+            match message {
+                Message::Released(_) if from == link.cell.number => gone.extend(unmoved.drain(..)),
+                Message::Pack(pack) => {
+                    for run in &pack.runs {
+                        for (_, event) in run.events().unwrap_or_default() {
+                            let cause = causes.get(&cause_hash(event.id())).copied();
+                            if erased.covers(run.topic.as_str(), event.key(), stored_ms) {
+                                gone.extend(cause);
+                            } else {
+                                unmoved.extend(cause);
+                            }
+                        }
+                    }
+                }
+                _ => {}
+            }
+            None::<()>
+        };
+        link.search_with_times(Channel::Partition(*partition), offsets.clone(), visit).await?;
+    }
+    Ok(gone)
 }
 
 /// Gets the name of its topic with each lost event.
@@ -179,7 +229,7 @@ async fn search(
         None::<()>
     };
     link.search(channel, start..extent.end, visit_message).await?;
-    Ok(Searched { partition, end: extent.end, released })
+    Ok(Searched { partition, offsets: start..extent.end, released })
 }
 
 /// Follows the log while the handlers do their lost work again.

@@ -73,11 +73,11 @@ pub enum MoveMessage {
     Part { attempt: u64, number: u64, part: MovePart },
     /// Asks which part the receiver needs next.
     Probe { attempt: u64 },
-    /// The partitions belong to the receiver now.
+    /// The partitions belong to the receiver now. It tells itself so if it finds the mark of a sender that is gone.
     End(Release),
     /// From the receiver of an attempt that has stalled: does the move of these partitions still run?
     Inquiry { epochs: BTreeMap<u16, u32> },
-    /// From the receiver to itself: the sender no longer knows this attempt.
+    /// From the receiver to itself: the sender no longer knows this attempt, or is gone.
     GiveUp { attempt: u64 },
 }
 

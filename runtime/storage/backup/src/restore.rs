@@ -34,6 +34,8 @@ pub struct Restored {
     /// Its content before the retractions.
     pub summary: Summary,
     pub retracted: Retracted,
+    /// Its number, if the cluster is a cell.
+    pub cell: Option<u16>,
 }
 
 impl NewNode {
@@ -106,6 +108,7 @@ pub fn restore(
     let rows = manifest.rows().map(|name| directory.read_rows(number, name));
     let sizes = manifest.files().map(|it| it.n_bytes).chain(manifest.rows().map(|it| it.n_bytes));
     let files = manifest.files().map(|name| directory.read_events(number, name));
+    let cell = state.cell().map(|it| it.number);
     let retracted = new.fill(state, later, rows, files, sizes.sum(), progress)?;
-    Ok(Restored { time_ms: manifest.time_ms, summary: manifest.summary.clone(), retracted })
+    Ok(Restored { time_ms: manifest.time_ms, summary: manifest.summary.clone(), retracted, cell })
 }

@@ -339,7 +339,8 @@ fn emit_records(
     effects: &mut Vec<Effect>,
 ) {
     if let Some(reply) = Reply::parse(records) {
-        return state.apply_reply(group, reply, effects);
+        let event = records.events().flatten().next().expect("a reply has one event");
+        return state.apply_reply(group, reply, event.key_hash, effects);
     }
     state.charge_overdraft(group, records);
     let duplicates = if records.is_scheduled() {

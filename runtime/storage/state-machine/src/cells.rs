@@ -59,6 +59,11 @@ impl StateMachine {
         self.group_ids.get(SENDER_GROUP).map(|&group| self.floors_of(group)).unwrap_or_default()
     }
 
+    /// The requests that wait for the answer of another cell, or for the answer to their ticket.
+    pub fn n_awaited_requests(&self) -> usize {
+        self.requests.deadlines.due(u64::MAX).count()
+    }
+
     /// The ack floors of a group.
     pub fn floors_of(&self, group: GroupId) -> BTreeMap<TopicId, Offset> {
         let subscriptions = self.groups.get(&group).into_iter().flat_map(|it| &it.subscriptions);

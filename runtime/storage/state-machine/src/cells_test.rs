@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use tidings_types::answer::{Answer, IdHash};
-use tidings_types::cell::moves::Release;
+use tidings_types::cell::moves::{MoveRefused, Release};
 use tidings_types::cell::{
     Cell, CellConflict, CellSettings, Channel, ChannelCursor, LogPlace, Partitioner,
 };
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::cell_command::{CellCommand, Received, RecoveryReport};
@@ -15,8 +16,11 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{ReplyAddress, put_from_broker};
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::layout::reply::Reply;
+use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::TopicName;
-use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::ticket::Ticket;
 
 use crate::state::StateMachine;
 use crate::support_test::{GROUP, TOPIC, ack, apply, command, create_group, names, with_events};
@@ -142,6 +146,7 @@ fn the_answer_of_the_owner_returns_to_the_cell_that_was_asked() {
     apply(&mut asked, SectionKind::Records, &request(false));
     ack(&mut asked, 0, 1);
     assert_eq!(answer(&asked), None, "the ack of a foreign event is no answer");
+    assert_eq!(asked.n_awaited_requests(), 1);
 
     let mut owner = running(1);
     run(&mut owner, CellCommand::Receive(received(2, 1))).unwrap();
@@ -155,6 +160,48 @@ fn the_answer_of_the_owner_returns_to_the_cell_that_was_asked() {
     let delivered = Received { delivered_notes: vec![number], ..Received::default() };
     run(&mut owner, CellCommand::Receive(delivered)).unwrap();
     assert_eq!(owner.link().notes_after(0).count(), 0);
+}
+
+/// A cell in which the handler of [`KEY`] has answered a ticket of cell 2.
+fn with_ticket_answer() -> StateMachine {
+    let mut state = running(1);
+    apply(&mut state, SectionKind::Records, &request(false));
+    let position = TopicOffset::new(TOPIC, Offset::new(7));
+    let ticket = Ticket { position, identity: 1, cell: 2, deadline_ms: None };
+    let emitted = vec![Reply::ToTicket { ticket, json: "secret".into() }.section(KEY).unwrap()];
+    let epoch = GroupEpoch::FIRST;
+    let transaction =
+        Transaction { group: GROUP, topic: TOPIC, offset: Offset::ZERO, epoch, emitted };
+    apply(&mut state, SectionKind::Transaction, &transaction.encode());
+    state
+}
+
+#[test]
+fn an_erasure_drops_the_answer_to_a_ticket_that_waits_for_another_cell() {
+    let mut state = with_ticket_answer();
+    for (key, stays) in [(&b"other"[..], true), (KEY, false)] {
+        let scope = ErasureScope { keys: [KeyDigest::of(key)].into(), topics: None };
+        let through = state.applied();
+        let erase = Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false };
+        command(&mut state, erase).unwrap();
+        assert_eq!(state.encode().windows(6).any(|it| it == b"secret"), stays);
+    }
+}
+
+#[test]
+fn only_a_cell_without_partitions_retires_and_then_gets_neither_notes_nor_partitions() {
+    let mut state = with_ticket_answer();
+    let offer = state.offer_of(3, &[0].into()).unwrap();
+    assert!(run(&mut state, CellCommand::Retire { cell: 1 }).is_err());
+    for (cell, n_notes) in [(3, 1), (2, 0)] {
+        run(&mut state, CellCommand::Retire { cell }).unwrap();
+        assert_eq!(state.link().notes_after(0).count(), n_notes);
+    }
+    assert_eq!(state.offer_of(3, &[0].into()), Err(MoveRefused::Retired { cell: 3 }));
+
+    let mut empty = running(3);
+    run(&mut empty, CellCommand::Retire { cell: 3 }).unwrap();
+    assert_eq!(empty.translate_offer(&offer), Err(MoveRefused::Retired { cell: 3 }));
 }
 
 #[test]

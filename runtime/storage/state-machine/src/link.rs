@@ -1,6 +1,6 @@
 //! The replicated state of the link between a [cell](tidings_types::cell) and its broker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -34,6 +34,8 @@ pub struct LinkState {
     pub recovery: Option<Arc<Recovery>>,
     /// The result of the last recovery.
     pub last_recovery: Option<Arc<RecoveryReport>>,
+    /// The cells that have left for good, for which nothing waits. This cell can be among them.
+    pub retired: BTreeSet<u16>,
     pub(crate) cursors: BTreeMap<Channel, Arc<ChannelCursor>>,
     pub(crate) notes: Notes,
     pub(crate) moves: Moves,

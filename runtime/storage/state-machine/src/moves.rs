@@ -81,6 +81,8 @@ impl StateMachine {
             return Err(MoveRefused::NotReady { cell });
         } else if partitions.is_empty() {
             return Err(MoveRefused::NoPartitions);
+        } else if self.link.retired.contains(&to) {
+            return Err(MoveRefused::Retired { cell: to });
         } else if self.moves().outgoing.is_some() {
             return Err(MoveRefused::Busy { cell });
         }
@@ -127,10 +129,14 @@ impl StateMachine {
     ///
     /// # Errors
     /// If one of the two cells lacks something that the other has. A service that only this cell has would never get
-    /// the history, but that must not hold up frozen partitions.
+    /// the history, but that must not hold up frozen partitions. Also if this cell is retired.
     pub fn translate_offer(&self, offer: &Offer) -> Result<Translation, MoveRefused> {
+        let cell = self.cell_number();
+        if self.link.retired.contains(&cell) {
+            return Err(MoveRefused::Retired { cell });
+        }
         let own = self.move_catalog();
-        let translation = offer.catalog.translate(&own, self.cell_number())?;
+        let translation = offer.catalog.translate(&own, cell)?;
         if !offer.is_frozen {
             own.translate(&offer.catalog, offer.from)?;
             self.check_state_is_shared(&own)?;

@@ -29,7 +29,7 @@ const NUMBER_BITS: u32 = 20;
 pub struct OutgoingNote {
     pub to: Channel,
     pub note: Note,
-    /// The hash of the key of its request, or 0.
+    /// The hash of the key of its request, or 0. A ticket does not name that key, so its answer has the handler's key.
     key_hash: u64,
     /// The cluster time at which it was made.
     made_ms: u64,
@@ -81,8 +81,19 @@ impl Notes {
         let erased: Vec<_> = erased.map(|(number, it)| (number, OutgoingNote::clone(it))).collect();
         for (number, mut outgoing) in erased {
             self.remove(number);
-            outgoing.drop_answer();
-            self.insert(number, outgoing);
+            // It has nothing but its content, so its ticket expires.
+            if !matches!(outgoing.note, Note::TicketAnswer { .. }) {
+                outgoing.drop_answer();
+                self.insert(number, outgoing);
+            }
+        }
+    }
+
+    /// Drops the notes that nobody will confirm.
+    pub(crate) fn remove_all_to(&mut self, channel: Channel) {
+        let notes = self.after(0).filter(|(_, it)| it.to == channel);
+        for number in notes.map(|(number, _)| number).collect::<Vec<_>>() {
+            self.remove(number);
         }
     }
 

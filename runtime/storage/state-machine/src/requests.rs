@@ -198,8 +198,14 @@ impl StateMachine {
         }
     }
 
-    /// Applies what a handler of this group says about a request.
-    pub(crate) fn apply_reply(&mut self, group: GroupId, reply: Reply, effects: &mut Vec<Effect>) {
+    /// Applies what a handler of this group says about a request. `key_hash` is that of the key of the handler.
+    pub(crate) fn apply_reply(
+        &mut self,
+        group: GroupId,
+        reply: Reply,
+        key_hash: u64,
+        effects: &mut Vec<Effect>,
+    ) {
         // After a seek, a handler gets its request again. The first outcome stays, also if it is a ticket.
         let own = self.requests.get(reply.position());
         let own = own.filter(|it| it.group == group && it.stage == Stage::Unsettled);
@@ -225,7 +231,8 @@ impl StateMachine {
                     }
                     TicketState::Answered => return,
                     TicketState::InCell(cell) => {
-                        return self.forward_ticket_answer(cell, group, ticket, &json, effects);
+                        return self
+                            .forward_ticket_answer(cell, group, ticket, &json, key_hash, effects);
                     }
                     TicketState::Expired => MissedTicket::Expired,
                     TicketState::Unknown => MissedTicket::Unknown,

@@ -274,7 +274,7 @@ fn a_reply_after_a_seek_does_not_take_the_place_of_the_answer_to_a_ticket() {
     let mut state = with_request();
     defer(&mut state, 9);
     let position = ticket(9).position;
-    state.apply_reply(GROUP, Reply::Now { position, json: "1".into() }, &mut Vec::new());
+    state.apply_reply(GROUP, Reply::Now { position, json: "1".into() }, 0, &mut Vec::new());
     assert_eq!(answer(&state, "web", 1, "a"), None);
     succeed(&mut state, NAMED, 0, &to_ticket(ticket(9), "2"));
     assert_eq!(answer(&state, "web", 1, "a"), replied("2"));

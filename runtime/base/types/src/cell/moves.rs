@@ -219,4 +219,6 @@ pub enum MoveRefused {
     /// It refuses a change of a service's topics.
     #[error("partitions are being handed over to or from this cell; try again in a few seconds")]
     HandingOver,
+    #[error("cell {cell} is retired; give a new cell another number")]
+    Retired { cell: u16 },
 }

@@ -39,6 +39,8 @@ pub enum CellCommand {
     Recovered(RecoveryReport),
     /// Moves partitions to or from this cell.
     Move(Box<MoveCommand>),
+    /// Records that a cell, which may be this one, has left the set of cells for good.
+    Retire { cell: u16 },
 }
 
 impl From<MoveCommand> for CellCommand {
@@ -56,7 +58,8 @@ impl CellCommand {
             | Self::Admit
             | Self::Sent(_)
             | Self::Confirm { .. }
-            | Self::Recovered(_) => &mut [],
+            | Self::Recovered(_)
+            | Self::Retire { .. } => &mut [],
         }
     }
 }

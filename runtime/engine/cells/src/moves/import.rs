@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use tidings_state_machine::{Incoming, IncomingPhase, StateMachine};
 use tidings_types::cell::Channel;
 use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer, Release};
@@ -18,7 +19,7 @@ use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
 use tokio::time::sleep;
 use tracing::info;
 
-use crate::link::{Link, RETRY_PAUSE};
+use crate::link::{Link, LinkError, RETRY_PAUSE};
 use crate::moves::arrivals::Arrivals;
 use crate::moves::common::{MoveError, Pages, call, post, run as run_command};
 use crate::receiving::{Reading, follow};
@@ -29,6 +30,61 @@ use crate::wire::{Envelope, Message, MoveMessage, MovePart, MoveReply};
 const INQUIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The same after an inquiry without an answer. The broker keeps each of them for a cell that is down.
 const INQUIRY_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// How a move to this cell has ended without its sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImportEnd {
+    /// This cell deletes its copy. If the sender returns with its log, it begins a new attempt.
+    Dropped,
+    /// The sender had released the partitions, so they belong to this cell.
+    TakenOver,
+}
+
+/// Ends the move to this cell without its sender `from`, which may be gone for good. No partition gets a second owner
+/// if the sender returns. If this cell has all parts, it reads the channels of the partitions, which can take long.
+///
+/// # Errors
+/// If there is no such move, this cell has yet to read its channel of moves, or the broker does not answer.
+pub async fn end_import(link: &Link, from: u16) -> Result<ImportEnd, MoveError> {
+    let cell = link.cell.number;
+    if !*link.has_read_moves.borrow() {
+        return Err(MoveRefused::NotReady { cell }.into());
+    }
+    link.host.catch_up().await?;
+    let incoming = link.read(|state| state.moves().incoming.clone()).await?;
+    let incoming =
+        incoming.filter(|it| it.from == from).ok_or(MoveRefused::NoMove { cell: from })?;
+    let release = match incoming.phase {
+        IncomingPhase::Copying | IncomingPhase::Prepared => None,
+        IncomingPhase::Complete => find_release(link, &incoming).await?,
+        IncomingPhase::Unpacking => return Ok(ImportEnd::TakenOver),
+    };
+    // It goes through the channel, where a restore finds it again.
+    let message =
+        release.map_or(MoveMessage::GiveUp { attempt: incoming.attempt }, MoveMessage::End);
+    call(link, cell, message).await?;
+    let coming = link.read(move |state| state.coming_epochs(&incoming.epochs)).await?;
+    Ok(if coming.is_empty() { ImportEnd::TakenOver } else { ImportEnd::Dropped })
+}
+
+/// The mark with which the sender has released the partitions. One is enough, as it is for a restore of the sender.
+async fn find_release(link: &Link, incoming: &Incoming) -> Result<Option<Release>, LinkError> {
+    let search = |partition| async move {
+        let channel = Channel::Partition(partition);
+        let extent = link.broker.extent(channel).await?;
+        let mark = |Envelope { from, message }| match message {
+            Message::Released(release)
+                if release.to == link.cell.number && incoming.is_ended_by(from, &release) =>
+            {
+                Some(release)
+            }
+            _ => None,
+        };
+        link.search(channel, extent.oldest..extent.end, mark).await
+    };
+    let searches: Vec<_> = incoming.epochs.keys().copied().map(search).collect();
+    Ok(try_join_all(searches).await?.into_iter().flatten().next())
+}
 
 /// Reads the channel, unpacks released partitions, and gives up the attempts that have ended. It never returns.
 pub(crate) async fn run(link: &Link) {
@@ -241,7 +297,11 @@ impl Reception<'_> {
 
     async fn end(self, release: &Release) -> Result<MoveReply, MoveError> {
         let Self { link, from, .. } = self;
-        if self.incoming().await?.is_some_and(|it| it.is_ended_by(from, release)) {
+        let incoming = link.read(|state| state.moves().incoming.clone()).await?;
+        // This cell passes on the mark of a sender that is gone.
+        let from =
+            incoming.as_ref().filter(|_| from == link.cell.number).map_or(from, |it| it.from);
+        if incoming.is_some_and(|it| it.is_ended_by(from, release)) {
             run_command(link, MoveCommand::EndImport { from, release: release.clone() }).await?;
             info!(from, n_partitions = release.epochs.len(), "partitions have moved to this cell");
             return Ok(MoveReply::Done);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::cell::moves::Release;
+use tidings_types::cell::moves::{MoveRefused, Release};
 use tidings_types::cell::{CELLS_MAX, CellSettings, Channel, LogPlace, SENDER_GROUP};
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::EventTiming;
@@ -48,8 +48,23 @@ pub(super) fn apply(
         CellCommand::Confirm { released, ends } => confirm(state, released, ends, effects),
         CellCommand::Recovered(report) => end_recovery(state, report, effects),
         CellCommand::Move(command) => moves::apply(state, *command, place, effects)?,
+        CellCommand::Retire { cell } => retire(state, cell)?,
     }
     Ok(CommandReply::Done)
+}
+
+/// A retired cell still sends its events, so one that is published to it too late is not lost.
+fn retire(state: &mut StateMachine, cell: u16) -> Result<(), Refused> {
+    let ownership = state.ownership().expect("checked by the caller");
+    if !(1..=CELLS_MAX).contains(&cell) {
+        return Err(Refused::Malformed);
+    } else if cell != ownership.cell.number {
+        state.link.notes.remove_all_to(Channel::Cell(cell));
+    } else if ownership.tenures().any(|(_, it)| it.role != Role::Foreign) {
+        return Err(MoveRefused::Busy { cell }.into());
+    }
+    state.link.retired.insert(cell);
+    Ok(())
 }
 
 /// Records the cell, and shares the topics of these settings. A topic stays shared for good.

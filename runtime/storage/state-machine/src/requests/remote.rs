@@ -194,6 +194,7 @@ impl StateMachine {
         group: GroupId,
         Ticket { position, identity, deadline_ms, .. }: Ticket,
         json: &str,
+        key_hash: u64,
         effects: &mut Vec<Effect>,
     ) {
         let Some(name) = self.groups.get(&group).map(|it| it.name.clone()) else { return };
@@ -202,7 +203,7 @@ impl StateMachine {
         }
         let json = json.to_owned();
         let note = Note::TicketAnswer { position, identity, deadline_ms, group: name, json };
-        self.send_note(Channel::Cell(cell), note, 0, effects);
+        self.send_note(Channel::Cell(cell), note, key_hash, effects);
     }
 
     pub(crate) fn apply_note(&mut self, note: Note, effects: &mut Vec<Effect>) {
@@ -222,7 +223,7 @@ impl StateMachine {
                 let Some(&group) = self.group_ids.get(&group) else { return };
                 let cell = self.cell().map_or(0, |it| it.number);
                 let ticket = Ticket { position, identity, cell, deadline_ms };
-                self.apply_reply(group, Reply::ToTicket { ticket, json: json.into() }, effects);
+                self.apply_reply(group, Reply::ToTicket { ticket, json: json.into() }, 0, effects);
             }
             Note::Watch { position, identity, cell, request } => {
                 let watched = self.requests.get(position).filter(|it| it.identity == identity);
