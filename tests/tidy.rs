@@ -116,7 +116,8 @@ const SERVER_CRATES: &str = "tidings-log tidings-store tidings-state-machine tid
 const THIN_CRATES_MAX: usize = 190;
 
 /// Commands that delete data, skip events, or deliver settled events again.
-const DESTRUCTIVE: [&str; 13] = [
+const DESTRUCTIVE: [&str; 14] = [
+    "cell retire",
     "dead discard",
     "down --wipe",
     "event cancel",

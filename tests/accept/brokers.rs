@@ -11,6 +11,7 @@ mod server;
 mod any_cell;
 mod bank;
 mod bridges;
+mod cell_operations;
 mod cells;
 mod channels;
 mod erase;

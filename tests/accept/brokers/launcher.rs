@@ -1,5 +1,7 @@
 //! Starts cells, and the bridges of a project, with `tidings up`.
 
+use std::fs;
+
 use serde_json::Value;
 
 use crate::brokers::route::{PATIENCE, bridge};
@@ -125,6 +127,52 @@ fn a_running_cluster_becomes_the_first_cell_and_gets_a_second_one() {
     );
     cells.run("down --wipe");
     assert!(!cells.folder.join(".tidings/cluster").exists());
+}
+
+/// The steps are those of the book.
+#[test]
+#[ignore = "broker"]
+fn cells_of_up_are_restored_and_retired() {
+    let broker = Broker::own(Kind::Nats, "");
+    let cells = Cluster::new(&[RELAXED]);
+    let _down = Down(&cells);
+    let rename =
+        |from: &str, to: &str| fs::rename(cells.folder.join(from), cells.folder.join(to)).unwrap();
+    let n_events = |cell: u16| {
+        let events = cells.try_list(&format!("tail t --from start --no-follow --cell {cell}"));
+        events.map_or(0, |events| events.len())
+    };
+    cells.run(&format!(
+        "up --port 0 -n 1 --cells 3 --founders 1 --broker {} --topics t",
+        broker.url
+    ));
+    cells.run("backup one --cell 1");
+    cells.run("backup two --cell 2");
+    eventually(PATIENCE, || cells.try_run("cell move --to 2 --partitions 0-23"));
+    cells.run("publish t 1 --type a.v1 --key k --cell 1");
+    becomes(PATIENCE, 1, || n_events(2));
+
+    assert_contains(&cells.command("cell retire 1").error(), "needs cell 1");
+    eventually(PATIENCE, || cells.try_run("cell retire 3"));
+    assert_eq!(running(&cells, ""), [1, 2]);
+    cells.run("down --cell 3 --wipe");
+
+    cells.run("down --cell 2");
+    rename(".tidings/cluster/cell-2", "lost-2");
+    let told = cells.printed("backup restore two --data .tidings/cluster/cell-2");
+    assert_contains(&told, "As cell 2, it gets the later events");
+    assert!(!cells.command("up").exits_with(0).stderr.contains("no partitions yet"));
+    becomes(PATIENCE, 1, || n_events(2));
+
+    cells.run("down");
+    rename(".tidings", "lost");
+    cells.run("backup restore one --data .tidings");
+    fs::create_dir(cells.folder.join(".tidings/cluster")).unwrap();
+    rename("lost/cluster/cell-2", ".tidings/cluster/cell-2");
+    cells.run("up --port 0 -n 1");
+    assert_eq!(running(&cells, ""), [1, 2]);
+    cells.run("publish t 2 --type a.v1 --key k --cell 1");
+    becomes(PATIENCE, 2, || n_events(2));
 }
 
 /// The program has no client of a broker, and its node must not stay down.

@@ -1,11 +1,12 @@
 //! A cell or its broker goes back to older data, and no event counts twice or is lost.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::brokers::cells::{
     assert_both_have, assert_has, keys, mark, publish, status_becomes, two_cells,
 };
 use crate::brokers::moves::{assert_all_read, first_and_empty_cell};
+use crate::brokers::route::PATIENCE;
 use crate::brokers::server::{Broker, Kind};
 use crate::harness::*;
 
@@ -116,4 +117,28 @@ fn a_cell_whose_backup_is_older_than_a_move_to_it_gets_the_partitions_again() {
     two.partitions_become(json!([1, 3, 5]));
     publish(&one, 15..20);
     assert_both_have(&broker, [&one, &two], 0..20);
+}
+
+/// After the backup, two keys pass a number on. Then one of them moves away, and the other one is erased.
+#[test]
+#[ignore = "broker"]
+fn the_events_of_moved_and_of_erased_keys_are_not_reported_as_missing() {
+    let (broker, [mut one, two]) = first_and_empty_cell(Kind::chosen_with_log());
+    let [erased, moved] = [1, 2].map(|cell| broker.keys_of(cell).remove(0));
+    one.back_up();
+    for payer in [&erased, &moved] {
+        let mut passed = mark(payer, 7);
+        passed["data"]["pass_to"] = json!(["payee"]);
+        one.post_events("marks", [passed]).unwrap();
+    }
+    becomes(PATIENCE, json!([7, 7]), || two.state_of("marks", "payee"));
+    one.run("cell move --to 2 --partitions 1,3,5");
+    one.run(&format!("erase --key {erased}"));
+    one.command("backup export").arg(one.folder.join("backups")).text();
+
+    one.restore_backup();
+    one.start(broker.cell_command(&one, "marks", "1/1"));
+    let report = || one.json("/v1/status")["cell"]["last_recovery"].take();
+    wait_until(PATIENCE, || report() != Value::Null);
+    assert_eq!(report()["missing"], 0);
 }

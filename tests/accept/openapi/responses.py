@@ -182,6 +182,7 @@ call("explainCode", code="T0122")
 call("listCells", status=404)
 call("movePartitions", {"to": 2, "partitions": [0]}, 404)
 call("abortMoves", {}, 404)
+call("retireCell", {"cell": 2}, 404)
 for operation_id in sorted(uncalled):
     method, _, operation = operations[operation_id]
     if method == "GET" and not any(parameter["required"] for parameter in operation["parameters"]):

@@ -45,6 +45,8 @@ open_enum! {
         Failing = "failing",
         /// An operator has paused its link, so it neither sends nor reads.
         Paused = "paused",
+        /// It has left the other cells for good, and is to be stopped.
+        Retired = "retired",
     }
 }
 
@@ -129,6 +131,31 @@ open_enum! {
         /// An operator has given it up.
         Aborted = "aborted",
     }
+}
+
+/// The cell to retire.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RetireRequest {
+    pub cell: u16,
+    /// Also if it does not answer. All that only this cell has is then lost, such as its unsent events.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub force: bool,
+    /// Only checks, and changes nothing.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub dry_run: bool,
+}
+
+/// A cell that is retired, or could be.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct RetirementInfo {
+    pub cell: u16,
+    pub dry_run: bool,
+    /// What ends with the cell, and which cells do not know of its end yet, each as a sentence.
+    pub notes: Vec<String>,
 }
 
 /// Numbers in ascending order as ranges, such as `3,5-8`.

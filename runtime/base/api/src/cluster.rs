@@ -188,6 +188,7 @@ open_enum! {
         DividedState = "divided_state",
         CellLag = "cell_lag",
         CellRecovering = "cell_recovering",
+        CellRetired = "cell_retired",
         RecoveryDiffers = "recovery_differs",
         MoveWaiting = "move_waiting",
         WipeOverdue = "wipe_overdue",

@@ -199,6 +199,8 @@ codes! {
         "the change may have been made; `tidings cell ls` shows the cells, and `tidings credential audit` their changes";
     CELLS_NOT_ERASED = "T0362" 409 SameRequest "erasure has not covered all cells"
         "the other cells have erased the keys; repeat the erasure when `tidings cell ls` shows all cells running";
+    CELLS_NOT_CHANGED = "T0363" 409 SameRequest "change has not covered all cells"
+        "the other cells have made the change; repeat it when `tidings cell ls` shows all cells running";
 }
 
 #[cfg(test)]

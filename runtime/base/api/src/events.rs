@@ -443,6 +443,8 @@ open_enum! {
         Unknown = "unknown",
         /// It was cancelled. The log knows that of the latest cancellations of a group.
         Cancelled = "cancelled",
+        /// No successful attempt is remembered, and its key belongs to another cell, which knows its outcome.
+        OtherCell = "other_cell",
     }
 }
 

@@ -24,6 +24,9 @@ pub struct GroupInfo {
     pub is_failing: bool,
     /// Why the group is paused, restarting or stopped.
     pub reason: Option<String>,
+    /// In the response to a pause or a resumption, the cells that it has covered. Absent if the cluster is no cell.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cells: Vec<u16>,
     /// The cause of a pause.
     pub paused_by: Option<PausedBy>,
     /// When the group was paused, stopped or began to fail, RFC 3339.
@@ -286,6 +289,19 @@ pub struct SeekInfo {
     pub discards_dead_letters: u64,
     /// Only computed; nothing was changed.
     pub dry_run: bool,
+    /// The one cell that it has covered. Absent if the cluster is no cell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cell: Option<u16>,
+}
+
+/// Where a group is paused or resumed.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PauseRequest {
+    /// Only in the asked cell.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub this_cell: bool,
 }
 
 /// The new position of a group on a topic.

@@ -109,10 +109,10 @@ routes! {
         ChangeGroup(group) = PUT "/v1/groups/{group}" for GroupOwner, body GroupLimits => 200, json GroupInfo;
         /// Remove a group with its positions and dead letters.
         RemoveGroup(group) = DELETE "/v1/groups/{group}" for GroupOwner, query RemoveGroupQuery => 200, json GroupInfo;
-        /// Stop delivery to a group.
-        PauseGroup(group) = POST "/v1/groups/{group}/pause" for GroupOwner, body Empty => 200, json GroupInfo;
-        /// Resume delivery to a group.
-        ResumeGroup(group) = POST "/v1/groups/{group}/resume" for GroupOwner, body Empty => 200, json GroupInfo;
+        /// Stop delivery to a group, in all cells.
+        PauseGroup(group) = POST "/v1/groups/{group}/pause" for GroupOwner, body PauseRequest => 200, json GroupInfo;
+        /// Resume delivery to a group, in all cells.
+        ResumeGroup(group) = POST "/v1/groups/{group}/resume" for GroupOwner, body PauseRequest => 200, json GroupInfo;
         /// Move the position of a group on a topic.
         Seek(group) = POST "/v1/groups/{group}/seek" for GroupOwner, body SeekRequest => 200, json SeekInfo;
         /// Make a group stop reading a topic, or a pattern such as `orders.*`, that none of its members handles.
@@ -234,7 +234,7 @@ routes! {
         /// publish to the topic, or to read it in that group.
         RegisterSchema(topic, r#type) = PUT "/v1/topics/{topic}/schemas/{type}" for Credential,
             query RegisterQuery, body JsonSchema => 200, json RegistrationInfo;
-        /// Remove schemas of an event type.
+        /// Remove schemas of an event type, in all cells.
         RemoveSchemas(topic, r#type) = DELETE "/v1/topics/{topic}/schemas/{type}" for TopicOwner,
             query RemoveSchemasQuery => 200, json RemovedSchemasInfo;
         /// Get the AsyncAPI 3 document of the topics, types and groups.
@@ -270,8 +270,12 @@ routes! {
         /// Move partitions to a cell. While the status is 202, repeat the request: that shows the progress, and begins
         /// the move of the next cell. Repeating it is harmless.
         MovePartitions() = POST "/v1/cells/moves" for Admin, body MoveRequest => 200 | 202, json MovesInfo;
-        /// Abort the moves of all cells, and list them. A move whose hand-over has begun refuses that.
+        /// Abort the moves of all cells, and list them. A move whose hand-over has begun refuses that. If the
+        /// sender of a move does not answer, its receiver ends the move.
         AbortMoves() = POST "/v1/cells/moves/abort" for Admin, body Empty => 200, json Vec<MoveInfo>;
+        /// Retire a cell that owns no partition and has nothing left, so that no other cell waits for it. Repeating it is
+        /// harmless.
+        RetireCell() = POST "/v1/cells/retire" for Admin, body RetireRequest => 200, json RetirementInfo;
     }
     "tests" {
         /// Skip time, and wait until the events that become due are settled. Only a node of `tidings serve --test`
@@ -330,6 +334,6 @@ mod tests {
     #[test]
     fn a_post_is_a_read_only_if_its_route_says_so() {
         assert!(ReadEntries::request("mail", &EntriesRequest::default()).is_read());
-        assert!(!PauseGroup::request("mail", &Empty {}).is_read());
+        assert!(!PauseGroup::request("mail", &PauseRequest::default()).is_read());
     }
 }

@@ -71,6 +71,9 @@ pub struct JsonSchema(pub Box<RawValue>);
 pub struct RegisterQuery {
     /// The schema describes the events that this group can decode.
     pub group: Option<String>,
+    /// Registers it in all cells. A service leaves this out, so that it can start while another cell is down.
+    #[serde(default)]
+    pub all_cells: bool,
 }
 
 /// The result of registering a schema.
@@ -84,6 +87,9 @@ pub struct RegistrationInfo {
     /// The parts of the schema that are not checked, or that may refuse later events. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The cells in which it was registered. Absent if the cluster is no cell.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cells: Vec<u16>,
 }
 
 /// Selects among the schemas of an event type.
@@ -96,13 +102,16 @@ pub struct RemoveSchemasQuery {
     /// Each owner keeps its newest version.
     #[serde(default)]
     pub keep_newest: bool,
+    /// Only in the asked cell.
+    #[serde(default)]
+    pub this_cell: bool,
 }
 
 /// The result of a removal of schemas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemovedSchemasInfo {
-    /// The number of removed versions.
+    /// The number of removed versions, of all cells together.
     pub removed: u32,
 }
 

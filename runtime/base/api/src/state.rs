@@ -153,6 +153,9 @@ pub struct ResetInfo {
     pub topics: Vec<ResetTopicInfo>,
     /// Only computed; nothing was changed.
     pub dry_run: bool,
+    /// The one cell that it has covered. Absent if the cluster is no cell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cell: Option<u16>,
 }
 
 /// The events of one topic from which a reset builds the state.

@@ -33,6 +33,8 @@ pub(crate) struct LinkView {
 pub(crate) struct Holdings {
     pub(crate) partitions: Vec<u16>,
     pub(crate) moves: Vec<MoveInfo>,
+    /// Whether it has a move, or still deletes the data of one.
+    pub(crate) is_moving: bool,
 }
 
 /// What the replicated state knows about a cell.
@@ -41,6 +43,7 @@ pub(crate) struct CellFacts {
     pub(crate) state: CellState,
     partitions: Vec<u16>,
     moves: Vec<MoveInfo>,
+    is_moving: bool,
     pub(crate) last_recovery: Option<Arc<RecoveryReport>>,
 }
 
@@ -67,16 +70,19 @@ impl CellFacts {
         let tenures = state.ownership()?.tenures();
         let owned = tenures
             .filter(|(_, it)| matches!(it.role, Role::Arriving | Role::Owned | Role::Frozen));
+        let number = state.cell()?.number;
         Some(Self {
             settings: state.cell_settings()?,
             state: match &link.recovery {
+                _ if link.retired.contains(&number) => CellState::Retired,
                 Some(recovery) if recovery.ends.is_none() => CellState::Searching,
                 Some(_) => CellState::Recovering,
                 None if link.is_admitted => CellState::Running,
                 None => CellState::Joining,
             },
             partitions: owned.map(|(partition, _)| partition).collect(),
-            moves: moves_of(state, state.cell()?.number),
+            moves: moves_of(state, number),
+            is_moving: state.check_no_move().is_err(),
             last_recovery: link.last_recovery.clone(),
         })
     }
@@ -91,7 +97,7 @@ impl CellFacts {
             MoveInfo { waits_for, ..info.clone() }
         };
         let moves = self.moves.iter().map(with_obstacle).collect();
-        Holdings { partitions: self.partitions.clone(), moves }
+        Holdings { partitions: self.partitions.clone(), moves, is_moving: self.is_moving }
     }
 
     /// Adds the backlogs that the leader, the group of the sender and the merged bridges know of.
@@ -111,7 +117,7 @@ impl CellFacts {
             Some(BridgeState::Failing) => CellState::Failing,
             _ => self.state.clone(),
         };
-        let Holdings { partitions, moves } = self.holdings(link);
+        let Holdings { partitions, moves, .. } = self.holdings(link);
         CellInfo {
             number,
             state,

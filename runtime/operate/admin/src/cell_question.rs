@@ -12,6 +12,7 @@ use tidings_types::cell::{Channel, ForeignKey};
 use tidings_types::effect::Refused;
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName};
 use tidings_types::retry::RetryClass;
+use tidings_types::schema::RegisteredSchema;
 
 use crate::admin::Admin;
 use crate::error::{FindError, StateError};
@@ -46,17 +47,54 @@ pub(crate) enum CellQuestion {
     Erase(Box<EraseRequest>),
     /// The answer is `true` once the broker has all events that the cell has stored.
     Flush,
+    /// The answer is `true` once the other cells have the answers that the cell has given to their tickets.
+    FlushTicketAnswers,
     PendingErasures(Option<u64>),
     Holdings,
     Move(MoveOrder),
+    Change(Change),
+    /// Asks the cell whether it could be retired.
+    CheckRetirement,
+    /// Tells a cell that the cell with this number is retired.
+    Retire(u16),
 }
 
-/// What the cell that has some partitions is to do with them.
+/// A change that an operator makes in all cells.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Change {
+    SetPaused {
+        group: GroupName,
+        is_paused: bool,
+    },
+    RegisterSchema {
+        topic: TopicName,
+        schema: RegisteredSchema,
+        credential: Option<CredentialName>,
+    },
+    RemoveSchemas {
+        topic: TopicName,
+        event_type: String,
+        owner: Option<String>,
+        keeps_newest: bool,
+    },
+}
+
+/// What one cell of a move is to do.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum MoveOrder {
-    Plan { to: u16, choice: Choice },
-    Start { to: u16, choice: Choice },
+    Plan {
+        to: u16,
+        choice: Choice,
+    },
+    Start {
+        to: u16,
+        choice: Choice,
+    },
     Abort,
+    /// For the receiver of a move whose sender does not answer.
+    EndImport {
+        from: u16,
+    },
 }
 
 /// A question, with the record of the operator's request if it is a change.
@@ -137,6 +175,8 @@ impl CellQuestion {
             Self::SetState { .. } | Self::RemoveState { .. } | Self::RunSchedule(_) => {
                 CellCall::once(channel)
             }
+            // A late repeat would undo the next change.
+            Self::Change(_) => CellCall::once(channel),
             Self::Move(MoveOrder::Plan { .. }) => {
                 CellCall { within: MOVE_TIMEOUT, ..CellCall::repeatable(channel) }
             }
@@ -148,6 +188,11 @@ impl CellQuestion {
 }
 
 impl Admin {
+    /// The number of this cell. `None` if the cluster is no cell.
+    pub(crate) fn number_if_cell(&self) -> Option<u16> {
+        Some(self.node.cell_number()).filter(|&number| number > 0)
+    }
+
     pub(crate) async fn ask_cell<T: DeserializeOwned>(
         &self,
         channel: Channel,

@@ -1,8 +1,12 @@
-//! Cells: the status of all of them, the moves of partitions, and the answers to the admins of other cells.
+//! Cells: the status of all of them, moves, changes in all cells, retirements, and the answers to other cells.
 
 // In reading order; each module uses only the modules above it.
 mod status;
 
 mod moves;
+
+pub(crate) mod changes;
+
+mod retirement;
 
 mod answers;

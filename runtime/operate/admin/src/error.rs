@@ -51,6 +51,9 @@ pub enum FindError {
     /// Another cell did not answer.
     #[error(transparent)]
     Cell(#[from] CellError),
+    /// `failures` names the cells. The other cells have made the change.
+    #[error("the change has not covered all cells: {failures}")]
+    Cells { failures: String },
 }
 
 impl FindError {
@@ -64,6 +67,7 @@ impl FindError {
             Self::Read(read) => read.retry(),
             Self::Command(command) => command.retry(),
             Self::Cell(cell) => cell.retry(),
+            Self::Cells { .. } => RetryClass::SameRequest,
         }
     }
 }
@@ -136,6 +140,32 @@ impl MoveError {
             | Self::Unowned { .. }
             | Self::Unavailable { .. } => RetryClass::SameRequest,
             Self::Invalid { .. } | Self::Refused(_) => RetryClass::Never,
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
+/// A cell was not retired.
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
+pub enum RetireError {
+    /// `reasons` says all that it still has or does.
+    #[error("cell {cell} is still needed: {reasons}")]
+    Needed { cell: u16, reasons: String },
+    #[error(
+        "cell {cell} does not answer, so it may still have unsent events or other data; start it, or add --force if \
+         it is gone for good"
+    )]
+    Silent { cell: u16 },
+    /// The cell does not exist, another cell does not answer, or a command failed.
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl RetireError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::Needed { .. } | Self::Silent { .. } => RetryClass::Never,
             Self::Find(find) => find.retry(),
         }
     }

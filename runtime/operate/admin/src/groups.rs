@@ -85,7 +85,11 @@ impl Admin {
         self.set_paused(group, false).await
     }
 
-    async fn set_paused(&self, name: &GroupName, is_paused: bool) -> Result<GroupInfo, FindError> {
+    pub(crate) async fn set_paused(
+        &self,
+        name: &GroupName,
+        is_paused: bool,
+    ) -> Result<GroupInfo, FindError> {
         let group = self.find_group(name).await?.id;
         self.node.run(Command::SetPaused { group, is_paused }).await?;
         self.group(name).await

@@ -44,6 +44,7 @@ mod view;
 
 pub use admin::{Admin, NodeInternals};
 pub use cell_question::ScheduledSelection;
+pub use cells::changes::CellScope;
 pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
 pub use dead_letters::list::DeadLetterPage;
 pub use dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};

@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::http::Uri;
 use serde::de::DeserializeOwned;
 use tidings_actors::publish::RawPublisher;
-use tidings_admin::Admin;
+use tidings_admin::{Admin, CellScope};
 use tidings_api::routes::Route;
 use tidings_api::{AuditRecord, Endpoint, HasBody};
 use tidings_node::handle::NodeHandle;
@@ -207,6 +207,11 @@ impl<E> Incoming<E> {
     /// The record of an operator's change, for the audit topics of the other cells that carry it out.
     fn audit(&self) -> Option<AuditRecord> {
         self.http.extensions().get().cloned()
+    }
+
+    /// The scope of a change that covers all cells.
+    fn all_cells(&self) -> CellScope {
+        CellScope::AllCells(self.audit().map(Box::new))
     }
 
     fn caller(&self) -> Caller {

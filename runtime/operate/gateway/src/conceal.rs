@@ -51,6 +51,7 @@ no_data! {
     RemovedSchemasInfo,
     ResetInfo,
     RestartInfo,
+    RetirementInfo,
     RetryInfo,
     SeekInfo,
     StateEditInfo,

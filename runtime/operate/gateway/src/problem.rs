@@ -9,7 +9,7 @@ use tidings_actors::service::asks::BadAsk;
 use tidings_actors::service::steps::StepLogError;
 use tidings_admin::error::{
     EditError, EraseError, FindError, ForgetError, MembershipError, MoveError, RemoveError,
-    SeekError, StateError,
+    RetireError, SeekError, StateError,
 };
 use tidings_api::error_codes::{self, ErrorCode};
 use tidings_core::error::PublishError;
@@ -295,6 +295,17 @@ impl From<&MoveError> for Problem {
     }
 }
 
+impl From<&RetireError> for Problem {
+    fn from(error: &RetireError) -> Self {
+        match error {
+            RetireError::Needed { .. } | RetireError::Silent { .. } => {
+                Self::new(error_codes::COMMAND_REFUSED, error.to_string())
+            }
+            RetireError::Find(find) => find.into(),
+        }
+    }
+}
+
 impl From<&EditError> for Problem {
     fn from(error: &EditError) -> Self {
         match error {
@@ -337,6 +348,7 @@ impl From<&FindError> for Problem {
                 Self::new(error_codes::CELL_OUTCOME_UNKNOWN, cell.to_string())
             }
             FindError::Cell(cell) => Self::new(error_codes::CELL_UNAVAILABLE, cell.to_string()),
+            FindError::Cells { .. } => Self::new(error_codes::CELLS_NOT_CHANGED, error.to_string()),
         }
     }
 }
@@ -386,6 +398,7 @@ owned!(
     ForgetError,
     LeaseError,
     RemoveError,
+    RetireError,
     SeekError,
     StateError,
     MembershipError,

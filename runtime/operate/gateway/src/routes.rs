@@ -140,6 +140,7 @@ handlers! {
     ListCells: Leader, cells::list;
     MovePartitions: Leader, cells::move_partitions;
     AbortMoves: Leader, cells::abort;
+    RetireCell: Leader, cells::retire;
     AdvanceTime: AnyNode, test_mode::advance;
     Livez: AnyNode, probes::live;
     Startupz: AnyNode, probes::live;

@@ -28,6 +28,11 @@ const RESULTS = {
     isPassive: true,
     help: 'No attempt is remembered, and the service has no handler for this type now.',
   },
+  other_cell: {
+    text: 'left to another cell',
+    isPassive: true,
+    help: 'Its key belongs to another cell, which knows what has become of it.',
+  },
   handled: { text: 'handled' },
 };
 

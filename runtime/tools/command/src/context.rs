@@ -184,10 +184,15 @@ impl Context {
             .on_switch(move |error, url| output.hint(&format!("{error}; asked {url} instead")))
     }
 
+    /// Whether the flags or the settings say which nodes to ask. Otherwise commands ask those of `tidings up`.
+    pub fn has_server(&self) -> Result<bool, CliError> {
+        let loaded = self.load()?;
+        Ok(SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default))
+    }
+
     /// The cluster that `tidings up` started here, if client commands talk to it.
     pub fn own_cluster(&self) -> Option<Cluster> {
-        let loaded = self.load().ok()?;
-        let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);
+        let is_configured = self.has_server().ok()?;
         let dir = self.cluster_dir(Path::new(DEFAULT_DIR)).ok()?;
         if is_configured { None } else { Cluster::open(&dir).ok()? }
     }

@@ -1,5 +1,6 @@
 //! What makes a cluster on this machine one of several cells.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,9 @@ pub struct CellFlags {
     pub n_founders: u16,
     pub broker: Option<String>,
     pub topics: Option<String>,
+    /// The numbers of the retired cells, which do not start again.
+    #[serde(default)]
+    pub retired: BTreeSet<u16>,
 }
 
 /// A setting that a flag of `tidings up` gives to the nodes of a cell.

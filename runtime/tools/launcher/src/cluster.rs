@@ -151,6 +151,14 @@ impl Cluster {
         self.write_file()
     }
 
+    /// Records that the cell with this number must not start again.
+    pub fn retire_cell(&mut self, number: u16) -> Result<(), LaunchError> {
+        if let Some(cell) = &mut self.file.cell {
+            cell.retired.insert(number);
+        }
+        self.write_file()
+    }
+
     /// The part of a project that runs here. Only the first cell has the dependencies, the setup and the fixed ports.
     pub fn part_of(&self, mut project: Project) -> Project {
         if self.cell().is_some_and(|cell| cell.number > 1) {
@@ -424,7 +432,14 @@ mod tests {
         assert!(Cluster::open_cells(dir.path()).unwrap().is_empty());
         assert!(!cluster.is_outdated(&node));
 
-        let cell = CellFlags { number: 1, n_cells: 1, n_founders: 1, broker: None, topics: None };
+        let cell = CellFlags {
+            number: 1,
+            n_cells: 1,
+            n_founders: 1,
+            broker: None,
+            topics: None,
+            retired: BTreeSet::new(),
+        };
         cluster.set_cell(Some(cell)).unwrap();
         assert_eq!(Cluster::open_cells(dir.path()).unwrap()[0].dir(), dir.path());
         assert!(cluster.is_outdated(&node));

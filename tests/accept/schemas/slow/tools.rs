@@ -37,7 +37,12 @@ fn check_cases(mut program: Command, tool: &str) -> usize {
 
 fn check(node: &Node, Case { name, schema, valid, wrong }: &Case) {
     let schema = JsonSchema(to_raw_value(schema).unwrap());
-    let request = RegisterSchema::request("cases", name, &RegisterQuery { group: None }, &schema);
+    let request = RegisterSchema::request(
+        "cases",
+        name,
+        &RegisterQuery { group: None, all_cells: false },
+        &schema,
+    );
     if let Err(error) = RUNTIME.block_on(Connection::local(node.port).call(request)) {
         panic!("{name}: {error}");
     }

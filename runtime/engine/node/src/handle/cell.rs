@@ -42,7 +42,11 @@ impl NodeHandle {
         let seed = xxh3_64_with_seed(&self.wall_ms().to_le_bytes(), self.id().get().into());
         let link = Arc::new(Link::open(Arc::new(Leader(self.clone())), broker, seed).await);
         self.parts.cell.link.send_replace(Arc::downgrade(&link));
-        tokio::join!(tidings_cells::run(&link), self.report_link(&link, &status));
+        tokio::join!(
+            tidings_cells::run(&link),
+            self.report_link(&link, &status),
+            self.learn_retirements(&link)
+        );
     }
 
     /// The link of this cell. `None` unless this node leads and runs it.

@@ -6,7 +6,7 @@
 //!
 //! The asking cell has authenticated and authorized the caller, and the answering cell trusts it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ use tidings_cells::wire::CallKind;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
 use tidings_types::codec::{decode, encode};
+use tidings_types::layout::cell_command::CellCommand;
+use tidings_types::layout::command::Command;
 use tidings_types::retry::RetryClass;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -36,6 +38,9 @@ use crate::handle::parts::ServerParts;
 pub const CELL_CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The further time in which the leader's own error must reach a follower.
 const FORWARD_TIME: Duration = Duration::from_millis(500);
+
+/// How often a new leader asks again whether a cell that does not answer is retired.
+const RETIREMENTS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Another cell has not answered.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
@@ -124,7 +129,7 @@ impl LinkRequest {
         let within = self.within();
         let late = || format!("no reply within {within:?}");
         let Self::Call(call, body) = self else {
-            let cells = timeout(within, link.broker().cells()).await;
+            let cells = timeout(within, link.cells()).await;
             let cells = cells.map_err(|_| self.unsent(late()))?.map_err(|it| self.unsent(it))?;
             return Ok(encode(&cells).into());
         };
@@ -205,12 +210,42 @@ impl ServerParts {
 }
 
 impl NodeHandle {
-    /// The numbers of the other cells that the broker knows of, in ascending order.
+    /// The numbers of the other cells that the broker knows of and that are not retired, in ascending order.
     ///
     /// # Errors
     /// If the link does not run, or the broker does not answer.
     pub async fn other_cells(&self) -> Result<Vec<u16>, CellError> {
         self.parts.other_cells().await
+    }
+
+    /// Records that a cell has left for good. Repeating it changes nothing.
+    ///
+    /// # Errors
+    /// If it is this cell and has partitions, or the command fails.
+    pub async fn retire_cell(&self, cell: u16) -> Result<(), CommandError> {
+        self.run(Command::Cell(CellCommand::Retire { cell })).await.map(drop)
+    }
+
+    /// Learns the retirements that this cell has missed, because it is new, was restored, or was down. It returns when
+    /// all cells have answered.
+    pub(crate) async fn learn_retirements(&self, link: &Link) {
+        link.until_running().await;
+        while !self.ask_for_retirements().await {
+            sleep(RETIREMENTS_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether all answers have come and are recorded.
+    async fn ask_for_retirements(&self) -> bool {
+        let answers = self.parts.ask_other_cells::<BTreeSet<u16>>(&CellQuestion::Retired).await;
+        let known = self.read_state(|state| state.link().retired.clone()).await;
+        let Some((answers, known)) = answers.ok().zip(known.ok()) else { return false };
+        let mut is_complete = answers.iter().all(Result::is_ok);
+        let retired: BTreeSet<u16> = answers.into_iter().flatten().flatten().collect();
+        for &cell in retired.difference(&known) {
+            is_complete &= self.retire_cell(cell).await.is_ok();
+        }
+        is_complete
     }
 
     /// Asks the admin of the leader of a cell. A question to a partition reaches its owner, after the events that this
@@ -305,6 +340,9 @@ impl NodeHandle {
             CellQuestion::Cancel(cancel) => encode(&self.cancel_for_cell(*cancel).await),
             CellQuestion::CancelScheduled(request) => {
                 encode(&parts.cancel_scheduled_for_cell(request).await)
+            }
+            CellQuestion::Retired => {
+                encode(&self.read_state(|state| state.link().retired.clone()).await.ok()?)
             }
             // Only the admin knows whether its question may go to the next owner.
             CellQuestion::Admin(question) => {

@@ -22,6 +22,8 @@ pub(crate) enum CellQuestion {
     CancelScheduled(CancelScheduled),
     /// A question for the admin. It and its answer are JSON.
     Admin(Bytes),
+    /// The answer is the set of the cells that are retired.
+    Retired,
 }
 
 /// A cancellation that one cell asks of another.

@@ -49,6 +49,13 @@ impl Admin {
                 json(&result.unwrap_or_else(|error| Err(FindError::from(error).into())))
             }
             CellQuestion::Flush => json(&self.flush_link().await),
+            CellQuestion::FlushTicketAnswers => json(&self.flush_ticket_answers().await),
+            CellQuestion::Change(change) => self.as_owner(audit, self.change_here(change)).await,
+            CellQuestion::CheckRetirement => json(&self.check_own_retirement().await),
+            CellQuestion::Retire(cell) => {
+                let retiring = async { self.node.retire_cell(cell).await.map_err(FindError::from) };
+                self.as_owner(audit, retiring).await
+            }
             CellQuestion::PendingErasures(id) => json(&self.pending_erasures(id).await.ok()?),
         }
     }
@@ -57,6 +64,12 @@ impl Admin {
     pub(crate) async fn flush_link(&self) -> bool {
         let Some(link) = self.node.cell_link() else { return false };
         matches!(timeout(FLUSH_TIMEOUT, link.flush()).await, Ok(Ok(())))
+    }
+
+    /// Whether the other cells have confirmed, in time, the answers that this cell has given to their tickets.
+    pub(crate) async fn flush_ticket_answers(&self) -> bool {
+        let Some(link) = self.node.cell_link() else { return false };
+        matches!(timeout(FLUSH_TIMEOUT, link.flush_ticket_answers()).await, Ok(Ok(())))
     }
 
     /// Carries out a request, and records it if it is a change. `None` leaves it to the next owner of its key.

@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tidings_actors::error::CallError;
 use tidings_api::{AuditRecord, MoveInfo, MovePhase, MoveRequest, MovesInfo, ranges_text};
-use tidings_cells::moves::{self, Choice, MovePlan};
+use tidings_cells::moves::{self, Choice, ImportEnd, MovePlan};
 use tidings_config::quantity::show_rounded_size;
 use tidings_node::handle::cell_calls::CellError;
 use tidings_types::cell::moves::{MoveLoad, MoveRefused};
 use tidings_types::cell::{Cell, Channel};
+use tokio::time::sleep;
 
 use crate::admin::Admin;
 use crate::cell_facts::{CellFacts, Holdings, LinkView};
@@ -22,8 +24,11 @@ use crate::problems::text::count;
 
 /// The time that a cell has to say what it owns.
 const HOLDINGS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an erasure waits for the end of moves, and how often it asks for them meanwhile.
+const MOVES_WAIT_MAX: Duration = Duration::from_secs(300);
+const MOVES_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-type AllHoldings = BTreeMap<u16, Result<Holdings, CellError>>;
+pub(super) type AllHoldings = BTreeMap<u16, Result<Holdings, CellError>>;
 
 impl Admin {
     /// Begins or checks the moves that bring partitions to a cell. Repeating it goes on, or finds the moves done. Only the
@@ -70,11 +75,11 @@ impl Admin {
         Ok(info)
     }
 
-    /// Gives up the moves of all cells, and returns them. Only the leader can do this.
+    /// Gives up the moves of all cells, and returns them. If the sender of a move does not answer, its receiver ends
+    /// the move. Only the leader can do this.
     ///
     /// # Errors
-    /// If a move is past its copy, or the cell that gives its partitions away does not answer. Other moves may have
-    /// been aborted.
+    /// If a move is past its copy. Other moves may have been aborted.
     pub async fn abort_moves(
         &self,
         audit: Option<AuditRecord>,
@@ -84,10 +89,10 @@ impl Admin {
         let mut abortions = Vec::new();
         for (&number, holdings) in &all {
             for info in holdings.iter().flat_map(|it| &it.moves) {
-                if let Some(Err(error)) = all.get(&info.from) {
-                    return Err(FindError::Cell(error.clone()).into());
-                }
-                if info.from == number && info.phase != MovePhase::CleaningUp {
+                if !all.get(&info.from).is_some_and(Result::is_ok) {
+                    let order = MoveOrder::EndImport { from: info.from };
+                    abortions.push(self.move_in(number, order, audit.clone()));
+                } else if info.from == number && info.phase != MovePhase::CleaningUp {
                     abortions.push(self.move_in(number, MoveOrder::Abort, audit.clone()));
                 }
             }
@@ -95,7 +100,18 @@ impl Admin {
         join_all(abortions).await.into_iter().collect()
     }
 
-    async fn all_holdings(&self) -> Result<AllHoldings, FindError> {
+    /// Waits some minutes at most until no cell takes part in a move. It does not wait for a move with a cell that does
+    /// not answer.
+    pub(crate) async fn wait_for_moves(&self) {
+        let deadline = self.node.now() + MOVES_WAIT_MAX;
+        while self.node.now() < deadline
+            && self.all_holdings().await.is_ok_and(|all| moves_go_on(&all))
+        {
+            sleep(MOVES_POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn all_holdings(&self) -> Result<AllHoldings, FindError> {
         let others = self.node.other_cells().await?;
         let question = CellQuestion::Holdings.with(None);
         let mut all: AllHoldings =
@@ -123,7 +139,7 @@ impl Admin {
         answer.map_err(FindError::Cell)?
     }
 
-    /// Checks, begins or aborts a move away from this cell.
+    /// Checks, begins or aborts a move away from this cell, or ends the move to it.
     pub(crate) async fn move_here(&self, order: MoveOrder) -> Result<MoveInfo, MoveError> {
         let cell = self.node.cell_number();
         let reason = "its bridge `cell` does not run".to_owned();
@@ -148,6 +164,16 @@ impl Admin {
                     running.find(|it| it.from == cell).ok_or(MoveRefused::NoMove { cell })?;
                 moves::abort(&link).await.map_err(failed)?;
                 Ok(MoveInfo { phase: MovePhase::Aborted, waits_for: None, ..running })
+            }
+            MoveOrder::EndImport { from } => {
+                let mut running = self.holdings().await?.moves.into_iter();
+                let running =
+                    running.find(|it| it.from == from).ok_or(MoveRefused::NoMove { cell: from })?;
+                // Its search at the broker can outlast the request.
+                let ending =
+                    self.node.core().spawn(async move { moves::end_import(&link, from).await });
+                let ended = ending.await.map_err(|_| FindError::Call(CallError::Stopped))?;
+                Ok(describe_end(running, ended.map_err(failed)?))
             }
         }
     }
@@ -227,6 +253,31 @@ fn describe(plan: &MovePlan, phase: MovePhase) -> MoveInfo {
     }
 }
 
+fn describe_end(running: MoveInfo, end: ImportEnd) -> MoveInfo {
+    let from = running.from;
+    let (phase, note) = match end {
+        ImportEnd::Dropped => (
+            MovePhase::Aborted,
+            format!(
+                "Cell {from} does not answer. If it returns without a restore, it begins the move again."
+            ),
+        ),
+        ImportEnd::TakenOver => (
+            MovePhase::HandingOver,
+            format!("Cell {from} does not answer, but it had given the partitions away already."),
+        ),
+    };
+    MoveInfo { phase, waits_for: None, notes: vec![note], ..running }
+}
+
+/// Whether some cell takes part in a move, and both cells of each move answer.
+fn moves_go_on(all: &AllHoldings) -> bool {
+    let answers = |cell| all.get(&cell).is_some_and(Result::is_ok);
+    let mut moves = all.values().flatten().flat_map(|it| &it.moves);
+    all.values().flatten().any(|it| it.is_moving)
+        && moves.all(|it| it.phase == MovePhase::CleaningUp || answers(it.from) && answers(it.to))
+}
+
 fn load_notes(load: &MoveLoad) -> Vec<String> {
     let of_services = load.services.iter().map(|(name, it)| {
         format!(
@@ -256,7 +307,11 @@ mod tests {
     }
 
     fn holdings(partitions: &[u16], moves: &[MoveInfo]) -> Holdings {
-        Holdings { partitions: partitions.to_vec(), moves: moves.to_vec() }
+        Holdings {
+            partitions: partitions.to_vec(),
+            moves: moves.to_vec(),
+            is_moving: !moves.is_empty(),
+        }
     }
 
     #[test]

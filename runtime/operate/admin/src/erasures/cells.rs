@@ -6,6 +6,8 @@
 //!
 //! The second question to a partition comes after all flushed events, so its owner has them when it erases. Each cell
 //! erases each key once. A cell that fails keeps no other cell from erasing.
+//!
+//! Only the cell that has given out a ticket knows the key of its request. So the answers to tickets are delivered first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,7 +48,11 @@ impl Eraser {
             Vec::new()
         });
         cells.push(cell.number);
-        let owners = self.find_owners(self.partitions(cell), &mut progress).await;
+        let (owners, undelivered) = tokio::join!(
+            self.find_owners(self.partitions(cell), &mut progress),
+            self.deliver_ticket_answers(&cells)
+        );
+        progress.failures.extend(undelivered);
         let keys_of = |number: u16, is_owner: bool| -> Vec<String> {
             let owns = |key: &str| owners.get(&cell.partition_of(key.as_bytes())) == Some(&number);
             self.request.keys.iter().filter(|key| owns(key) == is_owner).cloned().collect()
@@ -94,6 +100,29 @@ impl Eraser {
             if before.get(&partition) != Some(&owner) {
                 progress.failures.insert(format!("partition {partition} has moved meanwhile"));
             }
+        }
+    }
+
+    /// Returns a sentence for each cell whose answers to tickets may still be on their way.
+    async fn deliver_ticket_answers(&self, cells: &[u16]) -> Vec<String> {
+        if self.request.dry_run {
+            return Vec::new();
+        }
+        let deliveries: Vec<_> =
+            cells.iter().map(|&cell| self.deliver_ticket_answers_of(cell)).collect();
+        join_all(deliveries).await.into_iter().flatten().collect()
+    }
+
+    async fn deliver_ticket_answers_of(&self, cell: u16) -> Option<String> {
+        let is_delivered = if cell == self.admin.node.cell_number() {
+            Ok(self.admin.flush_ticket_answers().await)
+        } else {
+            self.ask(Channel::Cell(cell), CellQuestion::FlushTicketAnswers, None).await
+        };
+        match is_delivered {
+            Ok(true) => None,
+            Ok(false) => Some(format!("cell {cell} could not deliver its answers to tickets")),
+            Err(error) => Some(error.to_string()),
         }
     }
 

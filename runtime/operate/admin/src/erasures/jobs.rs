@@ -113,6 +113,9 @@ impl Eraser {
         let Some(cell) = cell.filter(|_| matches!(self.asker, Asker::Operator(_))) else {
             return self.run_steps().await;
         };
+        if !self.request.dry_run {
+            self.admin.wait_for_moves().await;
+        }
         let mut info = if self.request.this_cell {
             self.run_steps().await?
         } else {

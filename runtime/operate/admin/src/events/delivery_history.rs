@@ -3,6 +3,7 @@
 //! An emitted event names its cause in a header. The other direction needs a search: an event was
 //! emitted while its cause was handled, so only events that were stored then are read.
 
+use std::mem;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -17,15 +18,19 @@ use tidings_node::storage::reader::StoredEvent;
 use tidings_node::storage::reader::search::LOOKUP_MAX;
 use tidings_node_core::work::UnsettledEvent;
 use tidings_state_machine::{EventState, StateMachine};
+use tidings_types::cell::{PLACEHOLDER_TYPE, SENDER_GROUP};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::dead_letter::DeadLetterKey;
-use tidings_types::name::{TopicName, service_of};
+use tidings_types::layout::records::{Event, only_event};
+use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::ownership::Role;
 use tidings_types::seam::millis;
 use tidings_types::step::Step;
 
 use crate::admin::Admin;
+use crate::dead_letters::rows;
 use crate::error::FindError;
 use crate::events::search::Cause;
 use crate::lock::lock;
@@ -41,6 +46,8 @@ const ATTEMPT_SLACK_MS: u64 = 1_000;
 const HANDLED_WITHIN_MS: u64 = 60_000;
 /// Time limit of the search for related events.
 const RELATED_SEARCH_MAX: Duration = Duration::from_millis(500);
+/// Time limit of the search for a dead letter that has moved to this cell.
+const MOVED_SEARCH_MAX: Duration = Duration::from_millis(200);
 const EMITTED_EVENTS_MAX: usize = 100;
 
 const FORGOTTEN_NOTE: &str =
@@ -107,7 +114,73 @@ impl Admin {
                 found = delivered;
             }
         }
+        if self.node.cell_number() > 0 && !found.event.is_kind(PLACEHOLDER_TYPE) {
+            self.follow_moves(&mut found, &mut groups, with_steps).await?;
+        }
         Ok((found, groups))
+    }
+
+    /// Corrects the deliveries of an event that is settled only because another cell has or had its key.
+    async fn follow_moves(
+        &self,
+        found: &mut StoredEvent,
+        groups: &mut [GroupDeliveryInfo],
+        with_steps: bool,
+    ) -> Result<(), FindError> {
+        let StoredEvent { topic, offset, .. } = *found;
+        let query = move |state: &StateMachine| {
+            state.ownership().filter(|_| state.is_shared(topic)).cloned()
+        };
+        let Some(ownership) = self.node.read_state(query).await? else { return Ok(()) };
+        let tenure = ownership.tenure_of(&found.event);
+        let is_here = matches!(tenure.role, Role::Arriving | Role::Owned | Role::Frozen);
+        let may_have_moved = tenure.epoch > 0 && found.event.is_from_broker();
+        let mut has_dead_letter = groups.iter().any(|it| it.state == DeliveryState::Dead);
+        for info in groups {
+            if info.settled_as != Some(SettledAs::Unknown) || info.group == SENDER_GROUP {
+                continue;
+            }
+            if !is_here {
+                info.settled_as = Some(SettledAs::OtherCell);
+            } else if may_have_moved
+                && let Some(offset) =
+                    self.find_moved_dead_letter(&info.group, found, offset).await?
+            {
+                let placed = StoredEvent { offset, ..found.clone() };
+                let mut deliveries = self.group_deliveries(&placed, with_steps).await?.into_iter();
+                if let Some(dead) = deliveries.find(|it| it.group == info.group) {
+                    *info = dead;
+                }
+                if !mem::replace(&mut has_dead_letter, true) {
+                    *found = placed;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The offset that the dead letter of an event has got in this cell, which is later than `after`.
+    async fn find_moved_dead_letter(
+        &self,
+        group: &str,
+        StoredEvent { topic, event, .. }: &StoredEvent,
+        after: Offset,
+    ) -> Result<Option<Offset>, FindError> {
+        let Ok(name) = GroupName::new(group) else { return Ok(None) };
+        let group = self.find_group(&name).await?.id;
+        let scope = rows::Scope::Range(DeadLetterKey::range_from(*topic, after));
+        let is_same = |it: Event| it.id() == event.id() && it.key() == event.key();
+        let deadline = self.node.now() + MOVED_SEARCH_MAX;
+        let mut last = None;
+        loop {
+            let chunk = self.read_chunk(group, &scope, last).await?;
+            let row =
+                chunk.rows.iter().find(|it| only_event(it.records.clone()).is_some_and(is_same));
+            if row.is_some() || chunk.next.is_none() || self.node.now() >= deadline {
+                return Ok(row.map(|it| it.offset));
+            }
+            last = chunk.next;
+        }
     }
 
     async fn history_of(

@@ -276,6 +276,7 @@ impl Admin {
         let from = ack_floor.get();
         let to = to.get();
         let info = SeekInfo {
+            cell: self.number_if_cell(),
             topic,
             from,
             to,
@@ -298,6 +299,7 @@ impl Admin {
             return Err(SeekError::HandlesOwnEvents { group: name.to_string() });
         }
         let info = ResetInfo {
+            cell: self.number_if_cell(),
             deletes_keys: totals.n_keys,
             discards_dead_letters: (group.n_dead + group.n_redriven) as u64,
             topics: Vec::new(),

@@ -33,6 +33,7 @@ pub(crate) fn of_cell(
     let report = facts.last_recovery.as_deref().filter(is_recent);
     let mut problems = old_lags(cell, bridges, wall_ms);
     problems.extend(recovering(cell.number, &facts.state));
+    problems.extend((facts.state == CellState::Retired).then(|| retired(cell.number)));
     problems.extend(report.and_then(|report| recovery_differs(cell.number, report)));
     problems.extend(cell.moves.iter().filter_map(waiting_move));
     problems
@@ -94,6 +95,15 @@ fn recovering(number: u16, state: &CellState) -> Option<ProblemInfo> {
         command: "tidings service ls".to_owned(),
         ..problem(severity, ProblemKind::CellRecovering, format!("Cell {number} is recovering"))
     })
+}
+
+fn retired(number: u16) -> ProblemInfo {
+    ProblemInfo {
+        detail: "The other cells leave it out, also in erasures. Send its clients to them, stop it, and delete its data."
+            .to_owned(),
+        command: "tidings cell ls".to_owned(),
+        ..problem(2, ProblemKind::CellRetired, format!("Cell {number} is retired"))
+    }
 }
 
 fn recovery_differs(number: u16, report: &RecoveryReport) -> Option<ProblemInfo> {

@@ -1,8 +1,8 @@
-//! `/v1/cells`: list all cells, and move partitions between them.
+//! `/v1/cells`: list all cells, move partitions between them, and retire one.
 
 use axum::http::StatusCode;
-use tidings_api::routes::{AbortMoves, ListCells, MovePartitions};
-use tidings_api::{CellList, Empty, MoveInfo, MovesInfo};
+use tidings_api::routes::{AbortMoves, ListCells, MovePartitions, RetireCell};
+use tidings_api::{CellList, Empty, MoveInfo, MovesInfo, RetirementInfo};
 
 use crate::api::{Api, ApiResult, Call, json, ok, ok_for};
 
@@ -21,4 +21,9 @@ pub(crate) async fn abort(api: Api, call: Call<AbortMoves>) -> ApiResult<Vec<Mov
     let audit = call.request.audit();
     let Empty {} = api.read_json(call.request).await?;
     ok(&api.admin().abort_moves(audit).await?)
+}
+
+pub(crate) async fn retire(api: Api, call: Call<RetireCell>) -> ApiResult<RetirementInfo> {
+    let audit = call.request.audit();
+    ok(&api.admin().retire_cell(api.read_json(call.request).await?, audit).await?)
 }

@@ -1,13 +1,13 @@
 //! `/v1/groups`: list, show, pause, resume and seek groups, and retry or give up their events.
 
-use tidings_admin::{GroupRemoval, RetrySelection, SeekTo};
+use tidings_admin::{CellScope, GroupRemoval, RetrySelection, SeekTo};
 use tidings_api::error_codes;
 use tidings_api::routes::{
     AddDeadLetter, ChangeGroup, ForgetType, ListGroups, ListRetrying, PauseGroup, RemoveGroup,
     ResumeGroup, Retry, Seek, ShowGroup, Unsubscribe,
 };
 use tidings_api::{
-    DeadLetterInfo, DeadLetterRequest, Empty, ForgetInfo, ForgetRequest, GroupInfo,
+    DeadLetterInfo, DeadLetterRequest, ForgetInfo, ForgetRequest, GroupInfo, PauseRequest,
     RemoveGroupQuery, RetryInfo, RetryRequest, RetryingList, SeekInfo, SeekPosition, SeekRequest,
     SubscriptionInfo,
 };
@@ -65,15 +65,19 @@ pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<
 pub(crate) async fn pause(api: Api, call: Call<PauseGroup>) -> ApiResult<GroupInfo> {
     let name = group(call.path.group)?;
     let identity = call.request.identity();
-    let Empty {} = api.read_json(call.request).await?;
-    ok_for(&identity, api.admin().pause(&name).await?)
+    let all_cells = call.request.all_cells();
+    let PauseRequest { this_cell } = api.read_json(call.request).await?;
+    let scope = if this_cell { CellScope::ThisCell } else { all_cells };
+    ok_for(&identity, api.admin().set_paused_in(scope, &name, true).await?)
 }
 
 pub(crate) async fn resume(api: Api, call: Call<ResumeGroup>) -> ApiResult<GroupInfo> {
     let name = group(call.path.group)?;
     let identity = call.request.identity();
-    let Empty {} = api.read_json(call.request).await?;
-    ok_for(&identity, api.admin().resume(&name).await?)
+    let all_cells = call.request.all_cells();
+    let PauseRequest { this_cell } = api.read_json(call.request).await?;
+    let scope = if this_cell { CellScope::ThisCell } else { all_cells };
+    ok_for(&identity, api.admin().set_paused_in(scope, &name, false).await?)
 }
 
 pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<ForgetInfo> {

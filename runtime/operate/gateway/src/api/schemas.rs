@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use serde_json::value::RawValue;
+use tidings_admin::CellScope;
 use tidings_admin::error::FindError;
 use tidings_api::error_codes;
 use tidings_api::routes::{
@@ -41,6 +42,7 @@ pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<
     let group: Option<GroupName> = field(error_codes::BAD_QUERY, "group", call.query.group)?;
     let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
     let caller = call.request.caller();
+    let scope = if call.query.all_cells { call.request.all_cells() } else { CellScope::ThisCell };
     let (owner, action) = match (group, &caller) {
         (Some(group), _) => {
             (SchemaOwner::of_group(&group), Action::Consume(group, vec![topic.clone()]))
@@ -55,26 +57,24 @@ pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<
     caller.check(api.handle(), action).await?;
     let (JsonSchema(sent), _memory) = api.hold_json(call.request, 8 * SCHEMA_BYTES_MAX).await?;
     let (json, warnings) = caller.in_turn(api.handle(), || checked_text(&sent, &owner)).await?;
-    let response = RegistrationInfo {
-        owner: owner.name().to_owned(),
+    let owner_name = owner.name().to_owned();
+    let schema = RegisteredSchema::new(event_type.clone(), owner, json.into());
+    let cells =
+        api.admin().register_schema_in(scope, topic.clone(), schema, caller.credential()).await?;
+    ok(&RegistrationInfo {
+        owner: owner_name,
         topic: topic.to_string(),
-        kind: event_type.clone(),
+        kind: event_type,
         warnings,
-    };
-    api.admin()
-        .register_schema(
-            topic,
-            RegisteredSchema::new(event_type, owner, json.into()),
-            caller.credential(),
-        )
-        .await?;
-    ok(&response)
+        cells,
+    })
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveSchemas>) -> ApiResult<RemovedSchemasInfo> {
-    let RemoveSchemasQuery { owner, keep_newest } = call.query;
+    let RemoveSchemasQuery { owner, keep_newest, this_cell } = call.query;
+    let scope = if this_cell { CellScope::ThisCell } else { call.request.all_cells() };
     let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
-    ok(&api.admin().remove_schemas(&topic, event_type, owner, keep_newest).await?)
+    ok(&api.admin().remove_schemas_in(scope, topic, event_type, owner, keep_newest).await?)
 }
 
 /// Compiles a schema, and writes it again, so that other white space is no other version. Also returns its warnings.

@@ -154,9 +154,8 @@ fn allowed(route: Route) -> &'static str {
         ExportState | ExportEvents | ExportRows | ExportEntries | ExportRetractions | Erase
         | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
         | ShowCredential | RevokeCredential | SetPermissions | SetExpiry | RotateCredential
-        | DrainNode | RemoveNodes | ContinueWithout | MovePartitions | AbortMoves | AdvanceTime => {
-            ""
-        }
+        | DrainNode | RemoveNodes | ContinueWithout | MovePartitions | AbortMoves | RetireCell
+        | AdvanceTime => "",
     }
 }
 

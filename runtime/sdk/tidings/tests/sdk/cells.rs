@@ -8,19 +8,24 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use tidings::api::{
-    AuditRecord, BridgeInfo, CredentialRole, EraseInfo, EraseRequest, IncidentKind, MoveRequest,
-    ProblemKind,
+    AuditRecord, BridgeInfo, CredentialRole, EraseInfo, EraseRequest, IncidentKind, MovePhase,
+    MoveRequest, ProblemKind,
 };
 use tidings::prelude::*;
 use tidings::testkit::{TestCluster, TestNode};
 use tidings_actors::cluster::{CancelError, CancelOutcome};
 use tidings_actors::status::bridge::BridgeStatus;
-use tidings_admin::NodeInternals;
 use tidings_admin::error::{EraseError, FindError, StateError};
+use tidings_admin::{NodeInternals, SeekTo};
+use tidings_cells::status::Part;
+use tidings_cells::wire::{Envelope, Message, MoveMessage, MovePart};
 use tidings_types::cell::{Cell, CellSettings, Partitioner};
+use tidings_types::id::TopicId;
 use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::ticket;
 use tokio::join;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -40,13 +45,20 @@ struct Job {
     seconds: u32,
 }
 
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "job.approved.v1", key = key)]
+struct Approval {
+    key: String,
+    ticket: Ticket<u32>,
+}
+
 struct Jobs;
 
 impl Service for Jobs {
     const GROUP: &'static str = JOBS;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::job.cancellable().timeout(2.hours()))
+        plan.on(Self::job.cancellable().timeout(2.hours())).on(Self::approve)
     }
 }
 
@@ -62,6 +74,11 @@ impl Jobs {
         sleep(Duration::from_secs(job.seconds.into())).await;
         done.push(job.seconds);
         Ok(job.seconds)
+    }
+
+    async fn approve(&mut self, _: &mut Vec<u32>, approval: Approval, cx: &mut StateCx) -> Handled {
+        cx.reply_to(approval.ticket, 7);
+        Ok(())
     }
 }
 
@@ -84,7 +101,7 @@ impl Cells {
         let two = TestNode::start(|| Jobs).await;
         let leader = one.leader().await;
         let clock = two.handle().clone();
-        let broker = Arc::new(MemoryBroker::new(move || clock.wall_ms()));
+        let broker = Arc::new(MemoryBroker::new(settings(1).cell, move || clock.wall_ms()));
         one.running()
             .for_each(|node| drop(node.handle().catalog().cell.send_replace(Some(settings(1)))));
         two.handle().catalog().cell.send_replace(Some(settings(2)));
@@ -110,6 +127,29 @@ impl Cells {
 
     fn cut_off_second(&mut self) {
         self.links.pop().unwrap().abort();
+    }
+
+    fn connect_second(&mut self) {
+        let link = self.link(&self.two);
+        self.links.push(link);
+    }
+
+    /// Begins to move the partition of cell 2 to cell 1, and waits until the broker has refused a message.
+    async fn stall_move(&self, is_refused: fn(&Envelope) -> bool) {
+        self.broker.refuse(is_refused);
+        assert!(!self.has_moved().await);
+        self.until_refused().await;
+    }
+
+    /// Begins that move unless it has begun, and returns whether it has ended.
+    async fn has_moved(&self) -> bool {
+        let request = MoveRequest { to: 1, partitions: Some(vec![1]), ..MoveRequest::default() };
+        self.leader().admin().move_partitions(request, None).await.unwrap().moves.is_empty()
+    }
+
+    async fn until_refused(&self) {
+        let mut n_refused = self.broker.n_refused.subscribe();
+        timeout(1.mins(), n_refused.wait_for(|&n| n > 0)).await.unwrap().unwrap();
     }
 
     fn leader(&self) -> &TestNode {
@@ -243,8 +283,7 @@ async fn an_erasure_names_a_silent_cell_and_its_repeat_leaves_nothing_of_events_
     assert!(error.contains("cell 2 does not answer"), "{error}");
 
     cells.follower().publish(job(FOREIGN, 2)).await;
-    let link = cells.link(&cells.two);
-    cells.links.push(link);
+    cells.connect_second();
     let erased = cells.erase(FOREIGN).await.unwrap();
     assert_eq!(erased.cells.iter().map(|it| it.cell).collect::<Vec<_>>(), [1, 2]);
     sleep(1.mins()).await;
@@ -278,4 +317,84 @@ async fn a_move_that_its_receiver_is_asked_for_takes_a_waiting_caller_along() {
     };
     timeout(10.mins(), async { join!(moving, waiting) }).await.unwrap();
     assert_eq!(admin.status().await.unwrap().cell.unwrap().partitions, [0, 1]);
+}
+
+fn is_last_part(envelope: &Envelope) -> bool {
+    let Message::Move { body, .. } = &envelope.message else { return false };
+    matches!(**body, MoveMessage::Part { part: MovePart::Complete, .. })
+}
+
+fn is_mark(envelope: &Envelope) -> bool {
+    matches!(envelope.message, Message::Released(_))
+}
+
+fn is_end_of_sender(envelope: &Envelope) -> bool {
+    let Message::Move { body, .. } = &envelope.message else { return false };
+    envelope.from == 2 && matches!(**body, MoveMessage::End(_))
+}
+
+fn is_notes(envelope: &Envelope) -> bool {
+    matches!(envelope.message, Message::Notes(_))
+}
+
+/// The sender is gone before its last part, before its marks, or after them. In the end it returns nevertheless.
+#[tokio::test(start_paused = true)]
+async fn a_receiver_ends_a_move_without_its_sender_and_takes_only_released_partitions() {
+    for (is_refused, phase, partitions) in [
+        (is_last_part as fn(&Envelope) -> bool, MovePhase::Aborted, vec![0]),
+        (is_mark, MovePhase::Aborted, vec![0]),
+        (is_end_of_sender, MovePhase::HandingOver, vec![0, 1]),
+    ] {
+        let mut cells = Cells::start().await;
+        cells.stall_move(is_refused).await;
+        cells.cut_off_second();
+        let admin = cells.leader().admin();
+        assert_eq!(admin.abort_moves(None).await.unwrap()[0].phase, phase);
+        sleep(10.secs()).await;
+        assert_eq!(admin.status().await.unwrap().cell.unwrap().partitions, partitions);
+        admin.seek(&group(), &TopicName::new(JOBS).unwrap(), SeekTo::End, false).await.unwrap();
+
+        cells.broker.refuse(|_| false);
+        cells.connect_second();
+        assert_eq!(cells.two.ask(JOBS, job(FOREIGN, 1)).await, 1);
+        assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![0, 1]));
+        assert!(cells.has_moved().await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_erasure_waits_for_the_end_of_a_move() {
+    let cells = Cells::start().await;
+    cells.stall_move(is_last_part).await;
+    let mending = async {
+        sleep(20.secs()).await;
+        cells.broker.refuse(|_| false);
+    };
+    join!(cells.erase(FOREIGN), mending).0.unwrap();
+    assert!(cells.has_moved().await);
+    assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, None);
+}
+
+/// Cell 1 cannot know that the ticket is that of the erased key.
+#[tokio::test(start_paused = true)]
+async fn an_undelivered_answer_to_a_ticket_stays_a_failure_and_no_erasure_passes_it() {
+    let cells = Cells::start().await;
+    cells.broker.refuse(is_notes);
+    let position = TopicOffset::new(TopicId::new(1), Offset::ZERO);
+    let ticket = ticket::Ticket { position, identity: 1, cell: 2, deadline_ms: None };
+    let ticket = ticket.to_string().parse().unwrap();
+    cells.leader().publish(Approval { key: OWN.to_owned(), ticket }).await;
+    cells.until_refused().await;
+    let status = cells.leader().handle().cell_link().unwrap().status();
+    for _ in 0..20 {
+        sleep(1.secs()).await;
+        assert!(status.borrow().failures.contains_key(&Part::Notes));
+    }
+    let error = cells.erase(FOREIGN).await.unwrap_err().to_string();
+    assert!(error.contains("cell 1 could not deliver its answers to tickets"), "{error}");
+
+    cells.broker.refuse(|_| false);
+    sleep(2.mins()).await;
+    assert!(status.borrow().failures.is_empty());
+    cells.erase(FOREIGN).await.unwrap();
 }

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use tidings::api::routes::{ListBridges, PauseGroup, ResumeGroup};
-use tidings::api::{BridgeDirection, BridgeInfo, BridgeState, Empty};
+use tidings::api::{BridgeDirection, BridgeInfo, BridgeState, PauseRequest};
 use tidings_actors::status::bridge::bridge_group;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -53,12 +53,16 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Show(Name { bridge }) => print(&context.client()?, output, &bridge).await?,
         Command::Pause(Name { bridge }) => {
             let client = context.client()?;
-            client.call(PauseGroup::request(&bridge_group(&bridge), &Empty {})).await?;
+            client
+                .call(PauseGroup::request(&bridge_group(&bridge), &PauseRequest::default()))
+                .await?;
             print(&client, output, &bridge).await?;
         }
         Command::Resume(Name { bridge }) => {
             let client = context.client()?;
-            client.call(ResumeGroup::request(&bridge_group(&bridge), &Empty {})).await?;
+            client
+                .call(ResumeGroup::request(&bridge_group(&bridge), &PauseRequest::default()))
+                .await?;
             print(&client, output, &bridge).await?;
         }
         #[cfg(feature = "postgres")]

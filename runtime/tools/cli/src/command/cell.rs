@@ -1,20 +1,25 @@
-//! `tidings cell`: lists all cells, and moves partitions between them.
+//! `tidings cell`: lists all cells, moves partitions between them, and retires one.
 
+use std::path::Path;
 use std::time::Duration;
 
-use tidings::api::routes::{AbortMoves, ListCells, MovePartitions};
+use tidings::api::routes::{AbortMoves, ListCells, MovePartitions, RetireCell};
 use tidings::api::{
-    CellInfo, Empty, MoveInfo, MovePhase, MoveRequest, MovesInfo, error_codes, ranges_text,
+    CellInfo, Empty, MoveInfo, MovePhase, MoveRequest, MovesInfo, RetireRequest, RetirementInfo,
+    error_codes, ranges_text,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
 use tidings_command::progress;
+use tidings_launcher::cell::cell_dir;
+use tidings_launcher::cluster::{Cluster, DEFAULT_DIR};
 use tidings_types::cell::PARTITIONS_MAX;
 use tokio::time::{Instant, sleep};
 
 use crate::command::cell_text::{cells_text, move_line, moves_of};
+use crate::command::cluster_flags::waiting_for;
 use crate::command::retries::Retries;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,6 +38,24 @@ pub(crate) enum Command {
     /// has not confirmed, and UNREAD the messages that wait for it at the broker.
     Ls,
     Move(MoveArgs),
+    Retire(RetireArgs),
+}
+
+/// Retire a cell that owns no partition, so that no other cell waits for it
+///
+/// It is refused while the cell has unsent events, answers, open requests, state or other work. Afterwards, stop the cell
+/// and delete its data; a cell of `tidings up` is stopped at once. No later cell can have its number.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RetireArgs {
+    /// The number of the cell
+    #[arg(value_name = "CELL")]
+    number: u16,
+    /// Also if the cell does not answer; all that only this cell has is then lost
+    #[arg(long)]
+    force: bool,
+    /// Only check it, and show what would end with the cell
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// Move partitions to another cell, with all that belongs to their keys
@@ -54,7 +77,7 @@ pub(crate) struct MoveArgs {
     /// Only check the move, and show what would move
     #[arg(long)]
     dry_run: bool,
-    /// Give up the running moves; their partitions stay where they are
+    /// Give up the running moves, also one whose sender is gone; their partitions stay where they are
     #[arg(long, conflicts_with_all = ["to", "dry_run"])]
     abort: bool,
 }
@@ -73,6 +96,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 output.next(&["tidings status --all-cells"]);
             }
             Ok(())
+        }
+        Command::Retire(RetireArgs { number, force, dry_run }) => {
+            retire(context, RetireRequest { cell: number, force, dry_run }).await
         }
         Command::Move(MoveArgs { to: None, .. }) => {
             abort(&context.client_of_any_cell()?, output).await
@@ -196,15 +222,54 @@ async fn follow(client: &NodeClient, output: &Output, begun: &MoveInfo) -> Resul
 async fn abort(client: &NodeClient, output: &Output) -> Result<(), CliError> {
     let aborted = client.call(AbortMoves::request(&Empty {})).await?;
     output.one(&aborted, |aborted| {
-        let line = |MoveInfo { from, to, partitions, .. }: &MoveInfo| {
+        let line = |MoveInfo { from, to, partitions, phase, notes, .. }: &MoveInfo| {
             let partitions = ranges_text(partitions);
-            format!(
-                "the move to cell {to} is aborted; cell {from} keeps the partitions {partitions}"
-            )
+            let notes: String = notes.iter().flat_map(|note| ["\n  ", note.as_str()]).collect();
+            if *phase == MovePhase::Aborted {
+                format!("the move to cell {to} is aborted; cell {from} keeps the partitions {partitions}{notes}")
+            } else {
+                format!("the move from cell {from} is finished; cell {to} gets the partitions {partitions}{notes}")
+            }
         };
         let lines: Vec<_> = aborted.iter().map(line).collect();
         if lines.is_empty() { "no partitions are moving".to_owned() } else { lines.join("\n") }
     })?;
+    output.next(&["tidings cell ls"]);
+    Ok(())
+}
+
+async fn retire(context: &Context, request: RetireRequest) -> Result<(), CliError> {
+    let output = &context.output;
+    let number = request.cell;
+    let dir = Path::new(DEFAULT_DIR);
+    let launched = if context.has_server()? { Vec::new() } else { Cluster::open_cells(dir)? };
+    if number == 1 && !launched.is_empty() {
+        return Err(CliError::Usage {
+            what: "`tidings up` needs cell 1, which has the settings and the dependencies of all cells".to_owned(),
+            help: "move the partitions of another cell to cell 1, and retire that one",
+        });
+    }
+    let info = context.client_of_any_cell()?.call(RetireCell::request(&request)).await?;
+    output.one(&info, |RetirementInfo { dry_run, notes, .. }| {
+        let notes: String = notes.iter().flat_map(|note| ["\n  ", note.as_str()]).collect();
+        format!("cell {number} {} retired{notes}", if *dry_run { "would be" } else { "is" })
+    })?;
+    if request.dry_run {
+        return Ok(());
+    }
+    for mut cluster in launched {
+        cluster.retire_cell(number)?;
+        if cluster.dir() == cell_dir(dir, number) {
+            cluster.stop(|it| output.hint(&waiting_for(&it))).await?;
+            output.hint(&format!(
+                "cell {number} is stopped, and its data is in {}",
+                cluster.dir().display()
+            ));
+        }
+    }
+    output.hint(
+        "no erasure covers it any more, so delete its data and its backups once it is stopped",
+    );
     output.next(&["tidings cell ls"]);
     Ok(())
 }

@@ -3,11 +3,20 @@
 use std::time::Duration;
 
 use tidings::api::{CellInfo, CellList, CellStatusInfo, MoveInfo, RecoveryInfo, ranges_text};
-use tidings_command::output::{count, count_noun, table};
+use tidings_command::output::{Output, count, count_noun, table};
 use tidings_config::quantity::{show_duration, show_rounded_size};
 
 const HEADER: [&str; 8] =
     ["CELL", "STATE", "NODES", "PARTITIONS", "LAG", "UNSENT", "UNREAD", "PROBLEMS"];
+
+/// Names the cells that a change has covered, if the cluster is a cell.
+pub(super) fn tell_cells(output: &Output, cells: &[u16]) {
+    match cells {
+        [] => {}
+        [cell] => output.hint(&format!("this covers only cell {cell}")),
+        cells => output.hint(&format!("this covers the cells {}", ranges_text(cells))),
+    }
+}
 
 /// The table of all cells, and below it their moves and what is missing.
 pub(super) fn cells_text(list: &CellList) -> String {

@@ -99,6 +99,7 @@ fn word_for(history: &GroupDeliveryInfo) -> &str {
         Some(SettledAs::Handled) => "handled",
         Some(SettledAs::Cancelled) => "cancelled",
         Some(SettledAs::Skipped) => "skipped",
+        Some(SettledAs::OtherCell) => "left to another cell (ask the cell that owns its key)",
         Some(SettledAs::Ignored) => "ignored (no handler for this type)",
         Some(SettledAs::ProbablyIgnored) => {
             "probably ignored (no attempt is remembered, and it has no handler for this type now)"

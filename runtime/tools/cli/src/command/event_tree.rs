@@ -62,6 +62,7 @@ fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
         SettledAs::Skipped => Some("skipped"),
         SettledAs::Ignored => Some("ignored"),
         SettledAs::ProbablyIgnored => Some("probably ignored"),
+        SettledAs::OtherCell => Some("left to another cell"),
         SettledAs::Handled | SettledAs::Cancelled | SettledAs::Unknown | SettledAs::Other(_) => {
             None
         }

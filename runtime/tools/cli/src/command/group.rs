@@ -6,8 +6,8 @@ use tidings::api::routes::{
     ShowGroup, Unsubscribe,
 };
 use tidings::api::{
-    DeadLetterRequest, DryRunQuery, Empty, EventRef, GroupInfo, RemoveGroupQuery, RetryRequest,
-    RetryingEventInfo, RetryingList, SubscriptionInfo,
+    DeadLetterRequest, DryRunQuery, EventRef, GroupInfo, PauseRequest, RemoveGroupQuery,
+    RetryRequest, RetryingEventInfo, RetryingList, SubscriptionInfo,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -15,6 +15,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, removed, table};
 use tidings_types::credential::TopicPattern;
 
+use crate::command::cell_text::tell_cells;
 use crate::command::{group_forget, group_seek, group_set, group_text};
 
 #[derive(Debug, Subcommand)]
@@ -30,17 +31,9 @@ pub(crate) enum Command {
     /// Change how much state and how many dead letters a service may keep; a lower limit deletes nothing
     Set(group_set::Args),
     /// Stop delivery to a service until it is resumed; new events queue up
-    Pause {
-        /// Name of the service
-        #[arg(value_name = "SERVICE")]
-        group: String,
-    },
+    Pause(PauseArgs),
     /// Resume delivery to a paused service, and close its circuit breakers
-    Resume {
-        /// Name of the service
-        #[arg(value_name = "SERVICE")]
-        group: String,
-    },
+    Resume(PauseArgs),
     /// Move a service's position: skip earlier events, redeliver later ones
     Seek(group_seek::Args),
     /// Forget an event type that no running instance handles; its events are acknowledged unhandled
@@ -101,13 +94,28 @@ pub(crate) enum Command {
     },
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct PauseArgs {
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
+    group: String,
+    /// Only in the asked cell, and not in all cells
+    #[arg(long)]
+    this_cell: bool,
+}
+
 const HEADER: [&str; 8] =
     ["SERVICE", "STATE", "WORKERS", "RESTARTS", "LAG", "RETRYING", "DEAD-LETTERS", "TOPICS"];
 const RETRYING_HEADER: [&str; 4] = ["EVENT", "ATTEMPTS", "NEXT-ATTEMPT", "MESSAGE"];
 const SUBSCRIPTION_HEADER: [&str; 5] = ["TOPIC", "ACK-FLOOR", "END", "LAG", "RETRYING"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let client = context.client()?;
+    let client = match &command {
+        Command::Pause(args) | Command::Resume(args) if !args.this_cell => {
+            context.client_of_any_cell()?
+        }
+        _ => context.client()?,
+    };
     let output = &context.output;
     match command {
         Command::Ls => {
@@ -139,14 +147,18 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 output.next(&["tidings status"]);
             }
         }
-        Command::Pause { group } => {
-            let paused = client.call(PauseGroup::request(&group, &Empty {})).await?;
+        Command::Pause(PauseArgs { group, this_cell }) => {
+            let paused =
+                client.call(PauseGroup::request(&group, &PauseRequest { this_cell })).await?;
             output.one(&paused, show)?;
+            tell_cells(output, &paused.cells);
             output.next(&[&format!("tidings service resume {group}")]);
         }
-        Command::Resume { group } => {
-            let resumed = client.call(ResumeGroup::request(&group, &Empty {})).await?;
+        Command::Resume(PauseArgs { group, this_cell }) => {
+            let resumed =
+                client.call(ResumeGroup::request(&group, &PauseRequest { this_cell })).await?;
             output.one(&resumed, show)?;
+            tell_cells(output, &resumed.cells);
             output.next(&[&format!("tidings service show {group}")]);
         }
         Command::Set(args) => group_set::run(&client, output, args).await?,

@@ -67,12 +67,28 @@ fn describe_reset(group: &str, reset: &ResetInfo) -> String {
     text.push_str(
         "\nAn event that is emitted again has a new id, so other services repeat its effects",
     );
+    text.extend(reset.cell.map(only_in));
     text
 }
 
+fn only_in(cell: u16) -> String {
+    format!(
+        "\nThis covers only the keys of cell {cell}; repeat it in each other cell for their keys"
+    )
+}
+
 fn describe_seek(group: &str, seek: &SeekInfo) -> String {
-    let SeekInfo { topic, from, to, redelivers, skips, missing, discards_dead_letters, dry_run } =
-        seek;
+    let SeekInfo {
+        topic,
+        from,
+        to,
+        redelivers,
+        skips,
+        missing,
+        discards_dead_letters,
+        dry_run,
+        cell,
+    } = seek;
     let (moves, will) = if *dry_run { ("would move", "would") } else { ("moves", "will") };
     let again = count_noun(*redelivers, "settled event");
     let left_out = count_noun(*skips, "event");
@@ -88,5 +104,6 @@ fn describe_seek(group: &str, seek: &SeekInfo) -> String {
             "\n{dead_letters} {will} be deleted, because their events are redelivered"
         ));
     }
+    text.extend(cell.map(only_in));
     text
 }

@@ -39,7 +39,7 @@ pub(crate) fn run(
     let number =
         backup.map_or_else(|| backups.newest(), Ok).map_err(|error| failure(&dir, &error))?;
     let others = retracted::open_others(&exports, &dir)?;
-    let (cluster, Restored { time_ms, summary, retracted }) =
+    let (cluster, Restored { time_ms, summary, retracted, cell }) =
         new_directory::create(context, &dir, &data, |new, progress| {
             restore(&backups, number, &others, new, progress)
         })?;
@@ -47,14 +47,21 @@ pub(crate) fn run(
     let shown = data.display();
     let result = json!({
         "backup": number, "time": time, "content": summary, "cluster": cluster.to_string(), "data_dir": shown.to_string(),
-        "retracted": retracted::to_json(&retracted),
+        "retracted": retracted::to_json(&retracted), "cell": cell,
     });
+    let lost = match cell {
+        None => "Events that were published after that time are lost.".to_owned(),
+        Some(number) => format!(
+            "As cell {number}, it gets the later events of its shared topics back from the broker, as far as that still \
+             has them. Later events of other topics are lost, and so are those that the broker had not confirmed."
+        ),
+    };
     context.output.one(&result, |_| {
         format!(
             "backup {number} of {time} is restored in {shown}, as the new cluster {cluster}\n{}\n\
-             Events that were published after that time are lost. Events that were handled after it are handled again.\n{}",
+             {lost} Events that were handled after the backup are handled again.\n{}",
             summary_text(&summary),
- retracted::describe(&retracted)
+            retracted::describe(&retracted)
         )
     })?;
     retracted::warn_of_unusable(&context.output, &retracted);

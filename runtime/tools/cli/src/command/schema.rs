@@ -17,6 +17,7 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::count_noun;
 
+use crate::command::cell_text::tell_cells;
 use crate::command::schema_check::{self, read_json};
 
 #[derive(Debug, Subcommand)]
@@ -37,6 +38,9 @@ pub(crate) enum Command {
         /// It describes the events that this service decodes, and is no contract for publishers
         #[arg(long = "service", value_name = "SERVICE")]
         group: Option<String>,
+        /// Only in the asked cell, and not in all cells
+        #[arg(long)]
+        this_cell: bool,
     },
     /// Remove schemas of an event type
     Rm {
@@ -48,6 +52,9 @@ pub(crate) enum Command {
         /// Keep the newest version of each owner, as after a finished deploy
         #[arg(long)]
         keep_newest: bool,
+        /// Only in the asked cell, and not in all cells
+        #[arg(long)]
+        this_cell: bool,
     },
     Check(schema_check::Args),
     /// Print the AsyncAPI 3 document of all topics, types and services
@@ -73,7 +80,12 @@ struct Row<'a> {
 const HEADER: [&str; 6] = ["TOPIC", "TYPE", "KEY", "CHECKED BY", "SCHEMAS", "CONSUMERS"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let server = context.client()?;
+    let server = match command {
+        Command::Put { this_cell: false, .. } | Command::Rm { this_cell: false, .. } => {
+            context.client_of_any_cell()?
+        }
+        _ => context.client()?,
+    };
     let output = &context.output;
     match command {
         Command::Ls { topic } => {
@@ -99,11 +111,12 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             })?;
             output.next(&["tidings schema check"]);
         }
-        Command::Put { of, file, group } => {
-            put(context, &server, &of, &file, group.as_deref()).await?
+        Command::Put { of, file, group, this_cell } => {
+            put(context, &server, &of, &file, RegisterQuery { group, all_cells: !this_cell })
+                .await?
         }
-        Command::Rm { of, owner, keep_newest } => {
-            let query = RemoveSchemasQuery { owner, keep_newest };
+        Command::Rm { of, owner, keep_newest, this_cell } => {
+            let query = RemoveSchemasQuery { owner, keep_newest, this_cell };
             let removed =
                 server.call(RemoveSchemas::request(&of.topic, &of.event_type, &query)).await?;
             output.one(&removed, |it| {
@@ -129,7 +142,7 @@ async fn put(
     server: &NodeClient,
     of: &TypeOnTopic,
     file: &Path,
-    group: Option<&str>,
+    query: RegisterQuery,
 ) -> Result<(), CliError> {
     let schema = read_json(file)?;
     let output = &context.output;
@@ -139,19 +152,19 @@ async fn put(
             return Err(CliError::File { path: file.to_owned(), reason });
         }
     }
-    let query = RegisterQuery { group: group.map(str::to_owned) };
     let schema = JsonSchema(to_raw_value(&schema).expect("it was read as JSON"));
     let registered =
         server.call(RegisterSchema::request(&of.topic, &of.event_type, &query, &schema)).await?;
     output.one(&registered, |_| {
         format!("the schema of {} is registered on {}", of.event_type, of.topic)
     })?;
+    tell_cells(output, &registered.cells);
     for warning in &registered.warnings {
         output.hint(&format!("warning: {warning}"));
     }
 
     let topic = server.call(ShowSchemas::request(&of.topic)).await?;
-    match group {
+    match query.group.as_deref() {
         Some(group) if !topic.consumers.iter().any(|it| it == group) => {
             output.hint(&format!("no service {group} reads {}; check both names", of.topic));
         }

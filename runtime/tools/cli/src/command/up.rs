@@ -1,5 +1,6 @@
 //! `tidings up`: starts a cluster and a project on this machine, or only the parts that do not run.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::slice;
 
@@ -94,13 +95,14 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         let cluster = Box::pin(start(context, args, project, None)).await?;
         return summarize(context, &cluster).await;
     }
-    let is_growing = args.cells.is_some_and(|n_cells| usize::from(n_cells) > known.len());
+    let is_growing = args.cells.is_some_and(|n_cells| n_cells > count_cells(&known));
     let mut empty = Vec::new();
     for cell in cells {
         output.hint(&format!("cell {} of {}:", cell.number, cell.n_cells));
         let own = args_of_cell(&args, cell.number, is_growing)?;
         let is_new = Cluster::open(&own.cluster.dir)?.is_none();
-        if is_new && cell.number > cell.n_founders {
+        // A restored cell has its partitions already.
+        if is_new && cell.number > cell.n_founders && LoneNode::find(&own.cluster.dir)?.is_none() {
             empty.push(cell.number);
         }
         if cell.number == 1 && !is_new && known.is_empty() {
@@ -121,14 +123,17 @@ fn plan_cells(
 ) -> Result<Vec<CellFlags>, CliError> {
     let dir = &args.cluster.dir;
     let first = known.first().and_then(Cluster::cell);
-    let n_known = known.iter().filter_map(|it| Some(it.cell()?.n_cells)).max().unwrap_or_default();
+    let n_known = count_cells(known);
     let n_cells = args.cells.unwrap_or(n_known);
     if n_cells < n_known {
         let what = format!("{} has {}", dir.display(), count_noun(n_known.into(), "cell"));
-        let help = "--cells can only add cells; leave it out, or choose another --dir";
+        let help = "--cells can only add cells; leave it out, or see `tidings cell retire --help`";
         return Err(CliError::Usage { what, help });
     }
-    if let Some(number) = context.cell.filter(|number| !(1..=n_cells).contains(number)) {
+    let retired: BTreeSet<_> =
+        known.iter().filter_map(Cluster::cell).flat_map(|it| it.retired.clone()).collect();
+    let exists = |number: &u16| (1..=n_cells).contains(number) && !retired.contains(number);
+    if let Some(number) = context.cell.filter(|number| !exists(number)) {
         let what = format!("there is no cell {number} in {}", dir.display());
         return Err(CliError::Usage {
             what,
@@ -142,10 +147,11 @@ fn plan_cells(
     let mut cells = Vec::new();
     // The first cell exists before any other, because they get its settings.
     let is_wanted = |number: &u16| first.is_none() || context.cell.is_none_or(|it| it == *number);
-    for number in (1..=n_cells).filter(is_wanted) {
+    for number in (1..=n_cells).filter(exists).filter(is_wanted) {
         let broker = args.broker.clone().or_else(|| first?.broker.clone());
         let topics = args.topics.clone().or_else(|| first?.topics.clone());
-        let cell = CellFlags { number, n_cells, n_founders, broker, topics };
+        let cell =
+            CellFlags { number, n_cells, n_founders, broker, topics, retired: retired.clone() };
         // Wrong settings must leave no cell behind, because it would fix the number of founders.
         if first.is_none()
             && load_settings(context, Some(&cell))?.config.cell.connection.url.is_empty()
@@ -156,6 +162,11 @@ fn plan_cells(
         cells.push(cell);
     }
     Ok(cells)
+}
+
+/// The highest number that a cell has got.
+fn count_cells(known: &[Cluster]) -> u16 {
+    known.iter().filter_map(|it| Some(it.cell()?.n_cells)).max().unwrap_or_default()
 }
 
 /// The number of founders. A cluster that exists has the events of all partitions, so it is the only founder.
@@ -407,9 +418,11 @@ async fn summarize_cells(
     empty: &[u16],
 ) -> Result<(), CliError> {
     let output = &context.output;
-    let cells = flags.open_all(context)?;
+    let mut cells = flags.open_all(context)?;
+    cells.retain(|it| it.cell().is_some_and(|cell| !cell.retired.contains(&cell.number)));
     let mut lines = Vec::new();
-    for (number, cell) in (context.cell.unwrap_or(1)..).zip(&cells) {
+    for cell in &cells {
+        let number = cell.cell().expect("it is a cell").number;
         lines.extend(in_cell(cell, reports(cell).await?));
         let addresses = cell.instances_addresses().join(",");
         output.hint(&format!("services of cell {number} connect with TIDINGS_CONNECT={addresses}"));
@@ -426,12 +439,15 @@ async fn summarize_cells(
     };
     let &CellFlags { n_cells, n_founders, .. } = first.cell().expect("it is a cell");
     let share = first.settings_for_new_node()?.cell.partitions / n_cells;
-    let founders = Cluster::open_cells(&flags.dir)?;
+    let mut founders = Cluster::open_cells(&flags.dir)?;
+    founders.retain(|it| {
+        it.cell()
+            .is_some_and(|cell| cell.number <= n_founders && !cell.retired.contains(&cell.number))
+    });
     for number in empty {
         let words =
             format!("tidings cell move --to {number} --count {}", share.div_ceil(n_founders));
-        let moves: Vec<_> =
-            founders.iter().take(n_founders.into()).map(|it| ask(it, &words)).collect();
+        let moves: Vec<_> = founders.iter().map(|it| ask(it, &words)).collect();
         output.hint(&format!("cell {number} has no partitions yet: {}", moves.join("     ")));
     }
     let [ps, down, grow] = ["tidings ps", "tidings down", "tidings up --cells 2"]

@@ -1,4 +1,4 @@
-//! A broker in memory, which loses nothing.
+//! A broker in memory, which loses nothing, and refuses the messages that a test names.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,15 +6,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_actors::cluster::BoxFuture;
 use tidings_cells::broker::{Broker, BrokerFailure, ChannelReader, Extent, StoredMessage};
-use tidings_types::cell::Channel;
+use tidings_cells::wire::{Assembler, Envelope};
+use tidings_types::cell::{Cell, Channel};
 use tokio::sync::watch;
 
 type Channels = BTreeMap<Channel, Vec<(u64, Bytes)>>;
+type Rule = fn(&Envelope) -> bool;
 type Outcome<'a, T> = BoxFuture<'a, Result<T, BrokerFailure>>;
 
 pub(super) struct MemoryBroker {
     channels: watch::Sender<Channels>,
     wall_ms: Box<dyn Fn() -> u64 + Send + Sync>,
+    cell: Cell,
+    is_refused: watch::Sender<Rule>,
+    pub(super) n_refused: watch::Sender<u64>,
 }
 
 struct Reader {
@@ -24,8 +29,18 @@ struct Reader {
 }
 
 impl MemoryBroker {
-    pub(super) fn new(wall_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
-        Self { channels: watch::Sender::default(), wall_ms: Box::new(wall_ms) }
+    pub(super) fn new(cell: Cell, wall_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+        Self {
+            channels: watch::Sender::default(),
+            wall_ms: Box::new(wall_ms),
+            cell,
+            is_refused: watch::Sender::<Rule>::new(|_| false),
+            n_refused: watch::Sender::default(),
+        }
+    }
+
+    pub(super) fn refuse(&self, is_refused: Rule) {
+        self.is_refused.send_replace(is_refused);
     }
 
     /// The end of a channel, which is created if it is missing.
@@ -41,6 +56,11 @@ impl MemoryBroker {
 impl Broker for MemoryBroker {
     fn append(&self, channel: Channel, message: Bytes) -> Outcome<'_, u64> {
         Box::pin(async move {
+            let envelope = Assembler::new(self.cell).push(message.clone()).ok().flatten();
+            if envelope.as_ref().is_some_and(*self.is_refused.borrow()) {
+                self.n_refused.send_modify(|n| *n += 1);
+                return Err(BrokerFailure("the test refuses it".to_owned()));
+            }
             let offset = self.end(channel);
             let stored = ((self.wall_ms)(), message);
             self.channels.send_modify(|all| all.entry(channel).or_default().push(stored));
