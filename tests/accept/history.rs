@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use crate::harness::*;
 
 const PATIENCE: Duration = secs(30);
+const UNAVAILABLE: &str = r#""kind":"unavailable""#;
 
 /// Three nodes that are children of the test, so that the test learns their exit codes.
 struct Nodes {
@@ -46,6 +47,21 @@ impl Nodes {
     fn crash(&mut self, nodes: &[&str]) {
         nodes.iter().for_each(|node| signal(self.processes[node].pid(), Signal::KILL));
         self.processes.retain(|node, _| !nodes.contains(node));
+    }
+
+    /// Copies the data directory of a running node, like a snapshot of its disk.
+    fn copy_data(&self, node: &str) {
+        let paths = ["data", "copy"].map(|name| self.cluster.file(node, name));
+        signal(self.processes[node].pid(), Signal::STOP);
+        Command::new("cp").args(["-a", "--sparse=always"]).args(paths).text();
+        signal(self.processes[node].pid(), Signal::CONT);
+    }
+
+    /// Replaces the data directory of a stopped node by its copy.
+    fn restore_data(&self, node: &str) {
+        let data = self.cluster.file(node, "data");
+        fs::remove_dir_all(&data).unwrap();
+        fs::rename(self.cluster.file(node, "copy"), data).unwrap();
     }
 
     /// Starts a node that must refuse to run, and returns its log.
@@ -113,9 +129,45 @@ fn only_one_good_copy() -> (Nodes, [&'static str; 3]) {
 #[ignore = "acceptance"]
 fn a_majority_waits_for_the_only_good_copy_of_an_acknowledged_event() {
     let (mut nodes, [first, second, third]) = only_one_good_copy();
-    assert!(nodes.servers[third].publish("early").is_err());
+    nodes.wait_for_problem(third, &[UNAVAILABLE, &format!("continue-without {first}")]);
+    let error = nodes.servers[third].publish("early").unwrap_err();
+    assert_contains(&error, &format!("waits for {first} before it votes"));
     nodes.start(&[first]);
     nodes.wait_for_event(second, "precious");
+}
+
+/// The leader remembers what its followers have acknowledged, so both halt when they return from old copies.
+#[test]
+#[ignore = "acceptance"]
+fn the_survivor_of_a_restored_majority_says_why_nothing_is_committed_and_is_recovered() {
+    let (mut nodes, [survivor, second, third]) = Nodes::with_one_event();
+    [second, third].into_iter().for_each(|node| nodes.copy_data(node));
+    nodes.wait_until_stored(survivor, "after the copies");
+    [second, third].into_iter().for_each(|node| nodes.wait_for_event(node, "after the copies"));
+    nodes.crash(&[second, third]);
+    for node in [second, third] {
+        nodes.restore_data(node);
+        assert_contains(&nodes.start_refused(node), "is an old copy");
+    }
+
+    let reason = format!("no majority is left after the halt of {second} and {third}");
+    nodes.wait_for_problem(survivor, &[UNAVAILABLE, &reason, "tidings node recover"]);
+    let server = &nodes.servers[survivor];
+    assert_contains(&server.status()["checks"].to_string(), &reason);
+    assert_contains(&server.publish("too late").unwrap_err(), &reason);
+    assert_contains(&nodes.processes[survivor].log(), &reason);
+
+    nodes.crash(&[survivor]);
+    let mut recovered = Node::new();
+    let mut recover = tidings("node recover");
+    recover.arg(nodes.cluster.file(survivor, "data")).arg("--data").arg(&recovered.data).text();
+    recovered.start(tidings("serve"));
+    recovered.publish("recovered").unwrap();
+    let events: Vec<_> =
+        recovered.events("t").into_iter().map(|mut it| it["data"].take()).collect();
+    for data in ["first", "after the copies", "recovered"] {
+        assert!(events.contains(&data.into()), "{events:?}");
+    }
 }
 
 mod slow {
@@ -165,19 +217,12 @@ mod slow {
     #[ignore = "slow"]
     fn the_newest_of_three_restored_nodes_halts_and_the_others_go_on() {
         let (mut nodes, _) = Nodes::with_one_event();
-        let paths =
-            |nodes: &Nodes, node| ["data", "copy"].map(|name| nodes.cluster.file(node, name));
         for node in NODES {
             (0..3).for_each(|n| nodes.wait_until_stored(node, &format!("before-{node}-{n}")));
-            signal(nodes.processes[node].pid(), Signal::STOP);
-            Command::new("cp").args(["-a", "--sparse=always"]).args(paths(&nodes, node)).text();
-            signal(nodes.processes[node].pid(), Signal::CONT);
+            nodes.copy_data(node);
         }
         nodes.crash(&NODES);
-        for [data, copy] in NODES.map(|node| paths(&nodes, node)) {
-            fs::remove_dir_all(&data).unwrap();
-            fs::rename(copy, data).unwrap();
-        }
+        NODES.into_iter().for_each(|node| nodes.restore_data(node));
         nodes.start(&["n1", "n2"]);
         nodes.wait_until_stored("n1", "restored");
 

@@ -48,6 +48,8 @@ mod scheduling;
 
 mod services;
 
+mod standstill;
+
 mod stateful;
 
 mod work;

@@ -42,7 +42,9 @@ pub enum PublishError {
     StorageFull,
     /// The events were not accepted in time, usually because there is no leader. They are not
     /// stored.
-    #[error("event was not accepted within {PUBLISH_TIMEOUT:?}; there may be no leader")]
+    #[error(
+        "event was not accepted within {PUBLISH_TIMEOUT:?}; `tidings status` says if the cluster cannot commit"
+    )]
     Unavailable,
     /// The node is stopping. The events are not stored.
     #[error("node is stopping")]

@@ -38,7 +38,7 @@ use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::RETRY_INTERVAL;
 use tidings_actors::process::ProcessHandle;
 use tidings_core::Leader;
-use tidings_replica::{Replica, StateExport};
+use tidings_replica::{Replica, Standstill, StateExport};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::id::NodeId;
@@ -135,6 +135,11 @@ impl NodeHandle {
     /// Whether this node leads.
     pub fn is_leader(&self) -> bool {
         self.parts.replica.is_leader()
+    }
+
+    /// Why this node has got nothing committed for seconds, if that is so. It only reads memory.
+    pub fn standstill(&self) -> Option<Standstill> {
+        self.parts.replica.lock_standstill().clone()
     }
 
     /// Waits until this node has applied everything that the cluster had committed when this was

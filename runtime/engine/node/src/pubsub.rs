@@ -22,7 +22,7 @@ use tidings_link::LinkEvent;
 use tidings_link::cluster::remote::{BoxedDowncastErr, SerializedMessage, frame};
 use tidings_log::damage_marker::mark;
 use tidings_node_core::{NodeInput, NodeOutput, NodeParts, NodeProcess};
-use tidings_replica::Damage;
+use tidings_replica::{Damage, Standstill};
 use tidings_types::seam::StepTime;
 use tokio::time::sleep;
 use tracing::error;
@@ -105,6 +105,8 @@ pub(crate) struct NodeRole {
     n_removed: usize,
     /// Whether a [`NodeInput::Gathered`] is in the mailbox.
     is_gathered_queued: bool,
+    /// The standstill that the handle of the node shows.
+    standstill: Option<Standstill>,
 }
 
 impl NodeRole {
@@ -159,6 +161,7 @@ impl NodeRole {
             leaving: LeavingProcesses::default(),
             n_removed: 0,
             is_gathered_queued: false,
+            standstill: None,
         }
     }
 
@@ -327,6 +330,10 @@ impl Role for NodeRole {
         let replica = self.core.replica();
         if replica.is_gathering() && !mem::replace(&mut self.is_gathered_queued, true) {
             self.node.parts.replica.tell(NodeInput::Gathered);
+        }
+        if self.standstill.as_ref() != replica.standstill() {
+            self.standstill = replica.standstill().cloned();
+            self.node.parts.replica.lock_standstill().clone_from(&self.standstill);
         }
         self.gate.check_links(now, replica.state());
         if self.node.parts.peers.carrier.is_some() {

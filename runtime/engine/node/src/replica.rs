@@ -6,7 +6,7 @@ pub mod progress;
 pub(crate) mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ractor::RpcReplyPort;
@@ -22,7 +22,7 @@ use tidings_core::Leader;
 use tidings_log::Reader;
 use tidings_node_core::backlog::Backlog;
 use tidings_node_core::{NodeInput, NodeProcess};
-use tidings_replica::Replica;
+use tidings_replica::{Replica, Standstill};
 use tidings_state_machine::{StateMachine, SubscriptionView};
 use tidings_types::id::GroupId;
 use tidings_types::limits::LEADER_WAIT_MAX;
@@ -59,6 +59,7 @@ pub(crate) struct ReplicaClient {
     pub(crate) address: Address<ToReplica>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) cluster_time: ClusterTime,
+    standstill: Mutex<Option<Standstill>>,
     condition: Arc<Condition>,
     log: Reader,
     has_peers: bool,
@@ -72,7 +73,14 @@ impl ReplicaClient {
         log: Reader,
         has_peers: bool,
     ) -> Self {
-        Self { address, clock, cluster_time: ClusterTime::default(), condition, log, has_peers }
+        let cluster_time = ClusterTime::default();
+        let standstill = Mutex::default();
+        Self { address, clock, cluster_time, standstill, condition, log, has_peers }
+    }
+
+    /// A copy of [`Replica::standstill`], for readers that must not wait for the actor.
+    pub(crate) fn lock_standstill(&self) -> MutexGuard<'_, Option<Standstill>> {
+        self.standstill.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn is_leader(&self) -> bool {

@@ -39,6 +39,7 @@ pub(crate) mod schedule;
 mod schemas;
 mod service;
 mod shares;
+pub(crate) mod standstill;
 pub(crate) mod steps;
 pub(crate) mod text;
 
@@ -142,27 +143,20 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
     let mut problems = Vec::new();
     let majority = Majority::of(nodes);
     let (up, down): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state == NodeState::Up);
-    if majority.n_up < majority.n_needed && majority.n_voters > 0 {
+    if majority.is_lost() {
         let voters: Vec<_> =
             down.iter().copied().filter(|node| node.member == Membership::Voter).collect();
-        problems.push(ProblemInfo {
-            detail: format!(
-                "{majority}, and a majority of {} is required. Stored events are safe; \
-                 publishers get an error and can retry. Only if these nodes are lost for good, \
-                 `tidings node recover --help` says how to make a new cluster from the data of one survivor.",
-                majority.n_needed
-            ),
-            command: start_command(&voters),
-            ..problem(5, ProblemKind::Unavailable, "Publishing is unavailable")
-        });
+        let detail = format!(
+            "{majority}, and a majority of {} is required. Stored events are safe; \
+             publishers get an error and can retry. Only if these nodes are lost for good, \
+             `tidings node recover --help` says how to make a new cluster from the data of one survivor.",
+            majority.n_needed
+        );
+        problems.push(unavailable(detail, start_command(&voters)));
     } else if up.iter().all(|node| node.role != NodeRole::Leader) {
-        problems.push(ProblemInfo {
-            detail: "This node knows no leader. An election takes about a second; if this lasts, \
-                     ask another node."
-                .to_owned(),
-            command: "tidings status".to_owned(),
-            ..problem(5, ProblemKind::Unavailable, "Publishing is unavailable")
-        });
+        let detail = "This node knows no leader. An election takes about a second; if this lasts, \
+                      the cause appears here.";
+        problems.push(unavailable(detail.to_owned(), "tidings status".to_owned()));
     }
     if let Some(node) = up.first().filter(|_| up.iter().all(|node| node.drain.is_some())) {
         let how = if node.can_revive {
@@ -181,6 +175,14 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
     problems
 }
 
+fn unavailable(detail: String, command: String) -> ProblemInfo {
+    ProblemInfo {
+        detail,
+        command,
+        ..problem(5, ProblemKind::Unavailable, "Publishing is unavailable")
+    }
+}
+
 /// How many of the voters are up. Learners are no part of a majority.
 struct Majority {
     n_up: usize,
@@ -195,6 +197,10 @@ impl Majority {
         let n_up = voters().filter(|it| it.state == NodeState::Up).count();
         let n_voters = voters().count();
         Self { n_up, n_voters, n_needed: n_voters / 2 + 1 }
+    }
+
+    const fn is_lost(&self) -> bool {
+        self.n_up < self.n_needed && self.n_voters > 0
     }
 }
 
@@ -212,15 +218,22 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
         Ordering::Less => format!("{majority}. It is needed for a majority."),
     };
     if node.halt_reason.is_some() {
+        // A change of the members must be committed.
+        let (advice, command) = if majority.is_lost() {
+            (". It can be replaced only while a majority runs", "tidings status".to_owned())
+        } else {
+            let command = format!("tidings node replace {} --with NEW", node.name);
+            (", start a new node, and let that one take over", command)
+        };
         return ProblemInfo {
             detail: format!(
                 "{consequence} Its log contradicts the cluster, so it will not start again. Keep its \
-                 data directory, start a new node, and let that one take over."
+                 data directory{advice}."
             ),
             error: node.halt_reason.clone(),
             since: node.state_since.clone(),
             node: Some(node.name.clone()),
-            command: format!("tidings node replace {} --with NEW", node.name),
+            command,
             ..problem(4, ProblemKind::NodeHalted, format!("{} has halted", node.name))
         };
     }

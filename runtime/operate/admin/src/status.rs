@@ -34,7 +34,7 @@ use crate::problems::requests::{missed_tickets, requests_full};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
 use crate::problems::steps::steps_full;
 use crate::problems::{
-    disk, drop_explained, duplicates, problems, retention, sort, unread_sources,
+    disk, drop_explained, duplicates, problems, retention, sort, standstill, unread_sources,
 };
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
@@ -55,6 +55,7 @@ impl Admin {
             is_degraded: false,
             detail: detail.to_owned(),
         };
+        let standstill = self.node.standstill().map(|it| it.explanation());
         let leader = match node.leader {
             Leader::This => "leads",
             Leader::Peer(leader) => &format!("follows {leader}"),
@@ -80,7 +81,10 @@ impl Admin {
             None => "respond",
         };
         let checks = [
-            check("leader", node.leader != Leader::Unknown, leader),
+            match &standstill {
+                Some(explanation) => check("leader", false, explanation),
+                None => check("leader", node.leader != Leader::Unknown, leader),
+            },
             check(
                 "disk_space",
                 node.log.space == DiskSpace::Available,
@@ -153,6 +157,9 @@ impl Admin {
         let instances = view.instances();
         let found = problems(&nodes, &instances, &groups, &bridges);
         let mut problems = self.node.read_state(move |state| with_own_errors(state, found)).await?;
+        if let Some(standstill) = self.node.standstill() {
+            standstill::explain(&mut problems, &nodes, &standstill);
+        }
         if let Some((leader, of_leader)) = view.bridges_of_leader() {
             problems.extend(unread_sources(leader, of_leader, &groups, &bridges));
         }

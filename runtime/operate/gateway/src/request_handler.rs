@@ -13,6 +13,7 @@ use tidings_actors::cluster::BoxFuture;
 use tidings_admin::Admin;
 use tidings_api::error_codes;
 use tidings_http::connections::Connection;
+use tidings_http::error_response::MissedCommit;
 use tidings_http::responder::{Audience, Client, Responder, Upgraded};
 use tidings_http::routers::{Routers, check_permit, is_own};
 use tidings_link::instances::Secret;
@@ -85,6 +86,12 @@ impl RequestHandler {
             Ok(()) if is_own => self.answer_admitted(matched, request).await,
             Ok(()) => self.routers.answer_users(request).await,
         };
+        if let Some(MissedCommit(error)) = response.extensions_mut().remove()
+            && let Some(standstill) =
+                self.admin.node().standstill().filter(|_| is_operator && !is_refused)
+        {
+            response = error.explained_by(&standstill.explanation()).into_response();
+        }
         if is_operator && !is_refused {
             response.headers_mut().insert(CLUSTER, self.cluster.clone());
         }

@@ -18,6 +18,20 @@ pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 /// Value of `retry-after` when the node is busy.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// The errors of requests that have waited in vain for a leader or a commit.
+const MISSED_COMMIT: [&ErrorCode; 5] = [
+    error_codes::UNAVAILABLE,
+    error_codes::OUTCOME_UNKNOWN,
+    error_codes::NO_ANSWER,
+    error_codes::NOT_PROPOSED,
+    error_codes::COMMAND_UNKNOWN,
+];
+
+/// An extension of the response to a request that has waited in vain for a leader or a commit. A node that knows the
+/// cause can answer with this error again, and add the cause.
+#[derive(Clone, Debug)]
+pub struct MissedCommit(pub ErrorResponse);
+
 /// An error, with the status and the headers of its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ErrorResponse {
@@ -58,6 +72,13 @@ impl ErrorResponse {
     #[must_use]
     pub fn at_part(mut self, part: &str) -> Self {
         self.detail = format!("{part}: {}", self.detail);
+        self
+    }
+
+    /// Adds sentences to the detail.
+    #[must_use]
+    pub fn explained_by(mut self, explanation: &str) -> Self {
+        self.detail = format!("{}. {explanation}", self.detail);
         self
     }
 
@@ -128,6 +149,9 @@ impl IntoResponse for ErrorResponse {
         }
         if self.status == StatusCode::UNAUTHORIZED.as_u16() {
             set(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if MISSED_COMMIT.contains(&self.code) {
+            response.extensions_mut().insert(MissedCommit(self));
         }
         response
     }

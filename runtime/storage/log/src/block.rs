@@ -22,7 +22,7 @@ pub struct Block {
 
 impl Block {
     /// A gap at these offsets. The other arguments describe the last block that it replaces.
-    pub(crate) fn gap(offset_range: OffsetRange, index: LogIndex, at: u32, stored_ms: u64) -> Self {
+    pub fn gap(offset_range: OffsetRange, index: LogIndex, at: u32, stored_ms: u64) -> Self {
         let empty = RecordsBuilder::with_capacity(0).finish(
             offset_range.topic,
             ProducerId::NONE,

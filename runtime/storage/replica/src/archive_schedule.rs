@@ -3,7 +3,7 @@
 //! One task runs at a time. A purge waits until a task has copied the events of its entries.
 //! Compaction takes small steps while no other task is due.
 //!
-//! A trim waits until a restart would find its entry committed. Otherwise a restarted leader could lack events of its
+//! A trim waits until a restart would find its entry committed, or its snapshot installed. Otherwise a restarted leader could lack events of its
 //! snapshot without knowing why, and could not commit that entry if its only follower needs the snapshot.
 
 use std::collections::VecDeque;
@@ -53,11 +53,6 @@ impl ArchiveSchedule {
     pub(crate) fn persisted(&mut self, persisted: u64) -> Option<TopicStarts> {
         let n_due = self.trims.partition_point(|&(job, _)| job <= persisted);
         self.trims.drain(..n_due).next_back().map(|(_, starts)| starts)
-    }
-
-    /// Drops all waiting trims, because a newer trim has overtaken them.
-    pub(crate) fn forget_trims(&mut self) {
-        self.trims.clear();
     }
 
     /// The task that prepares the next purge, if there is one, and removes obsolete files.

@@ -2,6 +2,10 @@
 //!
 //! The follower asks by topic and offset, and only for events that its archive lacks. So a transfer continues
 //! after a crash or with another leader, and the archive files of two nodes need not be equal.
+//!
+//! Events that the leader has trimmed since the snapshot arrive as a gap. The follower usually applies that trim soon.
+//! But if the other nodes are restored from old copies before, it leads without the trim, and must be able to send every
+//! offset of its snapshot.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -42,7 +46,7 @@ impl EventFetch {
         self.n_received_bytes
     }
 
-    /// The next action, or `None` if all events were stored or are trimmed. Earlier blocks must be stored before the
+    /// The next action, or `None` if all events were stored. Earlier blocks must be stored before the
     /// next call.
     pub(crate) fn next_step(&mut self, archive: &Archive) -> Option<FetchStep> {
         loop {
@@ -83,20 +87,6 @@ impl EventFetch {
         self.blocks_bytes += n_bytes;
         self.n_received_bytes += n_bytes as u64;
         self.blocks.extend(blocks);
-        true
-    }
-
-    /// Skips the events of a topic before `start`, which are not needed: this replica will apply the entry that trims
-    /// them before it can lead. Returns whether that answers the latest request.
-    pub(crate) fn trimmed(&mut self, of: TopicId, start: Offset) -> bool {
-        let Some((_, events)) =
-            self.missing.front_mut().filter(|(topic, events)| *topic == of && events.start < start)
-        else {
-            return false;
-        };
-        events.start = start;
-        self.blocks = Vec::new();
-        self.blocks_bytes = 0;
         true
     }
 }

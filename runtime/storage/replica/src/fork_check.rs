@@ -54,7 +54,7 @@ pub(crate) fn check(
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
             if !message.reject && lacks_entries =>
         {
-            Err(MessageRejection::Drop("the voter has committed entries that this log lacks"))
+            Err(MessageRejection::VoterAhead)
         }
         _ => Ok(()),
     }

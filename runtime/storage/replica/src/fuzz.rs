@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::standstill_wire::Notice;
 use crate::wipe_reports::WipeReport;
 use crate::{recovery_wire, repair_wire, snapshot_wire, wire};
 
@@ -20,6 +21,11 @@ pub fn wire(bytes: Bytes) {
     if repair_wire::is_repair_message(&bytes) {
         let Ok(message) = repair_wire::decode(bytes) else { return };
         assert_eq!(repair_wire::decode(repair_wire::encode(&message)), Ok(message));
+        return;
+    }
+    if Notice::is_notice(&bytes) {
+        let Ok(notice) = Notice::decode(bytes) else { return };
+        assert_eq!(Notice::decode(notice.encode()), Ok(notice));
         return;
     }
     if WipeReport::is_report(&bytes) {

@@ -29,6 +29,12 @@ mod recovery_wire;
 
 mod wipe_reports;
 
+mod standstill;
+
+mod standstill_wire;
+
+mod standstill_watch;
+
 mod repair_wire;
 
 mod repair_answer;
@@ -117,6 +123,7 @@ pub use open::{OpenError, RecoveredLog};
 pub use options::{ReplicaOptions, TimeoutProfile};
 pub use repair_wire::{RepairReply, RepairRequest};
 pub use replica::Replica;
+pub use standstill::{Standstill, StandstillCause};
 pub use state_export::{EntriesExport, StateExport};
 pub use status::{ReplicaStatus, Role};
 pub use wipe_task::{WipeError, WipeTask};

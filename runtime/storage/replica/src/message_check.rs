@@ -51,6 +51,9 @@ pub(crate) enum MessageRejection {
     /// The message is ignored, because its sender has committed an entry that this log will never
     /// have.
     Fork,
+    /// The vote is ignored, because its sender has committed an entry that this log lacks. If no other candidate wins
+    /// either, the two logs have different histories.
+    VoterAhead,
     /// The message proves that this replica has lost data, or has another history than its leader.
     Damage(Damage),
 }

@@ -58,6 +58,8 @@ mod recovery;
 
 mod snapshot;
 
+mod standstill;
+
 mod pending_writes;
 
 /// Size of one read for a follower that is behind the log's tail.
@@ -95,6 +97,8 @@ pub(crate) struct Consensus {
     last_change: LogIndex,
     /// Peers with another history, and an entry that each of them has committed.
     forks: BTreeMap<NodeId, LogIndex>,
+    /// The last vote of each peer that this replica could not take.
+    ignored_votes: BTreeMap<NodeId, IgnoredVote>,
     /// The recovery of the tail, until the replica has made up for a cut of its log.
     recovery: Option<TailRecovery>,
     /// Identifies the reports that this start has asked for.
@@ -119,6 +123,13 @@ pub(crate) struct ReadyWork {
 struct CommitNotice {
     due_at: Duration,
     is_urgent: bool,
+}
+
+/// A vote for this replica from a peer that has committed an entry that this log lacks.
+#[derive(Clone, Copy)]
+struct IgnoredVote {
+    at_tick: usize,
+    committed: LogIndex,
 }
 
 impl Consensus {
@@ -153,6 +164,7 @@ impl Consensus {
             wanted_snapshot: None,
             last_change: LogIndex::ZERO,
             forks: BTreeMap::new(),
+            ignored_votes: BTreeMap::new(),
             recovery: None,
             nonce: options.seed,
             newest_reported: LogEnd::default(),
@@ -210,15 +222,18 @@ impl Consensus {
 
     /// Writes the hard state by itself, unless the log is about to run out of space. Returns the id of the job.
     pub(crate) fn write_hard_state(&mut self, out: &mut Vec<Output>) -> Option<u64> {
-        if self.bytes_left().is_some_and(|n_left| n_left < LAST_LOG_BYTES) {
-            return None;
-        }
+        let has_room = self.bytes_left().is_none_or(|n_left| n_left >= LAST_LOG_BYTES);
+        has_room.then(|| self.force_hard_state(out))
+    }
+
+    /// As [`Consensus::write_hard_state`], but may use the last bytes of the log.
+    pub(crate) fn force_hard_state(&mut self, out: &mut Vec<Output>) -> u64 {
         let job = self.raft.mut_store().append(Vec::new());
         let id = job.id;
         let commit = LogIndex::new(self.raft.store().hard_state.commit);
         self.write(job, out);
         self.writes.newest().expect("a write was just added").commit = commit;
-        Some(id)
+        id
     }
 
     /// Adds the checksum to the data of an entry, and appends the entry to the leader's log. Returns

@@ -8,7 +8,7 @@
 //!
 //! The modules below this one have the stages of a step: [`committed`] applies entries, [`leadership`] follows the role
 //! and proposes, [`members`] changes the membership, [`checkpoints`] shortens the log, [`space`] guards the disk,
-//! [`wipe`] removes erased bytes, and [`repairs`] replaces damaged data.
+//! [`standstill`] finds out why nothing is committed, [`wipe`] removes erased bytes, and [`repairs`] replaces damaged data.
 //!
 //! Invariants:
 //! - Each proposal has exactly one result: applied, refused or unknown. The result of a batch is an
@@ -33,7 +33,7 @@ use tidings_types::seam::StepTime;
 use tidings_types::version::ClusterVersion;
 
 use crate::admission::BufferShares;
-use crate::apply::Applier;
+use crate::apply::{Applier, topic_starts};
 use crate::archive_schedule::ArchiveSchedule;
 use crate::checkpoint_repair::CheckpointRepair;
 use crate::checkpoint_schedule::CheckpointSchedule;
@@ -50,6 +50,8 @@ use crate::repair_wire;
 use crate::row_repair::RowRepair;
 use crate::snapshot_transfers::SnapshotTransfers;
 use crate::snapshot_wire::{self, SnapshotPayload};
+use crate::standstill_watch::StandstillWatch;
+use crate::standstill_wire::Notice;
 use crate::status::{ReplicaStatus, Role};
 use crate::wipe_reports::{WipeReport, WipeReports};
 use crate::wipe_schedule::WipeSchedule;
@@ -60,6 +62,7 @@ mod leadership;
 mod members;
 mod repairs;
 mod space;
+mod standstill;
 mod wipe;
 
 /// Sets the ids of the requests for rows apart from the ids of other repairs.
@@ -87,6 +90,7 @@ pub struct Replica {
     snapshots: SnapshotTransfers,
     wipes: WipeSchedule,
     wipe_reports: WipeReports,
+    watch: StandstillWatch,
     /// The repair requests of peers for which the disk is being read.
     n_answers: usize,
     /// The last erasure that the state had forgotten when this replica was opened.
@@ -156,6 +160,7 @@ impl Replica {
             snapshots: SnapshotTransfers::default(),
             wipes,
             wipe_reports: WipeReports::default(),
+            watch: StandstillWatch::new(options.node, options.timeouts),
             n_answers: 0,
             reader,
             elected: None,
@@ -172,7 +177,7 @@ impl Replica {
         {
             return Err(OpenError::StoreLost(error));
         }
-        replica.trim_archive();
+        replica.reader.archive().trim(topic_starts(replica.state()));
         replica.consensus.begin_step(now.mono);
         replica.consensus.settle_recovery(out);
         if replica.consensus.is_lone_voter() {
@@ -266,10 +271,14 @@ impl Replica {
     }
 
     /// Whether [`Input::Tick`] must come at its interval. The only replica of a cluster sends no heartbeats and holds no
-    /// elections, so its ticks may be rare unless it wipes or repairs its files.
+    /// elections, so its ticks may be rare unless it wipes or repairs its files, or waits for its disk.
     pub fn needs_ticks(&self) -> bool {
         let is_repairing = !self.row_repair.is_idle() || !self.checkpoint_repair.is_idle();
-        !self.is_leader || self.wipes.is_running() || is_repairing || self.members().len() > 1
+        !self.is_leader
+            || self.wipes.is_running()
+            || is_repairing
+            || self.watch.is_waiting()
+            || self.members().len() > 1
     }
 
     /// Lets the acks that wait for other sections go without them. Returns whether [`Input::Wake`] is needed now.
@@ -364,8 +373,15 @@ impl Replica {
         now: StepTime,
         out: &mut Vec<Output>,
     ) -> Result<(), Damage> {
+        // A node that repairs its directory before it starts takes no part in elections.
+        if !repair_wire::is_repair_message(&bytes) {
+            self.watch.heard_from(from);
+        }
         let result = if recovery_wire::is_recovery_message(&bytes) {
             self.consensus.recovery_message(from, bytes, out);
+            Ok(())
+        } else if Notice::is_notice(&bytes) {
+            self.notice_received(from, bytes, out);
             Ok(())
         } else if repair_wire::is_repair_message(&bytes) {
             self.repair_message(from, bytes, now, out);
@@ -423,6 +439,7 @@ impl Replica {
         if self.store().needs_repair() {
             self.row_repair.begin();
         }
+        self.tick_watch(out);
     }
 
     /// Repeats until nothing more can be done without the disk or another replica.
@@ -494,6 +511,9 @@ impl Replica {
         self.damage = Some(damage);
         self.leadership_lost(out);
         self.elected = None;
+        if damage.is_loss() {
+            self.announce_halt(out);
+        }
         out.push(Output::Damaged(damage));
     }
 

@@ -5,12 +5,14 @@
 //! message.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
-use tidings_log::ArchiveFile;
+use tidings_log::{ArchiveFile, Block};
 use tidings_state_machine::StateMachine;
 use tidings_store::ExportedPage;
-use tidings_types::id::NodeId;
+use tidings_types::effect::OffsetRange;
+use tidings_types::id::{NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::event_fetch::FetchStep;
@@ -92,9 +94,9 @@ impl SnapshotTransfers {
         let task = match (sender.take_request(), sender.next_read()) {
             (Some(Wanted::Events { topic, events }), _) => {
                 let start = state.retained_start(topic).unwrap_or(Offset::new(u64::MAX));
-                if events.start < start {
-                    let trimmed = SnapshotPayload::Trimmed { topic, start };
-                    return out.push(to_follower(consensus, sender, 0, trimmed));
+                let trimmed = events.start..start.min(events.end);
+                if !trimmed.is_empty() {
+                    return out.push(to_follower(consensus, sender, 0, gap(topic, &trimmed)));
                 }
                 DiskTask::ReadEvents { topic, events, max_bytes: EVENTS_BYTES_MAX }
             }
@@ -187,14 +189,6 @@ impl SnapshotTransfers {
             (&SnapshotPayload::Part { total, acked, ref bytes, is_voter }, _) => {
                 consensus.check_snapshot_from(from, message.term, is_voter, acked)?;
                 return self.receive_part(&message, total, bytes, consensus, out);
-            }
-            (&SnapshotPayload::Trimmed { topic, start }, _) => {
-                self.receive_answer(
-                    &message,
-                    |fetch| fetch.events.trimmed(topic, start),
-                    consensus,
-                    out,
-                );
             }
             (SnapshotPayload::Events(file), _) => match ArchiveFile::parse(file.clone()) {
                 Ok((_, blocks)) => self.receive_answer(
@@ -389,6 +383,14 @@ impl SnapshotTransfers {
     pub(crate) fn take_restored(&mut self) -> Option<SnapshotContents> {
         self.receiver.take()?.into_contents()
     }
+}
+
+/// The answer for trimmed events: a gap at the first of these offsets, and at as many more as a gap can have.
+fn gap(topic: TopicId, trimmed: &Range<Offset>) -> SnapshotPayload {
+    let n_events = u32::try_from(trimmed.end.since(trimmed.start)).unwrap_or(u32::MAX);
+    let offset_range = OffsetRange { topic, first: trimmed.start, n_events };
+    let file = ArchiveFile::encode(&[Block::gap(offset_range, LogIndex::ZERO, 0, 0)]);
+    SnapshotPayload::Events(file.bytes().clone())
 }
 
 fn part_message(consensus: &Consensus, sender: &SnapshotSender, at: u64, bytes: Bytes) -> Output {

@@ -5,7 +5,6 @@
 //!   16 term u64    24 index u64   32 snapshot's term u64   40 at u64
 //!   48 a part:     size of the whole u64 · acknowledged u64 · bytes to the end
 //!      a request:  topic u32 · first offset u64 · end offset u64
-//!      trimmed:    topic u32 · start u64
 //!      events:     an archive file
 //!      a request for rows:  the start of a page
 //!      rows:       a page
@@ -38,10 +37,9 @@ const PART: u8 = 10;
 const RECEIVED: u8 = 11;
 const REFUSED: u8 = 12;
 const REQUEST: u8 = 13;
-const TRIMMED: u8 = 14;
-const EVENTS: u8 = 15;
-const ROWS_REQUEST: u8 = 16;
-const ROWS: u8 = 17;
+const EVENTS: u8 = 14;
+const ROWS_REQUEST: u8 = 15;
+const ROWS: u8 = 16;
 const HEADER_BYTES: usize = 48;
 
 /// A message about a snapshot.
@@ -76,8 +74,6 @@ pub(crate) enum SnapshotPayload {
     Refused,
     /// From the follower: it has the whole file, and needs events or rows.
     Request(Wanted),
-    /// From the leader: a committed entry has trimmed the topic's events before `start`.
-    Trimmed { topic: TopicId, start: Offset },
     /// From the leader: an archive file with requested events.
     Events(Bytes),
     /// From the leader: an encoded page with requested rows.
@@ -106,7 +102,6 @@ pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
         SnapshotPayload::Refused => (REFUSED, 0),
         SnapshotPayload::Request(Wanted::Events { .. }) => (REQUEST, 0),
         SnapshotPayload::Request(Wanted::Rows { .. }) => (ROWS_REQUEST, 0),
-        SnapshotPayload::Trimmed { .. } => (TRIMMED, 0),
         SnapshotPayload::Events(_) => (EVENTS, 0),
         SnapshotPayload::Rows(_) => (ROWS, 0),
     };
@@ -129,10 +124,6 @@ pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
             bytes.put_u32_le(topic.get());
             bytes.put_u64_le(events.start.get());
             bytes.put_u64_le(events.end.get());
-        }
-        SnapshotPayload::Trimmed { topic, start } => {
-            bytes.put_u32_le(topic.get());
-            bytes.put_u64_le(start.get());
         }
         SnapshotPayload::Request(Wanted::Rows { start: rest })
         | SnapshotPayload::Events(rest)
@@ -178,10 +169,6 @@ pub(crate) fn decode(bytes: Bytes) -> Result<SnapshotMessage, Malformed> {
             SnapshotPayload::Request(Wanted::Rows { start: reader.bytes(reader.n_left())? })
         }
         ROWS => SnapshotPayload::Rows(reader.bytes(reader.n_left())?),
-        TRIMMED => SnapshotPayload::Trimmed {
-            topic: TopicId::new(reader.u32()?),
-            start: Offset::new(reader.u64()?),
-        },
         EVENTS => SnapshotPayload::Events(reader.bytes(reader.n_left())?),
         _ => return Err(reader.malformed("unknown kind")),
     };
@@ -249,7 +236,6 @@ mod tests {
             SnapshotPayload::Request(Wanted::Events { topic, events: start..start.next() });
         for payload in [
             request,
-            SnapshotPayload::Trimmed { topic, start },
             SnapshotPayload::Events("abc".into()),
             SnapshotPayload::Request(Wanted::Rows { start: "abc".into() }),
             SnapshotPayload::Rows("abc".into()),

@@ -128,17 +128,13 @@ impl Simulation {
     }
 
     /// Describes any fact that contradicts the end of a run in which the history may have forked.
-    pub(crate) fn unsettled_fork(&self) -> Option<String> {
+    pub(crate) fn unsettled_fork(&mut self) -> Option<String> {
         if self.now_us < self.plan.load_us + FORK_FOUND_US {
             return Some("nodes may not have met yet".to_owned());
         }
         let replicas = || self.nodes.iter().filter_map(|node| Some((node, node.replica()?)));
         let Some((leader, leading)) = replicas().find(|(node, _)| node.leads()) else {
-            let has_halted = self.nodes.iter().any(|node| node.is_gone);
-            let is_explained = has_halted
-                || replicas()
-                    .any(|(_, it)| it.forks().next().is_some() || it.reader().is_damaged());
-            return (!is_explained).then(|| "no replica leads, and none says why".to_owned());
+            return self.unexplained_standstill();
         };
         for (node, replica) in replicas() {
             let is_lost = |(place, (_, hash)): (&_, &(_, u64))| {
@@ -153,7 +149,7 @@ impl Simulation {
                 return Some(format!("{} runs, but a batch that it has applied is lost", node.id));
             }
         }
-        None
+        self.unproven_commit()
     }
 }
 

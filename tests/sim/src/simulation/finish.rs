@@ -61,6 +61,9 @@ impl Simulation {
             let replicas: String = stores.iter().map(|at| self.describe_replica(*at)).collect();
             return Some(format!("{} replicas lead{replicas}", leaders.len()));
         };
+        if let Some(alarm) = self.false_standstill() {
+            return Some(alarm);
+        }
         if let Some(backlog) = self.unworked_backlog(leader) {
             return Some(backlog);
         }
@@ -109,7 +112,7 @@ impl Simulation {
     }
 
     /// A line with the facts that decide an election.
-    fn describe_replica(&self, at: usize) -> String {
+    pub(crate) fn describe_replica(&self, at: usize) -> String {
         let id = self.id(at);
         let Some(replica) = self.node(at).replica() else { return format!("\n{id} does not run") };
         let status = replica.status();

@@ -9,7 +9,7 @@ use tidings_types::offset::LogIndex;
 use crate::fork_check;
 use crate::interface::{Damage, Output};
 use crate::message_check::{self, Heartbeat, LocalState, MessageRejection};
-use crate::ready::Consensus;
+use crate::ready::{Consensus, IgnoredVote};
 use crate::wire::{self, Leadership, Lineage};
 
 impl Consensus {
@@ -30,6 +30,10 @@ impl Consensus {
         match self.check(from, &message, &lineage) {
             Err(MessageRejection::Damage(damage)) => return Err(damage),
             Err(MessageRejection::Fork) => self.fork_found(from, lineage.committed, out),
+            Err(MessageRejection::VoterAhead) => {
+                let committed = LogIndex::new(lineage.committed);
+                self.ignored_votes.insert(from, IgnoredVote { at_tick: self.n_ticks, committed });
+            }
             Err(MessageRejection::Drop(reason)) => {
                 tracing::debug!(%from, reason, "message dropped")
             }

@@ -67,10 +67,11 @@ impl Replica {
         self.flushes.start_checkpoint(last_write, task, self.consensus.store(), out);
     }
 
-    /// Tells the archive which events it need not keep.
-    pub(super) fn trim_archive(&mut self) {
-        self.archive.forget_trims();
-        self.reader.archive().trim(topic_starts(self.state()));
+    /// Tells the archive which events it need not keep, once a restart would find the state of now. That write may use
+    /// the last bytes of the log, because it frees space.
+    pub(super) fn trim_archive(&mut self, out: &mut Vec<Output>) {
+        let job = self.consensus.force_hard_state(out);
+        self.archive.trim_after(job, topic_starts(self.state()));
     }
 
     /// Takes the next step towards the purge that is wanted.

@@ -7,7 +7,7 @@ use tidings_types::offset::{EntryId, LogIndex};
 use tidings_types::seam::StepTime;
 
 use super::Replica;
-use crate::apply::{Applier, topic_starts};
+use crate::apply::Applier;
 use crate::history::entry_id;
 use crate::interface::{Damage, Output};
 use crate::membership::MembershipChange;
@@ -55,11 +55,7 @@ impl Replica {
             }
         }
         if has_trimmed {
-            match self.consensus.write_hard_state(out) {
-                Some(job) => self.archive.trim_after(job, topic_starts(self.state())),
-                // The log gets its space back only through this trim.
-                None => self.trim_archive(),
-            }
+            self.trim_archive(out);
             self.checkpoints.check_retention_soon();
         }
         self.consensus.applied(last);
@@ -88,7 +84,7 @@ impl Replica {
         assert!(last.index >= self.state().applied(), "a snapshot undoes no applied entry");
         self.applier = Applier::new(state, last.term, consensus.last_write, self.store().clone());
         self.applier.filter_reads(self.consensus.log(), self.wiped());
-        self.trim_archive();
+        self.trim_archive(out);
         self.checkpoints.restored(last.index, now.mono);
         self.consensus.log_mut().checkpointed(last.index);
         let ts_ms = self.applier.state().ts_ms();

@@ -43,6 +43,8 @@ mod row_repair_test;
 
 mod snapshot_test;
 
+mod standstill_test;
+
 mod store_test;
 
 mod wipe_test;

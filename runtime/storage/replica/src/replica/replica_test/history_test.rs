@@ -8,7 +8,7 @@ use super::*;
 use crate::snapshot_wire::{SnapshotMessage, SnapshotPayload};
 
 /// Three idle nodes with a topic, and their roles: leader, follower, follower.
-fn idle_world(seed: u64) -> (World, [usize; 3]) {
+pub(super) fn idle_world(seed: u64) -> (World, [usize; 3]) {
     let mut world = World::new(seed, 3, &[1, 2, 3]);
     world.run_for(3_000 * MS);
     let leader = world.leader().unwrap();
@@ -43,13 +43,13 @@ fn crash_with_flipped_bit(world: &mut World, idx: usize) {
     assert!(disk.flip(path, 8 * (at + FrameHeader::frame_bytes(0)) as u64));
 }
 
-fn id(idx: usize) -> NodeId {
+pub(super) fn id(idx: usize) -> NodeId {
     NodeId::new(idx as u32 + 1)
 }
 
 /// The leader and one follower have acknowledged a batch, and the follower's copy is damaged. Then
 /// only the two followers are running.
-fn world_with_one_good_copy(seed: u64) -> (World, [usize; 3]) {
+pub(super) fn world_with_one_good_copy(seed: u64) -> (World, [usize; 3]) {
     let (mut world, [leader, damaged, behind]) = idle_world(seed);
     world.crash(behind);
     publish_one(&mut world, 0);
@@ -175,7 +175,7 @@ fn lone_node_leads_after_a_cut_while_it_promotes_learners() {
 
 /// Two nodes are restored from copies of a stopped cluster, elect a leader, and store `n_new`
 /// batches. The third node has `n_old` batches that they lack, possibly of the same term.
-fn forked_world(seed: u64, n_old: usize, n_new: usize) -> (World, usize) {
+pub(super) fn forked_world(seed: u64, n_old: usize, n_new: usize) -> (World, usize) {
     let (mut world, _) = idle_world(seed);
     let restart = |world: &mut World, nodes: &[usize]| {
         nodes.iter().for_each(|&idx| world.start(idx));

@@ -200,28 +200,32 @@ fn snapshot_without_voters_is_installed() {
     }
 }
 
-/// The leader has events in its archive. Returns the leader, a stopped follower that needs a snapshot, and the other
-/// follower.
-fn with_archived_events(seed: u64) -> (World, [usize; 3]) {
+pub(super) fn with_archived_events(seed: u64) -> (World, [usize; 3]) {
     let mut world = World::new(seed, 3, &[1, 2, 3]);
-    world.is_reliable = true;
     world.run_for(2_000 * MS);
+    let roles = archive_events(&mut world);
+    (world, roles)
+}
+
+/// Gives the leader events in its archive. Returns the leader, a stopped follower that needs a snapshot, and the other
+/// follower.
+pub(super) fn archive_events(world: &mut World) -> [usize; 3] {
     let leader = world.leader().unwrap();
     let behind = (leader + 1) % 3;
     let lost = (leader + 2) % 3;
     world.crash(behind);
     world.after(0, SimEvent::Publish(0));
     world.run_for(2_000 * MS);
-    stop_publishing(&mut world);
+    stop_publishing(world);
     // The purge can remove the events from the log only together with their segment.
     let consensus = &mut world.nodes[leader].running.as_mut().unwrap().replica.consensus;
     let roll = consensus.log_mut().roll();
     let mut out = Vec::new();
     consensus.write(roll, &mut out);
     world.take(leader, out);
-    purge(&mut world);
+    purge(world);
     world.run_for(3_000 * MS);
-    (world, [leader, behind, lost])
+    [leader, behind, lost]
 }
 
 /// A leader removes trimmed files and restarts. Only a follower that needs a snapshot is left, so nothing can be

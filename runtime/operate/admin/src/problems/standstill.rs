@@ -1,0 +1,25 @@
+//! Gives the problem that publishing is unavailable its cause, once the replica of this node has found one.
+
+use tidings_api::{NodeInfo, ProblemInfo, ProblemKind};
+use tidings_replica::{Standstill, StandstillCause};
+
+use crate::problems::{Majority, unavailable};
+
+/// Replaces the problem that has only seen the links and the roles of the nodes.
+pub(crate) fn explain(
+    problems: &mut Vec<ProblemInfo>,
+    nodes: &[NodeInfo],
+    standstill: &Standstill,
+) {
+    // The problem of a lost majority says the same, and knows how the nodes are started.
+    if standstill.cause == StandstillCause::Unreachable && Majority::of(nodes).is_lost() {
+        return;
+    }
+    let command = match standstill.cause {
+        StandstillCause::NotJoined | StandstillCause::FirstVoters => "tidings config show",
+        StandstillCause::Halted => "tidings node recover --help",
+        _ => "tidings node ls",
+    };
+    problems.retain(|problem| problem.kind != ProblemKind::Unavailable);
+    problems.insert(0, unavailable(standstill.explanation(), command.to_owned()));
+}

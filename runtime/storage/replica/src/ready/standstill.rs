@@ -1,0 +1,71 @@
+//! What the consensus knows about the reasons for which a replica gets nothing committed.
+
+use std::collections::BTreeMap;
+
+use tidings_types::id::NodeId;
+use tidings_types::limits::TICK;
+use tidings_types::offset::LogIndex;
+
+use crate::disk_health::BufferLevel;
+use crate::ready::Consensus;
+use crate::standstill::StandstillCause;
+use crate::standstill_watch::Facts;
+use crate::wire;
+
+/// For how long a vote that this replica had to ignore counts as the sign of a fork, in maximum election timeouts. A
+/// damaged replica asks for votes only after three of them.
+const IGNORED_VOTE_TIMEOUTS: usize = 4;
+
+impl Consensus {
+    pub(crate) fn standstill_facts(&self) -> Facts {
+        let n_timeout_ticks = self.timeouts.election_ticks_end();
+        let is_stalled = |since| self.now.saturating_sub(since) >= TICK * n_timeout_ticks as u32;
+        let own_disk = self.writes.since().is_some_and(is_stalled).then(|| {
+            if self.disk_health(self.raft.raft.id).is_full() {
+                StandstillCause::DiskFull
+            } else {
+                StandstillCause::DiskStalls
+            }
+        });
+        let ignored = self.ignored_votes.iter().filter_map(|(&voter, vote)| {
+            let is_recent = self.n_ticks < vote.at_tick + IGNORED_VOTE_TIMEOUTS * n_timeout_ticks;
+            is_recent.then_some((voter, vote.committed))
+        });
+        Facts {
+            conf: self.conf().clone(),
+            is_log_empty: self.last_index() == LogIndex::ZERO,
+            own_disk,
+            forks: self.forks().chain(ignored).collect(),
+            awaited: self.awaited().unwrap_or_default(),
+            lagging: if self.is_leader() { self.lagging_voters() } else { BTreeMap::new() },
+        }
+    }
+
+    /// The other voters that have no uncommitted entry of this term, and why. No other entry advances the commit index.
+    fn lagging_voters(&self) -> BTreeMap<NodeId, StandstillCause> {
+        let raft = &self.raft.raft;
+        let log = &raft.raft_log;
+        let lagging = raft.prs().iter().filter(|&(&node, progress)| {
+            let helps =
+                progress.matched > log.committed && log.match_term(progress.matched, raft.term);
+            node != raft.id && self.is_voter(node) && !helps
+        });
+        lagging.map(|(&node, _)| (wire::node(node), self.why_lagging(node))).collect()
+    }
+
+    fn why_lagging(&self, node: u64) -> StandstillCause {
+        let disk = self.disk_health(node);
+        let behind = self.member(wire::node(node)).filter(|it| it.entries_behind > 0);
+        if disk.is_full() {
+            StandstillCause::DiskFull
+        } else if disk.buffer == BufferLevel::Critical {
+            StandstillCause::StoreFull
+        } else if behind.is_some_and(|member| !member.is_stuck) {
+            StandstillCause::CatchingUp
+        } else if behind.is_some() && self.is_damaged() {
+            StandstillCause::Unreadable
+        } else {
+            StandstillCause::NoEntries
+        }
+    }
+}
