@@ -129,6 +129,7 @@ fn fork_without_a_commit_is_named() {
     propose(&mut world, newest, Command::Checkpoint);
     world.run_for(500 * MS);
     (0..3).for_each(|idx| world.crash(idx));
+    world.run_for(100 * MS);
     for (idx, copy) in copies {
         world.nodes[idx].disk = copy;
         world.start(idx);
@@ -191,12 +192,21 @@ fn stalled_disk_of_a_needed_node_is_named() {
 fn follower_learns_that_it_is_the_one_with_the_full_disk() {
     let (mut world, [leader, full, lost]) = idle_world(1);
     world.crash(lost);
-    // The leader accepts the batch before it knows, and the batch is too large for the rest of the follower's log.
+    // The leader accepts the batches before it knows, and they are too large for the rest of the follower's log.
     world.nodes[full].disk.set_free_bytes(0);
     world.replica(full).reader().measure_space();
     let producer = world.clients[0].producer;
-    let large = batch_of(Token::new(9), producer, 0, &vec![7; 200_000]);
-    world.step(leader, Input::Propose(vec![large]));
+    cut_off(&mut world, full);
+    for sequence in 0..5 {
+        // A batch with an odd sequence has two events.
+        let payload = vec![7; 200_000 >> (sequence % 2)];
+        world.step(
+            leader,
+            Input::Propose(vec![batch_of(Token::new(9), producer, sequence, &payload)]),
+        );
+        world.run_for(30 * MS);
+    }
+    world.cuts.clear();
     world.run_for(SETTLED);
     assert_says(&world, leader, StandstillCause::DiskFull, &[full]);
     assert_says(&world, full, StandstillCause::DiskFull, &[full]);
