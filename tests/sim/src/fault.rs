@@ -92,6 +92,8 @@ pub(crate) enum Fault {
     /// Power failure of all nodes, after which these disks are replaced by their last copies. Each
     /// node restarts within this time.
     Restore(FaultTarget, u64),
+    /// As `Restore` of all followers, but the leader keeps running, and so remembers what they have acknowledged.
+    RestoreFollowers(u64),
 }
 
 impl Fault {
@@ -180,11 +182,16 @@ pub(crate) fn with_majority_rollback(
     });
     let copied = rng.between(3 * SECOND, load_us / 2);
     let restored = rng.between(copied, load_us - SECOND);
-    let target = if rng.percent(70) { FaultTarget::Majority } else { FaultTarget::All };
+    let down_us = rng.between(50 * MS, 8 * SECOND);
+    let restore = match rng.below(100) {
+        0..55 => Fault::Restore(FaultTarget::Majority, down_us),
+        55..80 => Fault::Restore(FaultTarget::All, down_us),
+        _ => Fault::RestoreFollowers(down_us),
+    };
     faults.extend([
         (copied, Fault::Copy(FaultTarget::All)),
         (rng.between(copied, restored), Fault::Copy(FaultTarget::Any)),
-        (restored, Fault::Restore(target, rng.between(50 * MS, 8 * SECOND))),
+        (restored, restore),
     ]);
     faults.sort_by_key(|(at, _)| *at);
     faults

@@ -78,6 +78,9 @@ struct Seeds {
     /// Skip the seeds in which no topic uses up its share of the disk
     #[arg(long)]
     only_shortages: bool,
+    /// Skip the seeds in which no disk is restored from an old copy
+    #[arg(long)]
+    only_restores: bool,
 }
 
 fn seeds(text: &str) -> Result<(u64, u64), String> {
@@ -102,7 +105,10 @@ fn main() -> ExitCode {
 
 fn run_seeds(seeds: &Seeds) -> Summary<Stats> {
     let range = seeds.seeds.0..seeds.seeds.1;
-    let is_chosen = |plan: &Plan| plan.has_shortage() || !seeds.only_shortages;
+    let is_chosen = |plan: &Plan| {
+        (plan.has_shortage() || !seeds.only_shortages)
+            && (plan.has_restore() || !seeds.only_restores)
+    };
     let summary = sweep(seeds.nodes, range, seeds.threads, is_chosen);
     print_summary(seeds.nodes, &summary);
     summary

@@ -219,6 +219,12 @@ impl Plan {
         self.shortage.is_some()
     }
 
+    /// Whether disks are restored from old copies.
+    pub fn has_restore(&self) -> bool {
+        let mut faults = self.faults.iter();
+        faults.any(|(_, it)| matches!(it, Fault::Restore(..) | Fault::RestoreFollowers(_)))
+    }
+
     fn with_shortage(self, rng: &mut SimRng) -> Self {
         let start_us = rng.between(self.load_us / 3, self.load_us / 10 * 9);
         let free_bytes = rng.between(256, 2_048) << 20;

@@ -174,6 +174,8 @@ counts! {
     flips,
     /// Disks that were replaced by an old copy.
     rollbacks,
+    /// Runs that ended without a leader, and with a true explanation of that.
+    standstills,
     /// Starts that cut off the end of a log.
     tail_cuts,
     /// Other faults.

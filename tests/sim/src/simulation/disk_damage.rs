@@ -2,7 +2,7 @@
 //!
 //! One damaged disk must lose nothing. After a rollback of a majority, acknowledged events may be
 //! lost, so the checker does not judge such a run. Instead, every node that has applied a lost
-//! event must halt, and all other nodes must agree.
+//! event must halt, and all other nodes must agree. They must commit again, or say why they cannot.
 
 use tidings_log::Disk;
 use tidings_node_core::NodeInput;
@@ -116,6 +116,19 @@ impl Simulation {
             let down_us = self.rng.below(down_us);
             self.after(down_us, SimEvent::Start(at));
         }
+    }
+
+    /// Restores the nodes that have a copy and do not lead, and returns them. Each restarts within `down_us`.
+    pub(crate) fn restore_followers(&mut self, down_us: u64) -> Vec<usize> {
+        self.may_fork = true;
+        let mut followers = self.stores();
+        followers.retain(|&at| !self.node(at).leads() && self.node(at).copy.is_some());
+        for &at in &followers {
+            self.roll_back(at);
+            let down_us = self.rng.below(down_us);
+            self.after(down_us, SimEvent::Start(at));
+        }
+        followers
     }
 
     /// Records a batch that a node has applied. It must never apply another batch in its place.

@@ -15,7 +15,7 @@ use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table};
 
 use crate::event_queue::SimEvent;
-use crate::node::Store;
+use crate::node::{Node, Store};
 use crate::payload;
 use crate::simulation::instances::CLOSING_US;
 use crate::simulation::{DRAIN_US, MS, Simulation};
@@ -39,7 +39,11 @@ impl Simulation {
         let drain_us = if self.plan.shortage.is_some() { 2 * drain_us } else { drain_us };
         let drain_us = drain_us + if is_closing { CLOSING_US } else { 0 };
         match unfinished {
-            None if self.may_fork => self.is_done = true,
+            None if self.may_fork => {
+                let has_leader = self.nodes.iter().any(Node::leads);
+                self.stats.standstills += u64::from(!has_leader);
+                self.is_done = true;
+            }
             None if self.plan.closes_instances && !is_closing => {
                 self.close_all_instances();
                 self.after(100 * MS, SimEvent::CheckFinished);

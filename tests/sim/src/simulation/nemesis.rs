@@ -81,6 +81,7 @@ impl Simulation {
                 self.restore(&restored, down_us);
                 restored
             }
+            Fault::RestoreFollowers(down_us) => self.restore_followers(down_us),
         };
         let what = fault.text();
         let installed = if hit.is_empty() { Installed::Skipped } else { Installed::Yes };
