@@ -45,4 +45,12 @@ fn a_job_that_was_just_committed_is_cancelled_at_any_node() {
         commit_job(&session, &name);
         assert_eq!(cancel(port, &json!({"key": name}))["cancelled"], 1);
     }
+
+    // The rows of a paused outbox are out of reach, and the caller must learn that.
+    cluster.run("bridge pause shop");
+    let by_key = json!({"key": "paused"});
+    becomes(PATIENCE, json!(true), || cancel(ports[0], &by_key)["is_outbox_behind"].take());
+    commit_job(&session, "paused");
+    cluster.run("bridge resume shop");
+    becomes(PATIENCE, json!(1), || cancel(ports[0], &by_key)["cancelled"].take());
 }

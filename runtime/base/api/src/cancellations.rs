@@ -44,6 +44,9 @@ pub struct CancelledInfo {
     pub was_running: bool,
     /// The number of events of the key that stay, because their handlers are not cancellable.
     pub refused: u64,
+    /// Whether an outbox is paused, fails or lags, so that rows of the key may still become events.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outbox_behind: bool,
 }
 
 open_enum! {

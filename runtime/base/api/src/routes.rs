@@ -105,6 +105,8 @@ routes! {
         ListGroups() = GET "/v1/groups" for Viewer => 200, json Vec<GroupInfo>;
         /// Show a group with its backlog.
         ShowGroup(group) = GET "/v1/groups/{group}" for Member => 200, json GroupInfo;
+        /// Wait up to 3 s until the group has settled an event. The status is 409 if it has not.
+        WaitUntilSettled(group) = GET "/v1/groups/{group}/settled" for Member, query SettledQuery => 200, json Empty;
         /// Change the limits of a group. Limits that are missing stay as they are, and a lower limit deletes nothing.
         ChangeGroup(group) = PUT "/v1/groups/{group}" for GroupOwner, body GroupLimits => 200, json GroupInfo;
         /// Remove a group with its positions and dead letters.

@@ -186,6 +186,15 @@ pub struct ReadStateQuery {
     pub with_asks: bool,
 }
 
+/// The event for which a caller waits.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SettledQuery {
+    /// The event, as `TOPIC@OFFSET`.
+    pub event: String,
+}
+
 /// The key whose state is changed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

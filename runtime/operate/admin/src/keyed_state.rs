@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::process::waits::NotSettled;
 use tidings_api::{AskInfo, AuditRecord, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
 use tidings_node::error::ReadError;
 use tidings_node_core::StateEdit;
@@ -67,6 +68,19 @@ impl Admin {
         let here = self.key_state_here(name, key, with_asks).await;
         let question = CellQuestion::KeyState { group: name.clone(), key: key.into(), with_asks };
         self.or_ask_owner(here, question, None).await
+    }
+
+    /// Waits until any group, also one without a state, has settled an event.
+    ///
+    /// # Errors
+    /// If the group does not exist, does not read the event, or has not settled it after 3 s.
+    pub async fn wait_for_event(
+        &self,
+        name: &GroupName,
+        topic: TopicName,
+        offset: Offset,
+    ) -> Result<(), StateError> {
+        self.wait_until_settled(&self.find_group(name).await?, topic, offset).await
     }
 
     pub(crate) async fn key_state_here(
@@ -277,7 +291,15 @@ impl Admin {
         }
         let waited_max = SETTLE_TIMEOUT;
         let settled = self.node.wait_until_settled(name, topic, offset, waited_max).await;
-        settled.map_err(|_| StateError::NotSettled { group: name.to_string(), event, waited_max })
+        settled.map_err(|why| match why {
+            NotSettled::OtherCell { .. } => {
+                let what = format!("event {event} among the keys of this cell");
+                FindError::NotFound { what }.into()
+            }
+            NotSettled::Timeout | NotSettled::NotSubscribed => {
+                StateError::NotSettled { group: name.to_string(), event, waited_max }
+            }
+        })
     }
 
     pub(crate) async fn state_row(

@@ -78,6 +78,7 @@ handlers! {
     RemoveTopic: UpToDateNode, topics::remove;
     ListGroups: Leader, groups::list;
     ShowGroup: Leader, groups::show;
+    WaitUntilSettled: UpToDateNode, state::wait;
     ChangeGroup: Leader, groups::change;
     RemoveGroup: Leader, groups::remove;
     PauseGroup: Leader, groups::pause;

@@ -186,6 +186,28 @@ async def test_a_broadcast_service_is_ready_once_it_has_caught_up(tidings_node: 
     assert [await size_of_new_cache(), await size_of_new_cache()] == [10, 10]
 
 
+@pytest.mark.parametrize("broadcast", [False, True])
+async def test_a_caller_waits_until_its_event_is_handled(
+    tidings_node: StartNode, broadcast: bool
+) -> None:
+    service, gate, handled = Service("cache", broadcast=broadcast), asyncio.Event(), []
+
+    @service.on
+    async def remember(job: Job) -> None:
+        await gate.wait()
+        handled.append(job)
+
+    node = await tidings_node(service)
+    published = await node.publish(Job())
+    with pytest.raises(tidings.Unavailable):
+        await service.wait_for(published, timeout=0.1)
+    gate.set()
+    await service.wait_for(published)
+    assert len(handled) == 1
+    with pytest.raises(tidings.Refused):
+        await node.wait_for("nobody", published)
+
+
 async def test_a_refused_plan_and_a_crashing_task_end_the_program(tidings_node: StartNode) -> None:
     greedy, crashing = Service("greedy", workers=5000), Service("crashing", escalate_after=0.05)
     starts = []

@@ -42,7 +42,7 @@ import { Transport } from "./transport.js";
 const ASK_WAIT_MS = 2_000;
 /** The time after the deadline of an `ask` in which the node can still say that the event is stored. */
 const ASK_GRACE_MS = 1_000;
-/** How long a node waits for the event in `after`. */
+/** How long a node waits until an event is settled. */
 const STATE_WAIT_MS = 3_000;
 /** A node takes only so many open requests on a socket, and only so many connections of one client. */
 const PUBLISHES_MAX = 128;
@@ -97,6 +97,8 @@ export interface Cancelled {
   wasRunning: boolean;
   /** The number of events of the key that stay, because their handlers are not `cancellable`. */
   refused: number;
+  /** An outbox is paused, fails or lags, so rows of the key may still become events. Repeat once it has caught up. */
+  isOutboxBehind: boolean;
 }
 
 export interface CancelOptions extends CallOptions {
@@ -352,6 +354,34 @@ export class Client {
   }
 
   /**
+   * Waits until a service has handled or skipped an event, or has made it a dead letter. For a broadcast service, use
+   * `Instance.waitFor`.
+   *
+   * @throws {RequestError} after the timeout; the event is still stored, and will be handled. The status is 404 if the
+   * service does not read the event.
+   * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers.
+   */
+  async waitFor(
+    service: ServiceRef,
+    event: Pick<Published, "topic" | "offset">,
+    options: CallOptions = {},
+  ): Promise<void> {
+    const group = nameOf(service);
+    if (isInHandler()) throw new AskedByHandler(`a handler cannot wait for ${group}; use cx.ask`);
+    const path = route`/v1/groups/${group}/settled?event=${event.topic}@${event.offset}`;
+    const request: Request = { method: "GET", path, signal: options.signal, waitMs: STATE_WAIT_MS };
+    const deadline = this.#deadline(options);
+    for (;;) {
+      try {
+        await this.#send(request, deadline);
+        return;
+      } catch (error) {
+        if (!hasCode(error, NOT_YET) || monotonicMs() >= deadline) throw error;
+      }
+    }
+  }
+
+  /**
    * The committed state of a key, or `undefined` if it has none. With `after`, it first waits until the
    * service has settled that event. For a name in place of the service, the result is plain JSON.
    */
@@ -453,11 +483,17 @@ export class Client {
   async #cancel(service: ServiceRef, target: object, options: CancelOptions): Promise<Cancelled> {
     const except = options.except && { topic: options.except.topic, offset: options.except.offset };
     const path = route`/v1/groups/${nameOf(service)}/cancellations`;
-    const { outcome, cancelled, was_running, refused } = await this.#send<CancelResponse>(
+    const response = await this.#send<CancelResponse>(
       { method: "POST", path, body: stringify({ ...target, except }), signal: options.signal },
       this.#deadline(options),
     );
-    return { outcome, count: cancelled, wasRunning: was_running ?? false, refused: refused ?? 0 };
+    return {
+      outcome: response.outcome,
+      count: response.cancelled,
+      wasRunning: response.was_running ?? false,
+      refused: response.refused ?? 0,
+      isOutboxBehind: response.is_outbox_behind ?? false,
+    };
   }
 
   #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {

@@ -1,7 +1,7 @@
 // Starts and stops the services of a process, which operators see as one instance.
 
 import { builtin, env, randomUUID, setImmediate, setTimeout } from "#platform";
-import { Client } from "./client.js";
+import { type CallOptions, Client, type Published } from "./client.js";
 import type { FailedEvent } from "./delivery.js";
 import { PlanError, describe } from "./errors.js";
 import { Journal } from "./journal.js";
@@ -13,6 +13,7 @@ import { Registry } from "./registry.js";
 import type { AnyService } from "./service.js";
 import { type ClientOptions, Settings } from "./settings.js";
 import type { StepProbe } from "./steps.js";
+import { type ServiceRef, nameOf } from "./ticket.js";
 import { type Duration, millis, monotonicMs } from "./time.js";
 import { Transport } from "./transport.js";
 import { Watchdog } from "./watchdog.js";
@@ -125,6 +126,19 @@ export class Instance implements AsyncDisposable {
   /** For a readiness probe: whether all services have joined, reach a node, and do not stop. */
   ready(): boolean {
     return !this.#draining.signal.aborted && this.#members.every((member) => member.isReady);
+  }
+
+  /**
+   * As {@link Client.waitFor}. For a broadcast service of this instance, it waits for the copy in this process, so a
+   * route can read its own write.
+   */
+  async waitFor(
+    service: ServiceRef,
+    event: Pick<Published, "topic" | "offset">,
+    options: CallOptions = {},
+  ): Promise<void> {
+    const member = this.#members.find(({ plan }) => plan.group === nameOf(service));
+    await this.client.waitFor(member?.group ?? service, event, options);
   }
 
   /** Resolves when the instance is ready for the first time. Rejects if it stops before that. */

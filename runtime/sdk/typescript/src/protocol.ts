@@ -192,6 +192,7 @@ export interface CancelResponse {
   cancelled: number;
   was_running?: boolean;
   refused?: number;
+  is_outbox_behind?: boolean;
 }
 
 export interface NewAsk {

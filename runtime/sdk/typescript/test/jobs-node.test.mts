@@ -178,7 +178,13 @@ suite("long jobs", () => {
     assert.deepEqual((await running()).progress, { done: 3, total: 10, message: "rendering" });
 
     const cancelled = await node.cancelEvent(jobs, job);
-    assert.deepEqual(cancelled, { outcome: "cancelled", count: 1, wasRunning: true, refused: 0 });
+    assert.deepEqual(cancelled, {
+      outcome: "cancelled",
+      count: 1,
+      wasRunning: true,
+      refused: 0,
+      isOutboxBehind: false,
+    });
     assert.equal(await node.ask(jobs, Own, { key: "a", by: -1 }, { id: "next" }), -1);
     assert.equal(started[0]!.signal.reason.name, "AbortError");
     assert.equal((await node.cancelEvent(jobs, "next", { topic: job.topic })).outcome, "too_late");

@@ -125,6 +125,7 @@ suite("long jobs", { concurrency: true }, () => {
       outcome: "cancelled",
       count: 2,
       wasRunning: true,
+      isOutboxBehind: false,
       refused: 1,
     });
     await cx.cancelEvent("exports", "x", { topic: "t" });

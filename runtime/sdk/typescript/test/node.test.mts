@@ -222,6 +222,27 @@ test("each process of a broadcast service has all events when it is ready", asyn
   }
 });
 
+test("a caller waits until its event is handled", async () => {
+  for (const broadcast of [false, true]) {
+    const Own = Add.in(`awaited-${broadcast}`).withoutReply();
+    const gate = Promise.withResolvers<void>();
+    const seen: number[] = [];
+    const cache = service(`awaited-${broadcast}`, { broadcast }).on(Own, async ({ by }) => {
+      await gate.promise;
+      seen.push(by);
+    });
+    const instance = await node.start(cache);
+    const published = await node.publish(Own, { key: "a", by: 1 });
+    await assert.rejects(instance.waitFor(cache, published, { timeout: 100 }), {
+      name: "RequestError",
+    });
+    gate.resolve();
+    await instance.waitFor(cache, published);
+    assert.deepEqual(seen, [1]);
+    await assert.rejects(node.waitFor("nobody", published), { status: 404 });
+  }
+});
+
 test("limits hold for the group and for each tenant", async () => {
   const [Own, running, gate] = [
     Add.in("limited").withoutReply(),

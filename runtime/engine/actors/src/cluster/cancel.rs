@@ -71,6 +71,9 @@ pub struct Cancelled {
     pub was_running: bool,
     /// The number of events of the key that stay, because their handlers are not cancellable.
     pub refused: u64,
+    /// Whether an outbox is paused, fails or lags, so that rows of the key may still become events. Repeat the
+    /// cancellation once it has caught up.
+    pub is_outbox_behind: bool,
 }
 
 /// Whether a cancellation has come in time.

@@ -87,7 +87,10 @@ impl ServerParts {
     ) -> Result<Cancelled, CancelError> {
         if matches!(request.target, CancelTarget::Key { .. }) {
             // An outbox that is down must not keep anybody from cancelling the stored events.
-            self.flush_outboxes().await;
+            let is_flushed = self.flush_outboxes().await;
+            let mut cancelled = self.cancel_stored(&request).await?;
+            cancelled.is_outbox_behind |= !is_flushed;
+            return Ok(cancelled);
         }
         let result = self.cancel_stored(&request).await;
         let may_be_in_outbox = self.bridges.has_outbox()

@@ -60,6 +60,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
         cancelled: done.count,
         was_running: done.was_running,
         refused: done.refused,
+        is_outbox_behind: done.is_outbox_behind,
     })
 }
 

@@ -1,4 +1,5 @@
-//! `/v1/groups/{group}/state`: read, list, set and remove the state of keys, or reset all of it.
+//! `/v1/groups/{group}/state`: read, list, set and remove the state of keys, or reset all of it. A reader can also
+//! wait until a group has settled its event.
 //!
 //! A key is a query parameter, because clients and proxies take `.` and `..` out of a path, even if they are escaped.
 
@@ -7,16 +8,19 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use tidings_admin::StateQuery;
 use tidings_api::error_codes;
-use tidings_api::routes::{ListStates, ListTimers, RemoveState, ResetState, SetState, ShowState};
+use tidings_api::routes::{
+    ListStates, ListTimers, RemoveState, ResetState, SetState, ShowState, WaitUntilSettled,
+};
 use tidings_api::{
-    KeyPageQuery, KeyStateInfo, KeyStatePage, NewState, ReadStateQuery, ResetInfo, ResetRequest,
-    StateEditInfo, TimerPage,
+    Empty, KeyPageQuery, KeyStateInfo, KeyStatePage, NewState, ReadStateQuery, ResetInfo,
+    ResetRequest, StateEditInfo, TimerPage,
 };
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
+use tidings_types::share::Share;
 
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared};
-use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
+use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, WAITING_REQUESTS_MAX};
 use crate::params::group;
 use crate::problem::Problem;
 
@@ -24,7 +28,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateI
     let name = group(call.path.group)?;
     let clearance = call.request.identity().clear_group(&name)?;
     let ReadStateQuery { key, after, cluster, with_asks } = call.query;
-    let after = after.as_deref().map(event).transpose()?;
+    let after = after.as_deref().map(|text| event("after", text)).transpose()?;
     if let Some((topic, offset)) = &after
         && cluster.is_some()
     {
@@ -33,11 +37,23 @@ pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateI
     ok_cleared(clearance, &api.admin().key_state(&name, &key, after, with_asks).await?)
 }
 
-fn event(text: &str) -> Result<(TopicName, Offset), Problem> {
+pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Empty> {
+    let name = group(call.path.group)?;
+    let (topic, offset) = event("event", &call.query.event)?;
+    let caller = call.request.caller();
+    let shares = api.handle().shares();
+    let reserve = |name| shares.reservation(name, Share::WaitingRequests, WAITING_REQUESTS_MAX);
+    let mut share = caller.credential().map(reserve);
+    share.iter_mut().try_for_each(|share| share.grow(1))?;
+    api.admin().wait_for_event(&name, topic, offset).await?;
+    ok(&Empty {})
+}
+
+fn event(parameter: &str, text: &str) -> Result<(TopicName, Offset), Problem> {
     let parsed = text.split_once('@').and_then(|(topic, offset)| {
         Some((TopicName::new(topic).ok()?, Offset::new(offset.parse().ok()?)))
     });
-    parsed.ok_or_else(|| bad_query("`after` must be TOPIC@OFFSET"))
+    parsed.ok_or_else(|| bad_query(format!("`{parameter}` must be TOPIC@OFFSET")))
 }
 
 pub(crate) async fn set(api: Api, call: Call<SetState>) -> ApiResult<StateEditInfo> {

@@ -22,7 +22,7 @@ use crate::socket::message::RequestHead;
 pub(super) enum RequestKind {
     /// It changes nothing, and may build a large response.
     Read,
-    /// It changes nothing, and waits for a reply.
+    /// It changes nothing, and waits for a handler.
     Wait,
     /// It waits for a lease, which must be given back if the client does not get it.
     Lease,
@@ -69,7 +69,7 @@ impl RequestKind {
                 Err(Problem::new(error_codes::NOT_FOR_SOCKET, detail))
             }
             Some(Route::Lease) => Ok(Self::Lease),
-            Some(Route::WaitForReply) => Ok(Self::Wait),
+            Some(Route::WaitForReply | Route::WaitUntilSettled) => Ok(Self::Wait),
             Some(route) if !route.is_read() => Ok(Self::Change),
             _ => Ok(Self::Read),
         }

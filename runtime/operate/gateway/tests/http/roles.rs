@@ -74,6 +74,7 @@ impl Person {
             ReadEntries => ("", r#"{"key":"k0","map":"m"}"#),
             CancelScheduled => ("?topic=users", ""),
             WaitForReply => ("?reply_from=mail&id=e1", ""),
+            WaitUntilSettled => ("?event=users@99", ""),
             ShowChain | ShowState => ("?key=k0", ""),
             _ if route.method() == "GET" => ("", ""),
             _ => ("?wrong=1", "{}"),
@@ -114,7 +115,7 @@ fn allowed(route: Route) -> &'static str {
         Publish | WaitForReply | Lease | Report | OpenSteps | RecordStep | CreateTopic
         | RegisterSchema | CancelScheduled => "program owner",
         Metrics => "metrics viewer reader owner neighbour",
-        ShowGroup => "program viewer reader owner neighbour",
+        ShowGroup | WaitUntilSettled => "program viewer reader owner neighbour",
         ShowState | ListStates | ReadEntries | ReadAnswers => "program reader owner",
         ReadEvents | ListTimers => "reader owner",
         ShowEventAt

@@ -67,6 +67,8 @@ class Consumer:
     def __init__(self, plan: Plan, process: Process, heartbeats: Heartbeats) -> None:
         self.plan = plan
         self.process = process
+        # A broadcast service gets a group of its own when it joins.
+        self.group = plan.group
         self.leases: set[Lease] = set()
         self._heartbeats = heartbeats
         heartbeats.leases_of_services.append(self.leases)
@@ -192,6 +194,7 @@ class Consumer:
                 if grant.instance != self._instance and not self._is_draining:
                     await self._register_schemas(grant.group)
                     self._instance = grant.instance
+                    self.group = grant.group
                     log.info("%s has joined as the instance %s", grant.group, grant.instance)
                 self.obstacle = "it is catching up" if grant.is_catching_up else None
             except Unavailable as error:

@@ -330,6 +330,7 @@ class CancellationResult(Response):
     cancelled: int = 0
     was_running: bool = False
     refused: int = 0
+    is_outbox_behind: bool = False
 
 
 class LeaseNotice(Struct):

@@ -133,6 +133,12 @@ class Client:
     def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
         return self._call(lambda client: client._cancel(service, request))
 
+    def wait_for(
+        self, service: str | ServiceRef, event: EventRef, *, timeout: Duration | None = None
+    ) -> None:
+        """Waits until a service has settled an event; see `AsyncClient.wait_for`."""
+        self._call(lambda client: client.wait_for(service, event, timeout=timeout))
+
     def ask(
         self,
         service: str | ServiceRef,

@@ -17,12 +17,15 @@ class Cancelled:
         was_running: A handler was running, and is being interrupted. It may have had effects.
         refused: The number of events of the key that stay, since their handlers are not
             `cancellable`.
+        is_outbox_behind: An outbox is paused, fails or lags, so rows of the key may still become
+            events. Repeat the cancellation once it has caught up.
     """
 
     outcome: Literal["cancelled", "too_late"]
     count: int = 0
     was_running: bool = False
     refused: int = 0
+    is_outbox_behind: bool = False
 
     def __bool__(self) -> bool:
         return self.outcome == "cancelled"

@@ -289,7 +289,43 @@ class AsyncClient:
             result = await self._transport.request(
                 "POST", path, body, _wire.CancellationResult, deadline=deadline, wait=_WAIT_MAX
             )
-        return Cancelled(result.outcome, result.cancelled, result.was_running, result.refused)
+        return Cancelled(
+            result.outcome,
+            result.cancelled,
+            result.was_running,
+            result.refused,
+            result.is_outbox_behind,
+        )
+
+    async def wait_for(
+        self, service: str | ServiceRef, event: EventRef, *, timeout: Duration | None = None
+    ) -> None:
+        """Waits until a service has handled or skipped an event, or has made it a dead letter.
+
+        Example:
+            placed = await client.publish(OrderPlaced(order_id="7"))
+            await client.wait_for("orders", placed, timeout=2)
+
+        Raises `Unavailable` after `timeout`, by default that of the client; the event is still
+        stored, and will be handled. Raises `Refused` if the service does not read the event, and
+        `AskedByHandler` in a handler. For a broadcast service, use `Service.wait_for`.
+        """
+        name = name_of_service(service)
+        _refuse_in_handler(name)
+        path = f"{_path_of(name)}/settled?{urlencode({'event': f'{event.topic}@{event.offset}'})}"
+        deadline = time.monotonic() + (self._timeout if timeout is None else seconds(timeout))
+        with await self._admit([], self._asks, deadline):
+            while True:
+                try:
+                    await self._transport.request(
+                        "GET", path, None, _wire.Response, deadline=deadline, wait=_WAIT_MAX
+                    )
+                    return
+                except Refused as refused:
+                    if refused.code != _NOT_YET:
+                        raise
+                    if time.monotonic() >= deadline:
+                        raise Unavailable(str(refused), False) from None
 
     async def ask(
         self,

@@ -13,6 +13,7 @@ from ._answer_reader import AnswersType, parse_ended_ask
 from ._consumer import Consumer
 from ._signature import bind, event_of, name_of
 from ._wire import ANSWERS_TYPE_PREFIX, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TIMER_TYPE
+from .cancellation import EventRef
 from .client import AsyncClient, Published
 from .cx import SERVICE_NAME
 from .duration import Duration, millis, seconds
@@ -369,6 +370,14 @@ class Service(Generic[State]):
         if self._consumer is None:
             raise ServiceError(f"{self.name} is not running; start it, or use a tidings.Client")
         return self._consumer.process.client
+
+    async def wait_for(self, event: EventRef, *, timeout: Duration | None = None) -> None:
+        """Waits until this running service has settled an event; see `AsyncClient.wait_for`.
+
+        A broadcast service waits for its copy in this process, so a route can read its own write.
+        """
+        group = self._consumer.group if self._consumer else self.name
+        await self.client.wait_for(group, event, timeout=timeout)
 
     @overload
     async def publish(

@@ -102,5 +102,8 @@ fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
         let refused = count_noun(done.refused, "event");
         text.push_str(&format!("\n{refused} not cancelled: the handler is not cancellable"));
     }
+    if done.is_outbox_behind {
+        text.push_str("\nan outbox is behind and may have more; repeat this once it has caught up");
+    }
     text
 }
