@@ -6,15 +6,15 @@
 #![expect(clippy::indexing_slicing, clippy::unwrap_used, reason = "a panic is what is looked for")]
 
 #[path = "fuzz/src/lib.rs"]
-#[expect(dead_code, reason = "the program that writes the seeds uses the rest")]
 #[expect(unreachable_pub, reason = "under libFuzzer it is a crate")]
 mod targets;
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop, proptest};
 use proptest::test_runner::RngSeed;
+
+use crate::targets::seeds::Seeds;
 
 /// One change that a fuzzer makes to an input.
 #[derive(Clone, Debug)]
@@ -58,11 +58,8 @@ fn changed(mut bytes: Vec<u8>, changes: &[Change]) -> Vec<u8> {
 }
 
 fn seeds(target: &str) -> Vec<Vec<u8>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/seeds").join(target);
-    let entries = fs::read_dir(&folder).expect("each target has seeds");
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    paths.iter().map(|path| fs::read(path).unwrap()).collect()
+    static SEEDS: LazyLock<Seeds> = LazyLock::new(Seeds::make);
+    SEEDS.0[target].values().cloned().collect()
 }
 
 fn input(target: &str) -> impl Strategy<Value = Vec<u8>> + use<> {

@@ -18,12 +18,13 @@ failed=0
 if [ -z "${FUZZ_BUILT:-}" ]; then
     # One by one: the program that writes the seeds has no fuzzer to link.
     for target in ${*:-$all}; do cargo +nightly fuzz build --fuzz-dir . -O -s none "$target"; done
+    cargo +nightly run --quiet --bin seeds -- "$work/seeds"
 fi
 for target in ${*:-$all}; do
     mkdir -p "$work/corpus/$target" "$work/artifacts/$target"
     log=$work/$target.log
     status=0
-    "$CARGO_TARGET_DIR"/*/release/"$target" "$work/corpus/$target" "seeds/$target" \
+    "$CARGO_TARGET_DIR"/*/release/"$target" "$work/corpus/$target" "$work/seeds/$target" \
         -max_total_time="$seconds" -max_len=8192 -timeout=10 -print_final_stats=1 \
         -artifact_prefix="$work/artifacts/$target/" >"$log" 2>&1 || status=$?
     field() { awk -v name="$1" '{ for (i = 1; i < NF; i++) if ($i == name) value = $(i + 1) } END { print value + 0 }' "$log"; }

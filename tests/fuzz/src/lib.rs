@@ -37,3 +37,5 @@ pub mod platform;
 pub mod instance;
 
 pub mod port;
+
+pub mod seeds;
