@@ -123,7 +123,9 @@ def jetstream(source: Source) -> str:
         for n_nodes, nodes in ((3, "three nodes"), (1, "one node"))
         for row, label in labels.items()
     ]
-    return source.table("load | tidings | JetStream | ratio | with `sync_interval: always` | ratio", rows)
+    return source.table(
+        "load | tidings | JetStream | ratio | with `sync_interval: always` | ratio", rows
+    )
 
 
 def counters(source: Source) -> list[Figure]:
@@ -204,7 +206,10 @@ def disk(source: Source) -> str:
 
 
 def rates(source: Source) -> str:
-    labels = {"publish, events/s": "publish only", "end to end, events/s": "publish and two services"}
+    labels = {
+        "publish, events/s": "publish only",
+        "end to end, events/s": "publish and two services",
+    }
     rows: list[list[object]] = [
         [label, *(source.get("jetstream", f"{n} nodes, tidings: {row}") for n in (1, 3))]
         for row, label in labels.items()
@@ -221,7 +226,9 @@ def ceilings(source: Source) -> str:
         leader = source.get("leader", f"{n_groups} groups: leader, µs per event")
         thread = source.get("leader", f"{n_groups} groups: PubSub thread, µs per event")
         rows.append([label, leader, thread, ratio(1e6 / thread.median)])
-    header = "load | leader of three, µs per event | its PubSub thread, µs | estimated ceiling, events/s"
+    header = (
+        "load | leader of three, µs per event | its PubSub thread, µs | estimated ceiling, events/s"
+    )
     return source.table(header, rows)
 
 
@@ -259,7 +266,9 @@ def cells(source: Source) -> str:
         ]
         for layout in layouts
     ]
-    header = "processes | each node, µs/event | broker, µs/event | estimated capacity, against one node"
+    header = (
+        "processes | each node, µs/event | broker, µs/event | estimated capacity, against one node"
+    )
     return source.table(header, rows)
 
 

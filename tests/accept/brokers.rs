@@ -15,6 +15,7 @@ mod cell_operations;
 mod cells;
 mod channels;
 mod erase;
+mod fixtures;
 mod formats;
 mod kafka_cluster;
 mod launcher;

@@ -1,6 +1,6 @@
 //! The promises of `docs/operations/upgrade.md`: with the data of earlier releases, and with a trial of the next release.
 
-mod fixtures;
+pub(crate) mod fixtures;
 mod slow;
 
 use std::path::PathBuf;

@@ -6,7 +6,7 @@
 use std::env::var_os;
 use std::fs;
 use std::net::TcpStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -193,6 +193,14 @@ impl Broker {
         fs::remove_dir_all(self.folder.join("data")).unwrap();
         fs::rename(self.folder.join("saved"), self.folder.join("data")).unwrap();
         self.start();
+    }
+
+    /// Starts a server of NATS that takes over these data.
+    pub(super) fn nats_with_data(data: &Path) -> Self {
+        let mut broker = Self::new(Kind::Nats);
+        fs::rename(data, broker.folder.join("data")).unwrap();
+        broker.start_first("");
+        broker
     }
 
     pub(super) fn log(&self) -> String {

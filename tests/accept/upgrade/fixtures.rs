@@ -14,37 +14,67 @@ fn the_data_and_the_backups_of_all_versions_are_read() {
     check_all(tidings);
 }
 
+/// The answers of a node, by their paths.
+type Answers = BTreeMap<String, Value>;
+
+/// The files of one cluster version, unpacked.
+pub(crate) struct Fixture {
+    version: u16,
+    pub(crate) folder: Folder,
+}
+
+impl Fixture {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        (ClusterVersion::FIRST.get()..=ClusterVersion::NEWEST.get()).map(|version| {
+            let folder = Folder::new();
+            let files = in_repository(&format!("tests/fixtures/{version}/files.tar.gz"));
+            Command::new("tar").arg("-xzf").arg(files).current_dir(folder.path()).text();
+            Self { version, folder }
+        })
+    }
+
+    /// The node gives the answers that the writer of the fixture has kept in this file.
+    pub(crate) fn assert_answers(&self, node: &Node, file: &str) {
+        let file = in_repository(&format!("tests/fixtures/{}/{file}", self.version));
+        let answers: Answers = serde_json::from_str(&text_of(file)).unwrap();
+        for (path, answer) in &answers {
+            assert_includes(&node.json(path), answer, path);
+        }
+    }
+
+    fn serve(&self, data: &str, command: Command) -> Node {
+        let mut node = Node::new();
+        node.data = self.folder.join(data);
+        node.start(command);
+        node
+    }
+}
+
 /// `program` makes the command of a release from its arguments.
 pub(super) fn check_all(program: impl Fn(&str) -> Command) {
-    for version in ClusterVersion::FIRST.get()..=ClusterVersion::NEWEST.get() {
-        let fixture = in_repository(&format!("tests/fixtures/{version}"));
-        let folder = Folder::new();
-        Command::new("tar")
-            .arg("-xzf")
-            .arg(fixture.join("files.tar.gz"))
-            .current_dir(folder.path())
-            .text();
-        let answers = serde_json::from_str(&text_of(fixture.join("answers.json"))).unwrap();
-        // A cell starts only with its broker. A recovery reads its checkpoint, its log and its events all the same.
-        for words in
-            ["backup restore backups --data restored", "node recover cell --data recovered"]
+    for fixture in Fixture::all() {
+        let run = |words: &str| program(words).current_dir(fixture.folder.path()).text();
+        // A cell starts only with its broker, as in `brokers::fixtures`. A recovery reads its checkpoint, its log and
+        // its events all the same.
+        for (number, cell) in
+            ["logged/1", "logged/2", "archived/1", "archived/2"].iter().enumerate()
         {
-            program(words).current_dir(folder.path()).text();
+            run(&format!("node recover cells-{cell} --data recovered-{number}"));
         }
+        run("backup restore backups --data restored");
         for data in ["data", "restored"] {
-            let mut node = Node::new();
-            node.data = folder.join(data);
-            node.start(program("serve"));
-            check(&node, &answers, &text_of(folder.join("secret")));
+            let node = fixture.serve(data, program("serve"));
+            fixture.assert_answers(&node, "answers.json");
+            check(&node, &text_of(fixture.folder.join("secret")));
+        }
+        for data in ["rare-logged", "rare-archived"] {
+            fixture.assert_answers(&fixture.serve(data, program("serve")), "rare.json");
         }
     }
 }
 
-/// The node gives the answers of the release that has written its data, and continues the work of that release.
-fn check(node: &Node, answers: &BTreeMap<String, Value>, secret: &str) {
-    for (path, answer) in answers {
-        assert_includes(&node.json(path), answer, path);
-    }
+/// The node continues the work of the release that has written its data.
+fn check(node: &Node, secret: &str) {
     let mut whoami = node.command("-o json credential whoami --token-file");
     assert_eq!(whoami.arg(node.folder.write("secret", secret)).json()["name"], "logged");
     for prefix in ["archived", "logged"] {
