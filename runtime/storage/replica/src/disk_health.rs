@@ -1,10 +1,12 @@
 //! The health of a replica's disk, which a follower reports in each reply to a heartbeat.
 //!
 //! ```text
-//!   bits 0-1 disk space · 2-3 buffer level · 4 damaged · 8-39 spare space in units of 64 KiB
+//!   bits 0-1 disk space · 2-3 buffer level · 4 damaged · 5-7 class of the sync time · 8-39 spare space in units of 64 KiB
 //! ```
 
 use tidings_log::DiskSpace;
+
+use crate::disk_speed::SyncClass;
 
 const SPARE_UNIT_BYTES: u64 = 64 << 10;
 
@@ -36,6 +38,7 @@ pub(crate) struct DiskHealth {
     pub(crate) spare_bytes: u64,
     pub(crate) buffer: BufferLevel,
     pub(crate) is_damaged: bool,
+    pub(crate) sync_class: SyncClass,
 }
 
 impl DiskHealth {
@@ -48,6 +51,7 @@ impl DiskHealth {
         self.space as u64
             | (self.buffer as u64) << 2
             | u64::from(self.is_damaged) << 4
+            | self.sync_class.to_bits() << 5
             | n_units << 8
     }
 
@@ -65,6 +69,7 @@ impl DiskHealth {
                 _ => BufferLevel::Critical,
             },
             is_damaged: bits >> 4 & 1 == 1,
+            sync_class: SyncClass::of_bits(bits >> 5),
         }
     }
 }

@@ -17,6 +17,8 @@ mod wipe_task;
 
 mod cluster_clock;
 
+mod disk_speed;
+
 mod disk_health;
 
 mod wire;
@@ -113,6 +115,7 @@ mod replica;
 mod support_test;
 
 pub use directory_check::check_directory;
+pub use disk_speed::DiskSpeed;
 pub use disk_task::Written;
 pub use followers::MemberStatus;
 pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused};

@@ -4,6 +4,7 @@
 //!   Ready ─┬─ messages of a leader ───────────────────────────────▶ sent at once
 //!          ├─ entries, hard state ─▶ log (memory) ─▶ job ─▶ disk ─┐
 //!          ├─ messages of a follower ─────────────────────────────┴▶ sent after the write
+//!          ├─ replies to heartbeats ──────────────────────────────▶ sent once the term is durable
 //!          └─ committed entries ─▶ applied; all of them are durable here
 //! ```
 //!
@@ -29,6 +30,7 @@ use tidings_types::id::NodeId;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::disk_health::DiskHealth;
+use crate::disk_speed::SyncTimes;
 use crate::election_timeouts::{ElectionState, ElectionTimeouts};
 use crate::first_election::FirstElection;
 use crate::followers::Followers;
@@ -72,6 +74,11 @@ pub(crate) struct Consensus {
     raft: RawNode<RaftStorage>,
     node: NodeId,
     writes: PendingWrites,
+    /// The job that writes the current term, unless that term is from before the start.
+    term_job: Option<u64>,
+    syncs: SyncTimes,
+    /// The term in which this replica has last begun to pass leadership on for a slow disk, and when.
+    slow_hand_over: Option<(Term, Duration)>,
     store: Store,
     buffer_bytes_max: usize,
     elections: ElectionTimeouts,
@@ -88,7 +95,7 @@ pub(crate) struct Consensus {
     disks: BTreeMap<u64, (DiskHealth, Duration)>,
     followers: Followers,
     windows: BTreeMap<u64, SendWindow>,
-    /// Ticks for which a damaged replica has put off its election.
+    /// Ticks for which a replica with a bad disk has put off its election.
     n_deferred_ticks: usize,
     is_reading: bool,
     /// A follower that needs a snapshot, and the index and term of that snapshot.
@@ -146,6 +153,9 @@ impl Consensus {
             raft,
             node: options.node,
             writes,
+            term_job: None,
+            syncs: SyncTimes::new(options.timeouts),
+            slow_hand_over: None,
             store,
             buffer_bytes_max: options.buffer_bytes_max,
             elections: ElectionTimeouts::new(options),
@@ -191,6 +201,7 @@ impl Consensus {
         self.remember_acks();
         self.watch_followers();
         self.write_commit(out);
+        self.watch_syncs(out);
         self.ask_for_reports(out);
         if !self.is_leader() && !self.may_campaign() {
             return self.tick_without_election();
@@ -200,8 +211,8 @@ impl Consensus {
         }
         let raft = &self.raft.raft;
         let state = ElectionState { term: raft.term, role: raft.state, leader: raft.leader_id };
-        // A damaged replica must reach the minimum without campaigning, so that it can defer.
-        let n_ticks_min = self.timeouts.election_ticks_min() + usize::from(self.is_damaged());
+        // A replica with a bad disk must reach the minimum without campaigning, so that it can defer.
+        let n_ticks_min = self.timeouts.election_ticks_min() + usize::from(self.avoids_leading());
         let n_ticks = self.elections.timeout(state).max(n_ticks_min);
         self.raft.raft.set_randomized_election_timeout(n_ticks);
         if self.raft.tick() && !self.is_leader() {
@@ -267,7 +278,9 @@ impl Consensus {
     pub(crate) fn persisted(&mut self, done: &Persisted, out: &mut Vec<Output>) {
         self.n_idle_ticks = 0;
         self.log_mut().persisted(done);
+        let n_pending_bytes = self.writes.n_bytes();
         self.written(done.job, out);
+        self.syncs.synced(done.duration, n_pending_bytes - self.writes.n_bytes(), self.now);
     }
 
     fn written(&mut self, job: u64, out: &mut Vec<Output>) {
@@ -338,6 +351,7 @@ impl Consensus {
         let ends =
             ends.map(|(first, last)| (LogIndex::new(first.index), LogIndex::new(last.index)));
         let storage = self.raft.mut_store();
+        let is_new_term = ready.hs().is_some_and(|it| it.term != storage.hard_state.term);
         if let Some(hard_state) = ready.hs() {
             storage.set_hard_state(hard_state.clone());
         }
@@ -355,6 +369,10 @@ impl Consensus {
         assert_eq!(self.history().last(), last.get(), "the history ends where the log ends");
         self.raft.advance_append_async(ready);
 
+        match &job {
+            Some(job) if is_new_term => self.term_job = Some(job.id),
+            _ => self.send_heartbeat_replies(&mut messages, out),
+        }
         if let Some(job) = job {
             let restored = restored.map(|last| last.index);
             let since = self.now;

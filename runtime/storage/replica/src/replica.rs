@@ -39,6 +39,7 @@ use crate::checkpoint_repair::CheckpointRepair;
 use crate::checkpoint_schedule::CheckpointSchedule;
 use crate::cluster_clock::ClusterClock;
 use crate::disk_health::DiskHealth;
+use crate::disk_speed::DiskSpeed;
 use crate::flush_schedule::FlushSchedule;
 use crate::interface::{Damage, Input, Output, ProposeRefused};
 use crate::open::{OpenError, RecoveredLog, open, open_store};
@@ -271,13 +272,14 @@ impl Replica {
     }
 
     /// Whether [`Input::Tick`] must come at its interval. The only replica of a cluster sends no heartbeats and holds no
-    /// elections, so its ticks may be rare unless it wipes or repairs its files, or waits for its disk.
+    /// elections, so its ticks may be rare unless it wipes or repairs its files, or its disk is slow.
     pub fn needs_ticks(&self) -> bool {
         let is_repairing = !self.row_repair.is_idle() || !self.checkpoint_repair.is_idle();
         !self.is_leader
             || self.wipes.is_running()
             || is_repairing
             || self.watch.is_waiting()
+            || self.consensus.syncs().needs_ticks()
             || self.members().len() > 1
     }
 
@@ -320,6 +322,17 @@ impl Replica {
             applied: self.applier.applied().index,
             last_index: self.consensus.last_index(),
         }
+    }
+
+    /// Whether the disk is slow, as of the last tick.
+    pub const fn disk_speed(&self) -> DiskSpeed {
+        self.consensus.syncs().speed()
+    }
+
+    /// The duration of the last sync of the log, or the age of the running sync if that is longer, as of the last tick.
+    /// The time that a healthy disk needs for the size of the write does not count.
+    pub const fn sync_time(&self) -> Duration {
+        self.consensus.syncs().current()
     }
 
     /// [`ReplicaOptions::version_max`], or the higher version that this replica has started with.

@@ -9,7 +9,8 @@
 //!        kind u8 · 0 u8 · 0 u16 · len u32 · term u64 · body
 //! ```
 //!
-//! Disk: the [`DiskHealth`] of the sender in the reply to a heartbeat, otherwise 0.
+//! Disk: the [`DiskHealth`] of the sender in the reply to a heartbeat. In a heartbeat, the [`SyncClass`] that a
+//! majority of the voters reaches. Otherwise 0.
 //!
 //! Hint: in a refused append, where the follower's log ends. In an append and in a vote request,
 //! the last entry that the receiver has acknowledged. In a heartbeat, its reply and a leadership
@@ -33,6 +34,7 @@ use tidings_types::limits::FRAME_BYTES_MAX;
 use crate::membership::MembershipChange;
 
 use crate::disk_health::DiskHealth;
+use crate::disk_speed::SyncClass;
 
 pub(crate) const VERSION: u8 = 1;
 pub(crate) const SHARD: u32 = 0;
@@ -94,9 +96,11 @@ pub(crate) fn encode(message: &Message, lineage: &Lineage) -> Option<Bytes> {
     let transfer = if is_transfer { FLAG_TRANSFER } else { 0 };
 
     let mut bytes = BytesMut::with_capacity(n_bytes);
-    let voter =
-        if is_from_leader(message.get_msg_type()) && message.priority > 0 { FLAG_VOTER } else { 0 };
-    let disk = disk_health(message).to_bits();
+    let voter = if is_to_voter(message) { FLAG_VOTER } else { 0 };
+    let disk = match message.get_msg_type() {
+        MessageType::MsgHeartbeat => majority_class(message).to_bits(),
+        _ => disk_health(message).to_bits(),
+    };
     let forked = if lineage.is_forked { FLAG_FORKED } else { 0 };
     let lone = if lineage.is_lone { FLAG_LONE } else { 0 };
     let hint = stamp(message).map_or(message.reject_hint, micros);
@@ -176,8 +180,12 @@ pub(crate) fn decode(bytes: Bytes) -> Result<(Message, Lineage), Malformed> {
     }
     let n_entries = reader.u32()?;
     let disk = disk | u64::from(reader.u32()?) << 8;
-    if kind == MessageType::MsgHeartbeatResponse {
-        put_disk_health(&mut message, DiskHealth::of_bits(disk));
+    match kind {
+        MessageType::MsgHeartbeat => put_majority_class(&mut message, SyncClass::of_bits(disk)),
+        MessageType::MsgHeartbeatResponse => {
+            put_disk_health(&mut message, DiskHealth::of_bits(disk))
+        }
+        _ => {}
     }
     let lineage = Lineage {
         committed: take_count(&mut reader)?,
@@ -220,7 +228,16 @@ pub(crate) fn stamp(message: &Message) -> Option<Duration> {
 
 /// Adds whether the receiver is a voter. raft-rs ignores the priority in these messages.
 pub(crate) fn put_voter(message: &mut Message, is_voter: bool) {
-    message.priority = i64::from(is_voter);
+    message.priority = message.priority & !1 | i64::from(is_voter);
+}
+
+/// Adds the class of the sync time that a majority of the voters reaches to a heartbeat.
+pub(crate) fn put_majority_class(message: &mut Message, class: SyncClass) {
+    message.priority = message.priority & 1 | class.to_bits().cast_signed() << 1;
+}
+
+pub(crate) const fn majority_class(heartbeat: &Message) -> SyncClass {
+    SyncClass::of_bits(heartbeat.priority.cast_unsigned() >> 1)
 }
 
 /// Adds the health of the sender's disk to the reply to a heartbeat.
@@ -236,7 +253,7 @@ pub(crate) fn disk_health(message: &Message) -> DiskHealth {
 }
 
 pub(crate) fn is_to_voter(message: &Message) -> bool {
-    is_from_leader(message.get_msg_type()) && message.priority > 0
+    is_from_leader(message.get_msg_type()) && message.priority & 1 == 1
 }
 
 fn take_entries(reader: &mut ByteReader, message: &mut Message, n: u32) -> Result<(), Malformed> {
@@ -418,7 +435,8 @@ mod tests {
         message.commit = 8;
         put_stamp(&mut message, Duration::from_micros(0x0102));
         put_voter(&mut message, true);
-        let mut golden = b"\x01\x07\x04\0\x01\0\0\0\x02\0\0\0\0\0\0\0".to_vec();
+        put_majority_class(&mut message, SyncClass::of_bits(5));
+        let mut golden = b"\x01\x07\x04\x05\x01\0\0\0\x02\0\0\0\0\0\0\0".to_vec();
         for count in [7_u64, 0, 9, 8, 0, 0x0102, 0, 8, 11, 0] {
             golden.extend(count.to_le_bytes());
         }

@@ -1,12 +1,16 @@
 //! Full, slow and damaged disks: when a follower takes no entries, and when a leader should give up.
 
+use std::mem::discriminant;
 use std::time::Duration;
 
 use raft::eraftpb::Message;
-use tidings_types::limits::TICK;
+use tidings_types::limits::{TICK, WRITE_BYTES_MAX};
+use tidings_types::offset::LogIndex;
 
 use crate::disk_health::{BufferLevel, DiskHealth};
+use crate::disk_speed::{DiskSpeed, RunningSync, SyncClass, SyncTimes};
 use crate::followers::MemberStatus;
+use crate::interface::Output;
 use crate::ready::Consensus;
 use crate::wire;
 
@@ -14,6 +18,13 @@ use crate::wire;
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// How long the writers of many rows wait for the flush of a follower that no commit needs.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The unwritten bytes, and the age of a sync, from which a follower takes no more entries. The leader's window is no
+/// bound, because raft-rs sends a further message for each reply to a heartbeat.
+const UNWRITTEN_BYTES_MAX: usize = 2 * WRITE_BYTES_MAX;
+const SYNC_AGE_MAX: Duration = Duration::from_secs(5);
+/// How long a replica that has passed leadership on for a slow disk does not do so again. Perhaps it is the work of a
+/// leader that makes each disk slow.
+const SLOW_HAND_OVER_INTERVAL: Duration = Duration::from_secs(300);
 
 impl Consensus {
     /// Bytes that the log can still take if the disk is full.
@@ -26,11 +37,16 @@ impl Consensus {
         self.store.buffer_bytes() >= self.buffer_bytes_max
     }
 
+    /// Whether the log cannot write as fast as entries arrive.
+    fn is_log_behind(&self) -> bool {
+        self.syncs.running_for() >= SYNC_AGE_MAX || self.writes.n_bytes() >= UNWRITTEN_BYTES_MAX
+    }
+
     /// Whether the entries of a message fit on the disk and into the buffer of the store. Otherwise the message counts as lost, and
     /// the leader repeats it. An entry that does not fit into a segment goes to the next segment,
     /// so that up to half of the space can stay unused.
     pub(super) fn has_space_for(&self, message: &Message) -> bool {
-        if !message.entries.is_empty() && self.is_buffer_full() {
+        if self.is_log_behind() || !message.entries.is_empty() && self.is_buffer_full() {
             return false;
         }
         let Some(n_left) = self.bytes_left() else { return true };
@@ -50,7 +66,42 @@ impl Consensus {
             spare_bytes: reader.spare_bytes(),
             buffer: self.buffer_level(),
             is_damaged: reader.is_damaged(),
+            sync_class: self.syncs.class(),
         }
+    }
+
+    pub(crate) const fn syncs(&self) -> &SyncTimes {
+        &self.syncs
+    }
+
+    /// Updates the verdict on the speed of this disk. To be called at each tick.
+    pub(super) fn watch_syncs(&mut self, out: &mut Vec<Output>) {
+        if self.is_leader() {
+            self.syncs.set_majority(self.majority_class());
+        }
+        // On a full disk, writes wait for space.
+        let is_full = self.disk_health(self.raft.raft.id).is_full();
+        let since = self.writes.since().filter(|_| !is_full);
+        let running = since.map(|since| RunningSync { since, n_bytes: self.writes.n_bytes() });
+        let before = self.syncs.speed();
+        self.syncs.tick(running, self.now);
+        log_change(before, self.syncs.speed());
+        // A replica that has written nothing but its term must not look like a member.
+        let may_probe = !is_full && running.is_none() && self.committed() > LogIndex::ZERO;
+        if may_probe && self.syncs.needs_probe(self.now) {
+            self.write_hard_state(out);
+        }
+    }
+
+    /// The class of the sync time that a majority of the voters reaches. A follower that takes no entries does not
+    /// speed up a commit, however fast its last sync was.
+    fn majority_class(&self) -> SyncClass {
+        let class = |&node: &u64| {
+            let is_known = node == self.raft.raft.id || self.disks.contains_key(&node);
+            let keeps_up = is_known && self.follows(node, |it| it.responds && it.is_caught_up);
+            if keeps_up { self.disk_health(node).sync_class } else { SyncClass::SLOWEST }
+        };
+        SyncClass::of_majority(self.conf().voters.iter().map(class).collect())
     }
 
     pub(super) fn disk_reported(&mut self, node: u64, health: DiskHealth) {
@@ -79,11 +130,13 @@ impl Consensus {
     }
 
     /// The level of the buffers of the followers that no commit needs. Such a follower still has clients, which wait
-    /// while it takes no entries. So it slows the writers of many rows down too, unless its flush takes too long.
+    /// while it takes no entries. So it slows the writers of many rows down too, unless its flush takes too long
+    /// or its disk is slow.
     fn minority_buffer(&self) -> BufferLevel {
         let is_flushing = |(&node, &(health, low_at)): (&u64, &(DiskHealth, Duration))| {
             health.buffer != BufferLevel::Low
                 && self.now < low_at + FLUSH_WAIT_MAX
+                && !self.syncs.is_far_behind(health.sync_class)
                 && self.follows(node, |it| it.responds && it.is_caught_up && !it.is_full)
         };
         if self.disks.iter().any(is_flushing) { BufferLevel::High } else { BufferLevel::Low }
@@ -98,15 +151,19 @@ impl Consensus {
     }
 
     /// Passes leadership on if the disk of this leader is full, is damaged, or has not completed a
-    /// write for longer than two elections take. Likewise if the buffer of the store fills up and cannot be flushed.
+    /// write for longer than two elections take while other disks do. Likewise if the buffer of the store fills up and
+    /// cannot be flushed. raft-rs applies only what the leader has synced itself, so a slow disk is a reason too.
     pub(crate) fn hand_over_from_bad_disk(&mut self, has_flush_failed: bool) {
         let stalled_max = 2 * TICK * self.timeouts.election_ticks_min() as u32;
-        let is_stalled = |since: Duration| self.now.saturating_sub(since) > stalled_max;
         let own = self.disk_health(self.raft.raft.id);
+        let is_far_behind = self.syncs.is_far_behind(own.sync_class);
         let cannot_write = own.is_full()
-            || self.writes.since().is_some_and(is_stalled)
+            || is_far_behind && self.syncs.running_for() > stalled_max
             || has_flush_failed && own.buffer != BufferLevel::Low;
-        if !(cannot_write || own.is_damaged) || self.raft.raft.lead_transferee.is_some() {
+        let is_slow =
+            is_far_behind && self.syncs.speed().is_outlier() && self.may_leave_slow_disk();
+        if !(cannot_write || own.is_damaged || is_slow) || self.raft.raft.lead_transferee.is_some()
+        {
             return;
         }
         let Some(successor) = self.successor(&[]).and_then(|node| self.member(node)) else {
@@ -115,24 +172,53 @@ impl Consensus {
         // A damaged leader still stores new events. It could not send old events to a successor
         // that is behind, and refuses proposals while it tries.
         let is_better = cannot_write || !successor.is_damaged && successor.is_caught_up;
-        if is_better && !successor.is_full {
-            let why = if cannot_write { "takes no more entries or stalls" } else { "is damaged" };
-            tracing::warn!(successor = %successor.node, "this disk {why}; passing leadership on");
-            self.transfer(successor.node);
+        if !is_better || successor.is_full {
+            return;
         }
+        let why = if cannot_write {
+            "takes no more entries or stalls"
+        } else if own.is_damaged {
+            "is damaged"
+        } else {
+            self.slow_hand_over = Some((self.term(), self.now));
+            "is slow"
+        };
+        tracing::warn!(successor = %successor.node, "this disk {why}; passing leadership on");
+        self.transfer(successor.node);
     }
 
-    /// Whether this tick must not count towards an election. A damaged replica lets the other
+    /// Whether a slow disk is a reason to pass leadership on now. A transfer that has failed is repeated.
+    fn may_leave_slow_disk(&self) -> bool {
+        self.slow_hand_over.is_none_or(|(term, at)| {
+            term == self.term() || self.now >= at + SLOW_HAND_OVER_INTERVAL
+        })
+    }
+
+    /// Whether this tick must not count towards an election. A replica with a bad disk lets the other
     /// replicas try twice before it campaigns. It still votes as soon as any other replica would.
     pub(super) fn defers_election(&mut self) -> bool {
         let is_overdue = !self.is_leader()
             && self.raft.raft.election_elapsed >= self.timeouts.election_ticks_min()
-            && self.is_damaged();
+            && self.avoids_leading();
         self.n_deferred_ticks = if is_overdue { self.n_deferred_ticks + 1 } else { 0 };
         is_overdue && self.n_deferred_ticks <= 2 * self.timeouts.election_ticks_end()
     }
 
-    pub(super) fn is_damaged(&self) -> bool {
-        self.disk_health(self.raft.raft.id).is_damaged
+    pub(super) fn avoids_leading(&self) -> bool {
+        self.disk_health(self.raft.raft.id).is_damaged || self.syncs.speed().is_outlier()
+    }
+}
+
+fn log_change(before: DiskSpeed, speed: DiskSpeed) {
+    match speed {
+        _ if discriminant(&before) == discriminant(&speed) => {}
+        DiskSpeed::Normal => tracing::info!("this disk is fast again"),
+        DiskSpeed::Slow(sync_time) => tracing::warn!(?sync_time, "this disk is slow"),
+        DiskSpeed::Outlier(sync_time) => {
+            tracing::warn!(
+                ?sync_time,
+                "this disk is much slower than the disks of the other nodes"
+            );
+        }
     }
 }

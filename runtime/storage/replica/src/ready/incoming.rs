@@ -123,6 +123,7 @@ impl Consensus {
                 if let Some(sent) = sent.filter(|_| self.raft.raft.term <= term) {
                     let leader = Leadership { node: from, term };
                     self.last_heartbeat = Some(Heartbeat { leader, sent });
+                    self.syncs.set_majority(wire::majority_class(&message));
                 }
             }
             MessageType::MsgAppend if !self.has_space_for(&message) => return,

@@ -173,14 +173,16 @@ impl Consensus {
     }
 
     /// The voter that can take over leadership soonest. It has the most entries among the voters
-    /// that respond, have disk space and have found no damage.
+    /// that respond, have disk space, have found no damage and have no slow disk.
     pub(crate) fn successor(&self, except: &[NodeId]) -> Option<NodeId> {
         let raft = &self.raft.raft;
         let rank = |&&node: &&u64| {
             let disk = self.disk_health(node);
             let is_full = disk.is_full();
             let is_damaged = disk.is_damaged;
-            (!is_full, !is_damaged, raft.prs().get(node).map(|progress| progress.matched))
+            let is_slow = self.syncs.is_far_behind(disk.sync_class);
+            let matched = raft.prs().get(node).map(|progress| progress.matched);
+            (!is_full, !is_damaged, !is_slow, matched)
         };
         let others = self.conf().voters.iter().filter(|&&node| {
             node != raft.id && !except.iter().any(|it| node == u64::from(it.get()))

@@ -5,6 +5,7 @@
 //! - Vote requests: the same, from the time when this node was leader.
 //! - Heartbeats and leadership offers: when they were sent.
 //! - All messages of a leader: whether the receiver is a voter.
+//! - Heartbeats: how fast the disks of a majority are.
 //! - Replies to heartbeats: the health of the disk.
 //! - All messages: the [`Lineage`] of this log.
 
@@ -34,6 +35,7 @@ impl Consensus {
                 MessageType::MsgHeartbeat => {
                     wire::put_stamp(&mut message, self.now);
                     wire::put_voter(&mut message, self.is_voter(to));
+                    wire::put_majority_class(&mut message, self.syncs.majority());
                     message.index = self.acked(to);
                 }
                 MessageType::MsgTimeoutNow => {
@@ -61,6 +63,26 @@ impl Consensus {
                 out.push(Output::Send { to: wire::node(to), bytes });
             }
         }
+    }
+
+    /// Sends the replies to heartbeats among the messages that would wait for the disk, unless the term is not durable
+    /// yet. They acknowledge no entry. If they waited, slow disks would cost the leader its lease and then its
+    /// leadership, and a follower could not report a sync that never ends.
+    pub(super) fn send_heartbeat_replies(
+        &mut self,
+        waiting: &mut Vec<Message>,
+        out: &mut Vec<Output>,
+    ) {
+        if self.term_job.is_some_and(|job| self.writes.is_pending(job)) {
+            return;
+        }
+        let is_reply = |it: &mut Message| it.get_msg_type() == MessageType::MsgHeartbeatResponse;
+        let mut replies: Vec<_> = waiting.extract_if(.., is_reply).collect();
+        for reply in &mut replies {
+            // The leader takes it for the entries that this replica still knows to be committed after a restart.
+            reply.commit = reply.commit.min(self.writes.stored_commit().get());
+        }
+        self.send(replies, out);
     }
 
     /// Sets how many messages with entries may be in flight to each follower. raft-rs must not hold unsent ones.

@@ -72,6 +72,10 @@ impl PendingWrites {
         self.pending.front().map(|pending| pending.since)
     }
 
+    pub(super) fn is_pending(&self, job: u64) -> bool {
+        self.pending.front().is_some_and(|oldest| oldest.job <= job)
+    }
+
     pub(super) fn n_bytes(&self) -> usize {
         self.pending.iter().map(|pending| pending.n_bytes).sum()
     }
