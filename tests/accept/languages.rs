@@ -127,6 +127,7 @@ mod slow {
     in_each_language!("slow", operations:
         an_event_that_kills_its_process_becomes_the_only_dead_letter,
         a_round_robin_proxy_repeats_nothing,
+        a_process_leaves_a_node_whose_disk_hangs,
         kills_of_all_nodes_behind_a_proxy_lose_nothing,
     );
 }

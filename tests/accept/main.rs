@@ -63,6 +63,7 @@ mod replies;
 mod resources;
 mod schemas;
 mod shop;
+mod slow_disks;
 mod startup;
 mod state;
 mod test_mode;

@@ -6,7 +6,7 @@ use super::deployment::{Deployment, Language, PATIENCE, job};
 use crate::harness::*;
 
 /// An errand whose id is also its key.
-fn errand(id: &str, action: &str) -> Value {
+pub(super) fn errand(id: &str, action: &str) -> Value {
     json!({"type": "errand.v1", "id": id, "key": id, "data": {"key": id, "action": action}})
 }
 

@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::deployment::{Deployment, Language, PATIENCE, deposit, event, items, job};
+use super::hosts::errand;
 use crate::harness::*;
 
 /// The processes in which handlers have ended for the events whose ids have this prefix.
@@ -213,4 +214,25 @@ pub(super) fn an_event_that_kills_its_process_becomes_the_only_dead_letter(langu
     assert_eq!(it.dead_letter("job-10").unwrap()["reason"], "process_crashed");
     assert!(processes_of(&it, "job-10").len() <= 3);
     (0..20).for_each(|n| it.wait_for_step(&format!("job-{n}"), "end"));
+}
+
+/// The node is the first in the settings of the program. Its handlers publish, so its client must move on too.
+pub(super) fn a_process_leaves_a_node_whose_disk_hangs(language: Language) {
+    let strace = Strace::new();
+    let mut it = Deployment::on(&NODES, language);
+    let follower = it.cluster.with_role("follower");
+    it.program_ports.rotate_left(NODES.iter().position(|node| *node == follower).unwrap());
+    let _process = it.start(["blue"]);
+    it.handle("jobs", [errand("before", "publish")]);
+    it.publish_series(0..10);
+
+    let _tracer = strace.attach(it.cluster.pid(&follower), "fdatasync:delay_enter=600000000");
+    wait_until(PATIENCE, || {
+        it.publish_series(10..20);
+        !it.cluster.is_ready(&follower)
+    });
+    it.publish_series(20..30);
+    it.handle("jobs", [errand("after", "publish")]);
+    assert!(!it.results("after").is_empty());
+    it.check_series(30);
 }

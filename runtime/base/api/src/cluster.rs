@@ -175,6 +175,7 @@ open_enum! {
         Damaged = "damaged",
         Repaired = "repaired",
         DiskFull = "disk_full",
+        DiskSlow = "disk_slow",
         CheckpointFailed = "checkpoint_failed",
         ArchiveFailed = "archive_failed",
         StoreFailed = "store_failed",

@@ -185,6 +185,8 @@ codes! {
         "give the handler the option `cancellable`, or ask an operator of its service; nothing was changed";
     NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"
         "restart the process; the detail names the cause, and no event is lost";
+    DISK_SLOW = "T0331" 503 SameRequest "disk of this node is slow"
+        "send the request to another node; nothing was done";
     NOT_SETTLED = "T0340" 409 Never "events of a test did not settle"
         "look at the handler that the detail names, or advance in smaller steps; the clock stays where it is";
     STEP_FENCED = "T0350" 409 Never "attempt no longer counts"

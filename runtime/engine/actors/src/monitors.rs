@@ -26,6 +26,8 @@ const HANG_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Takes this process out of the groups whose handlers are blocked while other processes can serve them,
 /// and joins them again. Ends with the process. A lone node without instances has nobody to leave the groups to.
+///
+/// A slow disk counts as blocking all handlers of its node, because their reads wait for that node's replica.
 pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
     let mut graces = BTreeMap::<GroupName, GracePeriod>::new();
     let mut left = BTreeMap::<GroupName, GroupId>::new();
@@ -33,8 +35,10 @@ pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
         beat::wait(process.now(), BLOCKED_CHECK_INTERVAL).await;
         let blockage = process.condition().blockage();
         let now = process.now();
+        let is_disk_slow = process.condition().is_disk_outlier();
         let running;
-        (left, running) = left.into_iter().partition(|(name, _)| blockage.is_blocked(name));
+        (left, running) =
+            left.into_iter().partition(|(name, _)| is_disk_slow || blockage.is_blocked(name));
         for (name, group) in running {
             info!(group = %name, "handlers run again; taking events");
             process.pubsub().tell(Input::HandlersUnblocked(group));
@@ -42,14 +46,16 @@ pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
         let mut due: BTreeSet<_> = process.registry().read(|all| all.keys().cloned().collect());
         due.retain(|name| {
             let grace = graces.entry(name.clone()).or_default();
-            grace.is_over(blockage.blocked_for(name), now) && !left.contains_key(name)
+            (grace.is_over(blockage.blocked_for(name), now) || is_disk_slow)
+                && !left.contains_key(name)
         });
         if due.is_empty() {
             continue;
         }
         // A node that does not answer in time is asked again at the next check.
         for (id, name) in process.cluster().served_elsewhere(due).await.unwrap_or_default() {
-            warn!(group = %name, "handlers are blocked; leaving the events to other nodes and instances");
+            let reason = if is_disk_slow { "the disk is slow" } else { "handlers are blocked" };
+            warn!(group = %name, "{reason}; leaving the events to other nodes and instances");
             process.pubsub().tell(Input::HandlersBlocked(id));
             graces.entry(name.clone()).or_default().left();
             left.insert(name, id);

@@ -105,7 +105,10 @@ impl Leases {
         if self.node.registry().read(|services| services.contains_key(group)) {
             return Err(LeaseError::GroupOfService { group: group.clone() });
         }
-        while !self.node.condition().is_draining() {
+        loop {
+            if let Some(refusal) = LeaseError::of_node(self.node.condition()) {
+                return Err(refusal);
+            }
             let terms =
                 LeaseTerms { wait: until.saturating_duration_since(Instant::now()), ..terms };
             let request = |reply| Request::Lease {
@@ -127,7 +130,6 @@ impl Leases {
                 result => return result,
             }
         }
-        Err(LeaseError::Draining)
     }
 
     /// Notes which events of a lease run in its client, for operators.

@@ -70,6 +70,9 @@ use crate::replica::ToReplica;
 use crate::storage::log_writer::LogWriter;
 use crate::storage::scrub::{Files, scrub};
 
+/// How long a node that stops waits for its last writes.
+const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Options of a node.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
@@ -493,9 +496,14 @@ impl RunningNode {
             // This fails only if the thread has stopped.
             let _ = self.threads.links().spawn(async move { links.stop().await }).await;
         }
-        let stopped = self.threads.core().spawn_blocking(move || writer.stop()).await;
-        if let Err(error) = stopped {
-            warn!(%error, "log thread did not stop cleanly");
+        let stopped = self.threads.core().spawn_blocking(move || writer.stop());
+        match timeout(LAST_WRITES_TIMEOUT, stopped).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => warn!(%error, "log thread did not stop cleanly"),
+            // No unfinished write was acknowledged, and the thread keeps the directory locked.
+            Err(_) => {
+                warn!(waited = ?LAST_WRITES_TIMEOUT, "the disk has not finished the last writes; stopping without them")
+            }
         }
         info!("node stopped");
     }

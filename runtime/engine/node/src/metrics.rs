@@ -1,5 +1,7 @@
 //! The metrics that only a node has. `tidings-admin` adds those that are computed from its records and queries.
 
+use std::sync::atomic::AtomicU64;
+
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -19,6 +21,7 @@ pub(crate) struct NodeMetrics {
     registry: Registry,
     pub(crate) commit_seconds: Histogram,
     pub(crate) fsync_seconds: Histogram,
+    pub(crate) current_fsync_seconds: Gauge<f64, AtomicU64>,
     pub(crate) store_flush_seconds: Histogram,
     pub(crate) log_bytes: Gauge,
     pub(crate) scrubbed_at: Gauge,
@@ -39,6 +42,7 @@ impl NodeMetrics {
             registry: new_registry(),
             commit_seconds: duration_histogram(),
             fsync_seconds: duration_histogram(),
+            current_fsync_seconds: Gauge::default(),
             store_flush_seconds: duration_histogram(),
             log_bytes: Gauge::default(),
             scrubbed_at: Gauge::default(),
@@ -60,6 +64,8 @@ impl NodeMetrics {
         r.register("commit_duration_seconds", text, self.commit_seconds.clone());
         let text = "One write of the log and its fdatasync";
         r.register("fsync_duration_seconds", text, self.fsync_seconds.clone());
+        let text = "The last fdatasync of the log, or the running one if it has taken longer";
+        r.register("fsync_current_seconds", text, self.current_fsync_seconds.clone());
         let text = "One flush of the store's write buffer to its file";
         r.register("store_flush_duration_seconds", text, self.store_flush_seconds.clone());
         r.register("log_bytes", "Bytes of the log and the archive on disk", self.log_bytes.clone());

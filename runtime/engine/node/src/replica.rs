@@ -35,6 +35,8 @@ use crate::replica::cluster_time::ClusterTime;
 
 /// How long a node with a full disk waits until it has caught up.
 const FULL_DISK_WAIT_MAX: Duration = Duration::from_millis(500);
+/// The same for a node whose disk is much slower than the others.
+const SLOW_DISK_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Reads the state of the core. It runs in the actor, so it must be fast.
 type Inspection = Box<dyn FnOnce(&NodeProcess<CommandPort>) + Send>;
@@ -147,14 +149,18 @@ impl ReplicaClient {
         }
     }
 
-    /// Waits until this node has applied an entry. A node with a full disk may take no entries for a long time. Its
-    /// callers had better ask another node.
+    /// Waits until this node has applied an entry. A node with a full or slow disk may take no entries for a long time.
+    /// Its callers had better ask another node.
     async fn wait_until_applied(&self, index: LogIndex) -> Result<(), CommandError> {
         let applied = self.address.call(|port| ToReplica::WaitUntilApplied(index, port));
-        if self.log.spare_bytes() > 0 {
+        let wait_max = if self.log.spare_bytes() == 0 {
+            FULL_DISK_WAIT_MAX
+        } else if self.condition.is_disk_outlier() {
+            SLOW_DISK_WAIT_MAX
+        } else {
             return Ok(applied.await?);
-        }
-        Ok(timeout(FULL_DISK_WAIT_MAX, applied).await.map_err(|_| CommandError::NotProposed)??)
+        };
+        Ok(timeout(wait_max, applied).await.map_err(|_| CommandError::NotProposed)??)
     }
 }
 

@@ -327,6 +327,7 @@ impl Admin {
             instances,
             bridges: report.bridges.into_values().collect(),
             members,
+            is_disk_outlier: self.node.condition().is_disk_outlier(),
             linked: report.links.iter().filter(|link| link.is_up).map(|link| link.peer).collect(),
         })
     }

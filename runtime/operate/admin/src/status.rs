@@ -80,6 +80,8 @@ impl Admin {
             }
             None => "respond",
         };
+        let is_disk_outlier = self.node.condition().is_disk_outlier();
+        let disk_speed = if is_disk_outlier { "much slower than on the other nodes" } else { "ok" };
         let checks = [
             match &standstill {
                 Some(explanation) => check("leader", false, explanation),
@@ -90,6 +92,7 @@ impl Admin {
                 node.log.space == DiskSpace::Available,
                 disk_space_state(node.log.space).as_str(),
             ),
+            check("disk_speed", !is_disk_outlier, disk_speed),
             check("not_draining", !node.is_draining, intake),
             services,
             check("handlers", node.blocked_threads.is_none(), handlers),

@@ -64,6 +64,8 @@ pub(crate) struct LocalView {
     pub(crate) link: Option<LinkView>,
     /// How each member of the cluster is doing. Only the leader knows that.
     pub(crate) members: Vec<MemberStatus>,
+    /// Whether its disk is much slower than the disks of a majority.
+    pub(crate) is_disk_outlier: bool,
     /// The nodes to which it has a link.
     pub(crate) linked: Vec<NodeId>,
 }

@@ -362,6 +362,7 @@ impl From<&LeaseError> for Problem {
             }
             LeaseError::TooManyRequests { .. } => error_codes::TOO_MANY_REQUESTS,
             LeaseError::Draining => error_codes::STOPPING,
+            LeaseError::DiskSlow => error_codes::DISK_SLOW,
             LeaseError::Ended => error_codes::LEASE_ENDED,
             LeaseError::HandedOver => error_codes::LEASE_HANDED_OVER,
             LeaseError::HostedBy(_) => error_codes::NOT_PROPOSED,

@@ -81,6 +81,7 @@ impl RequestHandler {
         let access = access.and_then(|()| matched.check_query(query));
         let is_refused = access.is_err();
         let access = access.and_then(|()| Ok(check_permit(path, client)?));
+        let access = access.and_then(|()| if is_own { self.check_disk(matched) } else { Ok(()) });
         let mut response = match access {
             Err(problem) => problem.into_response(),
             Ok(()) if is_own => self.answer_admitted(matched, request).await,
@@ -127,6 +128,19 @@ impl RequestHandler {
         }
         head.extensions.insert(caller);
         head.extensions.insert(identity);
+        Ok(())
+    }
+
+    /// Sends a client to another node if this node's disk would make it wait.
+    fn check_disk(&self, matched: Matched) -> Result<(), Problem> {
+        let node = self.admin.node();
+        if node.condition().is_disk_outlier() && matched.needs_own_replica() {
+            let detail = format!(
+                "the disk of {} is much slower than the disks of the other nodes",
+                node.id()
+            );
+            return Err(Problem::new(error_codes::DISK_SLOW, detail));
+        }
         Ok(())
     }
 

@@ -247,6 +247,17 @@ impl Matched {
         })
     }
 
+    /// Whether it may wait for this node's replica, while any other node could answer it instead. Leases have their own
+    /// check, which also covers the requests that other nodes forward.
+    pub(crate) fn needs_own_replica(self) -> bool {
+        self.route.is_some_and(|it| {
+            matches!(
+                it,
+                Route::Publish | Route::ReadAnswers | Route::ReadEntries | Route::CancelEvents
+            ) || handler_of(it).0 == AnsweredBy::UpToDateNode
+        })
+    }
+
     /// The segment of the path for a parameter such as `{group}`. It is empty, and so no name, if there is none.
     pub(crate) fn param<'a>(self, path: &'a str, name: &str) -> &'a str {
         let mut segments = self.pattern.split('/').zip(path.split('/'));

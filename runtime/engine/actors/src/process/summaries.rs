@@ -55,7 +55,7 @@ impl ProcessHandle {
 
     /// The groups of which this process could take more events.
     pub fn served_groups(&self) -> Vec<GroupName> {
-        if self.condition().is_draining() {
+        if self.condition().is_draining() || self.condition().is_disk_outlier() {
             return Vec::new();
         }
         let blockage = self.condition().blockage();

@@ -33,6 +33,7 @@ pub struct Condition {
     /// When the drain gives up, once it has begun.
     drain_deadline: OnceLock<Instant>,
     is_drained: AtomicBool,
+    is_disk_outlier: AtomicBool,
     /// Whether the log has the events that ran when the last process crashed.
     is_crash_reported: watch::Sender<bool>,
     last_error: Mutex<Option<LastError>>,
@@ -51,6 +52,7 @@ impl Condition {
             is_draining: watch::Sender::new(false),
             drain_deadline: OnceLock::new(),
             is_drained: AtomicBool::new(false),
+            is_disk_outlier: AtomicBool::new(false),
             is_crash_reported: watch::Sender::new(!has_crash_to_report),
             last_error: Mutex::default(),
             erased_at_ms: AtomicU64::new(0),
@@ -82,6 +84,15 @@ impl Condition {
 
     pub(crate) fn set_blockage(&self, blockage: Blockage) {
         *lock(&self.blockage) = blockage;
+    }
+
+    /// Whether the disk of this node is much slower than the disks of a majority. Its work then moves to other nodes.
+    pub fn is_disk_outlier(&self) -> bool {
+        self.is_disk_outlier.load(Ordering::Relaxed)
+    }
+
+    pub fn set_disk_outlier(&self, is_outlier: bool) {
+        self.is_disk_outlier.store(is_outlier, Ordering::Relaxed);
     }
 
     /// Whether the process takes no new work, because it is drained, stops or has halted.

@@ -12,6 +12,7 @@ use tidings_actors::delivery::activity::Activity;
 use tidings_actors::error::CommandError;
 use tidings_actors::service::row_edits::RowEdits;
 use tidings_actors::service::steps::{StepClient, StepLogError};
+use tidings_actors::status::condition::Condition;
 use tidings_api::{ClientState, CrashRequest};
 use tidings_core::worker_batches::Delivery;
 use tidings_link::instances::Secret;
@@ -269,6 +270,8 @@ pub enum LeaseError {
     TooManyRequests { group: GroupName },
     #[error("this node is draining and leases no more events; ask another node")]
     Draining,
+    #[error("the disk of this node is slow, so it leases no events; ask another node")]
+    DiskSlow,
     #[error(
         "the lease has expired, all its events have an outcome, an operator has ended it, or its node has stopped"
     )]
@@ -281,6 +284,16 @@ pub enum LeaseError {
     Command(#[from] CommandError),
     #[error(transparent)]
     Step(#[from] StepLogError),
+}
+
+impl LeaseError {
+    /// Why a node in this condition leases no events. Its open leases go on.
+    pub(super) fn of_node(condition: &Condition) -> Option<Self> {
+        if condition.is_draining() {
+            return Some(Self::Draining);
+        }
+        condition.is_disk_outlier().then_some(Self::DiskSlow)
+    }
 }
 
 pub(super) type Reply<T> = oneshot::Sender<Result<T, LeaseError>>;

@@ -86,7 +86,7 @@ async fn join(
     let instance = &hosted.handle;
     let mut asked_at = hosted.handle.now();
     while instance.now() < asked_at + LEAVE_AFTER
-        && !node.condition().is_draining()
+        && LeaseError::of_node(node.condition()).is_none()
         && !hosted.has_ended()
     {
         let Ok(request) = timeout(CHECK_INTERVAL, requests.recv()).await else { continue };
@@ -142,7 +142,8 @@ async fn serve(
         let is_used = !service.table.is_empty() || (!inputs.is_empty() && service.stop.is_none());
         used_at = if is_used { now } else { used_at };
         service.step(inputs.drain(..), ready.drain(..), now);
-        let is_drained = node.condition().is_draining() && service.table.is_empty();
+        let is_drained =
+            LeaseError::of_node(node.condition()).is_some() && service.table.is_empty();
         if is_drained || hosted.has_ended() || service.stop == Some(ClientState::Stopped) {
             break false;
         } else if now >= used_at + LEAVE_AFTER {
@@ -228,8 +229,8 @@ impl Service<'_> {
         requests.for_each(|request| self.take(request, now));
         if self.stop.is_some() {
             self.table.end_waits(None, now);
-        } else if self.member.node.condition().is_draining() {
-            self.table.end_waits(Some(&LeaseError::Draining), now);
+        } else if let Some(refusal) = LeaseError::of_node(self.member.node.condition()) {
+            self.table.end_waits(Some(&refusal), now);
         }
         self.table.advance(now);
     }

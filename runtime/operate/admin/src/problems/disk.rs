@@ -1,4 +1,4 @@
-//! Problems with disk space: who holds it, and which commands free it.
+//! Problems with disks: their speed, who holds their space, and which commands free it.
 //!
 //! The command of each problem only shows data. The commands that delete data are in its text, as dry runs.
 
@@ -9,6 +9,7 @@ use tidings_api::{ProblemInfo, ProblemKind};
 use tidings_config::quantity::show_rounded_size;
 use tidings_log::DiskSpace;
 use tidings_node::storage::LogReport;
+use tidings_replica::DiskSpeed;
 use tidings_state_machine::StateMachine;
 use tidings_types::disk_share::Holder;
 use tidings_types::name::service_of;
@@ -117,6 +118,32 @@ pub(crate) fn disk_full(node: &str, log: &LogReport, largest: &[Holding]) -> Opt
         detail,
         command,
         ..problem(5, ProblemKind::DiskFull, format!("{node} is low on disk space"))
+    })
+}
+
+/// The problem of a node whose disk is slow.
+pub(crate) fn disk_slow(node: &str, speed: DiskSpeed) -> Option<ProblemInfo> {
+    let (sync_time, severity, consequence) = match speed {
+        DiskSpeed::Normal => return None,
+        DiskSpeed::Slow(sync_time) => (
+            sync_time,
+            2,
+            "No majority of the nodes is much faster, so it keeps serving, and each publish waits that long.",
+        ),
+        DiskSpeed::Outlier(sync_time) => (
+            sync_time,
+            3,
+            "The other nodes are much faster, so it leaves the leadership and its clients to them, and is not ready. \
+             It returns by itself when its disk has been fast for ten seconds.",
+        ),
+    };
+    Some(ProblemInfo {
+        detail: format!(
+            "A sync of its log takes {} ms. {consequence} Check the disk, its limits, and other programs that use it.",
+            sync_time.as_millis()
+        ),
+        command: "tidings node ls".to_owned(),
+        ..problem(severity, ProblemKind::DiskSlow, format!("The disk of {node} is slow"))
     })
 }
 

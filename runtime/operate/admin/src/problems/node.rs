@@ -13,7 +13,7 @@ use tidings_link::cluster::certs::{AUTHORITY, CERTIFICATE};
 use tidings_node::handle::reports::{BlockedThreads, NodeReport};
 use tidings_node::schemas::SchemaReport;
 use tidings_node::storage::LogReport;
-use tidings_replica::Replica;
+use tidings_replica::{DiskSpeed, Replica};
 use tidings_resources::descriptors;
 use tidings_resources::shortage::Resource;
 use tidings_types::id::NodeId;
@@ -21,7 +21,7 @@ use tidings_types::name::service_of;
 use tidings_types::offset::LogIndex;
 
 use crate::problems::credentials::refused_service;
-use crate::problems::disk::{Holding, disk_full};
+use crate::problems::disk::{Holding, disk_full, disk_slow};
 use crate::problems::schemas::schema_problems;
 use crate::problems::service::Trouble;
 use crate::problems::shares::share_exceeded;
@@ -42,6 +42,7 @@ pub(crate) struct ReplicaFindings {
     forks: Vec<(NodeId, LogIndex)>,
     /// The holders that use the most disk space; empty unless the disk is full.
     largest: Vec<Holding>,
+    disk_speed: DiskSpeed,
 }
 
 impl ReplicaFindings {
@@ -52,6 +53,7 @@ impl ReplicaFindings {
         Self {
             awaited: replica.awaited(),
             largest,
+            disk_speed: replica.disk_speed(),
             forks: replica.forks().filter(is_current).collect(),
         }
     }
@@ -67,6 +69,7 @@ pub(crate) fn node_problems(
     let name = &node.identity.node.to_string();
     let mut problems = Vec::new();
     problems.extend(disk_full(name, &node.log, &findings.largest));
+    problems.extend(disk_slow(name, findings.disk_speed));
     problems.extend(clocks_differ(name, node.clock));
     problems.extend(shortages(name, node));
     problems.extend(node.services.iter().filter_map(|(group, it)| {

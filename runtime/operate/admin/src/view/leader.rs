@@ -92,9 +92,10 @@ impl<'a> LeaderView<'a> {
 
     /// Why the cluster must not depend on a member that answers.
     fn obstacle(&self, member: &MemberStatus) -> Option<&'static str> {
-        let role = self.views.get(&member.node).map(|view| &view.node.role);
+        let view = self.views.get(&member.node);
         match member {
-            _ if role == Some(&NodeRole::Halted) => Some("has halted"),
+            _ if view.is_some_and(|it| it.node.role == NodeRole::Halted) => Some("has halted"),
+            _ if view.is_some_and(|it| it.is_disk_outlier) => Some("has a slow disk"),
             MemberStatus { is_damaged: true, .. } => Some("is damaged and must be replaced first"),
             MemberStatus { is_full: true, .. } => Some("must have disk space first"),
             MemberStatus { is_caught_up: false, .. } => Some("must catch up first"),
@@ -140,7 +141,8 @@ impl<'a> LeaderView<'a> {
         if view.node.state != NodeState::Up || view.node.role == NodeRole::Halted {
             return Vec::new();
         }
-        let is_stuck = member.is_stuck && !member.is_full && view.node.uptime_ms > STARTING_MS;
+        let is_disk_bad = member.is_full || view.is_disk_outlier;
+        let is_stuck = member.is_stuck && !is_disk_bad && view.node.uptime_ms > STARTING_MS;
         let stuck = is_stuck.then(|| self.not_catching_up(member));
         let problems = stuck.into_iter().chain(self.round_trip(member));
         problems.map(|problem| ProblemInfo { node: Some(node.to_string()), ..problem }).collect()
@@ -187,7 +189,7 @@ impl<'a> LeaderView<'a> {
             )
         } else {
             format!(
-                "even relaxed timeouts allow only {} ms. Check the network and the disk",
+                "even relaxed timeouts allow only {} ms. Check the network",
                 relaxed.as_millis()
             )
         };
