@@ -64,6 +64,9 @@ pub(crate) enum Fault {
     Flap(Cut, u64),
     /// Slows the disk down for the first time, by the second time per write.
     Slow(FaultTarget, u64, u64),
+    /// Slows disks down until the faults end, by this time per write. It must be the only fault of its run, because
+    /// the leaders are checked.
+    StaysSlow(FaultTarget, u64),
     /// Leaves little or no free disk space for this time.
     Full(FaultTarget, u64),
     /// The next fdatasync fails.
@@ -161,6 +164,20 @@ pub(crate) fn one_rollback(rng: &mut SimRng, load_us: u64) -> Vec<(u64, Fault)> 
         Fault::Restore(target, 50 * MS)
     };
     vec![(copied, Fault::Copy(FaultTarget::All)), (rng.between(copied, load_us - SECOND), rollback)]
+}
+
+/// One disk, or each disk, stays slow. A single disk may also hang.
+pub(crate) fn slow_disks(rng: &mut SimRng) -> Vec<(u64, Fault)> {
+    let by_us = rng.between(150, 450) * MS;
+    let faults = [
+        Fault::StaysSlow(FaultTarget::Leader, by_us),
+        Fault::StaysSlow(FaultTarget::Follower, by_us),
+        Fault::StaysSlow(FaultTarget::Follower, 15 * SECOND),
+        Fault::StaysSlow(FaultTarget::All, by_us),
+        Fault::StaysSlow(FaultTarget::All, 2 * by_us),
+    ];
+    let at = rng.between(4 * SECOND, 6 * SECOND);
+    rng.pick(&faults).map(|fault| (at, fault)).into_iter().collect()
 }
 
 /// Adds the restore of most or all disks, from copies of different times. Faults that lose further

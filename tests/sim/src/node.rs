@@ -189,6 +189,8 @@ pub(crate) struct Store {
     pub(crate) queued: VecDeque<WriteJob>,
     /// Jobs of the current write.
     pub(crate) writing: Vec<WriteJob>,
+    /// The duration of the current write.
+    pub(crate) write_time: Duration,
     /// Checkpoints that are being written, oldest first.
     pub(crate) checkpoints: VecDeque<Task>,
     pub(crate) leads: bool,

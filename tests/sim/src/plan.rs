@@ -192,6 +192,9 @@ impl Plan {
             }
             10..20 => plan.steady(),
             20..30 => plan.steady().troubled(rng),
+            30..34 if n_stores > 1 => {
+                Self { faults: fault::slow_disks(rng), is_steady: false, ..plan.steady() }
+            }
             _ => plan,
         };
         let plan = if plan.is_served() && rng.percent(40) { plan.stateful(rng) } else { plan };

@@ -48,6 +48,8 @@ mod scheduling;
 
 mod services;
 
+mod slow_disks;
+
 mod standstill;
 
 mod stateful;
@@ -90,6 +92,7 @@ use gaps::StoredEvents;
 use instances::Instances;
 use scheduled::ScheduledEvents;
 use scheduling::Scheduling;
+use slow_disks::SlowDisks;
 use stateful::Stateful;
 
 pub(crate) const MS: u64 = 1_000;
@@ -130,6 +133,8 @@ pub(crate) struct Simulation {
     n_emitted: u32,
     chosen_ids: ChosenIds,
     shortage: DiskShortage,
+    /// The disks that [`Fault::StaysSlow`](crate::fault::Fault::StaysSlow) has hit.
+    slow_disks: Option<SlowDisks>,
     erasures: Erasures,
     stored_events: StoredEvents,
     scheduled: ScheduledEvents,
@@ -205,6 +210,7 @@ impl Simulation {
             n_emitted: 0,
             chosen_ids: ChosenIds::default(),
             shortage: DiskShortage::default(),
+            slow_disks: None,
             erasures: Erasures::default(),
             stored_events: StoredEvents::new(),
             scheduled: ScheduledEvents::default(),

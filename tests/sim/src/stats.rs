@@ -180,6 +180,12 @@ counts! {
     tail_cuts,
     /// Other faults.
     other_faults,
+    /// Runs in which a leader with a slow disk has handed over.
+    slow_leaders,
+    /// Runs in which a follower has had a slow disk.
+    slow_followers,
+    /// Runs in which all disks were equally slow.
+    equally_slow_disks,
     /// Terms with a leader.
     leaderships,
     /// Checkpoints written.

@@ -184,6 +184,7 @@ impl Simulation {
                     writer,
                     queued: VecDeque::new(),
                     writing: Vec::new(),
+                    write_time: Duration::ZERO,
                     checkpoints: VecDeque::new(),
                     leads: false,
                     settled: BTreeSet::new(),

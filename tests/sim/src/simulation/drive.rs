@@ -1,5 +1,7 @@
 //! Drives a process like the PubSub actor of a real node: inputs in, outputs executed.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use tidings_checker::history::HistoryEvent;
 use tidings_core::{Input, Message, Output};
@@ -199,6 +201,9 @@ impl Simulation {
         };
         store.writing = jobs;
         let delay = self.disk_delay(at);
+        if let Some(store) = self.node_mut(at).store_mut() {
+            store.write_time = Duration::from_micros(delay);
+        }
         self.schedule(at, delay, ProcessEvent::Written);
     }
 
@@ -220,7 +225,10 @@ impl Simulation {
         if jobs.is_empty() {
             return;
         }
-        let done = store.writer.write(jobs);
+        let mut done = store.writer.write(jobs);
+        if let Ok(done) = &mut done {
+            done.duration = store.write_time;
+        }
         let prepared = store.writer.prepare();
         self.record_durable(at);
         match (done, prepared) {

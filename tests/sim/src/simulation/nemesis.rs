@@ -51,6 +51,11 @@ impl Simulation {
                 sim.stats.other_faults += 1;
                 sim.node_mut(at).slow = (sim.now_us + for_us, by_us);
             }),
+            Fault::StaysSlow(target, by_us) => {
+                let slow = self.targets(target);
+                self.slow_down(&slow, by_us);
+                slow
+            }
             Fault::Full(target, for_us) => self.each(target, |sim, at| sim.fill(at, for_us)),
             Fault::SyncFails(target, _) => self.each(target, |sim, at| {
                 sim.stats.disk_errors += 1;
@@ -253,6 +258,7 @@ impl Simulation {
 
     /// Ends all faults, and starts the final phase of the run.
     pub(crate) fn heal(&mut self) {
+        self.check_slow_disks();
         self.is_calm = true;
         self.trace.line(self.now_us, || "healed".to_owned());
         self.net.heal();

@@ -388,3 +388,28 @@ fn work_goes_on_beside_broken_members_and_after_an_outage() {
         "{stats:?}"
     );
 }
+
+/// A leader with a slow disk must hand over once. A slow or hanging follower, and equally slow disks, must cause no
+/// election. That also holds if the cluster is almost idle, so that its replicas have few syncs to judge by.
+#[test]
+#[ignore = "slow"]
+fn disks_stay_slow() {
+    let mut stats = Stats::default();
+    for (target, by_us) in [
+        (FaultTarget::Leader, 350 * MS),
+        (FaultTarget::Follower, 350 * MS),
+        (FaultTarget::Follower, 15 * SECOND),
+        (FaultTarget::All, 350 * MS),
+        (FaultTarget::All, 1_200 * MS),
+    ] {
+        for (seed, n_stores, n_calls) in [(0, 3, 200), (1, 3, 10), (2, 5, 200)] {
+            let plan =
+                Plan::of(n_stores, seed, vec![(4 * SECOND, Fault::StaysSlow(target, by_us))]);
+            let report = run(Plan { load_us: 18 * SECOND, n_calls, acknowledged_min: 1, ..plan });
+            assert_eq!(report.violation, None, "{target:?} by {by_us} µs, seed {seed}");
+            stats += report.stats;
+        }
+    }
+    let counts = [stats.slow_leaders, stats.slow_followers, stats.equally_slow_disks];
+    assert_eq!(counts, [3, 6, 6]);
+}
