@@ -205,7 +205,11 @@ impl Consensus {
     }
 
     pub(super) fn avoids_leading(&self) -> bool {
-        self.disk_health(self.raft.raft.id).is_damaged || self.syncs.speed().is_outlier()
+        self.is_damaged() || self.syncs.speed().is_outlier()
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.disk_health(self.raft.raft.id).is_damaged
     }
 }
 

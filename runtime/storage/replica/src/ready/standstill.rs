@@ -7,6 +7,7 @@ use tidings_types::limits::TICK;
 use tidings_types::offset::LogIndex;
 
 use crate::disk_health::BufferLevel;
+use crate::disk_speed::SyncClass;
 use crate::ready::Consensus;
 use crate::standstill::StandstillCause;
 use crate::standstill_watch::Facts;
@@ -60,6 +61,8 @@ impl Consensus {
             StandstillCause::DiskFull
         } else if disk.buffer == BufferLevel::Critical {
             StandstillCause::StoreFull
+        } else if disk.sync_class == SyncClass::SLOWEST {
+            StandstillCause::DiskStalls
         } else if behind.is_some_and(|member| !member.is_stuck) {
             StandstillCause::CatchingUp
         } else if behind.is_some() && self.is_damaged() {
