@@ -26,6 +26,8 @@ pub(crate) struct Extent {
     pub(crate) has_gaps: bool,
     /// Whether the reader has got all messages before the end that are meant for it.
     pub(crate) is_drained: bool,
+    /// The offset below which the reader has got each of its messages when that was new, so that none can be lost.
+    pub(crate) followed_below: u64,
 }
 
 /// The bookmarks of one bridge, with the changes that are not committed yet.
@@ -193,10 +195,11 @@ impl Bookmarks {
 
     /// Notes a loss if the broker has deleted unread offsets other than the messages that have just `arrived`.
     pub(crate) fn check_deletions(&mut self, extent: Extent, arrived: &[Message]) {
-        let Extent { partition, oldest, end, has_gaps, is_drained } = extent;
-        let Some(from) = self.by_partition.get(&partition).and_then(|it| it.accounted) else {
+        let Extent { partition, oldest, end, has_gaps, is_drained, followed_below } = extent;
+        let Some(known) = self.by_partition.get(&partition).and_then(|it| it.accounted) else {
             return;
         };
+        let from = known.max(followed_below);
         let offsets =
             arrived.iter().filter(|it| it.at.partition == partition).map(|it| it.at.offset.get());
         // Later messages may be on their way.
@@ -211,7 +214,8 @@ impl Bookmarks {
             ));
         }
         let accounted = if is_drained { end.max(deleted.end) } else { deleted.end };
-        if from < accounted {
+        let accounted = accounted.max(from);
+        if known < accounted {
             self.change(partition).accounted = Some(accounted);
         }
     }
@@ -360,6 +364,18 @@ mod tests {
         assert_eq!(bookmarks.resume(extent(20, 20), None), 20);
         let losses = bookmarks.take_losses();
         assert!(matches!(&losses[..], [only] if only.contains("up to 2 messages")), "{losses:?}");
+    }
+
+    #[test]
+    fn offsets_that_were_followed_are_no_loss() {
+        let mut bookmarks = after_five(true);
+        bookmarks.check_deletions(Extent { followed_below: 10, ..extent(10, 20) }, &[]);
+        assert_eq!(bookmarks.resume(extent(10, 20), None), 10);
+        assert!(bookmarks.take_losses().is_empty());
+
+        bookmarks.check_deletions(Extent { followed_below: 12, ..extent(15, 20) }, &[]);
+        let losses = bookmarks.take_losses();
+        assert!(matches!(&losses[..], [only] if only.contains("up to 3 messages")), "{losses:?}");
     }
 
     /// The partitions of an entrance at NATS share the offsets of one stream.

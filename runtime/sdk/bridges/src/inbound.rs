@@ -20,46 +20,37 @@ mod appender;
 
 pub(crate) mod publishing;
 
+mod task;
+
 #[cfg(any(feature = "nats", feature = "kafka"))]
 pub(crate) mod entrance;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use tidings_actors::error::CommandError;
-use tidings_actors::service::{ServiceSpec, TaskSpec};
-use tidings_core::supervision::Restart;
+use tidings_actors::service::ServiceSpec;
 use tidings_node::handle::NodeHandle;
-use tidings_node::service::node_task;
-use tidings_types::effect::Refused;
 use tracing::info;
 
 use crate::backoff::{Backoff, wall_ms};
-use crate::broker::{Bridge, BrokerError, Reader};
+use crate::broker::{Bridge, Reader};
 use crate::inbound::appender::Appender;
 use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::Decoder;
-use crate::inbound::failure::{Failure, interrupted};
+use crate::inbound::failure::Failure;
 use crate::inbound::publishing::publish;
+use crate::inbound::task::{copy_task, prepare_retry};
 use crate::turns::take_turn;
 
 /// The task that copies messages.
 pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
-    let group = bridge.group();
-    let status = Arc::clone(&bridge.status);
-    let run = node_task(move |node| {
-        let bridge = Arc::clone(&bridge);
-        async move {
-            let types = CopiedTypes::default();
-            tokio::select! {
-                biased;
-                () = types.watch(&bridge, &node) => {}
-                () = copy_in_turns::<R>(&bridge, &node, &types) => {}
-            }
+    copy_task(bridge, |bridge, node| async move {
+        let types = CopiedTypes::default();
+        tokio::select! {
+            biased;
+            () = types.watch(&bridge, &node) => {}
+            () = copy_in_turns::<R>(&bridge, &node, &types) => {}
         }
-    });
-    let task = TaskSpec { name: "copy", restart: Restart::Permanent, run };
-    ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) }
+    })
 }
 
 /// Copies whenever it is the turn of this node. It never returns.
@@ -85,21 +76,8 @@ async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle, types: &Co
     let mut backoff = Backoff::new();
     loop {
         bridge.status.wait_until(false).await;
-        match copy::<R>(bridge, node, types, &mut backoff).await {
-            // The reader has ended its connection on purpose.
-            Ok(()) | Err(Failure::Broker(BrokerError::NotSent)) => {}
-            // The last batch of the previous leader can arrive after this node has read the bookmarks.
-            Err(
-                Failure::Rewound
-                | Failure::Topic(CommandError::Refused(Refused::SourceMoved { .. })),
-            ) => backoff.wait().await,
-            Err(failure) => {
-                if matches!(failure, Failure::Broker(BrokerError::Disconnected(_))) {
-                    bridge.needs_small_batches.store(true, Ordering::Relaxed);
-                }
-                interrupted(bridge, &failure, &mut backoff).await;
-            }
-        }
+        let ended = copy::<R>(bridge, node, types, &mut backoff).await;
+        prepare_retry(bridge, ended, &mut backoff, || {}).await;
         bridge.status.set_lag(None);
     }
 }

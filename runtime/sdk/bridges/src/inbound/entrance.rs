@@ -8,12 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::error::CommandError;
-use tidings_actors::service::{ServiceSpec, TaskSpec};
-use tidings_core::supervision::Restart;
+use tidings_actors::service::ServiceSpec;
 use tidings_node::handle::NodeHandle;
-use tidings_node::service::node_task;
 use tidings_state_machine::StateMachine;
-use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 use tidings_types::ownership::Role;
@@ -26,6 +23,7 @@ use crate::inbound::appender::Appender;
 use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::Decoder;
 use crate::inbound::failure::Failure;
+use crate::inbound::task::{copy_task, prepare_retry};
 use crate::turns::take_turn;
 
 /// The shortest time between two looks at the owned partitions. Each event of a shared topic announces a change.
@@ -35,37 +33,25 @@ const EMPTY_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The task that reads an entrance on the leader.
 pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
-    let group = bridge.group();
-    let status = Arc::clone(&bridge.status);
-    let run = node_task(move |node| {
-        let bridge = Arc::clone(&bridge);
-        async move {
-            loop {
-                let copying = Box::pin(copy_for_ever::<R>(&bridge, &node));
-                take_turn(&bridge.status, &node, copying).await;
-            }
+    copy_task(bridge, |bridge, node| async move {
+        loop {
+            let copying = Box::pin(copy_for_ever::<R>(&bridge, &node));
+            take_turn(&bridge.status, &node, copying).await;
         }
-    });
-    let task = TaskSpec { name: "copy", restart: Restart::Permanent, run };
-    ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) }
+    })
 }
 
 async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle) {
     let mut backoff = Backoff::new();
-    loop {
-        match Box::pin(copy::<R>(bridge, node, &mut backoff)).await {
-            // The partitions that stay must not wait.
-            Ok(()) | Err(Failure::Topic(CommandError::Refused(Refused::SourceMoved { .. }))) => {}
-            Err(Failure::Rewound) => backoff.wait().await,
-            Err(failure) => {
-                bridge.status.failed(&failure.to_string(), wall_ms());
-                // Only the services that wait for a read model could make room for the rest of the backlog.
-                if is_full(bridge, node) {
-                    bridge.status.set_caught_up();
-                }
-                backoff.wait().await;
-            }
+    // Only the services that wait for a read model could make room for the rest of the backlog.
+    let release_services = || {
+        if is_full(bridge, node) {
+            bridge.status.set_caught_up();
         }
+    };
+    loop {
+        let ended = Box::pin(copy::<R>(bridge, node, &mut backoff)).await;
+        prepare_retry(bridge, ended, &mut backoff, release_services).await;
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Each partition has its own [`Tail`] and its own bookmark. Its offsets are sequences of the whole stream, so they have
 //! gaps. Heartbeats tell how far a partition has no messages, or the deletion of those gaps would look like a loss.
+//! A partition without a backlog gets each message at once, so only one with a backlog can lose any.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -30,7 +31,9 @@ use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::message::Message;
 
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// How often a reader without a backlog asks what the stream has deleted.
+/// The time between two reads from which on messages may have waited for the reader, as if it had a backlog.
+const ABSENCE_MIN: Duration = HEARTBEAT.saturating_mul(2);
+/// How often a reader without a backlog checks the stream.
 const EXTENT_INTERVAL: Duration = Duration::from_secs(10);
 /// The most unreadable messages of a partition that one connection passes.
 const UNREADABLE_MAX: usize = 100;
@@ -53,9 +56,10 @@ pub(crate) struct NatsEntrance {
     unreadable: Option<Vec<Message>>,
     /// The failure that has followed the messages of the last read.
     failure: Option<BrokerError>,
-    /// Whether the last read has begun with a backlog, of which the stream may have deleted a part.
-    was_behind: bool,
     extent_found: Instant,
+    last_read: Instant,
+    /// The sequence below which the last extents have passed all partitions, until the status shows it.
+    all_passed: Option<u64>,
 }
 
 /// How far a partition is read.
@@ -63,6 +67,38 @@ struct Progress {
     n_pending: u64,
     /// The sequence below which all its messages were read, as far as the server has said so.
     passed: u64,
+    /// See [`Extent::followed_below`].
+    followed_below: u64,
+    /// Whether it has had a backlog since its last extent, of which the stream may have deleted a part.
+    was_behind: bool,
+}
+
+impl Progress {
+    /// Notes that the server has no further message below a sequence.
+    fn pass(&mut self, sequence: u64) {
+        self.passed = self.passed.max(sequence);
+        if !self.was_behind {
+            self.followed_below = self.followed_below.max(sequence);
+        }
+    }
+
+    fn set_pending(&mut self, n_pending: u64) {
+        self.n_pending = n_pending;
+        self.was_behind |= n_pending > 0;
+    }
+
+    /// The extent of the partition in a stream. Deletions only count after a backlog.
+    fn take_extent(&mut self, partition: u16, whole: Extent) -> Extent {
+        let was_behind = mem::replace(&mut self.was_behind, self.n_pending > 0);
+        Extent {
+            partition: partition.into(),
+            oldest: if was_behind { whole.oldest } else { 0 },
+            end: self.passed,
+            is_drained: true,
+            followed_below: self.followed_below,
+            ..whole
+        }
+    }
 }
 
 /// A partition that is ready to be read.
@@ -98,6 +134,10 @@ impl Reader for NatsEntrance {
     }
 
     async fn read(&mut self) -> Result<Vec<(Message, ())>, BrokerError> {
+        // The last extents are committed by now.
+        if let Some(sequence) = self.all_passed.take() {
+            self.status.set_note(&format!("It needs no message below the sequence {sequence}."));
+        }
         let messages = match self.unreadable.take() {
             Some(unreadable) => unreadable,
             None => self.next_messages().await.map_err(|error| self.explain(error))?,
@@ -107,18 +147,14 @@ impl Reader for NatsEntrance {
     }
 
     async fn extents(&mut self) -> Result<Vec<Extent>, BrokerError> {
-        let is_behind = mem::take(&mut self.was_behind) || self.n_pending() > 0;
-        if !is_behind && self.extent_found.elapsed() < EXTENT_INTERVAL {
-            return Ok(Vec::new());
+        let was_behind = self.partitions.values().any(|progress| progress.was_behind);
+        let mut whole = Extent::default();
+        if was_behind || self.extent_found.elapsed() >= EXTENT_INTERVAL {
+            whole = self.find_extent().await.map_err(|error| self.explain(error))?;
         }
-        let whole = self.find_extent().await.map_err(|error| self.explain(error))?;
-        let of_partition = |(&partition, progress): (&u16, &Progress)| Extent {
-            partition: partition.into(),
-            end: progress.passed,
-            is_drained: true,
-            ..whole
-        };
-        Ok(self.partitions.iter().map(of_partition).collect())
+        self.all_passed = self.partitions.values().map(|progress| progress.passed).min();
+        let partitions = self.partitions.iter_mut();
+        Ok(partitions.map(|(&partition, it)| it.take_extent(partition, whole)).collect())
     }
 
     async fn acknowledge(&mut self, _: Vec<()>) -> Result<(), BrokerError> {
@@ -153,7 +189,10 @@ impl NatsEntrance {
         for Opened { partition, unreadable, tail } in try_join_all(opening).await? {
             let n_pending = tail.n_pending_at_start;
             let passed = if n_pending == 0 { whole.end } else { 0 };
-            progress.insert(partition, Progress { n_pending, passed });
+            progress.insert(
+                partition,
+                Progress { n_pending, passed, followed_below: 0, was_behind: true },
+            );
             all_unreadable.extend(unreadable);
             let next =
                 move |mut tail: Tail| async move { Some(((partition, tail.next().await), tail)) };
@@ -171,8 +210,9 @@ impl NatsEntrance {
             first_end: whole.end,
             unreadable: Some(all_unreadable),
             failure: None,
-            was_behind: true,
             extent_found: Instant::now(),
+            last_read: Instant::now(),
+            all_passed: None,
         })
     }
 
@@ -188,7 +228,9 @@ impl NatsEntrance {
             deliveries = unconstrained(self.deliveries.next()) => deliveries,
             error = self.interruptions.next() => return Err(error),
         };
-        self.was_behind = self.n_pending() > 0;
+        if mem::replace(&mut self.last_read, Instant::now()).elapsed() >= ABSENCE_MIN {
+            self.partitions.values_mut().for_each(|progress| progress.was_behind = true);
+        }
         let name = stream_of(&self.topic);
         let mut messages = Vec::new();
         for (partition, delivery) in deliveries.expect("a tail never ends") {
@@ -196,16 +238,19 @@ impl NatsEntrance {
             match delivery {
                 Ok(Delivery::Message(delivered)) => {
                     let Delivered { message, sequence, time_ms, n_pending } = *delivered;
-                    progress.n_pending = n_pending;
+                    if !progress.was_behind {
+                        progress.pass(sequence);
+                    }
+                    progress.set_pending(n_pending);
                     if n_pending == 0 {
-                        progress.passed = progress.passed.max(self.first_end);
+                        progress.pass(self.first_end);
                     }
                     let headers = headers_of(&message);
                     let async_nats::Message { subject, payload, .. } = message;
                     let message = new_message(&name, sequence, &subject, time_ms, headers, payload);
                     messages.push(in_partition(message, &self.topic, partition));
                 }
-                Ok(Delivery::Passed(sequence)) => progress.passed = progress.passed.max(sequence),
+                Ok(Delivery::Passed(sequence)) => progress.pass(sequence),
                 Err(error) => {
                     self.failure = Some(error);
                     break;

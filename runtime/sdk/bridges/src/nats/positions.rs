@@ -16,7 +16,7 @@ use crate::broker::BrokerError;
 pub(super) fn extent_of(Info { config, state, .. }: &Info) -> Extent {
     let oldest = state.first_sequence.max(1);
     let end = state.last_sequence + 1;
-    Extent { partition: 0, oldest, end, has_gaps: !has_no_gaps(config), is_drained: false }
+    Extent { oldest, end, has_gaps: !has_no_gaps(config), ..Extent::default() }
 }
 
 /// Moves the consumer to the bookmark, and takes it from the previous leader. Returns its new ack floor.
