@@ -1,6 +1,7 @@
 //! The price lists, with one key for each seller. Carts read them, and so get the prices of a seller at one moment.
 //!
-//! A copy in each process would be cheaper to read, but in a cell it would have only the sellers of that cell.
+//! A read model in each process would be cheaper to read. But it falls behind while the broker between cells is down,
+//! and no order may have a price that was replaced two seconds ago.
 
 use std::collections::BTreeMap;
 

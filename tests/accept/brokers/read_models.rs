@@ -1,9 +1,11 @@
-//! A handler must not see a read model that is behind its topic at the broker.
+//! A handler must not see a read model that is behind its topic at the broker, and in a cell it has the whole topic.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tidings::node::Running;
 use tidings::prelude::*;
@@ -12,7 +14,10 @@ use tidings_config::config::Config;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
+use crate::brokers::cells::{keys, publish};
+use crate::brokers::route::PATIENCE;
 use crate::brokers::server::{Broker, Kind, new_place};
+use crate::harness::{self, becomes};
 
 const LAST_PRICE: u32 = 20;
 const N_ORDERS: u32 = 32;
@@ -229,4 +234,82 @@ async fn orders_wait_after_the_read_model_has_lost_its_connection() {
     prices.set_stuck(false);
     shop.assert_charges(1, LAST_PRICE + 1).await;
     shop.running.stop().await;
+}
+
+fn start_with_list(broker: &Broker, node: &mut harness::Node, cell: &str) {
+    node.start(broker.cell_command(node, "marks-and-list", cell));
+}
+
+fn cell_with_list(broker: &Broker, cell: &str) -> harness::Node {
+    let mut node = harness::Node::new();
+    start_with_list(broker, &mut node, cell);
+    node
+}
+
+/// Waits until the read model of a cell has exactly these keys, and each of them exactly these numbers.
+#[track_caller]
+fn assert_lists(cell: &harness::Node, keys: impl Iterator<Item = String>, numbers: Range<u64>) {
+    let numbers: Value = numbers.collect();
+    let expected: Value = keys.map(|key| (key, numbers.clone())).collect();
+    becomes(PATIENCE, expected, || cell.json("/list"));
+}
+
+/// Each move follows a publish at once, so some events are not mirrored yet.
+#[test]
+#[ignore = "broker"]
+fn a_read_model_gets_each_event_once_in_each_cell_while_partitions_move_there_and_back() {
+    let broker = Broker::own(Kind::chosen_with_log(), "");
+    let one = cell_with_list(&broker, "1/1");
+    publish(&one, 0..10);
+    let two = cell_with_list(&broker, "2/1");
+    one.wait_for_cells(2);
+    publish(&one, 10..20);
+    one.run("cell move --to 2 --partitions 1,3,5");
+    publish(&one, 20..30);
+
+    let mut three = cell_with_list(&broker, "3/1");
+    assert_lists(&three, keys(), 0..30);
+    three.kill();
+    publish(&one, 30..40);
+    two.run("cell move --to 1 --partitions 1,3");
+    publish(&one, 40..50);
+    start_with_list(&broker, &mut three, "3/1");
+    for cell in [&one, &two, &three] {
+        assert_lists(cell, keys(), 0..50);
+    }
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_route_reads_its_own_write_in_the_read_model_of_any_cell() {
+    let broker = Broker::own(Kind::chosen_with_log(), "");
+    let [one, two] = ["1/1", "2/1"].map(|cell| cell_with_list(&broker, cell));
+    one.wait_for_cells(2);
+    one.run("cell move --to 2 --partitions 1,3,5");
+    for key in [1, 2].map(|cell| broker.keys_of(cell).remove(0)) {
+        assert_eq!(one.json(&format!("/list/{key}/0")), json!([0]));
+        assert_eq!(two.json(&format!("/list/{key}/1")), json!([0, 1]));
+    }
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_read_model_starts_again_without_erased_keys_and_without_the_cell_that_owns_the_others() {
+    let broker = Broker::own(Kind::chosen_with_log(), "");
+    let [mut one, mut two] = ["1/2", "2/2"].map(|cell| cell_with_list(&broker, cell));
+    publish(&two, 0..5);
+    for cell in [&one, &two] {
+        assert_lists(cell, keys(), 0..5);
+    }
+    let erased = broker.keys_of(2).remove(0);
+    two.run(&format!("erase --key {erased} --discard-unhandled"));
+    two.kill();
+    start_with_list(&broker, &mut one, "1/2");
+    assert_lists(&one, keys().filter(|key| *key != erased), 0..5);
+    one.bridge_becomes("cell", json!({ "warnings": "get no events from cell 2" }));
+
+    // The other services of the process do not wait for that cell.
+    let own = broker.keys_of(1).remove(0);
+    publish(&one, 5..6);
+    becomes(PATIENCE, (0..6).collect::<Value>(), || one.state_of("marks", &own));
 }

@@ -185,7 +185,7 @@ impl Helpers {
     }
 }
 
-/// Turns each tick into a note for the key `chimes`. Its schedule moves, because it reads a shared topic.
+/// Turns each tick into a note for the key `chimes`. It reads no shared topic.
 #[derive(Clone)]
 struct Chimes {
     blocked: PathBuf,
@@ -195,15 +195,11 @@ impl Service for Chimes {
     const GROUP: &'static str = "chimes";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.cron("new-year", "0 0 1 1 *", Self::tick).on(Self::release)
+        plan.cron("new-year", "0 0 1 1 *", Self::tick)
     }
 }
 
 impl Chimes {
-    async fn release(&mut self, _: Release, _: &mut Cx) -> Handled {
-        Ok(())
-    }
-
     async fn tick(&mut self, _: Tick, cx: &mut Cx) -> Handled {
         if self.blocked.exists() {
             return Err(Failure::retryable_in(3.secs(), "blocked"));

@@ -110,6 +110,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "errands" => errands::add_to(node, folder.as_ref())?,
         "ledger" => ledger::add_to(node)?,
         "marks" => marks::add_to(node)?,
+        "marks-and-list" => marks::add_with_read_model(node)?,
         "marks-and-clock" => marks::add_to(node.service(|| marks::Clock))?,
         "trips" => node.service(|| trips::Trips).service(|| trips::Hotels).bridges()?,
         "dispatch" => node.service(|| dispatch::Dispatch),

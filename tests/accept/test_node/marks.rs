@@ -1,13 +1,36 @@
 //! A service that keeps the numbers of each key's events, so its state shows losses, repeats and order.
 
-use tidings::axum::Router;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
 use tidings::axum::extract::{Path, State};
 use tidings::axum::routing::get;
+use tidings::axum::{Json, Router};
 use tidings::prelude::*;
 use tidings_bridges::Bridges;
 
 pub(crate) fn add_to(node: Node) -> tidings::Result<Node> {
     node.service(|| Marks).routes(routes).bridges()
+}
+
+/// Adds the service and its read model, with other routes.
+pub(crate) fn add_with_read_model(node: Node) -> tidings::Result<Node> {
+    let model = MarkList::default();
+    let shown = model.clone();
+    let routes = move |publisher: Publisher| {
+        let all = shown.clone();
+        let shown = shown.clone();
+        let write_and_read = move |Path((key, number)): Path<(String, u64)>| async move {
+            let mark = Mark::new(key.clone(), number);
+            let published = publisher.publish(&mark).await.expect("the cell runs");
+            let waited = publisher.wait_for(MarkList::GROUP, &published, 8.secs()).await;
+            Json(waited.ok().and_then(|()| shown.numbers().remove(&key)))
+        };
+        Router::new()
+            .route("/list", get(async move || Json(all.numbers())))
+            .route("/list/{key}/{number}", get(write_and_read))
+    };
+    node.service(|| Marks).service(move || model.clone()).routes(routes).bridges()
 }
 
 /// Its reply is the number of events that its key has had.
@@ -48,6 +71,29 @@ impl Marks {
             cx.emit(Mark::new(key, mark.number));
         }
         Ok(numbers.len())
+    }
+}
+
+/// A read model with the numbers of each key.
+#[derive(Clone, Default)]
+struct MarkList(Arc<Mutex<BTreeMap<String, Vec<u64>>>>);
+
+impl Service for MarkList {
+    const GROUP: &'static str = "mark-list";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.replay_on_start().on(Self::mark.without_reply())
+    }
+}
+
+impl MarkList {
+    async fn mark(&mut self, mark: Mark, _: &mut Cx) -> Handled {
+        self.0.lock().expect("no handler panics").entry(mark.key).or_default().push(mark.number);
+        Ok(())
+    }
+
+    fn numbers(&self) -> BTreeMap<String, Vec<u64>> {
+        self.0.lock().expect("no handler panics").clone()
     }
 }
 

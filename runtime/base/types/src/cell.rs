@@ -4,6 +4,7 @@
 //! the cell that owns the partition of its key, and only the groups of that cell handle it. The crate `tidings-cells`
 //! explains the design.
 
+pub mod mirror;
 pub mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +24,6 @@ pub const PARTITIONS_MAX: u16 = 256;
 pub const SENDER_GROUP: &str = "bridge.cell";
 /// With the name of a topic after it, this is the group of the bridge that reads the entrance of that topic.
 pub const ENTRANCE_PREFIX: &str = "bridge.cell.";
-/// Begins the publisher of an event that a cell has read from the broker, before the name of the original publisher.
-/// No client can have such a name.
-pub const FROM_BROKER: &str = "(broker)";
 /// The type of an event that only gives an offset to a dead letter that has moved to this cell. No group gets it.
 pub const PLACEHOLDER_TYPE: &str = "tidings.moved-dead-letter.v1";
 
@@ -101,6 +99,19 @@ impl fmt::Display for Channel {
             Self::Moves(number) => write!(f, "the moves to cell {number}"),
         }
     }
+}
+
+/// How an event has come into the log of a cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    /// It was published or emitted here.
+    Published,
+    /// It was sent to the owner of its partition, in a pack or through an entrance.
+    Received,
+    /// It has come along with its partition.
+    Moved,
+    /// It is for the read models alone, and comes from the log of its owner.
+    Mirrored,
 }
 
 /// The place of a section in the log. Places compare in the order of the log.

@@ -22,7 +22,7 @@ use crate::layout::command::PoisonEvent;
 use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
-use crate::ownership::CellFilter;
+use crate::ownership::{CellFilter, Ownership};
 use crate::share::ShareExceeded;
 use crate::step::{OpenSteps, Step};
 use crate::store::StoreWrite;
@@ -225,6 +225,8 @@ pub struct GroupSnapshot {
     pub awaits_cell: bool,
     /// The topic to which its timers fire. Only a stateful group has one.
     pub timer_topic: Option<TopicId>,
+    /// The partitions of its cell, if the cells divide its keys.
+    pub ownership: Option<Arc<Ownership>>,
     /// The topics of which the group gets only some events, because the cluster is a cell.
     pub cell_filters: BTreeMap<TopicId, CellFilter>,
     /// The timers that must still leave their rows.

@@ -3,13 +3,16 @@
 //! A cell handles an event that was published to it at once if it owns the partition, and has no earlier event of that
 //! partition on its way through the broker. Such an event is *direct*. Every other event counts only when it comes out
 //! of the broker, at whichever cell owns the partition then. So the events of one sender keep their order.
+//!
+//! A read model gets all partitions: the events that the cell has handled as their founder, and then its
+//! [mirror](crate::cell::mirror).
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cell::{Cell, ForeignKey, LogPlace, PLACEHOLDER_TYPE, partition_key};
+use crate::cell::{Cell, ForeignKey, LogPlace, PLACEHOLDER_TYPE, Way, partition_key};
 use crate::layout::records::Event;
 
 /// The most periods of direct events that a partition remembers. Each move and each restore ends one.
@@ -40,6 +43,8 @@ pub struct Tenure {
     pub epoch: u32,
     /// Earlier events in the log belong to an earlier tenure, or to a move that has failed.
     pub since: LogPlace,
+    /// In its founder, the place at which it has left for the first time, or [`LogPlace::MAX`] until then.
+    pub founding_end: Option<LogPlace>,
     /// The periods in which published events were direct, the oldest first. An open period ends at [`LogPlace::MAX`].
     direct: Vec<Range<LogPlace>>,
 }
@@ -57,9 +62,32 @@ impl Tenure {
 
     /// Whether an event of the partition counts in this tenure, and not only when it comes out of the broker.
     fn has(&self, event: &Event, place: LogPlace) -> bool {
-        place >= self.since
-            && (event.is_from_broker() || self.was_direct(place))
-            && !event.is_kind(PLACEHOLDER_TYPE)
+        let counts = match event.way() {
+            Way::Published => self.was_direct(place),
+            Way::Received | Way::Moved => true,
+            Way::Mirrored => false,
+        };
+        counts && place >= self.since && !event.is_kind(PLACEHOLDER_TYPE)
+    }
+
+    /// Whether the read models get an event of the partition. No move changes that for an event that is stored.
+    fn shows(&self, event: &Event, place: LogPlace) -> bool {
+        let is_founding = self.founding_end.is_some_and(|end| place < end);
+        match event.way() {
+            Way::Published => is_founding && self.was_direct(place),
+            Way::Received => is_founding,
+            Way::Moved => false,
+            Way::Mirrored => true,
+        }
+    }
+
+    /// Whether this cell is the founder of the partition, and has never given it away.
+    pub fn is_founding(&self) -> bool {
+        self.founding_end == Some(LogPlace::MAX)
+    }
+
+    pub fn end_founding(&mut self, place: LogPlace) {
+        self.founding_end = self.founding_end.map(|end| end.min(place));
     }
 
     pub fn begin_direct(&mut self, place: LogPlace) {
@@ -92,9 +120,16 @@ impl Ownership {
     pub fn new(cell: Cell) -> Self {
         let tenure = |partition| {
             let since = LogPlace::default();
-            let mut tenure = Tenure { role: Role::Foreign, epoch: 0, since, direct: Vec::new() };
+            let mut tenure = Tenure {
+                role: Role::Foreign,
+                epoch: 0,
+                since,
+                founding_end: None,
+                direct: Vec::new(),
+            };
             if cell.founder_of(partition) == cell.number {
                 tenure.role = Role::Owned;
+                tenure.founding_end = Some(LogPlace::MAX);
                 tenure.begin_direct(since);
             }
             tenure
@@ -165,7 +200,7 @@ impl Ownership {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CellFilter {
     pub ownership: Arc<Ownership>,
-    /// A read model also learns the history of the partitions that are moving here.
+    /// A read model gets the events of all partitions.
     pub is_for_read_model: bool,
 }
 
@@ -173,11 +208,10 @@ impl CellFilter {
     /// Whether the group gets the event that has this place in the log.
     pub fn accepts(&self, event: &Event, place: LogPlace) -> bool {
         let tenure = self.ownership.tenure_of(event);
-        let has_partition = match tenure.role {
-            Role::Arriving | Role::Owned | Role::Frozen => true,
-            Role::Importing => self.is_for_read_model,
-            Role::Foreign | Role::Vacated => false,
-        };
+        if self.is_for_read_model {
+            return tenure.shows(event, place);
+        }
+        let has_partition = matches!(tenure.role, Role::Arriving | Role::Owned | Role::Frozen);
         has_partition && tenure.has(event, place)
     }
 }

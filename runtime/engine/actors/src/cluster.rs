@@ -121,10 +121,6 @@ pub enum WaitEnd {
     NotSubscribed,
     Reached,
     Answered(Answer),
-    /// The group is a read model of one process, which never gets the event, because another cell owns its partition.
-    OtherCell {
-        partition: u16,
-    },
 }
 
 /// How far a group has come in all of its topics.

@@ -6,8 +6,9 @@ use tokio::sync::mpsc;
 use tracing::debug;
 
 use crate::link::{Link, LinkError};
+use crate::mirror_source;
 use crate::receiving::Errand;
-use crate::wire::{Call, Message};
+use crate::wire::{Call, CallKind, Message};
 
 /// The most errands that run at a time.
 const RUNNING_MAX: usize = 256;
@@ -34,7 +35,11 @@ async fn answer(link: &Link, channel: Channel, call: Call) -> Result<(), LinkErr
     if call.deadline_ms.saturating_add(CLOCK_SKEW_MS) < link.host.wall_ms() {
         return Ok(());
     }
-    match (link.host.answer(call.body.clone()).await, channel) {
+    let body = match call.kind {
+        CallKind::Repeatable | CallKind::Once => link.host.answer(call.body.clone()).await,
+        CallKind::Mirror => Some(mirror_source::answer_call(link, &call.body).await),
+    };
+    match (body, channel) {
         (Some(body), _) => {
             link.send(Channel::Cell(call.caller), &Message::Reply { id: call.id, body }).await?;
         }

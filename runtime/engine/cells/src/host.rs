@@ -69,8 +69,8 @@ pub trait Host: Send + Sync + 'static {
     /// The free bytes of the disk beyond its reserve.
     fn spare_bytes(&self) -> u64;
 
-    /// Is notified after each applied entry that has added events to a shared topic, or has the effect `CellChanged` or
-    /// `Erased`.
+    /// Is notified after each applied entry that has added events to a shared topic, or has the effect `CellChanged`,
+    /// `Erased`, `GroupChanged` or `GroupRemoved`.
     fn changes(&self) -> watch::Receiver<()>;
 
     /// Answers the [call](crate::link::Link::call) of a cell. `None` if the call is for a partition that this cell no

@@ -33,6 +33,10 @@ mod receiving;
 
 mod notes;
 
+mod mirror_source;
+
+mod mirroring;
+
 mod calls;
 
 pub mod moves;

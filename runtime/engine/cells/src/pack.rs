@@ -15,7 +15,7 @@ use tidings_types::runs::Runs;
 /// The uncompressed size from which on a pack takes no further event. A larger event travels alone.
 const PACK_BYTES: usize = 384 << 10;
 /// The most runs of a pack. A log entry has room for a limited number of sections.
-const RUNS_MAX: usize = 256;
+pub(crate) const RUNS_MAX: usize = 256;
 
 /// All events of a partition that a cell has stored after one serial and through another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,7 +22,7 @@ use crate::receiver::{Action, Arrival, COMMAND_BYTES, Plan, Receiver};
 use crate::sending::RECORD_INTERVAL;
 use crate::status::Part;
 use crate::view::{Layout, Progress};
-use crate::wire::{Assembler, Call, Message, Resend};
+use crate::wire::{Assembler, Call, CallKind, Message, Resend};
 
 /// The size of the messages that are read before they are committed.
 const ARRIVED_BYTES_MAX: usize = 4 << 20;
@@ -44,6 +44,8 @@ pub(crate) enum Errand {
 pub(crate) struct Outputs {
     pub(crate) resends: mpsc::Sender<Resend>,
     pub(crate) errands: mpsc::Sender<Errand>,
+    /// These calls wait for events, so they must not take the place of others.
+    pub(crate) mirror_calls: mpsc::Sender<Errand>,
 }
 
 /// What the reader of a channel reports.
@@ -364,6 +366,9 @@ impl Receiving<'_> {
             Action::ConfirmNotes { cell, mut numbers } => {
                 self.confirmations.entry(cell).or_default().append(&mut numbers);
                 self.record_at.get_or_insert(now + RECORD_INTERVAL);
+            }
+            Action::Answer { channel, call } if call.kind == CallKind::Mirror => {
+                _ = self.outputs.mirror_calls.try_send(Errand::Answer { channel, call });
             }
             Action::Answer { channel, call } => {
                 _ = self.outputs.errands.try_send(Errand::Answer { channel, call });

@@ -44,6 +44,10 @@ pub struct LinkStatus {
     pub unsent_since_ms: Option<u64>,
     /// Whether the log has the messages that had gathered at the broker when their readers were opened.
     pub has_caught_up: bool,
+    /// The cells that have yet to give the mirrors their backlog, or to fail, since the link has begun to ask them.
+    pub n_mirrors_behind: usize,
+    /// Why the read models get no events from a cell at present.
+    pub mirror_failures: BTreeMap<u16, String>,
     /// The last sentence about events that may be lost or doubled.
     pub loss: Option<String>,
     /// The last sentence about a message that was left out.

@@ -31,6 +31,8 @@ pub(crate) fn layout() -> Layout {
         ownership: Arc::new(Ownership::new(CELL)),
         eras: Eras::default(),
         topics: [1, 2].map(|id| (TopicId::new(id), topic_name(id))).into(),
+        mirrored: [].into(),
+        unread_mirrors: [].into(),
         is_running: true,
         last_erasure: LogIndex::ZERO,
         is_recovering: false,

@@ -10,7 +10,7 @@ use crate::receiving::Outputs;
 use crate::sending::Inputs;
 use crate::status::Part;
 use crate::view::Progress;
-use crate::{admission, calls, moves, notes, receiving, recovery, sending};
+use crate::{admission, calls, mirroring, moves, notes, receiving, recovery, sending};
 
 /// The most requests to send again, and the most errands, that wait.
 const QUEUE_MAX: usize = 8_192;
@@ -31,7 +31,8 @@ async fn exchange(link: &Link) {
     link.until_running().await;
     let (resends, resends_receiver) = mpsc::channel(QUEUE_MAX);
     let (errands, errands_receiver) = mpsc::channel(QUEUE_MAX);
-    let outputs = Outputs { resends, errands };
+    let (mirror_calls, mirror_calls_receiver) = mpsc::channel(QUEUE_MAX);
+    let outputs = Outputs { resends, errands, mirror_calls };
     let mut tasks: Vec<BoxFuture<'_, ()>> = vec![
         Box::pin(sending::run(link, Inputs { resends: resends_receiver, lost: lost.subscribe() })),
         // A full topic holds up the partitions, but no answer.
@@ -39,6 +40,8 @@ async fn exchange(link: &Link) {
         Box::pin(receiving::run(link, Part::Inbox, outputs)),
         Box::pin(notes::run(link)),
         Box::pin(calls::run(link, errands_receiver)),
+        Box::pin(calls::run(link, mirror_calls_receiver)),
+        Box::pin(mirroring::run(link)),
         Box::pin(moves::export::run(link)),
         Box::pin(moves::import::run(link)),
         Box::pin(moves::cleanup::run(link)),

@@ -1,6 +1,6 @@
 //! The facts of the replicated state on which the link decides. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidings_state_machine::{Eras, IncomingPhase, StateMachine};
@@ -15,6 +15,10 @@ pub(crate) struct Layout {
     pub(crate) ownership: Arc<Ownership>,
     pub(crate) eras: Eras,
     pub(crate) topics: BTreeMap<TopicId, TopicName>,
+    /// See [`StateMachine::is_mirroring`].
+    pub(crate) mirrored: BTreeSet<TopicId>,
+    /// Those of them that no longer have a read model.
+    pub(crate) unread_mirrors: BTreeSet<TopicId>,
     /// See [`StateMachine::is_cell_running`].
     pub(crate) is_running: bool,
     pub(crate) last_erasure: LogIndex,
@@ -54,10 +58,18 @@ impl Progress {
     pub(crate) fn of(state: &StateMachine) -> Option<Self> {
         let outgoing = state.moves().outgoing.as_ref();
         let incoming = state.moves().incoming.as_ref();
+        let shared = state.shared_topics().map(|(id, _)| id);
+        let mirrored: BTreeSet<_> = shared.filter(|&it| state.is_mirroring(it)).collect();
         let layout = Layout {
             ownership: Arc::clone(state.ownership()?),
             eras: state.link().eras.clone(),
             topics: state.shared_topics().map(|(id, name)| (id, name.clone())).collect(),
+            unread_mirrors: mirrored
+                .iter()
+                .copied()
+                .filter(|&it| !state.has_read_model(it))
+                .collect(),
+            mirrored,
             is_running: state.is_cell_running(),
             last_erasure: state.last_erasure_entry(),
             is_recovering: state.link().recovery.is_some(),

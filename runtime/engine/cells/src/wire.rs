@@ -129,13 +129,15 @@ pub struct Call {
     pub body: Bytes,
 }
 
-/// Whether a call may run twice.
+/// Who answers a call, and whether it may run twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CallKind {
     /// It changes nothing, or a repeat does no harm.
     Repeatable,
     /// The receiver commits its position first, so that the next leader does not run it again.
     Once,
+    /// It asks for the events of a mirror. The link answers it, and a repeat does no harm.
+    Mirror,
 }
 
 /// A message with the number of the cell that has sent it.

@@ -32,7 +32,10 @@ impl CellParts {
     pub(crate) fn apply_effects(&self, effects: &[Effect], state: &StateMachine) {
         let concerns_link = |effect: &Effect| match effect {
             Effect::Accepted(accepted) => state.is_shared(accepted.offset_range.topic),
-            Effect::CellChanged | Effect::Erased(_) => true,
+            Effect::CellChanged
+            | Effect::Erased(_)
+            | Effect::GroupChanged(_)
+            | Effect::GroupRemoved { .. } => true,
             _ => false,
         };
         if state.ownership().is_some() && effects.iter().any(concerns_link) {

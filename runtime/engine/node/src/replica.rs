@@ -165,18 +165,21 @@ impl ReplicaClient {
 }
 
 /// The position of a group; `None` if the group does not exist, or if the end of one of its topics says nothing
-/// yet, because the cell is still reading the backlog of that topic from the broker.
+/// yet, because the cell is still reading the backlog of that topic from the broker, or its history from other cells.
 pub(crate) fn group_position(
     state: &StateMachine,
     group: &GroupName,
     behind_broker: &[TopicName],
 ) -> Option<GroupPosition> {
+    let is_read_model = group.owner().is_some();
     let group = state.group(group)?;
     let position =
         |it: &SubscriptionView| TopicPosition { topic: it.topic, floor: it.floor, end: it.end };
     let topics: Vec<_> = group.subscriptions.iter().map(position).collect();
     let mut behind = behind_broker.iter().filter_map(|name| state.topic_id(name));
-    if behind.any(|topic| topics.iter().any(|position| position.topic == topic)) {
+    if behind.any(|topic| topics.iter().any(|position| position.topic == topic))
+        || is_read_model && topics.iter().any(|it| state.is_mirror_incomplete(it.topic))
+    {
         return None;
     }
     Some(GroupPosition { epoch: group.epoch, topics })

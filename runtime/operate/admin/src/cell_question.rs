@@ -49,6 +49,8 @@ pub(crate) enum CellQuestion {
     Flush,
     /// The answer is `true` once the other cells have the answers that the cell has given to their tickets.
     FlushTicketAnswers,
+    /// The answer is `true` if the cell gets the events of other cells for its read models.
+    HasMirrors,
     PendingErasures(Option<u64>),
     Holdings,
     Move(MoveOrder),

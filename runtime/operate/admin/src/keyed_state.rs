@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::error::{CallError, CommandError};
-use tidings_actors::process::waits::NotSettled;
 use tidings_api::{AskInfo, AuditRecord, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
 use tidings_node::error::ReadError;
 use tidings_node_core::StateEdit;
@@ -291,15 +290,7 @@ impl Admin {
         }
         let waited_max = SETTLE_TIMEOUT;
         let settled = self.node.wait_until_settled(name, topic, offset, waited_max).await;
-        settled.map_err(|why| match why {
-            NotSettled::OtherCell { .. } => {
-                let what = format!("event {event} among the keys of this cell");
-                FindError::NotFound { what }.into()
-            }
-            NotSettled::Timeout | NotSettled::NotSubscribed => {
-                StateError::NotSettled { group: name.to_string(), event, waited_max }
-            }
-        })
+        settled.map_err(|_| StateError::NotSettled { group: name.to_string(), event, waited_max })
     }
 
     pub(crate) async fn state_row(

@@ -8,14 +8,13 @@ use tidings_api::{AuditRecord, ScheduleInfo, ScheduleState, TickInfo, time_text}
 use tidings_core::cron::Cron;
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{CronSchedule, StateMachine};
-use tidings_types::cell::Channel;
 use tidings_types::cron::{Definition, ScheduleChange, ScheduleRefused, ScheduleRequest};
 use tidings_types::filter::EventFilter;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, ScheduleName};
 
 use crate::admin::Admin;
-use crate::cell_question::{CellQuestion, KeyError};
+use crate::cell_question::CellQuestion;
 use crate::error::FindError;
 use crate::problems::schedule::is_late;
 
@@ -105,15 +104,7 @@ impl Admin {
     ) -> Result<ScheduleInfo, FindError> {
         let here = self.run_schedule_here(name).await;
         let question = CellQuestion::RunSchedule(name.clone());
-        let wanted = name.clone();
-        let founder = self.node.read_state(move |state| ticking_founder(state, &wanted));
-        match founder.await.ok().flatten() {
-            Some(cell) if here.as_ref().is_err_and(|it| it.foreign_partition().is_some()) => self
-                .ask_cell(Channel::Cell(cell), question, audit)
-                .await
-                .map_err(FindError::Cell)?,
-            _ => self.or_ask_owner(here, question, audit).await,
-        }
+        self.or_ask_owner(here, question, audit).await
     }
 
     pub(crate) async fn run_schedule_here(
@@ -183,11 +174,4 @@ impl Admin {
             }),
         }
     }
-}
-
-/// The cell that makes the ticks of a service's schedule, if that service does not move with partitions.
-fn ticking_founder(state: &StateMachine, name: &ScheduleName) -> Option<u16> {
-    let Definition { group, event, .. } = &state.cron_schedules().get(name)?.definition;
-    let cell = state.cell().filter(|_| group.is_some_and(|it| !state.reads_shared_topic(it)))?;
-    Some(cell.founder_of(cell.partition_of(event.key.as_bytes())))
 }

@@ -15,11 +15,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
+use tidings_types::cell::Way;
 use tidings_types::codec;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::Offset;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use crate::archive::Archive;
 use crate::disk::Disk;
@@ -148,8 +149,16 @@ impl Pass {
 
 /// The digest of an event's key. The 64 bits of [`Event::key_hash`] are too few: a collision would delete the only
 /// event of a key.
+///
+/// In a cell, the read models get no moved events, and the other groups no mirrored ones. So such an event replaces only
+/// those of its own kind.
 fn digest(event: &Event) -> [u8; 16] {
-    xxh3_128(event.key()).to_le_bytes()
+    let seed = match event.way() {
+        Way::Published | Way::Received => 0,
+        Way::Moved => 1,
+        Way::Mirrored => 2,
+    };
+    xxh3_128_with_seed(event.key(), seed).to_le_bytes()
 }
 
 fn load(disk: &dyn Disk) -> Option<CleanEnds> {

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use tidings_types::cell::mirror::Stamp;
 use tidings_types::effect::OffsetRange;
 use tidings_types::erasure::{Erasure, ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::layout::headers::{put_mirrored, put_moved};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::offset::Offset;
 use tidings_types::seam::{Rng, SplitMix};
@@ -23,7 +25,16 @@ fn open(disk: &MemoryDisk) -> Reader {
 }
 
 /// Stores a file with blocks of five events. The id of an event is its offset, and the key 0 stands for no key.
-fn store(reader: &Reader, offsets: Range<u64>, mut key_at: impl FnMut(u64) -> u64) {
+fn store(reader: &Reader, offsets: Range<u64>, key_at: impl FnMut(u64) -> u64) {
+    store_with_headers(reader, offsets, key_at, &[]);
+}
+
+fn store_with_headers(
+    reader: &Reader,
+    offsets: Range<u64>,
+    mut key_at: impl FnMut(u64) -> u64,
+    headers: &[u8],
+) {
     let blocks = offsets.step_by(5).map(|first| {
         let mut builder = RecordsBuilder::with_capacity(0);
         for offset in first..first + 5 {
@@ -31,7 +42,7 @@ fn store(reader: &Reader, offsets: Range<u64>, mut key_at: impl FnMut(u64) -> u6
             let key = key_at(offset).to_string();
             let key = key.trim_start_matches('0').as_bytes();
             let payload = &[7; 200];
-            builder.push(&NewEvent { id, kind: "t.v1", key, time_ms: 5, headers: b"", payload });
+            builder.push(&NewEvent { id, kind: "t.v1", key, time_ms: 5, headers, payload });
         }
         let records =
             Records::parse(builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0))).unwrap();
@@ -69,6 +80,21 @@ fn kept(reader: &Reader) -> Vec<u64> {
         next = block.end();
     }
     kept
+}
+
+/// In a cell, each kind of reader must keep the newest event that it gets.
+#[test]
+fn moved_and_mirrored_events_replace_only_their_own_kind() {
+    let reader = open(&MemoryDisk::new());
+    let mut moved = Vec::new();
+    put_moved(&[], Stamp::default(), &mut moved);
+    let mut mirrored = Vec::new();
+    put_mirrored(&[], &mut mirrored);
+    store(&reader, 0..5, |_| 1);
+    store_with_headers(&reader, 5..10, |_| 1, &mirrored);
+    store_with_headers(&reader, 10..15, |_| 1, &moved);
+    compact(&reader, 15).unwrap();
+    assert_eq!(kept(&reader), [4, 9, 14]);
 }
 
 /// Sixty events in three files. Three keys take turns, and the offsets 7 and 37 have no key.

@@ -79,16 +79,15 @@ impl StateMachine {
     /// Checks that this cell has the state of a key.
     ///
     /// # Errors
-    /// If the group reads a shared topic, and this cell does not own the key at present.
+    /// If the group [is divided](Self::is_divided), and this cell does not own the key at present.
     pub fn check_key(&self, group: GroupId, key: &[u8]) -> Result<(), ForeignKey> {
-        let ownership = self.ownership().filter(|_| self.reads_shared_topic(group));
+        let ownership = self.ownership().filter(|_| self.is_divided(group));
         ownership.map_or(Ok(()), |it| it.check_key(key))
     }
 
-    /// Whether a group handles the events of a shared topic. The sender does not count.
-    pub fn reads_shared_topic(&self, group: GroupId) -> bool {
-        let group = self.groups.get(&group).filter(|it| it.name.as_str() != SENDER_GROUP);
-        group.is_some_and(|it| it.subscriptions.keys().any(|&topic| self.is_shared(topic)))
+    /// Whether the cells divide the keys of a group, because it reads a shared topic or has a schedule.
+    pub fn is_divided(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|it| it.ownership(&self.topics).is_some())
     }
 
     /// Checks the cell settings of a node against this state.
@@ -127,7 +126,7 @@ impl StateMachine {
 
     /// Gives the groups their new filters, and wakes the link.
     pub(crate) fn announce_ownership(&self, effects: &mut Vec<Effect>) {
-        for (&id, group) in self.groups.iter().filter(|(id, _)| self.reads_shared_topic(**id)) {
+        for (&id, group) in self.groups.iter().filter(|(id, _)| self.is_divided(**id)) {
             effects.push(Effect::GroupChanged(group.snapshot(id, &self.topics)));
         }
         effects.push(Effect::CellChanged);

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cell::SENDER_GROUP;
 use tidings_types::effect::{
     Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, RemovalCount,
 };
@@ -20,6 +21,7 @@ use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::ownership::Ownership;
 use tidings_types::step::Step;
 
 use crate::balances::Balances;
@@ -505,6 +507,13 @@ impl Group {
         self.state.and_then(|_| topics.id(&self.name.timer_topic().ok()?))
     }
 
+    /// The partitions of its cell, if it reads a shared topic or has a schedule. The sender does not count.
+    pub(crate) fn ownership<'a>(&self, topics: &'a Topics) -> Option<&'a Arc<Ownership>> {
+        let ownership = topics.ownership.as_ref().filter(|_| self.name.as_str() != SENDER_GROUP)?;
+        let mut read = self.subscriptions.keys().filter_map(|&topic| topics.get(topic));
+        read.any(|it| it.is_shared || self.name.is_tick_topic(&it.name)).then_some(ownership)
+    }
+
     /// Everything the dispatcher needs to serve the group.
     pub(crate) fn snapshot(&self, group: GroupId, topics: &Topics) -> GroupSnapshot {
         let subscription = |(&topic, subscription): (&TopicId, &Subscription)| {
@@ -512,6 +521,7 @@ impl Group {
         };
         let named = |&topic: &TopicId| Some((topic, topics.get(topic)?.name.clone()));
         let filtered = |&topic: &TopicId| Some((topic, topics.cell_filter(topic, &self.name)?));
+        let ownership = self.ownership(topics).cloned();
         GroupSnapshot {
             group,
             name: self.name.clone(),
@@ -534,8 +544,8 @@ impl Group {
                 .collect(),
             handed_over: self.handed_over.values().copied().collect(),
             is_paused: self.is_paused,
-            awaits_cell: topics.is_ownership_in_doubt
-                && self.subscriptions.keys().any(|&topic| topics.ownership_of(topic).is_some()),
+            awaits_cell: topics.is_ownership_in_doubt && ownership.is_some(),
+            ownership,
             timer_topic: self.timer_topic(topics),
             cell_filters: self.subscriptions.keys().filter_map(filtered).collect(),
             cancelled_timers: self.cancellations.timers.clone(),

@@ -99,6 +99,8 @@ mod state;
 
 mod cells;
 
+mod mirrors;
+
 mod moves;
 
 mod shares;

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cell::mirror::{CURSOR_EPOCHS_MAX, MirrorCursors};
 use tidings_types::cell::{CELLS_MAX, Channel, ChannelCursor, LogPlace, PARTITIONS_MAX, Serial};
+use tidings_types::id::TopicId;
 use tidings_types::layout::cell_command::{LastPack, RecoveryReport};
 use tidings_types::offset::{LogIndex, Offset};
 
@@ -13,9 +15,12 @@ use crate::notes::{NOTES_BYTES_MAX, Notes, OutgoingNote};
 
 /// The most eras that a cell remembers. An event that stays unsent through more restores may reach its owner twice.
 const ERAS_MAX: usize = 16;
+/// The partitions of all mirrored topics that a checkpoint has room for.
+const MIRROR_CURSORS_BUDGETED: usize = 64 * PARTITIONS_MAX as usize;
 /// The size of the state in a checkpoint at most.
-pub(crate) const LINK_BYTES_MAX: usize =
-    NOTES_BYTES_MAX + (PARTITIONS_MAX as usize + 2) * (2 * CELLS_MAX as usize + 16) * 32;
+pub(crate) const LINK_BYTES_MAX: usize = NOTES_BYTES_MAX
+    + (PARTITIONS_MAX as usize + 2) * (2 * CELLS_MAX as usize + 16) * 32
+    + MIRROR_CURSORS_BUDGETED * (CURSOR_EPOCHS_MAX + 1) * 32;
 
 /// What a cell has sent and received. It is empty in a cluster that is no cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +42,8 @@ pub struct LinkState {
     /// The cells that have left for good, for which nothing waits. This cell can be among them.
     pub retired: BTreeSet<u16>,
     pub(crate) cursors: BTreeMap<Channel, Arc<ChannelCursor>>,
+    /// For each topic that has had a read model, the cursors of its partitions.
+    pub(crate) mirrors: BTreeMap<TopicId, Arc<MirrorCursors>>,
     pub(crate) notes: Notes,
     pub(crate) moves: Moves,
 }

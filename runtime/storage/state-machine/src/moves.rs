@@ -238,22 +238,16 @@ impl StateMachine {
     }
 
     /// Whether this cell makes the ticks of a schedule. Each cell has the schedules of its services, and one of them
-    /// ticks: the owner of the schedule's key, or its founder if the service does not move.
-    pub fn makes_ticks(&self, Definition { group, event, .. }: &Definition) -> bool {
-        let Some((ownership, group)) = self.ownership().zip(*group) else { return true };
-        let cell = ownership.cell;
-        let partition = cell.partition_of(event.key.as_bytes());
-        if self.reads_shared_topic(group) {
-            ownership.owns(partition) && !self.topics.is_ownership_in_doubt
-        } else {
-            cell.founder_of(partition) == cell.number
-        }
+    /// ticks: the owner of the schedule's key.
+    pub fn makes_ticks(&self, definition: &Definition) -> bool {
+        let is_in_doubt = definition.group.is_some() && self.topics.is_ownership_in_doubt;
+        !is_in_doubt && self.check_tick(definition).is_ok()
     }
 
     /// Checks that this cell may make an extra tick of a schedule.
     ///
     /// # Errors
-    /// If its service reads a shared topic, and this cell does not own its key.
+    /// If it belongs to a service, and this cell does not own its key.
     pub fn check_tick(
         &self,
         Definition { group, event, .. }: &Definition,
@@ -263,19 +257,19 @@ impl StateMachine {
 
     /// Whether the data of a key is on its way to or from another cell, so that only its move may change it.
     pub(crate) fn is_key_moving(&self, group: GroupId, key: &[u8]) -> bool {
-        self.ownership().is_some_and(|it| it.is_moving(key)) && self.reads_shared_topic(group)
+        self.ownership().is_some_and(|it| it.is_moving(key)) && self.is_divided(group)
     }
 
     /// Whether the timers and the asks of a key have to wait, because it moves or may have moved.
     pub(crate) fn is_key_suspended(&self, group: GroupId, key: &[u8]) -> bool {
         self.is_key_moving(group, key)
-            || self.topics.is_ownership_in_doubt && self.reads_shared_topic(group)
+            || self.topics.is_ownership_in_doubt && self.is_divided(group)
     }
 
     /// Whether the data of a group moves with partitions.
     pub(crate) fn moves_along(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|it| it.name.owner().is_none())
-            && self.reads_shared_topic(group)
+            && self.is_divided(group)
     }
 
     /// Whether a move is past the point at which it could begin again for other services.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_types::answer::{Answer, IdHash};
+use tidings_types::cell::mirror::MirrorCursor;
 use tidings_types::cell::moves::{
     MoveLoad, MoveRefused, Offer, Release, RowTotals, ServiceLoad, TopicLoad,
 };
@@ -16,11 +17,11 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::ask::NewAsk;
-use tidings_types::layout::cell_command::{CellCommand, Received};
+use tidings_types::layout::cell_command::{CellCommand, Mirrored, Received};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::layout::headers::{AskPlace, ReplyAddress, put_from_broker};
+use tidings_types::layout::headers::{AskPlace, ReplyAddress, put_from_broker, put_mirrored};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
 use tidings_types::layout::records::{RecordsBuilder, single_event};
 use tidings_types::layout::row::{Row, RowTimer};
@@ -508,4 +509,47 @@ fn nothing_moves_to_a_cell_whose_service_would_skip_a_type() {
     let load = MoveLoad { services: [(name.clone(), paused)].into(), ..MoveLoad::default() };
     let refused = MoveRefused::NotPaused { cell: 2, service: name };
     assert_eq!(new.state.check_move_handlers(&load), Err(refused));
+}
+
+/// Gives both cells a service that has state and a schedule, and reads no shared topic.
+#[test]
+fn a_service_with_a_schedule_moves_with_its_keys() {
+    let topics = ["tidings.schedules.clock".into(), "tidings.timers.clock".into()];
+    let mut old = TestCell::new(1);
+    let mut new = TestCell::new(2);
+    create_group(&mut old.state, "clock", &topics).unwrap();
+    let offer = old.state.offer_of(2, &[0].into()).unwrap();
+    let service = GroupName::new("clock").unwrap();
+    let refused = MoveRefused::LacksService { cell: 2, service: service.clone() };
+    assert_eq!(new.state.translate_offer(&offer), Err(refused));
+
+    create_group(&mut new.state, "clock", &topics).unwrap();
+    let clock = old.state.stateful_group(&service).unwrap();
+    assert!(new.state.translate_offer(&offer).unwrap().groups.contains_key(&clock));
+    assert!(new.state.check_key(clock, MOVING.as_bytes()).is_err());
+}
+
+#[test]
+fn a_mirror_takes_no_answer_twice_and_none_from_before_an_erasure() {
+    let mut new = TestCell::new(2);
+    let mirror = |revision, last_erasure| {
+        let cursor = MirrorCursor { revision, has_caught_up: true, ..MirrorCursor::default() };
+        let mut headers = Vec::new();
+        put_mirrored(&[], &mut headers);
+        let event = NewEvent { headers: &headers, ..event(MOVING, "id") };
+        Command::Cell(CellCommand::Mirror(Mirrored {
+            cursors: [(TOPIC, [(0, cursor.clone()), (1, cursor)].into())].into(),
+            sections: vec![single_event(TOPIC, &event).into()],
+            last_erasure: LogIndex::new(last_erasure),
+        }))
+    };
+    assert!(new.state.is_mirror_incomplete(TOPIC));
+    new.run(mirror(1, 0)).unwrap();
+    assert_eq!(new.run(mirror(1, 0)), Err(Refused::CellChanged));
+    assert_eq!(new.run(mirror(2, 1)), Err(Refused::CellChanged));
+    assert_eq!(new.events.len(), 1);
+    assert!(new.state.is_mirroring(TOPIC) && !new.state.is_mirror_incomplete(TOPIC));
+
+    new.run(Command::Cell(CellCommand::EndMirrors([TOPIC].into()))).unwrap();
+    assert!(!new.state.is_mirroring(TOPIC) && new.state.is_mirror_incomplete(TOPIC));
 }

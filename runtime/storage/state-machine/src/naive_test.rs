@@ -1285,6 +1285,7 @@ impl Model {
             timer_topic: None,
             cell_filters: BTreeMap::new(),
             awaits_cell: false,
+            ownership: None,
         }
     }
 

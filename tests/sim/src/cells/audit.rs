@@ -1,17 +1,20 @@
 //! The checks at the end of a round: whether everything has ended, and whether the cells have what the ledger demands.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_state_machine::{Moves, StateTotals};
+use tidings_types::cell::LogPlace;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entries::keys_of_key;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::{Row, row_bytes};
-use tidings_types::ownership::Role;
+use tidings_types::offset::Offset;
+use tidings_types::ownership::{CellFilter, Role};
 use tidings_types::store::{MoveTable, Table};
 
-use crate::cells::bank::Account;
+use crate::cells::bank::{Account, GUEST, TOPICS};
 use crate::cells::cluster::Cluster;
 use crate::cells::ledger::Ledger;
 use crate::cells::world::World;
@@ -29,6 +32,9 @@ pub(super) fn check_ended(world: &World) -> Verdict {
     for partition in 0..world.env.plan.n_partitions {
         let has_owner = world.clusters.iter().any(|it| it.owns(partition));
         ensure(has_owner, "I59", || format!("partition {partition} has no owner"))?;
+    }
+    if world.env.plan.has_read_models {
+        check_read_models(world)?;
     }
     let Ledger { owed, consequences, .. } = &world.ledger;
     let done: BTreeSet<_> = world.clusters.iter().flat_map(done_ids).collect();
@@ -96,6 +102,54 @@ fn check_idle(cluster: &Cluster) -> Verdict {
         has_ended(is_settled, &format!("has unsettled events of {}", group.name))?;
     }
     Ok(())
+}
+
+/// Checks that the read model of each cell has got the events of each key as its owner has them. A restored cell handles
+/// events again, or has lost some, so then a read model must only lack none.
+fn check_read_models(world: &World) -> Verdict {
+    let mut of_owners = BTreeMap::new();
+    world.clusters.iter().for_each(|it| of_owners.append(&mut ids_by_key(it, false)));
+    for cluster in &world.clusters {
+        let topic = cluster.log.topic(TOPICS[0]);
+        ensure(!cluster.log.state.is_mirror_incomplete(topic), "I63", || {
+            format!("the read model of cell {} never catches up", cluster.number)
+        })?;
+        let mut of_model = ids_by_key(cluster, true);
+        for (key, expected) in &of_owners {
+            let found = of_model.remove(key).unwrap_or_default();
+            let is_right = found == *expected
+                || world.env.stats.restores > 0 && expected.iter().all(|id| found.contains(id));
+            ensure(is_right, "I63", || {
+                let number = cluster.number;
+                format!(
+                    "the read model of cell {number} has {found:?} of {key:?}, and not {expected:?}"
+                )
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// The events that a cell has for its read models, or else for its other services. Guests are left
+/// out, because not all cells erase them.
+fn ids_by_key(cluster: &Cluster, is_for_read_model: bool) -> BTreeMap<Bytes, Vec<String>> {
+    let log = &cluster.log;
+    let ownership = Arc::clone(log.state.ownership().expect("it runs as a cell"));
+    let filter = CellFilter { ownership, is_for_read_model };
+    let mut ids = BTreeMap::<_, Vec<_>>::new();
+    let of_topic = |name: &&str| log.blocks_from(log.topic(name), Offset::ZERO);
+    let mut blocks: Vec<_> = TOPICS.iter().flat_map(of_topic).collect();
+    blocks.sort_by_key(|block| (block.index, block.at));
+    for block in blocks {
+        let place = LogPlace { index: block.index, at: block.at };
+        for (_, event) in block.events().filter(|(_, event)| filter.accepts(event, place)) {
+            if !event.key().starts_with(GUEST.as_bytes()) {
+                let key = Bytes::copy_from_slice(event.key());
+                ids.entry(key).or_default().push(event.id().to_owned());
+            }
+        }
+    }
+    ids
 }
 
 fn accounts(cluster: &Cluster) -> impl Iterator<Item = (&Bytes, Account)> {

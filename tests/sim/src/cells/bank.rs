@@ -36,6 +36,8 @@ use crate::cells::ledger::Ledger;
 pub(super) const BANK: &str = "bank";
 /// The stateless service, which reads the second topic.
 pub(super) const MAIL: &str = "mail";
+/// The group of a read model of both topics. It has no handler, because the audit looks at what its filter accepts.
+pub(super) const READ_MODEL: &str = "statements.n1";
 pub(super) const TOPICS: [&str; 2] = ["accounts", "payments"];
 pub(super) const EVENT_TYPE: &str = "order.v1";
 /// Begins the keys that have no state, and that the operator erases.

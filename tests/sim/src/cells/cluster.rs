@@ -7,6 +7,7 @@ use futures_util::future::AbortHandle;
 use tidings_cells::link::Link;
 use tidings_state_machine::StateMachine;
 use tidings_types::answer::{Answer, IdHash};
+use tidings_types::cell::Way;
 use tidings_types::effect::{Accepted, CommandReply, Effect, Refused};
 use tidings_types::erasure::KeyDigest;
 use tidings_types::id::{GroupId, NodeId};
@@ -238,7 +239,10 @@ impl Cluster {
         self.answer_callers(env, ledger);
         let is_news = |effect: &Effect| match effect {
             Effect::Accepted(accepted) => self.log.state.is_shared(accepted.offset_range.topic),
-            Effect::CellChanged | Effect::Erased(_) => true,
+            Effect::CellChanged
+            | Effect::Erased(_)
+            | Effect::GroupChanged(_)
+            | Effect::GroupRemoved { .. } => true,
             _ => false,
         };
         if effects.iter().any(is_news) {
@@ -301,7 +305,6 @@ impl Cluster {
         let topic = accepted.offset_range.topic;
         let is_shared =
             self.log.state.topic_name(topic).is_some_and(|it| TOPICS.contains(&it.as_str()));
-        let is_importing = self.log.state.moves().incoming.is_some();
         for (idx, event) in (0..).zip(accepted.records.events().flatten()) {
             let position = TopicOffset::new(topic, accepted.offset_range.first.plus(idx));
             let id = event.id();
@@ -313,8 +316,8 @@ impl Cluster {
                     self.number, position.offset
                 )
             });
-            // A move brings what its old cell has, which an erasure may not have reached.
-            if event.is_from_broker() && !is_importing {
+            // A move or a mirror brings what another cell has, which an erasure may not have reached.
+            if event.way() == Way::Received {
                 ledger.received(id, self.number, env);
             }
             if !is_shared || event.is_from_broker() {

@@ -152,6 +152,7 @@ impl Group {
     /// Queues the new events in the order of the log, and acks those that are not for this cell.
     fn scan(&mut self, turn: &mut Turn<'_>) {
         let group = self.snapshot.group;
+        let has_handler = self.snapshot.name.owner().is_none();
         let mut found = Vec::new();
         for (&topic, next) in &mut self.scanned {
             let filter = self.snapshot.cell_filters.get(&topic);
@@ -165,7 +166,9 @@ impl Group {
                         continue;
                     }
                     match block.event(offset) {
-                        Some(event) if filter.is_none_or(|it| it.accepts(&event, place)) => {
+                        Some(event)
+                            if has_handler && filter.is_none_or(|it| it.accepts(&event, place)) =>
+                        {
                             let position = TopicOffset { topic, offset };
                             found.push((place, Queued { position, event, done_ms: None }));
                         }
@@ -233,8 +236,7 @@ impl Group {
         let Some(topic) = self.snapshot.timer_topic else { return };
         let index_keys =
             turn.log.rows(Table::Timers(group)).map(|(index_key, _)| index_key.clone());
-        let mut filters = self.snapshot.cell_filters.values();
-        let ownership = filters.next().map(|it| &it.ownership);
+        let ownership = self.snapshot.ownership.as_ref();
         let mut timers = index_keys.flat_map(RowTimer::parse_index_key);
         let first = timers.find(|(_, key)| ownership.is_none_or(|it| !it.is_moving(key)));
         let Some((timer, key)) = first else { return };

@@ -2,12 +2,13 @@
 
 use tidings_cells::moves::{self, Choice};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::dead_letter::DeadLetterRow;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::ownership::Role;
 use tidings_types::store::Table;
 
-use crate::cells::bank::GUEST;
+use crate::cells::bank::{GUEST, READ_MODEL, TOPICS};
 use crate::cells::clients::N_GUESTS;
 use crate::cells::cluster::Cluster;
 use crate::cells::plan::Round;
@@ -23,6 +24,36 @@ pub(super) fn found(sim: &Sim) {
     for cell in 1..=plan.n_founders {
         sim.with_cell(cell, |it| it.cluster.is_cell = !plan.begins_plain);
         nodes::elect(sim, cell);
+    }
+}
+
+/// Gives each cell a read model at some time of the first round.
+pub(super) fn deploy_read_models(sim: &Sim) {
+    let plan = sim.world().env.plan.clone();
+    let within_ms = plan.rounds.first().map_or(0, |round| round.duration_ms);
+    for cell in (1..=plan.n_cells).filter(|_| plan.has_read_models) {
+        let task = sim.clone();
+        sim.spawn(async move {
+            task.pause(0, within_ms).await;
+            // A restore can lose it.
+            loop {
+                task.with_cell(cell, start_read_model);
+                task.pause(1_000, 1_000).await;
+            }
+        });
+    }
+}
+
+fn start_read_model(CellParts { cluster, env, ledger }: CellParts<'_>) {
+    if cluster.is_up() && !cluster.log.state.has_read_model(cluster.log.topic(TOPICS[0])) {
+        let command = Command::CreateGroup {
+            name: GroupName::new(READ_MODEL).expect("it is a valid name"),
+            topics: TOPICS.map(|name| TopicName::new(name).expect("it is a valid name")).into(),
+            start: GroupStart::Earliest,
+            types: DeclaredTypes::default(),
+            credential: None,
+        };
+        cluster.run_now(command, env, ledger);
     }
 }
 

@@ -13,6 +13,8 @@ pub(super) struct Plan {
     /// Whether cell 1 begins as a plain cluster.
     pub(super) begins_plain: bool,
     pub(super) rounds: Vec<Round>,
+    /// Whether the cells get read models.
+    pub(super) has_read_models: bool,
 }
 
 /// A time with load and faults, after which everything must come to an end.
@@ -65,6 +67,7 @@ impl Plan {
             n_accounts: rng.between(4, 16),
             begins_plain: n_founders == 1 && rng.percent(60),
             rounds: disasters.iter().map(|&disaster| Round::random(disaster, rng)).collect(),
+            has_read_models: rng.percent(50),
         }
     }
 

@@ -17,6 +17,7 @@ const IDLE: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(sim: Sim) {
     operator::found(&sim);
+    operator::deploy_read_models(&sim);
     let mut last_id = 0;
     let rounds = sim.world().env.plan.rounds.clone();
     for round in rounds {

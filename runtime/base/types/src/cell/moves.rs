@@ -64,7 +64,7 @@ impl MoveLoad {
 pub struct Catalog {
     /// The shared topics, and the topics of the timers and the ticks of the groups.
     pub topics: BTreeMap<TopicId, TopicName>,
-    /// The groups that read a shared topic. Read models are not among them.
+    /// The groups that read a shared topic or have a schedule. Read models are not among them.
     pub groups: BTreeMap<GroupId, CatalogGroup>,
 }
 

@@ -1,17 +1,18 @@
 //! The commands with which a cell records what it has sent and received.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::answer::Answer;
 use crate::attachment::Attachment;
+use crate::cell::mirror::MirrorCursors;
 use crate::cell::moves::Release;
 use crate::cell::{CellSettings, Channel, ChannelCursor, Serial};
 use crate::id::TopicId;
 use crate::layout::transfer::MoveCommand;
 use crate::name::GroupName;
-use crate::offset::{Offset, TopicOffset};
+use crate::offset::{LogIndex, Offset, TopicOffset};
 
 /// A change of the replicated state of a cell. The order is persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +42,10 @@ pub enum CellCommand {
     Move(Box<MoveCommand>),
     /// Records that a cell, which may be this one, has left the set of cells for good.
     Retire { cell: u16 },
+    /// Stores events for the read models, together with the positions after them.
+    Mirror(Mirrored),
+    /// Records that the mirrors of these topics are no longer kept current, unless they have a read model again.
+    EndMirrors(BTreeSet<TopicId>),
 }
 
 impl From<MoveCommand> for CellCommand {
@@ -53,9 +58,11 @@ impl CellCommand {
     pub(crate) fn attachments_mut(&mut self) -> &mut [Attachment] {
         match self {
             Self::Receive(received) => &mut received.sections,
+            Self::Mirror(mirrored) => &mut mirrored.sections,
             Self::Move(command) => command.attachments_mut(),
             Self::Join { .. }
             | Self::Admit
+            | Self::EndMirrors(_)
             | Self::Sent(_)
             | Self::Confirm { .. }
             | Self::Recovered(_)
@@ -69,13 +76,24 @@ impl CellCommand {
 pub struct Received {
     /// The new cursors. Each must have the revision after the stored one, and a partition must be owned.
     pub cursors: BTreeMap<Channel, ChannelCursor>,
-    /// Records sections of shared topics, whose events are [from the broker](crate::cell::FROM_BROKER).
+    /// Records sections of shared topics, whose events are [from the broker](crate::cell::Way::Received).
     pub sections: Vec<Attachment>,
     /// For each section, the cell that has sent it, and that gets the answers to its requests.
     pub senders: Vec<u16>,
     pub notes: Vec<Note>,
     /// The numbers of this cell's notes that have reached their receivers.
     pub delivered_notes: Vec<u64>,
+}
+
+/// The next events of a [mirror](crate::cell::mirror) from one owner. All of them are stored, or none.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mirrored {
+    /// The new cursors of some partitions. Each must have the revision after the stored one.
+    pub cursors: BTreeMap<TopicId, MirrorCursors>,
+    /// Records sections of these topics, whose events are [mirrored](crate::cell::Way::Mirrored).
+    pub sections: Vec<Attachment>,
+    /// The entry of this cell's last erasure when it has asked the owner. A later erasure may cover the events.
+    pub last_erasure: LogIndex,
 }
 
 /// What the broker has confirmed.

@@ -10,6 +10,8 @@
 //!   name length u16 · value length u16 · name · value                   (for each header)
 //! ```
 //!
+//! In a cell, a note in parentheses can begin the publisher, and says [how the event has come there](Way).
+//!
 //! The publisher sets them. `HEADERS_BYTES_MAX` limits their encoded size, which also counts towards
 //! the size of the event. Events that a handler emits get [`CAUSE`] and [`SOURCE`].
 
@@ -17,7 +19,8 @@ use bytes::{Buf, BufMut};
 
 use super::byte_reader::Malformed;
 use super::records::{Event, REPLY_ADDRESS_MARK};
-use crate::cell::FROM_BROKER;
+use crate::cell::Way;
+use crate::cell::mirror::Stamp;
 use crate::event::BadEvent;
 use crate::key::key_hash;
 use crate::limits::HEADERS_BYTES_MAX;
@@ -153,20 +156,65 @@ pub fn with_publisher(encoded: &[u8], publisher: &str) -> Vec<u8> {
     [address, &PUBLISHER_MARK, &length, publisher.as_bytes(), pairs].concat()
 }
 
+/// Begins the note of an event that a cell has got through the broker. No client can have such a name.
+///
+/// ```text
+///   (broker)NAME   (broker mirrored)NAME   (broker STAMP STAMP)NAME
+/// ```
+const NOTE_START: &str = "(broker";
+const MIRRORED: &str = " mirrored";
+/// The most stamps of an event. These are its first stamp and its last ones.
+const STAMPS_MAX: usize = 4;
+
 /// Appends the headers that an event has after its way [through the broker](Event::is_from_broker).
 pub fn put_from_broker(encoded: &[u8], target: &mut Vec<u8>) {
+    put_with_note(encoded, "", target);
+}
+
+/// Appends the headers that an event has in a [mirror](crate::cell::mirror).
+pub fn put_mirrored(encoded: &[u8], target: &mut Vec<u8>) {
+    put_with_note(encoded, MIRRORED, target);
+}
+
+/// Appends the headers that an event has after it has moved away from the place of this stamp.
+pub fn put_moved(encoded: &[u8], stamp: Stamp, target: &mut Vec<u8>) {
+    let name = split_publisher(encoded).map_or("", |(publisher, _)| split_note(publisher).1);
+    let room = usize::from(u8::MAX).saturating_sub(NOTE_START.len() + 1 + name.len());
+    let mut stamps: Vec<_> = stamps_of(encoded).chain([stamp]).map(|it| format!(" {it}")).collect();
+    while stamps.len() > STAMPS_MAX || stamps.len() > 2 && stamps.concat().len() > room {
+        stamps.remove(1);
+    }
+    put_with_note(encoded, &stamps.concat(), target);
+}
+
+fn put_with_note(encoded: &[u8], note: &str, target: &mut Vec<u8>) {
     let (address, rest) = split_address(encoded);
     let (publisher, pairs) = split_publisher(encoded).unwrap_or(("", rest));
-    let publisher = publisher.strip_prefix(FROM_BROKER).unwrap_or(publisher);
+    let (_, name) = split_note(publisher);
+    let n_note_bytes = NOTE_START.len() + note.len() + 1;
     // Only a faulty instance names a publisher that is longer than a name.
-    let publisher = publisher.get(..publisher.len().min(usize::from(u8::MAX) - FROM_BROKER.len()));
-    let publisher = publisher.unwrap_or_default();
+    let name = name.get(..name.len().min(usize::from(u8::MAX) - n_note_bytes)).unwrap_or_default();
     target.put_slice(address);
     target.put_slice(&PUBLISHER_MARK);
-    target.put_u8((FROM_BROKER.len() + publisher.len()) as u8);
-    target.put_slice(FROM_BROKER.as_bytes());
-    target.put_slice(publisher.as_bytes());
+    target.put_u8((n_note_bytes + name.len()) as u8);
+    for text in [NOTE_START, note, ")", name] {
+        target.put_slice(text.as_bytes());
+    }
     target.put_slice(pairs);
+}
+
+/// Splits a stored publisher into its note, if it has one, and its name.
+fn split_note(publisher: &str) -> (Option<&str>, &str) {
+    let split = publisher.strip_prefix(NOTE_START).and_then(|rest| rest.split_once(')'));
+    split.map_or((None, publisher), |(note, name)| (Some(note), name))
+}
+
+fn note_of(encoded: &[u8]) -> Option<&str> {
+    split_note(split_publisher(encoded)?.0).0
+}
+
+fn stamps_of(encoded: &[u8]) -> impl Iterator<Item = Stamp> {
+    note_of(encoded).unwrap_or_default().split_ascii_whitespace().filter_map(Stamp::parse)
 }
 
 /// The publisher that encoded headers name, and their pairs.
@@ -200,12 +248,26 @@ impl Event {
     /// from an instance.
     pub fn publisher(&self) -> Option<&str> {
         let (publisher, _) = split_publisher(self.headers())?;
-        Some(publisher.strip_prefix(FROM_BROKER).unwrap_or(publisher)).filter(|it| !it.is_empty())
+        Some(split_note(publisher).1).filter(|it| !it.is_empty())
     }
 
     /// Whether the event has come to this [cell](crate::cell) through the broker.
     pub fn is_from_broker(&self) -> bool {
-        split_publisher(self.headers()).is_some_and(|(name, _)| name.starts_with(FROM_BROKER))
+        split_publisher(self.headers()).is_some_and(|(name, _)| name.starts_with(NOTE_START))
+    }
+
+    pub fn way(&self) -> Way {
+        match note_of(self.headers()) {
+            None => Way::Published,
+            Some("") => Way::Received,
+            Some(MIRRORED) => Way::Mirrored,
+            Some(_) => Way::Moved,
+        }
+    }
+
+    /// Its places in the logs of earlier owners, the oldest first. Only an event that has moved has some.
+    pub fn stamps(&self) -> impl Iterator<Item = Stamp> {
+        stamps_of(self.headers())
     }
 
     /// The name under which operators see its [publisher](Self::publisher).

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::answer::Answer;
 use crate::ask::{EndedAsk, is_answers_type};
 use crate::attachment::Attachment;
+use crate::cell::mirror::Stamp;
 use crate::cell::moves::{Catalog, Offer, Release, RowTotals};
 use crate::cell::{Cell, ChannelCursor, LogPlace, PLACEHOLDER_TYPE, partition_key};
 use crate::codec;
@@ -194,6 +195,8 @@ pub struct TakenEvent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedEvent {
     pub position: TopicOffset,
+    /// Its place in the old cell. `None` if it only stands for a dead letter.
+    pub stamp: Option<Stamp>,
     pub event: Event,
     pub fate: Fate,
 }
@@ -364,7 +367,7 @@ impl Record {
         let position = TopicOffset::new(row.topic, row.offset);
         let dead_letter = Some(Box::new(MovedDeadLetter { group, row, is_redriven }));
         let fate = Fate { dead_letter, ..Fate::default() };
-        Some(Self::Event(MovedEvent { position, event, fate }))
+        Some(Self::Event(MovedEvent { position, stamp: None, event, fate }))
     }
 
     /// The bytes that choose its partition; `None` if it has no key.

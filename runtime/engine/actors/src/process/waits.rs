@@ -22,8 +22,6 @@ pub enum NotSettled {
     Timeout,
     /// No group of this name reads the topic.
     NotSubscribed,
-    /// The group is a read model of this cell, and another cell owns the partition of the event.
-    OtherCell { partition: u16 },
 }
 
 /// A request that is in the log.
@@ -71,8 +69,7 @@ impl ProcessHandle {
     /// Waits until the [group of a service](Self::group_of) has settled an event.
     ///
     /// # Errors
-    /// [`NotSettled::OtherCell`] at once. The others come only after `wait_max`, because a service that has just started
-    /// may not have subscribed yet.
+    /// Only after `wait_max`, because a service that has just started may not have subscribed yet.
     pub async fn wait_until_settled(
         &self,
         service: &GroupName,
@@ -97,9 +94,6 @@ impl ProcessHandle {
                         .await
                     {
                         Ok(WaitEnd::NotSubscribed) => error = NotSettled::NotSubscribed,
-                        Ok(WaitEnd::OtherCell { partition }) => {
-                            return Err(NotSettled::OtherCell { partition });
-                        }
                         Ok(_) => return Ok(()),
                         Err(_) => {}
                     }
@@ -124,9 +118,7 @@ impl ProcessHandle {
         let wait = Wait { group, topic, goal };
         match timeout(wait_max, self.cluster().wait(wait)).await.ok()?.ok()? {
             WaitEnd::Answered(answer) => Some(answer),
-            WaitEnd::NotSubscribed | WaitEnd::Reached | WaitEnd::OtherCell { .. } => {
-                Some(Answer::Unavailable)
-            }
+            WaitEnd::NotSubscribed | WaitEnd::Reached => Some(Answer::Unavailable),
         }
     }
 

@@ -186,7 +186,7 @@ struct Section {
 }
 
 impl Sections {
-    fn push(&mut self, MovedEvent { position, event, fate }: MovedEvent, is_shared: bool) {
+    fn push(&mut self, MovedEvent { position, stamp, event, fate }: MovedEvent, is_shared: bool) {
         let topic = position.topic;
         let begin =
             || Section { topic, records: RecordsBuilder::with_capacity(0), fates: Vec::new() };
@@ -202,10 +202,10 @@ impl Sections {
             fates.push(PlacedFate { section: 0, idx: records.n_events(), source: position, fate });
         }
         self.headers.clear();
-        if is_shared {
-            headers::put_from_broker(event.headers(), &mut self.headers);
-        } else {
-            self.headers.extend_from_slice(event.headers());
+        match stamp {
+            _ if !is_shared => self.headers.extend_from_slice(event.headers()),
+            Some(stamp) => headers::put_moved(event.headers(), stamp, &mut self.headers),
+            None => headers::put_from_broker(event.headers(), &mut self.headers),
         }
         records.push_with(&NewEvent { headers: &self.headers, ..content }, event.check);
     }

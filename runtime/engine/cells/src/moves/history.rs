@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::LogPlace;
+use tidings_types::cell::mirror::Stamp;
 use tidings_types::cell::moves::Catalog;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::TopicId;
@@ -170,6 +171,7 @@ impl History {
         let statuses = link.read(move |state| statuses(state, &positions)).await?;
         let mut events = events.into_iter();
         let mut history = Vec::new();
+        let eras = link.layout.borrow().eras.clone();
         for (spot, status) in spots.into_iter().zip(statuses) {
             let scanned = events.next();
             let position = spot.position;
@@ -186,7 +188,9 @@ impl History {
             {
                 event.check = DuplicateCheck::Off;
             }
-            history.push(MovedEvent { position, event, fate });
+            let epoch = self.ownership.tenure_of(&event).epoch;
+            let stamp = Some(Stamp { epoch, serial: eras.serial(spot.place, position.offset) });
+            history.push(MovedEvent { position, stamp, event, fate });
         }
         Ok(Some(history))
     }

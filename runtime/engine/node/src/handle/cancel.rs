@@ -462,7 +462,7 @@ impl ReadTopic {
             is_for_read_model: group_name.owner().is_some(),
         };
         let cell_filter = state.ownership().filter(|_| state.is_shared(topic)).map(filter);
-        let follows_shared = group_name.is_own_topic(&name) && state.reads_shared_topic(group);
+        let follows_shared = group_name.is_own_topic(&name) && state.is_divided(group);
         Some(Self {
             span: Span::of(state, topic)?,
             n_unsettled,

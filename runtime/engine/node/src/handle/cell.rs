@@ -79,7 +79,7 @@ impl NodeHandle {
             }
             status.set_lag(Some(now.n_unread));
             now.unread_since_ms.into_iter().for_each(|since_ms| status.set_oldest_unread(since_ms));
-            if now.has_caught_up {
+            if now.has_caught_up && now.n_mirrors_behind == 0 {
                 status.set_caught_up();
             }
             if let Some(loss) = now.loss.as_ref().filter(|_| now.loss != before.loss) {
@@ -88,6 +88,10 @@ impl NodeHandle {
             let warnings = link.broker().warnings();
             status.set_warning("replicas", (!warnings.is_empty()).then(|| warnings.join(" ")));
             status.set_warning("bad_message", now.bad_message.clone());
+            let of_mirror = now.mirror_failures.first_key_value().map(|(cell, reason)| {
+                format!("The read models get no events from cell {cell}: {reason}.")
+            });
+            status.set_warning("mirrors", of_mirror);
             before = now;
             sleep(REPORT_PAUSE).await;
             _ = timeout(REPORT_INTERVAL, changes.changed()).await;

@@ -11,6 +11,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
+use tidings_types::ownership::CellFilter;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -99,6 +100,9 @@ impl ServerParts {
             Goal::Settled(offset) if self.is_shared(&wait.topic) => offset,
             _ => return self.wait_here(wait).await,
         };
+        if wait.group.owner().is_some() {
+            return self.wait_for_read_model(wait, offset).await;
+        }
         let event = match self.foreign_event(&wait.topic, offset).await? {
             Some(event) => event,
             None => {
@@ -110,17 +114,39 @@ impl ServerParts {
                 event
             }
         };
-        let partition = event.partition;
-        if wait.group.owner().is_some() && !self.owns(partition).await {
-            return Ok(WaitEnd::OtherCell { partition });
-        }
-        let call = CellCall::repeatable(Channel::Partition(partition));
+        let call = CellCall::repeatable(Channel::Partition(event.partition));
         let question = CellQuestion::Settled(wait.group, event);
         loop {
             if let Ok(Some(end)) = self.ask_cell(call, &question).await {
                 return Ok(end);
             }
             sleep(ASK_AGAIN_AFTER).await;
+        }
+    }
+
+    /// A read model gets the event at an offset either there, or later from the mirror.
+    async fn wait_for_read_model(&self, wait: Wait, offset: Offset) -> Result<WaitEnd, CallError> {
+        let end = self.wait_here(wait.clone()).await?;
+        let stored = self.stored_event(&wait.topic, offset).await;
+        let Some(wanted) = stored.filter(|_| end == WaitEnd::Reached) else { return Ok(end) };
+        let mut changes = self.cell.changes.subscribe();
+        let mut next = offset;
+        loop {
+            changes.mark_unchanged();
+            let ownership = self.replica.read_state(|state| state.ownership().cloned()).await?;
+            let Some(ownership) = ownership else { return Ok(end) };
+            let filter = CellFilter { ownership, is_for_read_model: true };
+            let from = next;
+            let find = |StoredEvent { offset, place, event, .. }| {
+                next = offset.next();
+                let is_same = event.id() == wanted.event.id() && event.key() == wanted.event.key();
+                (is_same && filter.accepts(&event, place)).then_some(offset)
+            };
+            let found = self.reader().scan(wanted.topic, from, find).await;
+            if let Ok(Some(offset)) = found {
+                return self.wait_here(Wait { goal: Goal::Settled(offset), ..wait }).await;
+            }
+            _ = timeout(ASK_AGAIN_AFTER, changes.changed()).await;
         }
     }
 

@@ -56,6 +56,7 @@ impl Admin {
                 let retiring = async { self.node.retire_cell(cell).await.map_err(FindError::from) };
                 self.as_owner(audit, retiring).await
             }
+            CellQuestion::HasMirrors => json(&self.has_mirrors().await),
             CellQuestion::PendingErasures(id) => json(&self.pending_erasures(id).await.ok()?),
         }
     }
@@ -70,6 +71,11 @@ impl Admin {
     pub(crate) async fn flush_ticket_answers(&self) -> bool {
         let Some(link) = self.node.cell_link() else { return false };
         matches!(timeout(FLUSH_TIMEOUT, link.flush_ticket_answers()).await, Ok(Ok(())))
+    }
+
+    /// Whether this cell may get the events of other cells for its read models.
+    pub(crate) async fn has_mirrors(&self) -> bool {
+        self.node.read_state(|state| state.has_mirrors()).await.unwrap_or(true)
     }
 
     /// Carries out a request, and records it if it is a change. `None` leaves it to the next owner of its key.

@@ -4,8 +4,9 @@
 //!   find the owners ─▶ erase in all other cells ─▶ flush all cells ─▶ ask the owners again ─▶ erase in the owners
 //! ```
 //!
-//! The second question to a partition comes after all flushed events, so its owner has them when it erases. Each cell
-//! erases each key once. A cell that fails keeps no other cell from erasing.
+//! The second question to a partition comes after all flushed events, so its owner has them when it erases. Until then, it
+//! gives the events to the cells with read models, so only those erase a second time. A cell that fails keeps no other
+//! cell from erasing.
 //!
 //! Only the cell that has given out a ticket knows the key of its request. So the answers to tickets are delivered first.
 
@@ -66,6 +67,9 @@ impl Eraser {
         self.erase_in(owners.values().map(|&it| (it, keys_of(it, true))).collect(), &mut progress)
             .await;
         if !self.request.dry_run {
+            let mirroring = self.cells_with_mirrors(&cells, &progress).await;
+            let keys = mirroring.into_iter().map(|it| (it, keys_of(it, false))).collect();
+            self.erase_in(keys, &mut progress).await;
             self.check_owners(&owners, &mut progress).await;
         }
         progress.finish(&self.request)
@@ -146,6 +150,22 @@ impl Eraser {
         self.ask(Channel::Cell(cell), CellQuestion::Flush, None).await
     }
 
+    /// A cell that does not answer counts too, so that its erasure reports the failure.
+    async fn cells_with_mirrors(&self, cells: &[u16], progress: &Progress) -> Vec<u16> {
+        let cells: Vec<_> =
+            cells.iter().copied().filter(|it| !progress.failed_cells.contains(it)).collect();
+        let questions: Vec<_> = cells.iter().map(|&cell| self.has_mirrors(cell)).collect();
+        let answers = cells.into_iter().zip(join_all(questions).await);
+        answers.filter_map(|(cell, has_mirrors)| has_mirrors.then_some(cell)).collect()
+    }
+
+    async fn has_mirrors(&self, cell: u16) -> bool {
+        if cell == self.admin.node.cell_number() {
+            return self.admin.has_mirrors().await;
+        }
+        self.ask(Channel::Cell(cell), CellQuestion::HasMirrors, None).await.unwrap_or(true)
+    }
+
     /// Lets each cell erase its keys, all cells at once.
     async fn erase_in(&self, mut keys: BTreeMap<u16, Vec<String>>, progress: &mut Progress) {
         keys.retain(|_, keys| !keys.is_empty());
@@ -222,7 +242,7 @@ impl Eraser {
         let mut places = vec![(
             vec![Channel::Cell(cell.number)],
             "the channels of the cells".to_owned(),
-            "replies, states that another cell has read, and the keys of erasures in all cells",
+            "replies, events for read models, states that another cell has read, and the keys of erasures in all cells",
         )];
         if !topic.is_empty() {
             places.push((

@@ -18,7 +18,7 @@ use tidings_node::storage::reader::StoredEvent;
 use tidings_node::storage::reader::search::LOOKUP_MAX;
 use tidings_node_core::work::UnsettledEvent;
 use tidings_state_machine::{EventState, StateMachine};
-use tidings_types::cell::{PLACEHOLDER_TYPE, SENDER_GROUP};
+use tidings_types::cell::{PLACEHOLDER_TYPE, SENDER_GROUP, Way};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::dead_letter::DeadLetterKey;
@@ -134,13 +134,18 @@ impl Admin {
         let Some(ownership) = self.node.read_state(query).await? else { return Ok(()) };
         let tenure = ownership.tenure_of(&found.event);
         let is_here = matches!(tenure.role, Role::Arriving | Role::Owned | Role::Frozen);
+        // Only read models get it.
+        let is_mirrored = found.event.way() == Way::Mirrored;
         let may_have_moved = tenure.epoch > 0 && found.event.is_from_broker();
         let mut has_dead_letter = groups.iter().any(|it| it.state == DeliveryState::Dead);
         for info in groups {
             if info.settled_as != Some(SettledAs::Unknown) || info.group == SENDER_GROUP {
                 continue;
             }
-            if !is_here {
+            if is_mirrored && service_of(&info.group).1.is_some() {
+                continue;
+            }
+            if !is_here || is_mirrored {
                 info.settled_as = Some(SettledAs::OtherCell);
             } else if may_have_moved
                 && let Some(offset) =

@@ -162,7 +162,7 @@ pub(crate) fn unlisted_topics(
     settings.topics.iter().filter(|topic| !is_read(topic.as_str())).map(describe).collect()
 }
 
-/// Stateful groups that read a shared topic and an ordinary topic.
+/// Stateful groups that read an ordinary topic, although the cells divide their keys.
 pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
     let describe = |id| {
         let (group, topics) = state.group_topics(id)?;
@@ -179,5 +179,5 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
             ..problem(2, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
         })
     };
-    state.group_ids().filter(|&id| state.reads_shared_topic(id)).filter_map(describe).collect()
+    state.group_ids().filter(|&id| state.is_divided(id)).filter_map(describe).collect()
 }

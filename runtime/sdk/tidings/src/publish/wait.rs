@@ -30,17 +30,6 @@ impl From<&Published> for Position<'static> {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum WaitError {
-    /// The service is a [broadcast](crate::plan::Plan::broadcast) service, and another cell owns the key. The projection
-    /// of this process never gets the event.
-    #[error(
-        "{group} in this process does not get the event, because another cell owns its partition {partition}"
-    )]
-    OtherCell {
-        /// The group of the service.
-        group: String,
-        /// The partition of the event's key.
-        partition: u16,
-    },
     /// The service is behind, or it is retrying the event.
     #[error("{group} has not handled {topic}@{offset} within {timeout:?}")]
     Timeout {
@@ -111,9 +100,6 @@ impl Publisher {
                 WaitError::Timeout { group: group.into(), topic: topic.into(), offset, timeout }
             }
             NotSettled::NotSubscribed => not_subscribed(),
-            NotSettled::OtherCell { partition } => {
-                WaitError::OtherCell { group: group.into(), partition }
-            }
         })
     }
 }

@@ -1,21 +1,22 @@
 //! Applies the commands with which a cell joins the others, and records what it has sent and received.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_types::cell::mirror::CURSOR_EPOCHS_MAX;
 use tidings_types::cell::moves::{MoveRefused, Release};
 use tidings_types::cell::{CELLS_MAX, CellSettings, Channel, LogPlace, SENDER_GROUP};
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::EventTiming;
-use tidings_types::id::GroupId;
-use tidings_types::layout::cell_command::{CellCommand, Received, RecoveryReport, Sent};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::cell_command::{CellCommand, Mirrored, Received, RecoveryReport, Sent};
 use tidings_types::layout::records::Records;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::LogIndex;
 use tidings_types::ownership::{Ownership, Role};
 
-use super::{append_records, check_topic_records, moves};
+use super::{append_records, assign_offsets, check_topic_records, moves};
 use crate::group::group_mut;
 use crate::link::Recovery;
 use crate::state::StateMachine;
@@ -49,6 +50,8 @@ pub(super) fn apply(
         CellCommand::Recovered(report) => end_recovery(state, report, effects),
         CellCommand::Move(command) => moves::apply(state, *command, place, effects)?,
         CellCommand::Retire { cell } => retire(state, cell)?,
+        CellCommand::Mirror(mirrored) => mirror(state, mirrored, effects)?,
+        CellCommand::EndMirrors(topics) => end_mirrors(state, topics, effects),
     }
     Ok(CommandReply::Done)
 }
@@ -139,6 +142,52 @@ fn receive(
     state.link.cursors.extend(cursors.into_iter().map(|(channel, it)| (channel, Arc::new(it))));
     resume_direct(state, own_number, place, effects);
     Ok(CommandReply::Appended { n_duplicates })
+}
+
+fn mirror(
+    state: &mut StateMachine,
+    Mirrored { cursors, sections, last_erasure }: Mirrored,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refused> {
+    if !state.is_cell_running() || last_erasure != state.last_erasure_entry() {
+        return Err(Refused::CellChanged);
+    }
+    for (&topic, cursors) in &cursors {
+        let ownership = state.topics.ownership_of(topic).ok_or(Refused::Malformed)?;
+        let stored = state.link.mirrors.get(&topic);
+        for (partition, cursor) in cursors {
+            let revision = stored.and_then(|it| it.get(partition)).map_or(0, |it| it.revision);
+            if ownership.tenure(*partition).is_none() || cursor.through.len() > CURSOR_EPOCHS_MAX {
+                return Err(Refused::Malformed);
+            } else if cursor.revision != revision + 1 {
+                return Err(Refused::CellChanged);
+            }
+        }
+    }
+    let checked = sections.iter().map(|section| check_section(state, &section.body));
+    let checked = checked.collect::<Result<Vec<_>, _>>()?;
+    if checked.iter().any(|records| !cursors.contains_key(&records.topic)) {
+        return Err(Refused::Malformed);
+    }
+
+    for (records, section) in checked.iter().zip(sections) {
+        assign_offsets(state, section.at, records, &[], effects);
+    }
+    for (topic, cursors) in cursors {
+        Arc::make_mut(state.link.mirrors.entry(topic).or_default()).extend(cursors);
+    }
+    Ok(())
+}
+
+fn end_mirrors(state: &mut StateMachine, mut topics: BTreeSet<TopicId>, effects: &mut Vec<Effect>) {
+    topics.retain(|&topic| !state.has_read_model(topic));
+    for (_, cursors) in state.link.mirrors.iter_mut().filter(|(it, _)| topics.contains(*it)) {
+        for cursor in Arc::make_mut(cursors).values_mut() {
+            cursor.has_caught_up = false;
+            cursor.revision += 1;
+        }
+    }
+    effects.push(Effect::CellChanged);
 }
 
 fn check_section(state: &StateMachine, section: &Bytes) -> Result<Records, Refused> {

@@ -23,7 +23,7 @@ impl GroupDispatcher {
         step: &mut StepContext<'_>,
     ) {
         if let Some(topic) = snapshot.timer_topic {
-            let ownership = snapshot.cell_filters.values().next().map(|it| &it.ownership);
+            let ownership = snapshot.ownership.as_ref();
             self.timers.get_or_insert_with(|| Timers::new(topic)).set_ownership(ownership);
             self.commits.ownership = ownership.cloned();
             self.scheduler.require_rows();

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_types::cell::mirror::Stamp;
 use tidings_types::cell::moves::{Catalog, MoveRefused, Release};
 use tidings_types::cell::{CELLS_MAX, Channel, LogPlace, partition_key};
 use tidings_types::codec;
@@ -193,6 +194,7 @@ fn close(state: &mut StateMachine, epochs: &BTreeMap<u16, u32>, place: LogPlace,
         state.link.indirect.remove(partition);
         if let Some(tenure) = state.ownership_mut().tenure_mut(*partition) {
             tenure.end_direct(place);
+            tenure.end_founding(place);
         }
     }
     fence_entrances(state);
@@ -234,7 +236,9 @@ fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Eff
             settled.add(group, position);
         }
         fate.is_awaited = forward_request(state, position, &event);
-        keep(&Record::Event(MovedEvent { position, event, fate }), key_with(&[1]), effects);
+        let serial = state.link.eras.serial(place, position.offset);
+        let stamp = state.ownership().map(|it| Stamp { epoch: it.tenure_of(&event).epoch, serial });
+        keep(&Record::Event(MovedEvent { position, stamp, event, fate }), key_with(&[1]), effects);
     }
     settled.apply(state, effects);
 }
@@ -454,7 +458,9 @@ pub(super) fn forget(
         effects.push(delete_ask(ask.group, ask.id));
     }
     take_from_groups(state, &epochs, effects);
-    let place = LogPlace { index: state.applied, at: 0 };
+    // The mirror has to fetch the events that this cell has lost.
+    let recovery = state.link.recovery.as_ref().expect("only a restored cell forgets partitions");
+    let place = LogPlace::end_of(recovery.restored_through);
     close(state, &epochs, place, Role::Vacated);
     vacate(state, &epochs);
 }

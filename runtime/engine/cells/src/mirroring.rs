@@ -1,0 +1,195 @@
+//! Keeps the [mirrors](tidings_types::cell::mirror) of this cell current: asks each cell for the next events of the
+//! topics that have a read model here, and commits them with their cursors.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tidings_types::cell::Channel;
+use tidings_types::codec;
+use tidings_types::effect::Refused;
+use tidings_types::id::TopicId;
+use tidings_types::layout::cell_command::{CellCommand, Mirrored};
+use tidings_types::layout::records::with_topic;
+use tidings_types::name::TopicName;
+use tokio::time::{sleep, timeout};
+
+use crate::host::HostError;
+use crate::link::{Link, LinkError, RETRY_PAUSE};
+use crate::mirror_source::{self, HOLD, MirrorBatch, MirrorQuestion, MirrorSection};
+use crate::wire::CallKind;
+
+/// The longest wait for the answer of another cell.
+const ANSWER_TIMEOUT: Duration = HOLD.saturating_add(Duration::from_secs(2));
+/// How often the broker is asked for new cells.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a mirror stays current after its last read model has gone. So a process that restarts need not wait for a
+/// cell that is down.
+const KEPT_FOR: Duration = Duration::from_secs(3_600);
+
+/// Mirrors the topics that need it. It never returns.
+pub(crate) async fn run(link: &Link) {
+    let mirroring = async {
+        loop {
+            let topics = link.until(|it| !it.mirrored.is_empty()).await.mirrored.clone();
+            tokio::select! {
+                biased;
+                _ = link.until(|it| it.mirrored != topics) => {}
+                () = follow_cells(link, &topics) => {}
+            }
+            link.report(|status| {
+                status.n_mirrors_behind = 0;
+                status.mirror_failures.clear();
+            });
+        }
+    };
+    tokio::join!(mirroring, end_unread(link));
+}
+
+/// Follows all cells that the broker knows of. It never returns.
+async fn follow_cells(link: &Link, topics: &BTreeSet<TopicId>) {
+    let shared = link.layout.borrow().topics.clone();
+    let named = shared.into_iter().filter(|(topic, _)| topics.contains(topic));
+    let topics: &BTreeMap<_, _> = &named.map(|(topic, name)| (name, topic)).collect();
+    // This cell needs no broker for its own partitions.
+    let mut listed: Option<Vec<u16>> = None;
+    loop {
+        let cells: BTreeSet<_> = listed.iter().flatten().chain([&link.cell.number]).collect();
+        let followers: Vec<_> =
+            cells.into_iter().map(|&cell| Follower { link, topics, cell }).collect();
+        link.report(|status| {
+            status.n_mirrors_behind = followers.len() + usize::from(listed.is_none());
+            status.mirror_failures.clear();
+        });
+        let following = async {
+            join_all(followers.iter().map(Follower::run)).await;
+            pending().await
+        };
+        let cells = tokio::select! {
+            biased;
+            cells = wait_for_other_cells(link, listed.as_deref()) => cells,
+            cells = following => cells,
+        };
+        listed = Some(cells);
+    }
+}
+
+async fn wait_for_other_cells(link: &Link, known: Option<&[u16]>) -> Vec<u16> {
+    loop {
+        // The receivers report a broker that is down.
+        if let Ok(cells) = link.cells().await
+            && known != Some(&cells[..])
+        {
+            return cells;
+        }
+        sleep(LIST_INTERVAL).await;
+    }
+}
+
+/// Ends the mirrors that no read model has needed for [`KEPT_FOR`]. It never returns.
+async fn end_unread(link: &Link) {
+    loop {
+        let topics = link.until(|it| !it.unread_mirrors.is_empty()).await.unread_mirrors.clone();
+        if timeout(KEPT_FOR, link.until(|it| it.unread_mirrors != topics)).await.is_err() {
+            // After a failure, they are kept for the same time again.
+            _ = link.run(CellCommand::EndMirrors(topics)).await;
+        }
+    }
+}
+
+/// Follows one cell.
+struct Follower<'a> {
+    link: &'a Link,
+    topics: &'a BTreeMap<TopicName, TopicId>,
+    cell: u16,
+}
+
+impl Follower<'_> {
+    /// It never returns.
+    async fn run(&self) {
+        let link = self.link;
+        let mut is_behind = true;
+        let mut failure = None;
+        let mut pause = RETRY_PAUSE;
+        loop {
+            let has_more = self.step(is_behind).await;
+            // The read models do not wait for a cell that is down, unless they have never had its keys.
+            if is_behind && has_more != Ok(true) {
+                is_behind = false;
+                link.report(|status| status.n_mirrors_behind -= 1);
+            }
+            let reason = has_more.err().map(|error| error.to_string());
+            if reason != failure {
+                failure = reason;
+                link.report(|status| match &failure {
+                    Some(reason) => drop(status.mirror_failures.insert(self.cell, reason.clone())),
+                    None => drop(status.mirror_failures.remove(&self.cell)),
+                });
+            }
+            if failure.is_some() {
+                sleep(pause).await;
+                pause = (pause * 2).min(10 * RETRY_PAUSE);
+            } else {
+                pause = RETRY_PAUSE;
+            }
+        }
+    }
+
+    /// Stores the next events of the cell, for which it waits a while unless it `is_behind`. Returns whether that cell
+    /// has more.
+    async fn step(&self, is_behind: bool) -> Result<bool, LinkError> {
+        let Self { link, topics, cell } = *self;
+        let names = topics.clone();
+        let stored = link.read(move |state| {
+            let cursors =
+                names.into_iter().map(|(name, topic)| (name, state.mirror_cursors(topic)));
+            (cursors.collect::<BTreeMap<_, _>>(), state.last_erasure_entry())
+        });
+        let (cursors, last_erasure) = stored.await?;
+        if cursors.values().all(BTreeMap::is_empty) {
+            // This cell has always owned all partitions.
+            if !is_behind {
+                link.until(|it| it.ownership.tenures().any(|(_, it)| !it.is_founding())).await;
+            }
+            return Ok(false);
+        }
+        let question = MirrorQuestion { cursors, may_wait: !is_behind };
+        let MirrorBatch { cursors, sections, has_more, has_gap } = self.ask(question).await?;
+        if cursors.is_empty() {
+            return Ok(has_more);
+        }
+        // The log refuses a topic that was not asked for.
+        let id_of = |name: &TopicName| topics.get(name).copied().unwrap_or_default();
+        let cursors = cursors.into_iter().map(|(name, it)| (id_of(&name), it)).collect();
+        let sections = sections
+            .into_iter()
+            .map(|MirrorSection { topic, records }| with_topic(records, id_of(&topic)).into())
+            .collect();
+        match link.run(CellCommand::Mirror(Mirrored { cursors, sections, last_erasure })).await {
+            // The answer of another owner or an erasure has come first.
+            Err(HostError::Refused(Refused::CellChanged)) => return Ok(true),
+            result => result?,
+        };
+        if has_gap {
+            link.report_loss(format!(
+                "Cell {cell} has deleted events before this cell could mirror them, so the read models here may lack \
+                 some. Keep the events of their topics for longer."
+            ));
+        }
+        Ok(has_more)
+    }
+
+    async fn ask(&self, question: MirrorQuestion) -> Result<MirrorBatch, LinkError> {
+        if self.cell == self.link.cell.number {
+            return Ok(mirror_source::answer(self.link, question).await?);
+        }
+        let channel = Channel::Cell(self.cell);
+        let question = codec::encode(&question).into();
+        let answer = self.link.call(channel, CallKind::Mirror, question, ANSWER_TIMEOUT).await?;
+        let answer: Result<MirrorBatch, String> = codec::decode(&answer).unwrap_or_else(|_| {
+            Err("its answer cannot be decoded; run the same release in all cells".to_owned())
+        });
+        Ok(answer.map_err(HostError::Unavailable)?)
+    }
+}
