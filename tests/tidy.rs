@@ -116,7 +116,7 @@ const SERVER_CRATES: &str = "tidings-log tidings-store tidings-state-machine tid
 const THIN_CRATES_MAX: usize = 190;
 
 /// Commands that delete data, skip events, or deliver settled events again.
-const DESTRUCTIVE: [&str; 14] = [
+const DESTRUCTIVE: [&str; 15] = [
     "cell retire",
     "dead discard",
     "down --wipe",
@@ -129,6 +129,7 @@ const DESTRUCTIVE: [&str; 14] = [
     "service unsubscribe",
     "state rm",
     "state set",
+    "topic give-up",
     "topic rm",
     "topic set",
 ];

@@ -35,6 +35,7 @@ mod commands;
 mod compaction;
 mod compression;
 mod consumers;
+mod damage;
 mod dashboard;
 mod data_kinds;
 mod dependencies;

@@ -84,6 +84,8 @@ pub(crate) enum Fault {
     /// One follower is cut off. Right after another follower has acknowledged events, a bit of its
     /// log is flipped, and the leader with the only good copy is cut off.
     FlipAfterAck,
+    /// Damages, cuts or loses an archive file of each target, in different topics.
+    DamageArchive(FaultTarget),
     /// Revokes the credential of one machine of instances, and creates it again after this time.
     Revoke(u64),
     /// Takes a group out of the permissions of one machine of instances, for this time.
@@ -148,6 +150,11 @@ pub(crate) fn schedule(
     if n_stores == 1 && rng.percent(20) {
         faults.push((rng.between(SECOND, load_us / 2), Fault::Grow));
     }
+    // The damage comes just before other faults, so that these hit its repair.
+    if n_stores > 1 && faults.len() % 3 == 0 {
+        let times: Vec<_> = faults.iter().map(|&(at, _)| at.saturating_sub(20 * MS)).collect();
+        faults.extend(times.into_iter().map(|at| (at, Fault::DamageArchive(FaultTarget::All))));
+    }
     faults.sort_by_key(|(at, _)| *at);
     faults
 }
@@ -192,6 +199,7 @@ pub(crate) fn with_majority_rollback(
             fault,
             Fault::Flip(..)
                 | Fault::FlipAfterAck
+                | Fault::DamageArchive(_)
                 | Fault::Replace(_)
                 | Fault::Grow
                 | Fault::Shrink(_)

@@ -2,6 +2,8 @@
 
 mod admin;
 
+mod archive_damage;
+
 mod asks;
 
 mod cancellations;
@@ -62,7 +64,7 @@ use std::time::Duration;
 use tidings_checker::history::HistoryEvent;
 use tidings_core::{Input, Message};
 use tidings_node_core::NodeInput;
-use tidings_types::id::{GroupId, NodeId, ProcessId};
+use tidings_types::id::{GroupId, NodeId, ProcessId, TopicId};
 use tidings_types::offset::LogIndex;
 use tidings_types::seam::StepTime;
 
@@ -137,6 +139,8 @@ pub(crate) struct Simulation {
     slow_disks: Option<SlowDisks>,
     erasures: Erasures,
     stored_events: StoredEvents,
+    /// The topics with damage in an archive, each with the index of that node.
+    damaged_topics: BTreeMap<TopicId, usize>,
     scheduled: ScheduledEvents,
     scheduling: Scheduling,
     stateful: Stateful,
@@ -213,6 +217,7 @@ impl Simulation {
             slow_disks: None,
             erasures: Erasures::default(),
             stored_events: StoredEvents::new(),
+            damaged_topics: BTreeMap::new(),
             scheduled: ScheduledEvents::default(),
             scheduling: Scheduling::default(),
             stateful: Stateful::default(),

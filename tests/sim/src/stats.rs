@@ -172,6 +172,8 @@ counts! {
     disk_errors,
     /// Flipped bits.
     flips,
+    /// Archive files that were damaged, cut or lost.
+    damaged_archive_files,
     /// Disks that were replaced by an old copy.
     rollbacks,
     /// Runs that ended without a leader, and with a true explanation of that.

@@ -173,6 +173,7 @@ open_enum! {
         RoundTrip = "round_trip",
         ClocksDiffer = "clocks_differ",
         Damaged = "damaged",
+        NoGoodCopy = "no_good_copy",
         Repaired = "repaired",
         DiskFull = "disk_full",
         DiskSlow = "disk_slow",

@@ -1,7 +1,10 @@
 //! Topics.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
 
 /// A topic.
@@ -102,4 +105,41 @@ pub struct TopicSettings {
 pub enum Overrun {
     Keep,
     Drop,
+}
+
+/// Damaged events of one topic, as the problem `no_good_copy` names them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct LostEvents {
+    /// At most 100 ranges, in ascending order.
+    pub offsets: Vec<OffsetSpan>,
+    /// Goes on although nodes that do not answer may have the events.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub force: bool,
+    /// Only checks, and changes nothing.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub dry_run: bool,
+}
+
+/// The offsets from `first` to `last`, with both of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct OffsetSpan {
+    pub first: u64,
+    pub last: u64,
+}
+
+/// The events that were given up, or that would be after a dry run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct GivenUpInfo {
+    pub topic: String,
+    /// The number of offsets. Some of them may have been gaps before.
+    pub events: u64,
+    /// How many of them each group had not settled. A group that had settled all is left out.
+    pub unhandled: BTreeMap<String, u64>,
+    /// The nodes that did not answer, and may have the events. It is empty without `force`.
+    pub silent_nodes: Vec<String>,
 }

@@ -9,7 +9,7 @@ pub(crate) mod scrub;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tidings_log::{Disk, DiskSpace, Reader};
+use tidings_log::{Disk, DiskSpace, Reader, Repairs};
 use tidings_replica::{Replica, Written};
 use tidings_store::Store;
 use tokio::runtime::Handle;
@@ -52,6 +52,7 @@ pub struct LogReport {
     pub damage: Vec<String>,
     /// The damaged files that the start has built again.
     pub repaired_files: Vec<String>,
+    pub repairs: Repairs,
     /// Why the last checkpoint or snapshot could not be written.
     pub checkpoint_error: Option<String>,
     /// Why the last change of the archive has failed.
@@ -118,6 +119,7 @@ impl Storage {
             lacks_descriptor: reader.lacks_descriptor(),
             damage: reader.damage(),
             repaired_files: reader.repaired_files().to_vec(),
+            repairs: reader.repairs().get(),
             checkpoint_error: checkpoint,
             archive_error: archive,
             store_error,

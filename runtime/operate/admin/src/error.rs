@@ -115,6 +115,39 @@ impl EraseError {
     }
 }
 
+/// Events were not given up.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum GiveUpError {
+    #[error("give 1 to {n_max} ranges of offsets in ascending order, which do not overlap")]
+    BadRanges { n_max: usize },
+    #[error("{topic} retains only the offsets from {start} to before {end}")]
+    NotRetained { topic: String, start: u64, end: u64 },
+    #[error(
+        "{node} can read {topic}@{offset}, so it is not lost; `tidings status` names the offsets that have no good copy"
+    )]
+    Readable { node: NodeId, topic: String, offset: u64 },
+    /// `nodes` names the members that have not answered.
+    #[error(
+        "no answer from {nodes}, which may have a good copy; start the missing nodes, or force the loss if they are gone for good"
+    )]
+    Unanswered { nodes: String },
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl GiveUpError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::BadRanges { .. } | Self::NotRetained { .. } | Self::Readable { .. } => {
+                RetryClass::Never
+            }
+            Self::Unanswered { .. } => RetryClass::SameRequest,
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
 /// Partitions have not begun to move, or their move was not aborted.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum MoveError {

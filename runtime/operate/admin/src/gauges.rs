@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, CellInfo, OverviewInfo};
+use tidings_log::RepairProgress;
 use tidings_node::handle::reports::NodeReport;
 use tidings_state_machine::StateMachine;
 use tidings_types::name::GroupName;
@@ -45,6 +46,10 @@ impl Admin {
         let metrics = &self.metrics;
         let NodeReport { links, certificates, bridges, log, .. } = self.reports.node();
         metrics.store_buffer_bytes.set(gauge(log.store_buffer_bytes));
+        let n_repairs = log.repairs.n_finished + log.repaired_files.len() as u64;
+        metrics.repairs.inc_by(n_repairs.saturating_sub(metrics.repairs.get()));
+        let without_copy = log.repairs.open.values().filter(|it| **it != RepairProgress::Running);
+        metrics.repairs_without_copy.set(gauge(without_copy.count() as u64));
         for link in links {
             let label = PeerLabel { peer: link.peer.to_string() };
             metrics.links_up.get_or_create(&label).set(link.is_up.into());

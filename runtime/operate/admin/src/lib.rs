@@ -22,6 +22,7 @@ mod events;
 mod gauges;
 mod groups;
 mod keyed_state;
+mod lost_events;
 mod schedules;
 mod schemas;
 mod services;

@@ -145,6 +145,8 @@ pub(crate) struct Metrics {
     pub(crate) term: Gauge,
     pub(crate) disk_free_bytes: Gauge,
     pub(crate) store_buffer_bytes: Gauge,
+    pub(crate) repairs: Counter,
+    pub(crate) repairs_without_copy: Gauge,
     pub(crate) safe_to_stop: Gauge,
     pub(crate) erasures_pending: Gauge,
     pub(crate) erasures_overdue: Gauge,
@@ -216,6 +218,10 @@ impl Metrics {
         r.register("disk_free_bytes", "Free bytes on the disk", self.disk_free_bytes.clone());
         let text = "Memory of the writes that the store has not flushed yet";
         r.register("store_buffer_bytes", text, self.store_buffer_bytes.clone());
+        let text = "Damaged or missing parts of the data directory that were repaired";
+        r.register("repairs", text, self.repairs.clone());
+        let text = "Damaged parts of which no answering node has a good copy";
+        r.register("repairs_without_copy", text, self.repairs_without_copy.clone());
         let text = "1 if publishing and delivery continue when this node stops";
         r.register("safe_to_stop", text, self.safe_to_stop.clone());
         let text = "Erasures whose bytes some node has not wiped yet";

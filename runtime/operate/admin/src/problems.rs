@@ -24,6 +24,7 @@ mod advice;
 pub(crate) mod cell;
 pub(crate) mod credentials;
 pub(crate) mod cycle;
+mod damage;
 pub(crate) mod disk;
 pub(crate) mod duplicates;
 pub(crate) mod erasures;

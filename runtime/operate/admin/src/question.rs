@@ -1,11 +1,13 @@
 //! The questions that the admins of two nodes ask each other.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_node::handle::reports::Scope;
-use tidings_types::id::NodeId;
+use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::GroupName;
+use tidings_types::offset::Offset;
 use tracing::warn;
 
 use crate::admin::Admin;
@@ -29,6 +31,8 @@ pub(crate) enum Question {
     ContinueWithout(Vec<NodeId>),
     /// Tells the node that keys were erased. The node answers once it has forgotten them.
     ForgetErased,
+    /// The first of these offsets that the node can read, or `null`.
+    FirstIntact { topic: TopicId, offsets: Vec<Range<Offset>> },
     /// A question of another cell, for the leader.
     Cell(Box<FromCell>),
 }
@@ -46,6 +50,9 @@ impl Admin {
             Question::RestartService(name) => json(&self.control.restart_service(&name)),
             Question::ForgetErased => json(&self.forget_erased().await),
             Question::Cell(asked) => Box::pin(self.answer_cell(*asked)).await?,
+            Question::FirstIntact { topic, offsets } => {
+                json(&self.first_intact(topic, &offsets).await.ok()?)
+            }
             Question::Drain => {
                 self.control.drain();
                 json(&true)

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use tidings_api::{DrainState, IncidentKind, ProblemInfo, ProblemKind};
+use tidings_api::{DrainState, IncidentKind, LostEvents, OffsetSpan, ProblemInfo, ProblemKind};
 use tidings_log::disk::{DiskCall, Fault};
 use tidings_log::{Disk, MemoryDisk};
 use tidings_node::handle::NodeHandle;
@@ -21,7 +21,7 @@ use tidings_types::retention::Retention;
 use tokio::time::{sleep, timeout};
 
 use crate::Admin;
-use crate::error::FindError;
+use crate::error::{FindError, GiveUpError};
 use crate::node_test::TestNode;
 
 const SEGMENT: &str = "log/0000000000000000.seg";
@@ -265,26 +265,47 @@ async fn a_wrong_clock_is_a_problem() {
     cluster.until_no_problem(follower).await;
 }
 
-/// A client's read finds the damage on a follower. The cluster then has no copy to spare, until the
-/// read succeeds again.
+/// A client's read finds the damage on a follower, and notices nothing of it.
 #[tokio::test(start_paused = true)]
-async fn damage_is_a_problem_until_the_read_succeeds() {
+async fn a_read_waits_for_the_repair_which_is_reported() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all().await;
-    let [leader, damaged, other] = cluster.roles().await;
+    let [leader, damaged, _] = cluster.roles().await;
     cluster.flip(damaged);
-    for _ in 0..20 {
-        assert!(!cluster.can_read(damaged).await);
-    }
-    sleep(Duration::from_secs(1)).await;
-    let verdict = cluster.safe_to_stop(leader, other).await;
-    assert_eq!(verdict, (false, format!("n{damaged} is damaged and must be replaced first")));
-    assert!(cluster.safe_to_stop(leader, damaged).await.0);
-    let problem = cluster.problem(leader, ProblemKind::Damaged, damaged).await;
-    assert!(problem.error.unwrap().contains("segment 0 is damaged"));
-    assert_eq!(n_logged("a read has found damage"), 1);
-    cluster.flip(damaged);
-    cluster.until_no_problem(leader).await;
+    assert!(cluster.can_read(damaged).await);
+    let problem = cluster.problem(leader, ProblemKind::Repaired, damaged).await;
+    assert!(problem.error.unwrap().contains("the offsets 0-1 of users"));
+}
+
+/// The cluster has no copy to spare until the event is given up.
+#[tokio::test(start_paused = true)]
+async fn an_event_without_a_good_copy_is_a_problem_until_it_is_given_up() {
+    let mut cluster = Cluster::start().await;
+    cluster.restart_all().await;
+    let [leader, _, other] = cluster.roles().await;
+    let give_up = async |offset: u64| {
+        let offsets = vec![OffsetSpan { first: offset, last: offset }];
+        let lost = LostEvents { offsets, force: false, dry_run: false };
+        cluster.admin(leader).give_up_events(&topic(), &lost).await
+    };
+    assert!(matches!(give_up(0).await, Err(GiveUpError::Readable { offset: 0, .. })));
+    (1..=3).for_each(|node| cluster.flip(node));
+    assert!(!cluster.can_read(leader).await);
+    let problem = cluster.problem(other, ProblemKind::NoGoodCopy, leader).await;
+    assert_eq!(problem.command, "tidings topic give-up users 0 --dry-run");
+    let (is_safe, reason) = cluster.safe_to_stop(leader, other).await;
+    assert!(!is_safe && reason.ends_with("is damaged and must be repaired first"), "{reason}");
+    assert!(matches!(give_up(1).await, Err(GiveUpError::Readable { offset: 1, .. })));
+    assert!(matches!(give_up(9).await, Err(GiveUpError::NotRetained { .. })));
+
+    assert_eq!(give_up(0).await.unwrap().events, 1);
+    until("the problem ends", async || {
+        let problems = cluster.problems(leader).await;
+        problems.iter().all(|it| it.kind != ProblemKind::NoGoodCopy).then_some(())
+    })
+    .await;
+    let events = cluster.admin(leader).read(&topic(), Offset::new(0), 9).await.unwrap();
+    assert_eq!(events.len(), 1);
 }
 
 /// Only a read for a new node finds the damage. Another node must send the log, and the damaged
@@ -315,11 +336,12 @@ async fn a_damaged_node_leads_if_no_healthy_one_can() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all().await;
     let [healthy, one, other] = cluster.roles().await;
+    cluster.crash(healthy).await;
+    [one, other].into_iter().for_each(|node| cluster.flip(node));
+    cluster.roles().await;
     for node in [one, other] {
-        cluster.flip(node);
         assert!(!cluster.can_read(node).await);
     }
-    cluster.crash(healthy).await;
     cluster.publish(b"more").await;
     sleep(Duration::from_secs(10)).await;
     let n_won = |node| cluster.handle(node).reports().node().elections_won;

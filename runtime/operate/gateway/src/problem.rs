@@ -8,8 +8,8 @@ use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::service::asks::BadAsk;
 use tidings_actors::service::steps::StepLogError;
 use tidings_admin::error::{
-    EditError, EraseError, FindError, ForgetError, MembershipError, MoveError, RemoveError,
-    RetireError, SeekError, StateError,
+    EditError, EraseError, FindError, ForgetError, GiveUpError, MembershipError, MoveError,
+    RemoveError, RetireError, SeekError, StateError,
 };
 use tidings_api::error_codes::{self, ErrorCode};
 use tidings_core::error::PublishError;
@@ -332,6 +332,19 @@ impl From<&MembershipError> for Problem {
     }
 }
 
+impl From<&GiveUpError> for Problem {
+    fn from(error: &GiveUpError) -> Self {
+        match error {
+            GiveUpError::BadRanges { .. } => Self::new(error_codes::WRONG_SHAPE, error.to_string()),
+            GiveUpError::NotRetained { .. } | GiveUpError::Readable { .. } => {
+                Self::new(error_codes::COMMAND_REFUSED, error.to_string())
+            }
+            GiveUpError::Unanswered { .. } => Self::new(error_codes::TOO_EARLY, error.to_string()),
+            GiveUpError::Find(find) => find.into(),
+        }
+    }
+}
+
 impl From<&FindError> for Problem {
     fn from(error: &FindError) -> Self {
         match error {
@@ -397,6 +410,7 @@ owned!(
     EraseError,
     FindError,
     ForgetError,
+    GiveUpError,
     LeaseError,
     RemoveError,
     RetireError,

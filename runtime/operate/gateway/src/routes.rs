@@ -76,6 +76,7 @@ handlers! {
     ShowTopic: UpToDateNode, topics::show;
     ChangeTopic: UpToDateNode, topics::change;
     RemoveTopic: UpToDateNode, topics::remove;
+    GiveUpEvents: UpToDateNode, topics::give_up;
     ListGroups: Leader, groups::list;
     ShowGroup: Leader, groups::show;
     WaitUntilSettled: UpToDateNode, state::wait;

@@ -22,7 +22,7 @@ use crate::archive_index::{self, DIR, TopicStarts};
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
 use crate::damage::Read;
-use crate::error::{ReadError, path_failed};
+use crate::error::{ReadError, archive_failed, path_failed};
 use crate::maintenance::check_free_space;
 use crate::reader::Reader;
 use crate::small_file;
@@ -97,7 +97,7 @@ impl Reader {
     }
 
     /// Consecutive blocks at these offsets. They end where events are missing, at `max_bytes`, or before an unwanted block.
-    fn read_while(
+    pub(crate) fn read_while(
         read_from: impl Fn(Offset) -> Result<Vec<Block>, ReadError>,
         offsets: Range<Offset>,
         max_bytes: usize,
@@ -222,9 +222,8 @@ impl Archive {
         self.reader.checked(Read::ArchiveFile { name }, || {
             let path = archive_index::path(self.reader.cluster(), name);
             let read = small_file::read(self.reader.disk(), &path);
-            let bytes = read
-                .map_err(path_failed("reading", &path))?
-                .ok_or_else(|| damaged("it is missing"))?;
+            let bytes =
+                read.map_err(archive_failed(name))?.ok_or_else(|| damaged("it is missing"))?;
             match ArchiveFile::parse(bytes.into()) {
                 Ok((file, blocks)) if file.name() == name => Ok(blocks),
                 Ok(_) => Err(damaged("its content does not match its name")),
@@ -271,19 +270,24 @@ impl Archive {
     }
 
     pub(crate) fn write(&self, file: &ArchiveFile) -> Result<(), ReadError> {
+        self.write_unlisted(file)?;
+        self.reader.shared.events().archive.add(file.name());
+        Ok(())
+    }
+
+    /// Makes a file durable. Reads do not use it yet.
+    pub(crate) fn write_unlisted(&self, file: &ArchiveFile) -> Result<(), ReadError> {
         let disk = &*self.reader.shared.disk;
         let name = file.name();
         let file_name = archive_index::file_name(self.reader.cluster(), name);
         let written = check_free_space(disk, name.n_bytes)
             .and_then(|()| disk.make_dir(DIR))
             .and_then(|()| small_file::replace(disk, DIR, &file_name, &[file.bytes()]));
-        written.map_err(path_failed("writing", &format!("{DIR}/{file_name}")))?;
-        self.reader.shared.events().archive.add(name);
-        Ok(())
+        written.map_err(path_failed("writing", &format!("{DIR}/{file_name}")))
     }
 
     /// Removes the obsolete files. The removal is durable, because an obsolete file can have erased events.
-    fn remove_obsolete(&self) -> Result<(), ReadError> {
+    pub(crate) fn remove_obsolete(&self) -> Result<(), ReadError> {
         let obsolete = self.reader.shared.events().archive.obsolete.clone();
         if obsolete.is_empty() {
             return Ok(());

@@ -262,6 +262,32 @@ impl Head {
         Ok(head)
     }
 
+    /// Reads the head of the file with this name. Damage is [`io::ErrorKind::InvalidData`].
+    fn read(file: &dyn File, name: &ArchiveName) -> io::Result<Self> {
+        let fixed = read_at(file, name, 0, FIXED_BYTES)?;
+        let n_chunks = fixed.last_chunk().map_or(0, |count| u32::from_le_bytes(*count)) as usize;
+        let bytes = read_at(file, name, 0, FIXED_BYTES + n_chunks * CHUNK_HEAD_BYTES)?;
+        let head = Self::parse(bytes).map_err(invalid)?;
+        if !head.belongs_to(name) {
+            return Err(invalid(Malformed {
+                what: WHAT,
+                why: "it has the content of another file",
+            }));
+        }
+        Ok(head)
+    }
+
+    /// Whether it agrees with a name. The checksums of a file also match if a disk has put it in the place of another.
+    fn belongs_to(&self, name: &ArchiveName) -> bool {
+        self.chunks.first().zip(self.chunks.last()).is_some_and(|(first, last)| {
+            self.topic == name.topic
+                && first.first == name.first
+                && last.first < name.end
+                && last.newest_stored_ms == name.newest_stored_ms
+                && (self.n_bytes() + last.n_bytes) as u64 + last.at <= name.n_bytes
+        })
+    }
+
     fn n_bytes(&self) -> usize {
         FIXED_BYTES + self.chunks.len() * CHUNK_HEAD_BYTES
     }
@@ -315,16 +341,7 @@ pub(crate) fn read(
     max_bytes: usize,
     cache: &ChunkCache,
 ) -> io::Result<Vec<Block>> {
-    let invalid = |malformed: Malformed| io::Error::new(io::ErrorKind::InvalidData, malformed.why);
-    let read_at = |at: u64, n_bytes: usize| {
-        let mut bytes = vec![0; n_bytes.min(name.n_bytes as usize)];
-        let n_read = file.read_at(&mut bytes, at)?;
-        io::Result::Ok(Bytes::from(bytes).slice(..n_read))
-    };
-    let fixed = read_at(0, FIXED_BYTES)?;
-    let n_chunks = fixed.last_chunk().map_or(0, |count| u32::from_le_bytes(*count)) as usize;
-    let head =
-        Head::parse(read_at(0, FIXED_BYTES + n_chunks * CHUNK_HEAD_BYTES)?).map_err(invalid)?;
+    let head = Head::read(file, name)?;
     let n_skipped = match from {
         ReadFrom::Offset(from) => {
             head.chunks.partition_point(|it| it.first <= from).saturating_sub(1)
@@ -343,8 +360,13 @@ pub(crate) fn read(
         let id = ChunkId { file: *name, first: chunk.first };
         let mut blocks = cache.take(id).unwrap_or_default();
         if blocks.is_empty() {
-            let bytes = read_at(head.n_bytes() as u64 + chunk.at, chunk.n_bytes)?;
-            chunk.parse(name.topic, bytes, &mut blocks).map_err(invalid)?;
+            let parsed = read_at(file, name, head.n_bytes() as u64 + chunk.at, chunk.n_bytes)
+                .and_then(|bytes| chunk.parse(name.topic, bytes, &mut blocks).map_err(invalid));
+            match parsed {
+                // The reader gets the events before the damage, and the error with its next read.
+                Err(_) if !found.is_empty() => break,
+                parsed => parsed?,
+            }
         }
         for block in &blocks {
             if found.is_empty() && is_before(block) {
@@ -366,4 +388,20 @@ pub(crate) fn read(
         return Err(invalid(Malformed { what: WHAT, why: "it lacks the events of its name" }));
     }
     Ok(found)
+}
+
+/// The first offset of the first chunk that begins after this offset, or the end of the file.
+pub(crate) fn next_chunk(file: &dyn File, name: &ArchiveName, after: Offset) -> io::Result<Offset> {
+    let mut firsts = Head::read(file, name)?.chunks.into_iter().map(|chunk| chunk.first);
+    Ok(firsts.find(|&first| first > after).unwrap_or(name.end))
+}
+
+fn read_at(file: &dyn File, name: &ArchiveName, at: u64, n_bytes: usize) -> io::Result<Bytes> {
+    let mut bytes = vec![0; n_bytes.min(name.n_bytes as usize)];
+    let n_read = file.read_at(&mut bytes, at)?;
+    Ok(Bytes::from(bytes).slice(..n_read))
+}
+
+fn invalid(malformed: Malformed) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, malformed.why)
 }

@@ -11,6 +11,7 @@ use crate::archive_name::ArchiveName;
 use crate::archive_set::ArchiveSet;
 use crate::disk::Disk;
 use crate::small_file;
+use crate::suspects::Suspects;
 
 /// Directory of the archive files.
 pub(crate) const DIR: &str = "archive";
@@ -59,6 +60,9 @@ pub(crate) struct ArchiveIndex {
     pub(crate) starts: TopicStarts,
     /// The names of files that wait for their removal, without the prefix of the cluster.
     pub(crate) obsolete: BTreeSet<String>,
+    pub(crate) suspects: Suspects,
+    /// The topics into which a repair has put events of a peer, which may not have compacted them yet.
+    pub(crate) uncompacted: BTreeSet<TopicId>,
 }
 
 impl ArchiveIndex {
@@ -80,6 +84,12 @@ impl ArchiveIndex {
     pub(crate) fn add(&mut self, name: ArchiveName) {
         self.obsolete.remove(&name.to_string());
         self.obsolete.extend(self.files.add(name).iter().map(ToString::to_string));
+    }
+
+    /// Makes a file obsolete, although no other file replaces it.
+    pub(crate) fn remove(&mut self, name: ArchiveName) {
+        self.files.remove(name);
+        self.obsolete.insert(name.to_string());
     }
 
     pub(crate) fn trim(&mut self, starts: TopicStarts) {

@@ -35,6 +35,18 @@ impl ArchiveSet {
         replaced
     }
 
+    /// Removes a file, if the set has it.
+    pub(crate) fn remove(&mut self, name: ArchiveName) {
+        if self.contains(name) {
+            self.by_topic.entry(name.topic).or_default().retain(|it| *it != name);
+            self.n_bytes -= name.n_bytes;
+        }
+    }
+
+    pub(crate) fn contains(&self, name: ArchiveName) -> bool {
+        self.containing(name.topic, name.first) == Some(name)
+    }
+
     /// Removes and returns the files that end before the start of their topic.
     pub(crate) fn trim(&mut self, start_of: impl Fn(TopicId) -> Offset) -> Vec<ArchiveName> {
         let mut removed = Vec::new();
@@ -89,6 +101,18 @@ impl ArchiveSet {
             from = file.end;
         }
         from
+    }
+
+    /// The parts of these offsets that no file has, in order.
+    pub(crate) fn missing(&self, topic: TopicId, offsets: Range<Offset>) -> Vec<Range<Offset>> {
+        let mut parts = Vec::new();
+        let mut first = self.first_missing(topic, offsets.start);
+        while first < offsets.end {
+            let end = self.next_start(topic, first).map_or(offsets.end, |it| it.min(offsets.end));
+            parts.push(first..end);
+            first = self.first_missing(topic, end);
+        }
+        parts
     }
 
     /// The size of the events at these offsets. For a part of a file it is an estimate, which assumes that the

@@ -1,18 +1,21 @@
 //! The reads of the disk that a running node makes. Each one that fails is noted as damage.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset};
 
+use crate::archive_index;
 use crate::block::{Block, TailRead};
 use crate::checkpoint;
-use crate::damage::Read;
+use crate::damage::{Read, is_damage};
 use crate::entry::Entry;
 use crate::error::ReadError;
 use crate::page_file::{self, PageFile};
 use crate::reader::Reader;
 use crate::repair_record::RepairRecord;
+use crate::suspects::Suspect;
 use crate::verify::checkpoint_failed;
 
 impl Reader {
@@ -116,6 +119,7 @@ impl Reader {
     /// # Errors
     /// Names the first such file.
     pub fn check_inventory(&self) -> Result<(), ReadError> {
+        self.suspect_missing_files();
         let index = self.shared.purged();
         let checkpoint = self.checked(Read::Checkpoint { index }, || self.find_checkpoint(index));
         self.checked(Read::Inventory, || self.verify_inventory()).and(checkpoint)
@@ -172,7 +176,7 @@ impl Reader {
         self.shared.failed_reads.is_damaged()
     }
 
-    /// The errors of these reads, at most eight. Each names the place of the damage.
+    /// The errors of these reads, at most eight of each kind. Each names the place of the damage.
     pub fn damage(&self) -> Vec<String> {
         self.shared.failed_reads.errors()
     }
@@ -193,7 +197,8 @@ impl Reader {
     /// # Errors
     /// If the failed reads cannot be loaded or saved. The next call tries again.
     pub fn recheck_damage(&self) -> io::Result<()> {
-        self.shared.failed_reads.recheck(&*self.shared.disk, |read| self.repeat(read))
+        let repeat = |read| self.repeat(read).inspect_err(|error| self.suspect(read, error));
+        self.shared.failed_reads.recheck(&*self.shared.disk, repeat)
     }
 
     pub(crate) fn repeat(&self, read: Read) -> Result<(), ReadError> {
@@ -232,7 +237,44 @@ impl Reader {
             };
             if !is_purged {
                 self.shared.failed_reads.add(read, error);
+                self.suspect(read, error);
             }
         })
+    }
+
+    /// Notes which events need a repair after a read has failed, if any do.
+    fn suspect(&self, read: Read, error: &ReadError) {
+        let mut events = self.shared.events();
+        let suspect = match (read, error) {
+            (_, &ReadError::DamagedArchive { name, .. }) => Suspect::File(name),
+            (_, &ReadError::Missing { topic, first, end }) => Suspect::Events { topic, first, end },
+            (Read::Events { topic, .. }, &ReadError::Purged { offset, start })
+                if offset >= events.archive.starts.of(topic) =>
+            {
+                Suspect::Events { topic, first: offset, end: start }
+            }
+            // The events of this topic in a damaged segment move to the archive.
+            (Read::Events { topic, from, .. }, _) if is_damage(error) => {
+                let Some(in_segment) = events.index.run_at(topic, from) else { return };
+                let mut parts = events.archive.files.missing(topic, in_segment).into_iter();
+                let Some(part) = parts.find(|part| part.contains(&from)) else { return };
+                Suspect::Events { topic, first: part.start, end: part.end }
+            }
+            _ => return,
+        };
+        events.archive.suspects.add(suspect);
+    }
+
+    /// Notes every archive file that the directory lacks. The inventory names only the first.
+    fn suspect_missing_files(&self) {
+        let names: Vec<_> = self.shared.events().archive.files.iter().collect();
+        // The inventory reports a directory that cannot be listed.
+        let Ok(listed) = self.disk().list(archive_index::DIR) else { return };
+        let listed: BTreeSet<_> = listed.into_iter().collect();
+        for name in names {
+            if !listed.contains(&archive_index::file_name(self.cluster(), name)) {
+                self.shared.events().archive.suspects.add(Suspect::File(name));
+            }
+        }
     }
 }

@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::mem;
 use std::ops::Range;
 
 use tidings_types::cell::Way;
@@ -65,6 +66,12 @@ impl Compactor {
     pub fn step(&mut self, archive: &Archive, horizons: &Horizons) -> Result<bool, ReadError> {
         let disk = archive.reader.disk();
         let clean_ends = self.clean_ends.get_or_insert_with(|| load(disk).unwrap_or_default());
+        let repaired = mem::take(&mut archive.reader.shared.events().archive.uncompacted);
+        if !repaired.is_empty() {
+            self.pass.take_if(|pass| repaired.contains(&pass.topic));
+            clean_ends.retain(|topic, _| !repaired.contains(topic));
+            save(disk, clean_ends)?;
+        }
         // A seek or a new group moves the horizon back.
         let is_allowed =
             |pass: &Pass| horizons.get(&pass.topic).is_some_and(|it| pass.unindexed.end <= it.end);

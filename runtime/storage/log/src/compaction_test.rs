@@ -18,14 +18,14 @@ use crate::disk::{CrashOutcome, Survivors};
 use crate::support_test::{index, start};
 use crate::{ArchiveFile, Block, Compactor, Disk, MemoryDisk, ReadError, Reader};
 
-const TOPIC: TopicId = TopicId::new(1);
+pub(crate) const TOPIC: TopicId = TopicId::new(1);
 
-fn open(disk: &MemoryDisk) -> Reader {
+pub(crate) fn open(disk: &MemoryDisk) -> Reader {
     start(disk).unwrap().log.reader()
 }
 
 /// Stores a file with blocks of five events. The id of an event is its offset, and the key 0 stands for no key.
-fn store(reader: &Reader, offsets: Range<u64>, key_at: impl FnMut(u64) -> u64) {
+pub(crate) fn store(reader: &Reader, offsets: Range<u64>, key_at: impl FnMut(u64) -> u64) {
     store_with_headers(reader, offsets, key_at, &[]);
 }
 
@@ -57,7 +57,7 @@ fn step(compactor: &mut Compactor, reader: &Reader, horizon: u64) -> Result<bool
 }
 
 /// Returns the number of steps.
-fn compact(reader: &Reader, horizon: u64) -> Result<u32, ReadError> {
+pub(crate) fn compact(reader: &Reader, horizon: u64) -> Result<u32, ReadError> {
     let mut compactor = Compactor::default();
     let mut n_steps = 0;
     while step(&mut compactor, reader, horizon)? {
@@ -67,7 +67,7 @@ fn compact(reader: &Reader, horizon: u64) -> Result<u32, ReadError> {
 }
 
 /// The offsets that have events. Each event must have kept its place in the log.
-fn kept(reader: &Reader) -> Vec<u64> {
+pub(crate) fn kept(reader: &Reader) -> Vec<u64> {
     let mut kept = Vec::new();
     let mut next = Offset::ZERO;
     while let Some(block) = reader.read(TOPIC, next, 1).unwrap().pop() {
@@ -98,7 +98,7 @@ fn moved_and_mirrored_events_replace_only_their_own_kind() {
 }
 
 /// Sixty events in three files. Three keys take turns, and the offsets 7 and 37 have no key.
-fn three_files(disk: &MemoryDisk) -> Reader {
+pub(crate) fn three_files(disk: &MemoryDisk) -> Reader {
     let reader = open(disk);
     for first in [0, 20, 40] {
         store(&reader, first..first + 20, |at| if at % 30 == 7 { 0 } else { 1 + at % 3 });

@@ -1,11 +1,12 @@
 //! Damage that reads of a running node have found.
 //!
 //! Damage is a read that fails. The read is remembered and repeated, also after a restart, so the
-//! damage ends when retention has deleted the data, or when the disk returns the right bytes again.
+//! damage ends when the data is repaired, when retention has deleted it, or when the disk returns the right bytes again.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -14,13 +15,13 @@ use tidings_types::offset::{LogIndex, Offset, Position};
 
 use crate::archive_name::ArchiveName;
 use crate::disk::Disk;
-use crate::error::ReadError;
+use crate::error::{ReadError, is_shortage};
 use crate::small_file;
 
 /// The file with the failed reads, next to IDENTITY. Each line is a read that has failed, and a crc32c follows.
 const FILE: &str = "UNREADABLE";
-/// The maximum number of failed reads. Further damage is neither remembered nor logged: the node must be replaced
-/// anyway.
+/// The maximum number of failed reads of one kind, so that lasting damage of one kind of file cannot hide other damage.
+/// Further reads are remembered when they fail again after a repair has made room.
 const READS_MAX: usize = 8;
 
 /// A read of the disk, with everything that is needed to repeat it.
@@ -135,9 +136,15 @@ impl FailedReads {
         if !is_damage(error) {
             return;
         }
+        let read = match *error {
+            ReadError::DamagedArchive { name, .. } => Read::ArchiveFile { name },
+            _ => read,
+        };
         let mut reads = lock(&self.reads);
         let error = error.to_string();
-        if reads.len() < READS_MAX && !reads.contains_key(&error) {
+        let of_kind =
+            reads.values().filter(|it| mem::discriminant(*it) == mem::discriminant(&read));
+        if of_kind.count() < READS_MAX && !reads.contains_key(&error) {
             tracing::error!(error, "a read has found damage");
             reads.insert(error, read);
             self.is_damaged.store(true, Ordering::Relaxed);
@@ -198,7 +205,7 @@ impl FailedReads {
 
 /// Whether an error shows damage. A bad sector or a lost file is damage. A process without file descriptors or memory
 /// is not.
-fn is_damage(error: &ReadError) -> bool {
+pub(crate) fn is_damage(error: &ReadError) -> bool {
     match error {
         ReadError::Damaged { .. }
         | ReadError::DamagedIndex { .. }
@@ -208,7 +215,7 @@ fn is_damage(error: &ReadError) -> bool {
         | ReadError::WrongFile { .. }
         | ReadError::Missing { .. } => true,
         ReadError::Purged { .. } => false,
-        ReadError::Io { source, .. } => !small_file::is_shortage(source),
+        ReadError::Io { source, .. } => !is_shortage(source),
     }
 }
 

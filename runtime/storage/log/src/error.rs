@@ -6,6 +6,7 @@
 
 use std::io;
 
+use rustix::io::Errno;
 use thiserror::Error;
 use tidings_types::id::{ClusterId, NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset, Position};
@@ -144,6 +145,23 @@ pub enum ReadError {
 /// Describes a failed operation on a file or a directory.
 pub(crate) fn path_failed(what: &str, path: &str) -> impl FnOnce(io::Error) -> ReadError {
     move |source| ReadError::Io { what: format!("{what} {path}"), source }
+}
+
+/// Describes a failed read of an archive file.
+pub(crate) fn archive_failed(name: ArchiveName) -> impl FnOnce(io::Error) -> ReadError {
+    move |source| match source.kind() {
+        _ if is_shortage(&source) => ReadError::Io { what: format!("reading {name}"), source },
+        io::ErrorKind::NotFound => ReadError::DamagedArchive { name, why: "it is missing".into() },
+        _ => ReadError::DamagedArchive { name, why: source.to_string() },
+    }
+}
+
+/// Whether a call has failed for lack of file descriptors or memory, which says nothing about the disk.
+pub(crate) fn is_shortage(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::INTR | Errno::AGAIN)
+    )
 }
 
 /// Describes a failed operation on a part of a segment.

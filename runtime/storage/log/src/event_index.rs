@@ -130,6 +130,12 @@ impl EventIndex {
         self.runs.get(&topic)?.iter().map(|run| run.first).find(|&first| after < Some(first))
     }
 
+    /// The offsets of the topic in the segment that has this offset.
+    pub(crate) fn run_at(&self, topic: TopicId, offset: Offset) -> Option<Range<Offset>> {
+        let first = self.runs.get(&topic)?.iter().map(|run| run.first).rfind(|&it| it <= offset)?;
+        Some(first..self.next_start(topic, Some(offset)).unwrap_or_else(|| self.end(topic)))
+    }
+
     /// The topics with events in the log.
     pub(crate) fn topics(&self) -> impl Iterator<Item = TopicId> {
         self.runs.keys().copied()

@@ -66,6 +66,8 @@ mod archive_file;
 
 mod archive_set;
 
+mod suspects;
+
 mod archive_index;
 
 mod event_tail;
@@ -101,6 +103,10 @@ pub mod log;
 mod maintenance;
 
 mod archive;
+
+mod intact_events;
+
+mod archive_patch;
 
 mod compaction;
 
@@ -148,10 +154,14 @@ mod archive_test;
 #[cfg(test)]
 mod compaction_test;
 
+#[cfg(test)]
+mod archive_patch_test;
+
 pub use archive::Archive;
 pub use archive_file::ArchiveFile;
 pub use archive_index::TopicStarts;
 pub use archive_name::ArchiveName;
+pub use archive_patch::{Mended, Patch};
 pub use archive_set::ArchiveSet;
 pub use block::{Block, DiskSpace, TailRead};
 pub use checkpoint::Checkpoint;
@@ -169,6 +179,7 @@ pub use repair_record::{DamagedPart, FinishedRepair, RepairProgress, RepairRecor
 pub use replay::Replay;
 pub use restore::Restore;
 pub use scrub::Scrubber;
+pub use suspects::Suspect;
 pub use thread::{WriterHandle, WriterThread};
 pub use write_job::{Persisted, Rolled, WriteJob};
 pub use writer::Writer;

@@ -14,7 +14,7 @@ use crate::archive_index;
 use crate::archive_name::ArchiveName;
 use crate::archive_set::ArchiveSet;
 use crate::block::{Block, DiskSpace, TailRead};
-use crate::error::{ReadError, segment_failed};
+use crate::error::{ReadError, archive_failed, segment_failed};
 use crate::event_index::{EventIndex, EventLocation};
 use crate::index_file;
 use crate::key_list::KeyList;
@@ -198,7 +198,7 @@ impl Reader {
         }
     }
 
-    fn read_archive_file(
+    pub(crate) fn read_archive_file(
         &self,
         name: ArchiveName,
         from: ReadFrom,
@@ -208,12 +208,7 @@ impl Reader {
         let blocks = self.shared.disk.open(&path).and_then(|file| {
             archive_file::read(&*file, &name, from, max_bytes, &self.shared.chunks)
         });
-        blocks.map_err(|source| match source.kind() {
-            io::ErrorKind::InvalidData => {
-                ReadError::DamagedArchive { name, why: source.to_string() }
-            }
-            _ => ReadError::Io { what: format!("reading {path}"), source },
-        })
+        blocks.map_err(archive_failed(name))
     }
 
     /// Reads events from the segments. The result is empty if the log does not have the event at `from`.
@@ -242,7 +237,7 @@ impl Reader {
     }
 
     /// Searches the sections that a topic has in the segment that `locate` chooses.
-    fn search_sections<T>(
+    pub(crate) fn search_sections<T>(
         &self,
         topic: TopicId,
         locate: impl FnOnce(&EventIndex) -> EventLocation<'_>,

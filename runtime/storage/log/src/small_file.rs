@@ -2,9 +2,8 @@
 
 use std::io::{self, IoSlice};
 
-use rustix::io::Errno;
-
 use crate::disk::{Disk, File};
+use crate::error::is_shortage;
 
 /// The largest file in which a flipped bit is corrected. Up to this size, two contents with a valid crc32c differ in
 /// at least six bits, so a correction never finds the wrong one after four flips or fewer.
@@ -47,14 +46,6 @@ fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {
     let n_read = file.read_at(&mut bytes, 0)?;
     bytes.truncate(n_read);
     Ok(bytes)
-}
-
-/// Whether a call has failed for lack of file descriptors or memory, which says nothing about the disk.
-pub(crate) fn is_shortage(error: &io::Error) -> bool {
-    matches!(
-        Errno::from_io_error(error),
-        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::INTR | Errno::AGAIN)
-    )
 }
 
 /// Removes a file and returns whether it existed. After a crash it may reappear unless the

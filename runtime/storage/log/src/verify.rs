@@ -10,7 +10,7 @@ use crate::archive_file::ArchiveFile;
 use crate::archive_index;
 use crate::archive_name::ArchiveName;
 use crate::checkpoint::{self, Origin};
-use crate::error::{ReadError, segment_failed};
+use crate::error::{ReadError, archive_failed, segment_failed};
 use crate::frames::SCAN_STEP_BYTES;
 use crate::reader::Reader;
 use crate::segment::{HeaderRead, Segment};
@@ -71,13 +71,11 @@ impl Reader {
     pub(crate) fn verify_archive_file(&self, name: ArchiveName) -> Result<(), ReadError> {
         let path = archive_index::path(self.cluster(), name);
         let read = self.read_uncached(&path);
-        if !self.shared.events().archive.files.of_topic(name.topic).contains(&name) {
+        if !self.shared.events().archive.files.contains(name) {
             return Ok(());
         }
         let damaged = |why: &str| ReadError::DamagedArchive { name, why: why.to_owned() };
-        let bytes =
-            read.map_err(|source| ReadError::Io { what: format!("reading {path}"), source })?;
-        let bytes = bytes.ok_or_else(|| damaged("it is missing"))?;
+        let bytes = read.map_err(archive_failed(name))?.ok_or_else(|| damaged("it is missing"))?;
         ArchiveFile::verify(name, bytes.into())
             .map(drop)
             .map_err(|malformed| damaged(malformed.why))

@@ -119,6 +119,7 @@ fn need_of(command: &Command) -> Need {
         | Command::ResetState { .. }
         | Command::Cancel(_)
         | Command::SkipEvents { .. }
+        | Command::GiveUpEvents { .. }
         | Command::Erase { .. }
         | Command::DiscardAsks { .. }
         | Command::DiscardDeadLetters { .. } => Need::Relief,

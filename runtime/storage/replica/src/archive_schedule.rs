@@ -126,6 +126,11 @@ impl ArchiveSchedule {
         self.archived = self.archived.max(through.unwrap_or_default());
     }
 
+    /// Records that a repair has added events, which may need a compaction.
+    pub(crate) fn mended(&mut self) {
+        self.compacted = None;
+    }
+
     pub(crate) fn failed(&mut self, now: Duration) {
         self.is_running = false;
         self.paused_until = now + RETRY_AFTER;

@@ -86,6 +86,20 @@ impl DiskTask {
                 let page = store.export(start, max_bytes).ok();
                 (Input::RowsExported(page.map(|page| page.encode().into())), None)
             }
+            Self::SalvageEvents(suspect) => match reader.archive().salvage(suspect) {
+                Ok(patch) => (Input::EventsSalvaged(patch.map(Box::new)), None),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot begin a repair; trying again");
+                    (Input::ArchiveRepairFailed, None)
+                }
+            },
+            Self::MendArchive { patch, erasures } => {
+                let mended = reader.archive().mend(*patch, &erasures);
+                let input = mended
+                    .as_ref()
+                    .map_or(Input::ArchiveRepairFailed, |it| Input::ArchiveMended(*it));
+                (input, Some(Written::Archive(outcome(mended))))
+            }
             Self::AnswerRepair { to, request } => {
                 (Input::RepairAnswered { to, reply: request.answer(reader, store) }, None)
             }

@@ -8,7 +8,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use thiserror::Error;
 use tidings_log::{
-    ArchiveFile, Block, Checkpoint, Compactor, Entry, Horizons, Persisted, WriteJob,
+    ArchiveFile, Block, Checkpoint, Compactor, Entry, ErasureFilter, Horizons, Mended, Patch,
+    Persisted, Suspect, WriteJob,
 };
 use tidings_state_machine::StateMachine;
 use tidings_store::{ExportedPage, RepairStep};
@@ -107,6 +108,12 @@ pub enum Input {
     },
     /// [`DiskTask::Wipe`] has failed. It is repeated after a pause.
     WipeTaskFailed,
+    /// [`DiskTask::SalvageEvents`] has succeeded. `None` if nothing needs a repair.
+    EventsSalvaged(Option<Box<Patch>>),
+    /// [`DiskTask::MendArchive`] has succeeded.
+    ArchiveMended(Mended),
+    /// [`DiskTask::SalvageEvents`] or [`DiskTask::MendArchive`] has failed. The repair starts again after a pause.
+    ArchiveRepairFailed,
     /// The result of [`DiskTask::AnswerRepair`].
     RepairAnswered { to: NodeId, reply: RepairReply },
     /// Transfers leadership to another voter, before this node stops. Proposals are refused
@@ -235,6 +242,10 @@ pub enum DiskTask {
     RepairStore { page: Option<ExportedPage> },
     /// Take a step of a wipe. Reply with [`Input::WipeTaskDone`] or [`Input::WipeTaskFailed`]. One at a time.
     Wipe(WipeTask),
+    /// Call [`tidings_log::Archive::salvage`]. Reply with [`Input::EventsSalvaged`] or [`Input::ArchiveRepairFailed`].
+    SalvageEvents(Suspect),
+    /// Call [`tidings_log::Archive::mend`]. Reply with [`Input::ArchiveMended`] or [`Input::ArchiveRepairFailed`].
+    MendArchive { patch: Box<Patch>, erasures: ErasureFilter },
     /// Read the data that a peer needs for a repair. It returns as [`Input::RepairAnswered`].
     AnswerRepair { to: NodeId, request: RepairRequest },
 }

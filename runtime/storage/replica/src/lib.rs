@@ -95,6 +95,8 @@ mod flush_schedule;
 
 mod archive_schedule;
 
+mod archive_repair;
+
 mod wipe_schedule;
 
 mod apply;

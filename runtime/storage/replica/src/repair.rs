@@ -134,7 +134,7 @@ impl CopySearch {
 #[cfg(test)]
 mod tests {
     use tidings_types::id::TopicId;
-    use tidings_types::offset::Offset;
+    use tidings_types::offset::{LogIndex, Offset};
 
     use super::*;
 
@@ -142,7 +142,7 @@ mod tests {
 
     fn events_from(first: u64) -> Option<Wanted> {
         let events = Offset::new(first)..Offset::new(99);
-        Some(Wanted::Events { topic: TopicId::new(1), events })
+        Some(Wanted::Events { topic: TopicId::new(1), events, applied_min: LogIndex::ZERO })
     }
 
     /// The peer that is asked at this time.

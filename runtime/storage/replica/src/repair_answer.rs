@@ -1,6 +1,6 @@
 //! Answers the repair requests of peers from the files of this node.
 
-use tidings_log::{Disk, Reader, checkpoint};
+use tidings_log::{ArchiveFile, Disk, Reader, checkpoint};
 use tidings_store::Store;
 use tidings_types::offset::LogIndex;
 
@@ -14,9 +14,13 @@ impl RepairRequest {
     /// Reads the wanted data, blocking on the disk. Damage that the read finds is noted, and so repaired too.
     pub(crate) fn answer(self, reader: &Reader, store: &Store) -> RepairReply {
         let answer = match self.wanted {
-            Wanted::Events { topic, events } => {
-                let file = reader.export(topic, events, EVENTS_BYTES_MAX);
-                file.map_or(Answer::NoCopy, |file| Answer::Events(file.bytes().clone()))
+            Wanted::Events { topic, events, .. } => {
+                match reader.read_intact(topic, events, EVENTS_BYTES_MAX) {
+                    Ok(blocks) if !blocks.is_empty() => {
+                        Answer::Events(ArchiveFile::encode(&blocks).bytes().clone())
+                    }
+                    _ => Answer::NoCopy,
+                }
             }
             Wanted::Rows { start } => {
                 let page = store.export(start, ROW_PAGE_BYTES_MAX);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   all       version u8 · kind u8 · variant u8 · 0 u8 · id u64
-//!   request   events:  topic u32 · first offset u64 · end offset u64
+//!   request   events:  topic u32 · first offset u64 · end offset u64 · applied u64
 //!             rows:    the key at which the page starts
 //!             checkpoint: index u64 · position u64
 //!   reply     no copy: nothing
@@ -55,7 +55,12 @@ pub struct RepairReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     /// The first of these events that the peer can read.
-    Events { topic: TopicId, events: Range<Offset> },
+    Events {
+        topic: TopicId,
+        events: Range<Offset>,
+        /// The entry that the peer must have applied: the last erasure whose events the sender cannot identify any more.
+        applied_min: LogIndex,
+    },
     /// The current rows from this key on, as far as the peer can read them.
     Rows { start: Bytes },
     /// A part of the file of a checkpoint. For the first part, the peer chooses its oldest intact checkpoint from
@@ -100,11 +105,12 @@ pub(crate) fn encode(message: &RepairMessage) -> Bytes {
     };
     let bytes = match message {
         RepairMessage::Request(RepairRequest { id, wanted }) => match wanted {
-            Wanted::Events { topic, events } => {
+            Wanted::Events { topic, events, applied_min } => {
                 let mut bytes = header(REQUEST, EVENTS, *id);
                 bytes.put_u32_le(topic.get());
                 bytes.put_u64_le(events.start.get());
                 bytes.put_u64_le(events.end.get());
+                bytes.put_u64_le(applied_min.get());
                 bytes
             }
             Wanted::Rows { start } => [&header(REQUEST, ROWS, *id), &start[..]].concat(),
@@ -162,6 +168,7 @@ fn take_wanted(reader: &mut ByteReader, variant: u8) -> Result<Wanted, Malformed
         EVENTS => Ok(Wanted::Events {
             topic: TopicId::new(reader.u32()?),
             events: Offset::new(reader.u64()?)..Offset::new(reader.u64()?),
+            applied_min: LogIndex::new(reader.u64()?),
         }),
         ROWS => Ok(Wanted::Rows { start: reader.bytes(reader.n_left())? }),
         CHECKPOINT => {
@@ -196,9 +203,13 @@ mod tests {
         let events = Offset::new(5)..Offset::new(9);
         for (message, golden) in [
             (
-                request(Wanted::Events { topic: TopicId::new(3), events }),
-                &b"\x01\x28\x01\0\x07\0\0\0\0\0\0\0\x03\0\0\0\x05\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0"
-                    [..],
+                request(Wanted::Events {
+                    topic: TopicId::new(3),
+                    events,
+                    applied_min: LogIndex::new(4),
+                }),
+                &b"\x01\x28\x01\0\x07\0\0\0\0\0\0\0\x03\0\0\0\x05\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\
+                   \x04\0\0\0\0\0\0\0"[..],
             ),
             (reply(Answer::NoCopy), b"\x01\x29\0\0\x07\0\0\0\0\0\0\0"),
             (reply(Answer::Events("abc".into())), b"\x01\x29\x01\0\x07\0\0\0\0\0\0\0abc"),

@@ -34,6 +34,7 @@ use tidings_types::version::ClusterVersion;
 
 use crate::admission::BufferShares;
 use crate::apply::{Applier, topic_starts};
+use crate::archive_repair::ArchiveRepair;
 use crate::archive_schedule::ArchiveSchedule;
 use crate::checkpoint_repair::CheckpointRepair;
 use crate::checkpoint_schedule::CheckpointSchedule;
@@ -88,6 +89,7 @@ pub struct Replica {
     flushes: FlushSchedule,
     row_repair: RowRepair,
     archive: ArchiveSchedule,
+    archive_repair: ArchiveRepair,
     snapshots: SnapshotTransfers,
     wipes: WipeSchedule,
     wipe_reports: WipeReports,
@@ -158,6 +160,7 @@ impl Replica {
             flushes: FlushSchedule::new(options.flush_bytes),
             row_repair: RowRepair::new(options.seed ^ ROW_REPAIR_IDS),
             archive: ArchiveSchedule::default(),
+            archive_repair: ArchiveRepair::new(reader.clone(), options.seed),
             snapshots: SnapshotTransfers::default(),
             wipes,
             wipe_reports: WipeReports::default(),
@@ -179,6 +182,7 @@ impl Replica {
             return Err(OpenError::StoreLost(error));
         }
         replica.reader.archive().trim(topic_starts(replica.state()));
+        replica.reader.archive().suspect_missing_events(replica.state().retained());
         replica.consensus.begin_step(now.mono);
         replica.consensus.settle_recovery(out);
         if replica.consensus.is_lone_voter() {
@@ -257,6 +261,16 @@ impl Replica {
             }
             Input::WipeTaskDone { rest } => self.wipe_task_done(rest, now),
             Input::WipeTaskFailed => self.wipes.task_failed(now.mono),
+            Input::EventsSalvaged(patch) => {
+                self.archive_repair.salvaged(patch);
+                self.repair_archive(now, out);
+            }
+            Input::ArchiveMended(mended) => {
+                self.archive.mended();
+                self.archive_repair.mended(mended, now);
+                self.repair_archive(now, out);
+            }
+            Input::ArchiveRepairFailed => self.archive_repair.failed(now.mono),
             Input::RepairAnswered { to, reply } => self.repair_answered(to, reply, out),
             Input::TransferLeadership { to } => self.consensus.transfer(to),
             Input::RecoverWithout(nodes) => self.consensus.recover_without(&nodes),
@@ -274,7 +288,9 @@ impl Replica {
     /// Whether [`Input::Tick`] must come at its interval. The only replica of a cluster sends no heartbeats and holds no
     /// elections, so its ticks may be rare unless it wipes or repairs its files, or its disk is slow.
     pub fn needs_ticks(&self) -> bool {
-        let is_repairing = !self.row_repair.is_idle() || !self.checkpoint_repair.is_idle();
+        let is_repairing = !self.row_repair.is_idle()
+            || !self.checkpoint_repair.is_idle()
+            || self.archive_repair.is_running();
         !self.is_leader
             || self.wipes.is_running()
             || is_repairing
@@ -448,6 +464,7 @@ impl Replica {
         }
         self.snapshots.tick(&mut self.consensus, out);
         self.tick_wipes(now, out);
+        self.repair_archive(now, out);
         self.repair_checkpoints(now, out);
         if self.store().needs_repair() {
             self.row_repair.begin();

@@ -3,10 +3,13 @@
 //! They are replicated, so that every node reports them, also after a restart or a change of the leader.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::id::TopicId;
 use tidings_types::name::GroupName;
+use tidings_types::offset::Offset;
 use tidings_types::retention::LOSS_SHOWN_FOR;
 use tidings_types::seam::millis;
 
@@ -29,6 +32,8 @@ pub enum LossCause {
     TypeForgotten,
     /// They were scheduled for a topic that was removed.
     TopicRemoved,
+    /// No node had a good copy of them, and an operator has given them up.
+    Damaged,
 }
 
 /// Events that were accepted, and are never handled.
@@ -63,11 +68,31 @@ impl LossRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Losses {
     oldest_first: Arc<VecDeque<LossRecord>>,
+    /// The newest [`LOSSES_MAX`] ranges that were given up. A replica that needs an older range gets its gaps from a
+    /// peer.
+    given_up: Arc<VecDeque<GivenUp>>,
+}
+
+/// Events of which no node had a good copy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct GivenUp {
+    topic: TopicId,
+    offsets: Range<Offset>,
 }
 
 impl Losses {
     pub(crate) fn newest_first(&self) -> impl Iterator<Item = &LossRecord> {
         self.oldest_first.iter().rev()
+    }
+
+    pub(crate) fn given_up(&self, topic: TopicId) -> impl Iterator<Item = Range<Offset>> {
+        self.given_up.iter().filter(move |it| it.topic == topic).map(|it| it.offsets.clone())
+    }
+
+    pub(crate) fn give_up(&mut self, topic: TopicId, ranges: Vec<Range<Offset>>) {
+        let given_up = Arc::make_mut(&mut self.given_up);
+        given_up.extend(ranges.into_iter().map(|offsets| GivenUp { topic, offsets }));
+        given_up.drain(..given_up.len().saturating_sub(LOSSES_MAX));
     }
 
     /// Records a loss at this cluster time and wall time.

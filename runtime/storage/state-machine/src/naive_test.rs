@@ -578,6 +578,7 @@ impl Model {
                 self.remove_scheduled(read_at, events, released, end)
             }
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
+            Command::GiveUpEvents { .. } => unreachable!("`retention_test` covers lost events"),
             Command::RaiseVersion(_) => unreachable!("`versions_test` covers versions"),
             Command::Cancel(_) | Command::DeclareCancellable { .. } => {
                 unreachable!("`cancellations_test` covers cancellations")

@@ -466,3 +466,20 @@ fn compacted_topic_has_only_its_own_limits() {
     trim(&mut state, Retention::FOREVER);
     assert_eq!(starts(&state), [4, 0]);
 }
+
+#[test]
+fn events_that_are_given_up_are_a_loss_only_where_they_are_unsettled() {
+    let mut state = two_topics();
+    publish(&mut state, TOPIC, 9);
+    let to = Offset::new(3);
+    let dead_letters = Default::default();
+    let seek = Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state: false };
+    command(&mut state, seek).unwrap();
+    let offsets = vec![Offset::new(1)..Offset::new(5), Offset::new(7)..Offset::new(8)];
+    command(&mut state, Command::GiveUpEvents { topic: TOPIC, offsets: offsets.clone() }).unwrap();
+    let loss = &state.losses().next().unwrap().loss;
+    assert_eq!((loss.cause, loss.n_events), (LossCause::Damaged, 3));
+    let state = StateMachine::decode(&state.encode()).unwrap();
+    assert_eq!(state.given_up(TOPIC).collect::<Vec<_>>(), offsets);
+    assert_eq!(state.given_up(OTHER).count(), 0);
+}

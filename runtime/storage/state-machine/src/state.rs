@@ -191,6 +191,11 @@ impl StateMachine {
         self.losses.newest_first()
     }
 
+    /// The offsets of a topic that an operator has given up, because no node had a good copy of their events.
+    pub fn given_up(&self, topic: TopicId) -> impl Iterator<Item = Range<Offset>> {
+        self.losses.given_up(topic)
+    }
+
     /// The erasures whose bytes some node may still have, oldest first.
     pub fn erasures(&self) -> &[Arc<Erasure>] {
         &self.erasures.pending

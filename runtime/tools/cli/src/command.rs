@@ -110,6 +110,7 @@ mod status;
 mod tail;
 
 mod topic;
+mod topic_give_up;
 
 mod up;
 

@@ -293,6 +293,8 @@ impl Simulation {
                 DiskTask::UpdateArchive { .. }
                 | DiskTask::Compact { .. }
                 | DiskTask::StoreEvents { .. }
+                | DiskTask::SalvageEvents(_)
+                | DiskTask::MendArchive { .. }
                 | DiskTask::AnswerRepair { .. },
             ) => {
                 self.stats.archive_writes += 1;

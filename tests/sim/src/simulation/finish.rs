@@ -112,6 +112,7 @@ impl Simulation {
         let waiting = self.unpublished().or_else(|| self.unfired()).or_else(|| self.unwiped());
         let waiting = waiting.or_else(|| self.asking.model.unfinished());
         let waiting = waiting.or_else(|| self.undelivered(leader));
+        let waiting = waiting.or_else(|| self.unrepaired_archive());
         waiting.or_else(|| self.unswept(leader)).or_else(|| self.unclosed(leader))
     }
 

@@ -70,6 +70,7 @@ impl Simulation {
             }),
             Fault::Flip(target, down_us) => self.each(target, |sim, at| sim.flip(at, down_us)),
             Fault::FlipAfterAck => self.prepare_flip(),
+            Fault::DamageArchive(target) => self.each(target, Self::damage_archive),
             Fault::Revoke(for_us) => {
                 self.each(FaultTarget::Instance, |sim, at| sim.revoke(at, for_us))
             }

@@ -9,6 +9,7 @@
 //! variant numbers are persisted: a release adds its commands at the end, and names its version in [`Command::since`].
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::{mem, slice};
 
 use bytes::{BufMut, Bytes};
@@ -354,6 +355,10 @@ pub enum Command {
     HandOver { group: GroupId, events: Vec<HandedOverEvent> },
     /// Ends these hand-overs. A later hand-over of the same event stays.
     EndHandOver { group: GroupId, events: Vec<HandedOverEvent> },
+
+    // Damage
+    /// Gives up events of which no node has a good copy. Each replica that cannot read them puts gaps in their place.
+    GiveUpEvents { topic: TopicId, offsets: Vec<Range<Offset>> },
 }
 
 /// A party that has a [share](crate::share) of the topics. The order is persisted.
@@ -515,6 +520,7 @@ impl Command {
             | Self::RetractCrash { .. }
             | Self::HandOver { .. }
             | Self::EndHandOver { .. }
+            | Self::GiveUpEvents { .. }
             | Self::AddDeadLetter { .. }
             | Self::EditDeadLetter { .. }
             | Self::Redrive { .. }
@@ -629,6 +635,7 @@ impl Command {
             | Self::RetractCrash { .. }
             | Self::HandOver { .. }
             | Self::EndHandOver { .. }
+            | Self::GiveUpEvents { .. }
             | Self::EditDeadLetter { .. }
             | Self::Redrive { .. }
             | Self::DiscardDeadLetters { .. }

@@ -180,6 +180,10 @@ fn purges() -> impl Strategy<Value = Command> {
             .prop_map(|(topic, retention)| Command::SetRetention { topic, retention }),
         group().prop_map(|group| Command::RemoveGroup { group }),
         topic().prop_map(|topic| Command::RemoveTopic { topic }),
+        (topic(), any::<[u64; 2]>()).prop_map(|(topic, [first, end])| Command::GiveUpEvents {
+            topic,
+            offsets: Vec::from([Offset::new(first)..Offset::new(end)]),
+        }),
         (group(), topic()).prop_map(|(group, topic)| Command::Unsubscribe { group, topic }),
         group().prop_map(|group| Command::ResetState { group }),
     ]
@@ -449,6 +453,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::DeclareCancellable { .. } => 49,
         Command::HandOver { .. } => 50,
         Command::EndHandOver { .. } => 51,
+        Command::GiveUpEvents { .. } => 52,
     }
 }
 

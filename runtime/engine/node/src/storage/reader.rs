@@ -7,12 +7,13 @@ mod shown;
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::catalog::Catalog;
 use tidings_actors::error::CallError;
 use tidings_actors::publish::TopicStore;
-use tidings_log::{Block, Reader, TailRead};
+use tidings_log::{Block, DamagedPart, Reader, RepairProgress, TailRead};
 use tidings_node_core::task::scheduled::read_earliest;
 use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
@@ -26,6 +27,7 @@ use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
+use tokio::time::sleep;
 
 use crate::error::ReadError;
 use crate::replica::ReplicaClient;
@@ -33,6 +35,10 @@ use crate::storage::Storage;
 
 /// The size of one page of rows, or of the entries of one request, for a backup.
 const EXPORT_BYTES: usize = 4 << 20;
+
+/// How long a read of damaged events waits for their repair, and how often it is repeated meanwhile.
+const REPAIR_WAIT: Duration = Duration::from_secs(3);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The bytes of events that are searched before a group forgets a type.
 pub const FORGET_SEARCH_BYTES: usize = 64 << 20;
@@ -161,6 +167,16 @@ impl EventReader {
         offsets: Range<Offset>,
     ) -> Result<u64, ReadError> {
         self.read_from_disk(topic, move |reader| Ok(reader.count_gaps(topic, offsets))).await
+    }
+
+    /// The first of these offsets whose event or gap this node can read, in whichever of its files.
+    pub async fn first_intact(
+        &self,
+        topic: TopicId,
+        offsets: Range<Offset>,
+    ) -> Result<Option<Offset>, ReadError> {
+        let read = move |reader: &Reader| reader.read_intact(topic, offsets, 0);
+        Ok(self.read_from_disk(topic, read).await?.first().map(|block| block.offset_range.first))
     }
 
     /// The event at this offset. `None` in a gap, and at the end of the topic.
@@ -303,20 +319,43 @@ impl EventReader {
         self.read_from_disk(topic, move |reader| reader.read_disk(topic, from, max_bytes)).await
     }
 
-    /// Runs a read of a topic that can wait for the disk.
+    /// Runs a read of a topic that can wait for the disk, and for the repair of damage that it finds.
     async fn read_from_disk<T: Send + 'static>(
         &self,
         topic: TopicId,
-        read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
+        read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Clone + Send + 'static,
     ) -> Result<T, ReadError> {
-        let reader = self.storage.reader.clone();
-        let result = self.storage.run_blocking(move || read(&reader)).await?;
+        let deadline = self.replica.clock.now() + REPAIR_WAIT;
+        let mut is_last_try = false;
+        let result = loop {
+            let reader = self.storage.reader.clone();
+            let read = read.clone();
+            let result = self.storage.run_blocking(move || read(&reader)).await?;
+            if result.is_ok() || is_last_try {
+                break result;
+            }
+            // One more try follows in any case, because a repair may have ended just now.
+            is_last_try = self.replica.clock.now() >= deadline || !self.expects_repair(topic);
+            if !is_last_try {
+                sleep(REPAIR_POLL_INTERVAL).await;
+            }
+        };
         let mut retained_start = None;
         if let Err(tidings_log::ReadError::Purged { .. }) = result {
             let query = move |core: &Replica| core.state().retained_start(topic);
             retained_start = self.replica.inspect_replica(query).await?;
         }
         result.map_err(|error| read_error(self.topic_text(topic), retained_start, error))
+    }
+
+    /// Whether events of a topic wait for a repair that has not failed so far.
+    fn expects_repair(&self, topic: TopicId) -> bool {
+        let reader = &self.storage.reader;
+        let has_failed = reader.repairs().get().open.iter().any(|(part, progress)| {
+            matches!(*part, DamagedPart::Events { topic: of, .. } if of == topic)
+                && *progress != RepairProgress::Running
+        });
+        !has_failed && reader.archive().suspects().iter().any(|it| it.topic() == topic)
     }
 }
 

@@ -3,7 +3,7 @@
 //! The problems are part of the node's view, so the status of every node shows them, and each
 //! problem has a metric and log lines.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
 use jiff::SignedDuration;
 use tidings_actors::time::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
@@ -16,11 +16,12 @@ use tidings_node::storage::LogReport;
 use tidings_replica::{DiskSpeed, Replica};
 use tidings_resources::descriptors;
 use tidings_resources::shortage::Resource;
-use tidings_types::id::NodeId;
+use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::service_of;
 use tidings_types::offset::LogIndex;
 
 use crate::problems::credentials::refused_service;
+use crate::problems::damage::{damage_problems, repaired_topics};
 use crate::problems::disk::{Holding, disk_full, disk_slow};
 use crate::problems::schemas::schema_problems;
 use crate::problems::service::Trouble;
@@ -30,8 +31,6 @@ use crate::problems::text::problem;
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 /// A certificate is a problem from this many days before it expires.
 const EXPIRY_WARNING_DAYS: u64 = 30;
-/// How long after a start the files that it has repaired are reported.
-const REPAIRED_FOR: Duration = Duration::from_millis(DAY_MS);
 
 /// The replica's findings about the history of its log, and about its disk.
 #[derive(Debug)]
@@ -43,6 +42,8 @@ pub(crate) struct ReplicaFindings {
     /// The holders that use the most disk space; empty unless the disk is full.
     largest: Vec<Holding>,
     disk_speed: DiskSpeed,
+    /// The names of the topics in the record of repairs.
+    repaired_topics: BTreeMap<TopicId, String>,
 }
 
 impl ReplicaFindings {
@@ -54,6 +55,7 @@ impl ReplicaFindings {
             awaited: replica.awaited(),
             largest,
             disk_speed: replica.disk_speed(),
+            repaired_topics: repaired_topics(replica),
             forks: replica.forks().filter(is_current).collect(),
         }
     }
@@ -76,8 +78,7 @@ pub(crate) fn node_problems(
         Some(Trouble::of(&it.state)?.problem(service_of(group).0, name, it.reason.as_ref()?))
     }));
     problems.extend(node.blocked_threads.as_ref().map(|it| handlers_blocked(name, it)));
-    problems.extend(damaged(name, node));
-    problems.extend(repaired(name, node));
+    problems.extend(damage_problems(name, node, &findings.repaired_topics, now_ms));
     problems.extend(checkpoint_failed(name, &node.log));
     problems.extend(archive_failed(name, &node.log));
     problems.extend(store_failed(name, &node.log));
@@ -150,46 +151,6 @@ fn offset_text(ahead_ms: i64) -> String {
     let seconds = (ahead_ms.saturating_abs().saturating_add(500)) / 1_000;
     let direction = if ahead_ms < 0 { "behind" } else { "ahead" };
     format!("{:#} {direction}", SignedDuration::from_secs(seconds))
-}
-
-fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
-    let errors = &node.log.damage;
-    if errors.is_empty() {
-        return None;
-    }
-    let (severity, detail, command) = match node.address {
-        Some(_) => (
-            3,
-            "It still stores new events, and leads only if no healthy node can. Keep it running \
-             until a new node has replaced it: it may not start again.",
-            format!("tidings node replace {name} --with NEW"),
-        ),
-        None => (
-            4,
-            "No other node has a copy. Keep this node running, because it may not start again, and try a backup \
-             now: it still reads a store whose file was deleted. Keep the data directory and check the disk. \
-             docs/operations/node-gone.md says how to go on, with a backup or without the damaged events.",
-            "tidings service ls".to_owned(),
-        ),
-    };
-    Some(ProblemInfo {
-        detail: detail.to_owned(),
-        error: Some(errors.join("; ")),
-        command,
-        ..problem(severity, ProblemKind::Damaged, format!("The data of {name} is damaged"))
-    })
-}
-
-fn repaired(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
-    let files = &node.log.repaired_files;
-    let is_recent = node.uptime < REPAIRED_FOR;
-    (is_recent && !files.is_empty()).then(|| ProblemInfo {
-        detail: "It has built them again from its log, and no event is lost. Check its disk."
-            .to_owned(),
-        error: Some(format!("damaged: {}", files.join(", "))),
-        command: "tidings node ls".to_owned(),
-        ..problem(2, ProblemKind::Repaired, format!("{name} found damaged files at its start"))
-    })
 }
 
 fn checkpoint_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {

@@ -96,7 +96,7 @@ impl<'a> LeaderView<'a> {
         match member {
             _ if view.is_some_and(|it| it.node.role == NodeRole::Halted) => Some("has halted"),
             _ if view.is_some_and(|it| it.is_disk_outlier) => Some("has a slow disk"),
-            MemberStatus { is_damaged: true, .. } => Some("is damaged and must be replaced first"),
+            MemberStatus { is_damaged: true, .. } => Some("is damaged and must be repaired first"),
             MemberStatus { is_full: true, .. } => Some("must have disk space first"),
             MemberStatus { is_caught_up: false, .. } => Some("must catch up first"),
             MemberStatus { long_round_trip: Some(_), .. } => Some("answers too slowly"),
@@ -247,7 +247,7 @@ mod tests {
         check("only 1 of 3 nodes would remain, and 2 are needed", |_, it| it.responds = false);
         check("n3 must catch up first", |_, it| it.is_caught_up = false);
         check("n3 must have disk space first", |_, it| it.is_full = true);
-        check("n3 is damaged and must be replaced first", |_, it| it.is_damaged = true);
+        check("n3 is damaged and must be repaired first", |_, it| it.is_damaged = true);
         check("n3 answers too slowly", |_, it| it.long_round_trip = Some(Default::default()));
         check("n3 has halted", |node, _| node.role = NodeRole::Halted);
     }

@@ -1,11 +1,15 @@
-//! `/v1/topics` and `/v1/topics/{topic}`: list, show, create, change, remove.
+//! `/v1/topics` and `/v1/topics/{topic}`: list, show, create, change, remove, and give up lost events.
 
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use tidings_api::error_codes;
-use tidings_api::routes::{ChangeTopic, CreateTopic, ListTopics, RemoveTopic, ShowTopic};
-use tidings_api::{NewTopic, Overrun, TopicChangeInfo, TopicInfo, TopicSettings};
+use tidings_api::routes::{
+    ChangeTopic, CreateTopic, GiveUpEvents, ListTopics, RemoveTopic, ShowTopic,
+};
+use tidings_api::{
+    GivenUpInfo, LostEvents, NewTopic, Overrun, TopicChangeInfo, TopicInfo, TopicSettings,
+};
 use tidings_config::quantity::{parse_duration, parse_size, show_duration, show_size};
 use tidings_types::name::TopicName;
 use tidings_types::retention::{FOREVER, TopicRetention};
@@ -92,4 +96,10 @@ pub(crate) async fn change(api: Api, call: Call<ChangeTopic>) -> ApiResult<Topic
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveTopic>) -> ApiResult<TopicInfo> {
     ok(&api.admin().remove_topic(&topic(call.path.topic)?, call.query.dry_run).await?)
+}
+
+pub(crate) async fn give_up(api: Api, call: Call<GiveUpEvents>) -> ApiResult<GivenUpInfo> {
+    let name = topic(call.path.topic)?;
+    let lost: LostEvents = api.read_json(call.request).await?;
+    ok(&api.admin().give_up_events(&name, &lost).await?)
 }

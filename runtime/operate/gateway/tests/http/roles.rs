@@ -156,7 +156,7 @@ fn allowed(route: Route) -> &'static str {
         | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
         | ShowCredential | RevokeCredential | SetPermissions | SetExpiry | RotateCredential
         | DrainNode | RemoveNodes | ContinueWithout | MovePartitions | AbortMoves | RetireCell
-        | AdvanceTime => "",
+        | GiveUpEvents | AdvanceTime => "",
     }
 }
 

@@ -5,9 +5,10 @@ use tidings_types::id::NodeId;
 use tidings_types::seam::StepTime;
 
 use super::Replica;
+use crate::archive_repair::ClusterFacts;
 use crate::interface::{DiskTask, Output};
 use crate::repair_answer::ANSWERS_MAX;
-use crate::repair_wire::{self, RepairMessage, RepairReply, Wanted};
+use crate::repair_wire::{self, Answer, RepairMessage, RepairReply, RepairRequest, Wanted};
 
 impl Replica {
     pub(super) fn repair_message(
@@ -22,6 +23,12 @@ impl Replica {
             return;
         }
         match repair_wire::decode(bytes) {
+            Ok(RepairMessage::Request(RepairRequest {
+                id,
+                wanted: Wanted::Events { applied_min, .. },
+            })) if self.state().applied() < applied_min => {
+                send_reply(from, RepairReply { id, answer: Answer::NoCopy }, out);
+            }
             Ok(RepairMessage::Request(request)) if self.n_answers < ANSWERS_MAX => {
                 if let Wanted::Checkpoint { index, at: 0 } = request.wanted {
                     // The peer may have purged its log beyond all checkpoints of this replica.
@@ -43,7 +50,7 @@ impl Replica {
         out: &mut Vec<Output>,
     ) {
         self.n_answers -= 1;
-        out.push(Output::Send { to, bytes: repair_wire::encode(&RepairMessage::Reply(reply)) });
+        send_reply(to, reply, out);
     }
 
     /// Offers a reply to each kind of repair. Only the search that has sent the request takes it.
@@ -52,9 +59,19 @@ impl Replica {
         from: NodeId,
         reply: &RepairReply,
         now: StepTime,
-        _out: &mut Vec<Output>,
+        out: &mut Vec<Output>,
     ) {
         self.row_repair.replied(now.mono, from, reply);
+        self.archive_repair.replied(now.mono, from, reply);
+        self.repair_archive(now, out);
+    }
+
+    /// Takes the next step of the repair of events.
+    pub(super) fn repair_archive(&mut self, now: StepTime, out: &mut Vec<Output>) {
+        let peers = self.repair_peers();
+        let cluster =
+            ClusterFacts { state: self.applier.state(), peers: &peers, is_leader: self.is_leader };
+        self.archive_repair.advance(now.mono, cluster, out);
     }
 
     /// Takes the next step of a running repair of the store.
@@ -69,4 +86,8 @@ impl Replica {
     pub(super) fn repair_peers(&self) -> Vec<NodeId> {
         self.members().into_keys().filter(|&node| node != self.node).collect()
     }
+}
+
+fn send_reply(to: NodeId, reply: RepairReply, out: &mut Vec<Output>) {
+    out.push(Output::Send { to, bytes: repair_wire::encode(&RepairMessage::Reply(reply)) });
 }

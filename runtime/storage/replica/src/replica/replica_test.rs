@@ -33,6 +33,8 @@ use crate::snapshot_wire;
 use crate::status::Role;
 use crate::wire::{self, Lineage};
 
+mod archive_repair_test;
+
 mod commit_notice_test;
 
 mod faults_test;

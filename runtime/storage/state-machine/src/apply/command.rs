@@ -274,6 +274,11 @@ fn execute(
         Command::DiscardAsks { group, read_at, discards } => {
             state.discard_asks(group, read_at, discards, effects)
         }
+        Command::GiveUpEvents { topic, offsets } => {
+            state.topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
+            state.losses.give_up(topic, offsets);
+            Ok(CommandReply::Done)
+        }
         Command::Checkpoint => {
             effects.push(Effect::Checkpoint);
             Ok(CommandReply::Done)

@@ -3,6 +3,9 @@
 //! A command that names single events, such as a discard of dead letters, loses nothing that its caller has not
 //! chosen. Nor does the end of an instance: its broadcast groups have served only that process.
 
+use std::ops::Range;
+use std::sync::Arc;
+
 use tidings_types::cron::ScheduleChange;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
@@ -49,10 +52,26 @@ pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
         Command::ChangeCron(ScheduleChange::Remove { ref name }) => {
             Vec::from_iter(last_tick(state, name))
         }
+        Command::GiveUpEvents { topic, ref offsets } => state.losses_within(topic, offsets),
         _ => Vec::new(),
     };
     losses.retain(|loss| loss.n_events > 0);
     losses
+}
+
+impl StateMachine {
+    /// The unsettled events that each group loses if these offsets are given up. The ranges must not overlap.
+    pub fn losses_within(&self, topic: TopicId, offsets: &[Range<Offset>]) -> Vec<Loss> {
+        let of_group = |group: &Arc<Group>| {
+            let below =
+                |end| unsettled(self, group, TopicOffset::new(topic, end), LossCause::Damaged);
+            let n_below = |end| below(end).map_or(0, |loss| loss.n_events);
+            let n_within =
+                offsets.iter().map(|it| n_below(it.end).saturating_sub(n_below(it.start)));
+            Some(Loss { n_events: n_within.sum(), ..below(Offset::ZERO)? })
+        };
+        self.groups.values().filter_map(of_group).filter(|loss| loss.n_events > 0).collect()
+    }
 }
 
 /// The type that forgotten filters have in common, or else their topic.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
+use tidings::api::error_codes::LOG_UNREADABLE;
 use tidings::api::routes::{
     ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState,
 };
@@ -34,7 +35,7 @@ use tokio::runtime::Runtime;
 use crate::command::backup_text::{backups_in, failure, summary_text, with_bar};
 use crate::command::restore;
 
-/// The time for which a request is repeated, so that a backup outlasts an election or the restart of a node.
+/// The time for which a request is repeated, so that a backup outlasts an election, a repair or the restart of a node.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -284,7 +285,10 @@ fn is_passing(error: &ClientError) -> bool {
         ClientError::Unreachable { .. }
         | ClientError::TimedOut { .. }
         | ClientError::Lost { .. } => true,
-        ClientError::Refused(problem) => matches!(problem.status, 429 | 503 | 504),
+        ClientError::Refused(problem) => {
+            // A node that cannot read its files is repairing them.
+            matches!(problem.status, 429 | 503 | 504) || problem.code == LOG_UNREADABLE.code
+        }
         ClientError::NotUnderstood { .. } => false,
     }
 }

@@ -1,4 +1,4 @@
-//! `tidings topic`: list, show, create, change and remove topics.
+//! `tidings topic`: list, show, create, change and remove topics, and give up their lost events.
 
 use clap::{ArgGroup, Subcommand};
 use tidings::api::routes::{ChangeTopic, CreateTopic, ListTopics, RemoveTopic, ShowTopic};
@@ -9,6 +9,8 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun, removed};
 use tidings_config::quantity::{show_rounded_size, show_size};
+
+use crate::command::topic_give_up;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -53,6 +55,7 @@ pub(crate) enum Command {
         #[arg(long)]
         dry_run: bool,
     },
+    GiveUp(topic_give_up::Args),
 }
 
 const HEADER: [&str; 8] =
@@ -103,6 +106,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             })?;
             output.next(&["tidings topic ls"]);
         }
+        Command::GiveUp(args) => topic_give_up::run(context, args).await?,
     }
     Ok(())
 }

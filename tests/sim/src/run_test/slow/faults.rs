@@ -1,6 +1,9 @@
 //! Tests of named faults under load. The checker verifies all invariants after each run.
 
+use std::time::Duration;
+
 use tidings_core::declaration::{Limit, Period, Rate};
+use tidings_types::retention::Retention;
 
 use crate::fault::{Cut, Fault, FaultTarget};
 use crate::net::Noise;
@@ -236,6 +239,21 @@ fn flipped_bit_loses_nothing() {
     let faults = [(2 * SECOND, Fault::FlipAfterAck), (7 * SECOND, Fault::FlipAfterAck)];
     let stats = run_faults(3, unchanged, &faults);
     assert!(stats.flips >= 6 && stats.tail_cuts >= 2, "{stats:?}");
+}
+
+/// Every node loses archive files, and all restart, so that each must find its damage and the good copies.
+#[test]
+#[ignore = "slow"]
+fn damaged_archives_heal() {
+    let damage = (3..9).map(|n| (n * SECOND, Fault::DamageArchive(FaultTarget::All)));
+    let faults: Vec<_> =
+        damage.chain([(9 * SECOND, Fault::Power(FaultTarget::All, SECOND))]).collect();
+    let archives_soon = |plan: Plan| {
+        let retention = Retention { archive_after: Duration::from_secs(1), ..Retention::FOREVER };
+        Plan { retention, ..plan }
+    };
+    let stats = run_faults(3, archives_soon, &faults);
+    assert!(stats.damaged_archive_files >= 12, "{stats:?}");
 }
 
 /// Two of three disks are restored. Events may be lost, but then the third node must halt.

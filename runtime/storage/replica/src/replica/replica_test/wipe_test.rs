@@ -9,7 +9,7 @@ use super::*;
 const SECRET: &str = "the address of a customer";
 const MINUTE: u64 = 60_000 * MS;
 
-fn event(key: &str, payload: &str) -> Proposal {
+pub(super) fn event(key: &str, payload: &str) -> Proposal {
     let mut records = RecordsBuilder::with_capacity(0);
     let key = key.as_bytes();
     let payload = payload.as_bytes();
@@ -18,13 +18,13 @@ fn event(key: &str, payload: &str) -> Proposal {
     Proposal { token: Token::new(1), kind: SectionKind::Records, body, may_wait: false }
 }
 
-fn propose(world: &mut World, proposal: Proposal) {
+pub(super) fn propose(world: &mut World, proposal: Proposal) {
     world.step(world.leader().unwrap(), Input::Propose(vec![proposal]));
     world.run_for(40 * MS);
 }
 
 /// The archive and the log each have the secret, followed by an event of another key.
-fn world_with_secret(voters: &[u32]) -> World {
+pub(super) fn world_with_secret(voters: &[u32]) -> World {
     let mut world = World::new(1, voters.len() as u32, voters);
     world.run_for(2_000 * MS);
     propose(&mut world, create_topic(Token::new(1)));
@@ -38,7 +38,7 @@ fn world_with_secret(voters: &[u32]) -> World {
     world
 }
 
-fn erase(world: &mut World, is_urgent: bool) {
+pub(super) fn erase(world: &mut World, is_urgent: bool) {
     let scope = ErasureScope { keys: [KeyDigest::of(b"ada")].into(), topics: None };
     let through = world.replica(world.leader().unwrap()).state().applied();
     propose(
@@ -50,11 +50,11 @@ fn erase(world: &mut World, is_urgent: bool) {
     );
 }
 
-fn n_pending(world: &World) -> usize {
+pub(super) fn n_pending(world: &World) -> usize {
     world.replica(world.leader().unwrap()).state().erasures().len()
 }
 
-fn offsets(world: &World, idx: usize) -> Vec<u64> {
+pub(super) fn offsets(world: &World, idx: usize) -> Vec<u64> {
     let all = Offset::ZERO..Offset::new(9);
     let file = world.replica(idx).reader().export(TOPIC, all, usize::MAX).unwrap();
     let (_, blocks) = ArchiveFile::parse(file.bytes().clone()).unwrap();
@@ -62,7 +62,7 @@ fn offsets(world: &World, idx: usize) -> Vec<u64> {
 }
 
 /// Whether the node has the secret after a power failure.
-fn has_secret(world: &World, idx: usize) -> bool {
+pub(super) fn has_secret(world: &World, idx: usize) -> bool {
     let disk = world.nodes[idx].disk.durable_copy();
     let files = |dir: &str| -> Vec<_> {
         let read = |name| disk.bytes(&format!("{dir}/{name}")).unwrap();
