@@ -51,6 +51,7 @@ mod instances;
 mod key_commands;
 mod languages;
 mod launcher;
+mod log_repair;
 mod lone_node;
 mod membership;
 mod monitoring;

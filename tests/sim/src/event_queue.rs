@@ -31,6 +31,13 @@ pub(crate) enum SimEvent {
         bytes: Bytes,
     },
     Start(usize),
+    /// Time passes for the repair that this start of a node waits for.
+    RepairTick {
+        node: usize,
+        start: u32,
+    },
+    /// A damaged node checks all its files.
+    Scrub(usize),
     /// The suspension of a node ends.
     Resume(usize),
     /// A publisher calls a node.

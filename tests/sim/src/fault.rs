@@ -4,6 +4,8 @@ use crate::rng::SimRng;
 
 const MS: u64 = 1_000;
 const SECOND: u64 = 1_000 * MS;
+/// The share of clusters whose disks rot.
+const ROT_PERCENT: u64 = 25;
 
 /// Which nodes a fault hits. The nodes are chosen when the fault happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +88,9 @@ pub(crate) enum Fault {
     FlipAfterAck,
     /// Damages, cuts or loses an archive file of each target, in different topics.
     DamageArchive(FaultTarget),
+    /// Damages the files of all nodes, in different data. This share of the nodes, in percent, loses its power before
+    /// that, and restarts within this time.
+    Rot(u64, u64),
     /// Revokes the credential of one machine of instances, and creates it again after this time.
     Revoke(u64),
     /// Takes a group out of the permissions of one machine of instances, for this time.
@@ -147,6 +152,11 @@ pub(crate) fn schedule(
     if n_stores == 3 && rng.percent(15) {
         faults.push((rng.between(3 * SECOND, load_us - 5 * SECOND), Fault::FlipAfterAck));
     }
+    if n_stores > 1 && rng.percent(ROT_PERCENT) {
+        let stopped_percent = rng.pick(&[0, 50, 100, 100]).unwrap_or_default();
+        let rot = Fault::Rot(stopped_percent, rng.between(50 * MS, 2 * SECOND));
+        faults.push((rng.between(3 * SECOND, load_us - SECOND), rot));
+    }
     if n_stores == 1 && rng.percent(20) {
         faults.push((rng.between(SECOND, load_us / 2), Fault::Grow));
     }
@@ -200,6 +210,7 @@ pub(crate) fn with_majority_rollback(
             Fault::Flip(..)
                 | Fault::FlipAfterAck
                 | Fault::DamageArchive(_)
+                | Fault::Rot(..)
                 | Fault::Replace(_)
                 | Fault::Grow
                 | Fault::Shrink(_)

@@ -8,7 +8,7 @@ use tidings_core::error::BatchResult;
 use tidings_core::producer::OpenBatches;
 use tidings_log::{Reader, WriteJob, Writer};
 use tidings_node_core::{NodeInput, NodeProcess, Task};
-use tidings_replica::Replica;
+use tidings_replica::{Replica, StartRepair};
 use tidings_types::id::{GroupId, InstanceNonce, NodeId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::offset::{LogIndex, TopicOffset};
@@ -42,6 +42,10 @@ pub(crate) struct Node {
     pub(crate) is_rolled_back: bool,
     /// Whether a bit of the disk was flipped, and the replica has not made up for it yet.
     pub(crate) is_flipped: bool,
+    /// Whether the disk has rotted, and the node has not healed yet.
+    pub(crate) is_rotten: bool,
+    /// The repair for which its start waits.
+    pub(crate) repair: Option<StartRepair>,
     /// Whether a bit is to be flipped after its next write of events.
     pub(crate) awaits_flip: bool,
     /// Entry and hash of the batches that the replica knows to be committed, by their first event.
@@ -76,6 +80,8 @@ impl Node {
             copy: None,
             is_rolled_back: false,
             is_flipped: false,
+            is_rotten: false,
+            repair: None,
             awaits_flip: false,
             batches: BTreeMap::new(),
             running: None,

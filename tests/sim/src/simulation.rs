@@ -44,6 +44,8 @@ mod notes;
 
 mod publish;
 
+mod rot;
+
 mod scheduled;
 
 mod scheduling;
@@ -53,6 +55,8 @@ mod services;
 mod slow_disks;
 
 mod standstill;
+
+mod start_repair;
 
 mod stateful;
 
@@ -64,6 +68,7 @@ use std::time::Duration;
 use tidings_checker::history::HistoryEvent;
 use tidings_core::{Input, Message};
 use tidings_node_core::NodeInput;
+use tidings_replica::StartInput;
 use tidings_types::id::{GroupId, NodeId, ProcessId, TopicId};
 use tidings_types::offset::LogIndex;
 use tidings_types::seam::StepTime;
@@ -288,6 +293,11 @@ impl Simulation {
                     self.process_event(node, process_event);
                 }
             }
+            SimEvent::Arrives { node, from, bytes } if self.node(node).repair.is_some() => {
+                self.step_repair(node, StartInput::Message { from, bytes });
+            }
+            SimEvent::RepairTick { node, start } => self.tick_repair(node, start),
+            SimEvent::Scrub(node) => self.scrub(node),
             SimEvent::Arrives { node, from, bytes } => {
                 self.process_event(node, ProcessEvent::Raft { from, bytes });
             }

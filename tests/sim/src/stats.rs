@@ -174,6 +174,12 @@ counts! {
     flips,
     /// Archive files that were damaged, cut or lost.
     damaged_archive_files,
+    /// Places at which disks have rotted.
+    harms,
+    /// Repairs before a start.
+    start_repairs,
+    /// Nodes that have healed after their disks have rotted.
+    healed,
     /// Disks that were replaced by an old copy.
     rollbacks,
     /// Runs that ended without a leader, and with a true explanation of that.

@@ -11,6 +11,7 @@
 //! where it was spawned. A node stops in the order of the event path: HTTP intake, delivery, services,
 //! replica, links, log.
 
+mod start_repair;
 pub(crate) mod wiring;
 
 use std::collections::BTreeMap;
@@ -36,10 +37,13 @@ use tidings_actors::time::skipping_clock::SkippingClock;
 use tidings_link::cluster::certs::cluster_id;
 use tidings_link::cluster::{Carrier, LinkError, LinkOptions, Links};
 use tidings_log::{
-    Disk, Identity, LogOptions, OpenError, OpenedLog, RealDisk, WriterHandle, WriterThread,
+    DamagedPart, Disk, Identity, LogOptions, OpenError, OpenedLog, RealDisk, WriterHandle,
+    WriterThread,
 };
 use tidings_node_core::NodeInput;
-use tidings_replica::{RecoveredLog, Replica as ReplicaCore, ReplicaOptions, TimeoutProfile};
+use tidings_replica::{
+    RecoveredLog, Replica as ReplicaCore, ReplicaOptions, StartFailure, StartRepair, TimeoutProfile,
+};
 use tidings_resources::descriptors;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{CellConflict, CellSettings};
@@ -54,6 +58,7 @@ use tidings_types::retention::Retention;
 use tidings_types::seam::{Clock, StepTime};
 use tidings_types::version::ClusterVersion;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -61,6 +66,7 @@ use tracing::{info, warn};
 use crate::handle::NodeHandle;
 use crate::handle::parts::ServerParts;
 use crate::instances::port;
+use crate::lifecycle::start_repair::{RepairDriver, RepairError};
 use crate::lifecycle::wiring::{NodeSetup, OpenReplica, wait_for_leaving, wire};
 use crate::machine::store_sizes::StoreSizes;
 use crate::machine::threads::NodeThreads;
@@ -72,6 +78,8 @@ use crate::storage::scrub::{Files, scrub};
 
 /// How long a node that stops waits for its last writes.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
+/// The repairs after which a start gives up. Each one ends one kind of damage, unless the disk keeps failing.
+const START_REPAIRS_MAX: usize = 8;
 
 /// Options of a node.
 #[derive(Clone, Debug)]
@@ -111,6 +119,8 @@ pub struct NodeOptions {
     pub scrub_interval: Duration,
     /// Is told of the activity of the node.
     pub observer: Arc<dyn Observer>,
+    /// Is told why [`start`] waits, while the node needs its peers to repair its files.
+    pub start_problem: watch::Sender<Option<String>>,
 }
 
 /// How a node finds and recognises the other nodes.
@@ -167,6 +177,7 @@ impl NodeOptions {
             wipe_within: WIPE_WITHIN,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             observer: Arc::new(()),
+            start_problem: watch::Sender::new(None),
         }
     }
 }
@@ -248,7 +259,7 @@ pub struct RunningNode {
 
 /// Starts a node. Its services run on the caller's runtime.
 ///
-/// Returns once the log is recovered and the actors run. Services then join their groups in the
+/// Returns once the log is recovered and the actors run. If the log has holes, that waits for peers with good copies. Services then join their groups in the
 /// background; the [report](crate::handle::reports::Reports::node) of the node shows their state.
 ///
 /// # Errors
@@ -269,12 +280,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     descriptors::fill_reserves();
     let threads = NodeThreads::start(options.cluster.is_some());
     let threads = threads.map_err(|error| system("starting the node's threads", &error))?;
-    let opened = threads.core().spawn_blocking({
-        let options = options.clone();
-        let clock = Arc::clone(&clock);
-        move || open(&options, &*clock)
-    });
-    let opened = opened.await.map_err(|error| system("opening the log", &error))??;
+    let opened = open_or_repair(&options, &clock, &threads).await?;
     let OpenedNode { identity, disk, replica, outputs, writer, seed, running, poison_events } =
         opened;
     check_topic_store(&options, replica.state())?;
@@ -330,6 +336,94 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         threads.core().spawn(port::accept(listener, handle.port())).abort_handle()
     });
     Ok(RunningNode { handle, actors, writer, links, port, drain_timeout, threads })
+}
+
+/// Opens the data directory, and repairs it first if it is refused for damage.
+async fn open_or_repair(
+    options: &NodeOptions,
+    clock: &Arc<dyn Clock>,
+    threads: &NodeThreads,
+) -> Result<OpenedNode, StartError> {
+    let directory = {
+        let options = options.clone();
+        on_disk(threads, move || Directory::lock(&options)).await??
+    };
+    let mut repaired = Vec::new();
+    let mut n_repairs = 0;
+    loop {
+        let opened = on_disk(threads, {
+            let options = options.clone();
+            let directory = directory.clone();
+            let clock = Arc::clone(clock);
+            move || open(&options, directory, &*clock)
+        });
+        let failure = match opened.await? {
+            Ok(opened) => {
+                let reader = opened.replica.reader();
+                repaired
+                    .into_iter()
+                    .for_each(|part| reader.repairs().finish(part, clock.wall_ms()));
+                return Ok(opened);
+            }
+            Err(StartError::Open(error)) if n_repairs < START_REPAIRS_MAX => error.into(),
+            Err(StartError::Replica(error)) if n_repairs < START_REPAIRS_MAX => error.into(),
+            Err(error) => return Err(error),
+        };
+        n_repairs += 1;
+        repaired.extend(repair(options, directory.clone(), failure, clock, threads).await?);
+    }
+}
+
+/// Repairs a directory, and returns the parts that were damaged. Fails with `failure` if no repair can help.
+async fn repair(
+    options: &NodeOptions,
+    directory: Directory,
+    failure: StartFailure,
+    clock: &Arc<dyn Clock>,
+    threads: &NodeThreads,
+) -> Result<Vec<DamagedPart>, StartError> {
+    let Directory { disk, log_options, .. } = directory;
+    let seed = getrandom::u64().map_err(|error| system("reading randomness", &error))?;
+    let identity = {
+        let disk = Arc::clone(&disk);
+        on_disk(threads, move || Identity::read(&*disk)).await?
+    };
+    let Ok(Some(identity)) = identity else { return Err(failure.into()) };
+    let links = match link_options(options, identity, options.version_max) {
+        Some(link_options) => match on_links(threads, Links::bind(link_options)).await? {
+            Ok(links) => Some(links).filter(|links| !links.links().is_empty()),
+            Err(error) => {
+                warn!(%error, "cannot connect to the nodes that could repair this directory");
+                return Err(failure.into());
+            }
+        },
+        None => None,
+    };
+    let is_alone = links.is_none();
+    let begin = move || {
+        let repair = StartRepair::begin(disk, log_options, &failure, is_alone, seed)?;
+        repair.inspect(|_| warn!(%failure, "repairing the data directory")).ok_or(failure)
+    };
+    let driver = RepairDriver {
+        repair: on_disk(threads, begin).await??,
+        links,
+        clock: Arc::clone(clock),
+        core: threads.core().clone(),
+        problem: options.start_problem.clone(),
+    };
+    on_links(threads, driver.run()).await?.map_err(|error| match error {
+        RepairError::Directory(failure) => failure.into(),
+        RepairError::Link(error) => error.into(),
+        RepairError::Aborted(reason) => StartError::System { what: "repairing the files", reason },
+    })
+}
+
+/// Runs a call that waits for the disk on the blocking pool.
+async fn on_disk<T: Send + 'static>(
+    threads: &NodeThreads,
+    call: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, StartError> {
+    threads.core().spawn_blocking(call).await.map_err(|error| system("opening the log", &error))
 }
 
 /// Begins to record the cell of this node in the log. The command is on its way before a service can have created a
@@ -435,6 +529,15 @@ const fn timeouts(is_relaxed: bool) -> TimeoutProfile {
     if is_relaxed { TimeoutProfile::Relaxed } else { TimeoutProfile::Normal }
 }
 
+impl From<StartFailure> for StartError {
+    fn from(failure: StartFailure) -> Self {
+        match failure {
+            StartFailure::Log(error) => Self::Open(error),
+            StartFailure::Replica(error) => Self::Replica(error),
+        }
+    }
+}
+
 impl StartError {
     /// Whether the data is intact, and only needs another release.
     pub const fn is_of_other_version(&self) -> bool {
@@ -537,18 +640,39 @@ struct OpenedNode {
     poison_events: Vec<PoisonEvent>,
 }
 
-fn open(options: &NodeOptions, clock: &dyn Clock) -> Result<OpenedNode, StartError> {
-    let seed = getrandom::u64().map_err(|error| system("reading randomness", &error))?;
-    let certs = options.cluster.as_ref().map(|cluster| cluster_id(&cluster.certs));
-    let expect_cluster = certs.transpose().map_err(LinkError::from)?;
-    let mut cluster = [0; 16];
-    getrandom::fill(&mut cluster).map_err(|error| system("reading randomness", &error))?;
-    let cluster = expect_cluster.unwrap_or(ClusterId::new(cluster));
-    let fresh = Identity { cluster, node: options.node, incarnation: Incarnation::default() };
+/// A data directory that this process has locked, and the settings with which its log is opened.
+#[derive(Clone)]
+struct Directory {
+    disk: Arc<dyn Disk>,
+    log_options: LogOptions,
+    /// The identity that the directory gets if it is new.
+    fresh: Identity,
+}
 
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(&options.data)?);
-    let log_options =
-        LogOptions { expect_cluster, first_voters: first_voters(options), ..LogOptions::default() };
+impl Directory {
+    fn lock(options: &NodeOptions) -> Result<Self, StartError> {
+        let certs = options.cluster.as_ref().map(|cluster| cluster_id(&cluster.certs));
+        let expect_cluster = certs.transpose().map_err(LinkError::from)?;
+        let mut cluster = [0; 16];
+        getrandom::fill(&mut cluster).map_err(|error| system("reading randomness", &error))?;
+        let cluster = expect_cluster.unwrap_or(ClusterId::new(cluster));
+        let fresh = Identity { cluster, node: options.node, incarnation: Incarnation::default() };
+        let log_options = LogOptions {
+            expect_cluster,
+            first_voters: first_voters(options),
+            ..LogOptions::default()
+        };
+        Ok(Self { disk: Arc::new(RealDisk::open(&options.data)?), log_options, fresh })
+    }
+}
+
+fn open(
+    options: &NodeOptions,
+    directory: Directory,
+    clock: &dyn Clock,
+) -> Result<OpenedNode, StartError> {
+    let seed = getrandom::u64().map_err(|error| system("reading randomness", &error))?;
+    let Directory { disk, log_options, fresh } = directory;
     let opened = tidings_log::open(Arc::clone(&disk), log_options, fresh)?;
     let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } = opened;
 

@@ -54,6 +54,7 @@ pub(crate) struct Peers {
     /// Answers the questions of the admins of other nodes.
     pub(crate) admin: OnceLock<RequestHandler>,
     halted: Mutex<BTreeMap<NodeId, String>>,
+    repairing: Mutex<BTreeMap<NodeId, String>>,
     clock: Arc<dyn Clock>,
 }
 
@@ -69,13 +70,27 @@ impl Peers {
             http: OnceLock::new(),
             admin: OnceLock::new(),
             halted: Mutex::default(),
+            repairing: Mutex::default(),
             clock,
         }
     }
 
-    /// The state of the links to all known nodes.
+    /// The state of the links to all known nodes. A node that waits for a repair counts as down, with its reason.
     pub(crate) fn links(&self) -> Vec<LinkInfo> {
-        self.carrier.as_ref().map(|carrier| carrier.links()).unwrap_or_default()
+        let mut links = self.carrier.as_ref().map(|carrier| carrier.links()).unwrap_or_default();
+        let repairing = self.lock_repairing();
+        for link in &mut links {
+            if let Some(reason) = repairing.get(&link.peer) {
+                link.is_up = false;
+                link.last_error = Some(reason.clone());
+            }
+        }
+        links
+    }
+
+    /// The linked nodes that have said that they wait for a repair, with their reasons.
+    pub(crate) fn lock_repairing(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
+        self.repairing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The nodes that have said that they halt, with their reasons.

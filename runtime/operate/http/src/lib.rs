@@ -30,3 +30,5 @@ mod tls;
 pub mod server;
 
 pub mod instance;
+
+pub mod waiting;

@@ -55,17 +55,22 @@ pub(crate) struct Http {
     stop: oneshot::Sender<()>,
 }
 
+/// Where and how the process listens.
+pub(crate) fn server_options(config: &Config) -> ServerOptions {
+    let certificate = config.http.tls_cert.clone();
+    let key = config.http.tls_key.clone();
+    ServerOptions {
+        listen: config.http_address(),
+        tls: config.http.has_tls().then_some(TlsFiles { certificate, key }),
+        routes_listen: config.http.routes_listen,
+        drain_timeout: config.node.drain_timeout,
+    }
+}
+
 impl Http {
     /// Serves the own routes of a process, and the routes of its services.
     pub(crate) fn start(config: &Config, process: &dyn Process, routes: Routes) -> Result<Self> {
-        let certificate = config.http.tls_cert.clone();
-        let key = config.http.tls_key.clone();
-        let options = ServerOptions {
-            listen: config.http_address(),
-            tls: config.http.has_tls().then_some(TlsFiles { certificate, key }),
-            routes_listen: config.http.routes_listen,
-            drain_timeout: config.node.drain_timeout,
-        };
+        let options = server_options(config);
         let (stop, stopped) = oneshot::channel();
         // Dropping the sender also stops the server.
         let shutdown = Box::pin(async move { drop(stopped.await) });

@@ -1,7 +1,7 @@
 //! Builder for a node, and the running node.
 
 use std::fmt;
-use std::future::ready;
+use std::future::{pending, ready};
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -232,10 +232,15 @@ impl Node {
         }
         let data = self.data_dir();
         let is_instance = self.config.is_instance();
+        let mut start_problem = self.server.start_problem.subscribe();
+        // An instance can wait long for a node, and a node for a repair. Neither has anything to finish yet.
+        let interrupted = async {
+            let is_waiting = is_instance || start_problem.changed().await.is_ok();
+            if is_waiting { signal.wait().await } else { pending().await }
+        };
         let started = tokio::select! {
             started = self.start() => started,
-            // An instance can wait long for a node, and has nothing to finish yet.
-            () = signal.wait(), if is_instance => return Ok(()),
+            () = interrupted => return Ok(()),
         };
         let running = started.inspect_err(|error| {
             if error.contradicts_cluster() {

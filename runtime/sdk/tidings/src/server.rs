@@ -11,17 +11,22 @@ use tidings_admin::{Admin, Recorder};
 use tidings_api::CheckInfo;
 use tidings_config::config::{Config, RetentionConfig, Secret, TimeoutProfile};
 use tidings_http::server::{BindError, RunningServer, ServerOptions};
+use tidings_http::waiting;
 use tidings_node::lifecycle::{ClusterOptions, NodeOptions, RunningNode, start};
 use tidings_types::retention::Retention;
 use tidings_types::version::ClusterVersion;
+use tokio::sync::{oneshot, watch};
 
 use crate::error::{Error, Result};
+use crate::http::server_options;
 use crate::process::Process;
 
 /// The node that a program starts unless it is an instance.
 #[derive(Default)]
 pub(crate) struct Server {
     pub(crate) extensions: Vec<Extension>,
+    /// Why the start waits for a repair, once it does.
+    pub(crate) start_problem: watch::Sender<Option<String>>,
 }
 
 /// Changes the options with which the node starts.
@@ -72,15 +77,33 @@ impl Server {
             wipe_within,
             scrub_interval: config.node.scrub_interval,
             observer: Arc::<Recorder>::clone(&recorder),
+            start_problem: self.start_problem.clone(),
             ..NodeOptions::new(&config.node.data_dir)
         };
         for extension in self.extensions {
             extension(&mut options)?;
         }
-        let node = start(options).await?;
+        let node = start_and_explain(options, config).await?;
         let admin = Admin::start(&node.handle, recorder);
         Ok(Box::new(EmbeddedNode { node, admin, token: config.http.token.clone() }))
     }
+}
+
+/// Starts the node. While it waits for a repair, its HTTP port says why.
+async fn start_and_explain(options: NodeOptions, config: &Config) -> Result<RunningNode> {
+    let mut problem = options.start_problem.subscribe();
+    let mut starting = start(options);
+    tokio::select! {
+        started = &mut starting => return Ok(started?),
+        Ok(()) = problem.changed() => {}
+    }
+    let (stop, stopped) = oneshot::channel::<()>();
+    let shutdown = Box::pin(async move { drop(stopped.await) });
+    let server = waiting::serve(&server_options(config), problem, shutdown)?;
+    let started = starting.await;
+    drop(stop);
+    server.ended().await;
+    Ok(started?)
 }
 
 impl Process for EmbeddedNode {

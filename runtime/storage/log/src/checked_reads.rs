@@ -242,8 +242,9 @@ impl Reader {
         })
     }
 
-    /// Notes which events need a repair after a read has failed, if any do.
+    /// Notes which events and which parts of the log need a repair after a read has failed, if any do.
     fn suspect(&self, read: Read, error: &ReadError) {
+        self.note_log_damage(error);
         let mut events = self.shared.events();
         let suspect = match (read, error) {
             (_, &ReadError::DamagedArchive { name, .. }) => Suspect::File(name),

@@ -209,6 +209,7 @@ pub(crate) fn is_damage(error: &ReadError) -> bool {
     match error {
         ReadError::Damaged { .. }
         | ReadError::DamagedIndex { .. }
+        | ReadError::Unreadable { .. }
         | ReadError::DamagedCheckpoint { .. }
         | ReadError::DamagedArchive { .. }
         | ReadError::DamagedStore { .. }

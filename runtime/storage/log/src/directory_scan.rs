@@ -12,6 +12,8 @@
 //!   other log, gap, truncated file or bad header          refuse to start
 //! ```
 //!
+//! A log that is refused for damage needs a [`Survey`](crate::survey::Survey), and then a repair.
+//!
 //! Data after the newest durable mark may only be in the page cache. Recovery must write it again
 //! before it counts as durable. A damaged last batch looks like a torn write, so every truncation is
 //! recorded as a [`TailCut`](crate::identity::TailCut).
@@ -33,6 +35,7 @@ use crate::page_file::STORE_DIR;
 use crate::segment::{self, HeaderRead, Segment};
 use crate::segment_entries::{SegmentEntries, add_frame};
 use crate::segment_head::SegmentHead;
+use crate::segment_swap;
 
 /// Size of the first read if only the Head of a segment is needed.
 const HEAD_STEP_BYTES: usize = 16 << 10;
@@ -106,6 +109,7 @@ pub(crate) fn frames(disk: &dyn Disk, segment: Segment) -> Result<Frames, OpenEr
 
 pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
     let identity = IdentityFile::read(disk)?;
+    segment_swap::check_complete(disk)?;
     let reading = |source| OpenError::Io { what: "listing the segments".to_owned(), source };
     let names = disk.list(segment::DIR).map_err(reading)?;
     let numbers: Vec<u64> = names.iter().filter_map(|name| segment::number_of(name)).collect();
@@ -254,7 +258,7 @@ fn read_segment_space(
     }
 }
 
-fn head_of(frame: &Frame) -> Result<SegmentHead, &'static str> {
+pub(crate) fn head_of(frame: &Frame) -> Result<SegmentHead, &'static str> {
     if frame.header.kind != FrameKind::Head {
         return Err("its first frame is not a Head");
     }

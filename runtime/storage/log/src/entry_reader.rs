@@ -11,7 +11,7 @@ use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::{EntryId, LogIndex};
 
 use crate::entry::Entry;
-use crate::error::ReadError;
+use crate::error::{ReadError, segment_failed};
 use crate::frames::{Frames, SCAN_STEP_BYTES};
 use crate::index_file::{self, IndexHead};
 use crate::reader::Reader;
@@ -19,7 +19,7 @@ use crate::segment::{self, Segment};
 use crate::segment_entries::{EntryLocation, SegmentEntries, SegmentScan};
 
 fn failed(number: u64) -> impl FnOnce(std::io::Error) -> ReadError {
-    move |source| ReadError::Io { what: format!("reading entries of segment {number}"), source }
+    segment_failed("reading entries", number)
 }
 
 impl Reader {
@@ -27,6 +27,16 @@ impl Reader {
     /// entries. Does not block.
     pub fn last_erasure(&self) -> LogIndex {
         self.shared.erasures().last
+    }
+
+    /// The last entry that is durable. Does not block.
+    pub fn last_durable(&self) -> EntryId {
+        *self.shared.last_durable()
+    }
+
+    /// The last entry that is purged. Does not block.
+    pub fn purged(&self) -> LogIndex {
+        self.shared.purged()
     }
 
     /// [`Reader::read_entries`], without noting damage.
@@ -131,7 +141,7 @@ impl Reader {
 
     /// Applies `look` to the entries of a segment without an index file, up to the durable
     /// position.
-    fn scanned<T>(
+    pub(crate) fn scanned<T>(
         &self,
         segment: &Segment,
         look: impl FnOnce(&SegmentEntries) -> T,

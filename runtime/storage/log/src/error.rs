@@ -20,6 +20,10 @@ use crate::archive_name::ArchiveName;
 const REPLACE: &str = "replace this node with one that has a new id. A lone node \
                        needs a backup: `tidings backup restore`";
 
+/// The advice for a log with holes.
+const REPAIR: &str = "a node of a cluster repairs that from its peers when it starts. A lone node \
+                      needs a backup: `tidings backup restore`";
+
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, Error)]
 pub enum OpenError {
@@ -55,16 +59,16 @@ pub enum OpenError {
         "{file} belongs to another cluster or node; move files that were copied into the directory out of it"
     )]
     ForeignFile { file: String },
-    #[error("segment {segment} is damaged at position {position}: {why}; {REPLACE}")]
+    #[error("segment {segment} is damaged at position {position}: {why}; {REPAIR}")]
     Damaged { segment: u64, position: Position, why: &'static str },
-    #[error("segment {segment} is missing or truncated; {REPLACE}")]
+    #[error("segment {segment} is missing or truncated; {REPAIR}")]
     MissingSegment { segment: u64 },
     #[error(
         "the log ends at position {end} in segment {segment}, but was durable up to position \
-         {known} in segment {known_segment}; {REPLACE}"
+         {known} in segment {known_segment}; {REPAIR}"
     )]
     EndLost { segment: u64, end: Position, known_segment: u64, known: Position },
-    #[error("the log ends at index {last}, but {what} refers to index {index}; replace this node")]
+    #[error("the log ends at index {last}, but {what} refers to index {index}; {REPAIR}")]
     LogTooShort { last: LogIndex, what: &'static str, index: LogIndex },
     #[error(
         "entries up to index {purged} were purged, but no intact checkpoint covers them; replace \
@@ -84,6 +88,8 @@ pub enum OpenError {
         "a restore into this directory was interrupted; delete the directory, and restore again"
     )]
     RestoreInterrupted,
+    #[error("a repair of the log was interrupted; start the node, which completes it")]
+    RepairInterrupted,
     #[error("the directory has no log; name the data directory of a node")]
     NoLog,
     #[error("not enough disk space to start: {free} bytes free, {needed} needed; free some space")]
@@ -93,6 +99,20 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// Whether a hole in the log can cause this error. A [`Survey`](crate::survey::Survey) finds out.
+    pub fn may_be_hole(&self) -> bool {
+        match self {
+            Self::Damaged { .. }
+            | Self::MissingSegment { .. }
+            | Self::EndLost { .. }
+            | Self::LogTooShort { .. } => true,
+            Self::Io { source, .. } => {
+                !is_shortage(source) && source.kind() != io::ErrorKind::StorageFull
+            }
+            _ => false,
+        }
+    }
+
     /// Whether the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
@@ -113,6 +133,7 @@ impl OpenError {
             | Self::DamagedFile { .. }
             | Self::MissingFile { .. }
             | Self::RestoreInterrupted
+            | Self::RepairInterrupted
             | Self::NoLog
             | Self::MustBeReplaced { .. } => RetryClass::Never,
         }
@@ -124,8 +145,10 @@ impl OpenError {
 pub enum ReadError {
     #[error("segment {segment} is damaged at position {position}: {why}")]
     Damaged { segment: u64, position: Position, why: &'static str },
-    #[error("the index of segment {segment} is damaged: {why}; it is rebuilt at the next start")]
+    #[error("the index of segment {segment} is damaged: {why}")]
     DamagedIndex { segment: u64, why: &'static str },
+    #[error("{what} of segment {segment} failed: {source}")]
+    Unreadable { segment: u64, what: &'static str, source: io::Error },
     #[error("checkpoint {index} is damaged: {why}")]
     DamagedCheckpoint { index: LogIndex, why: &'static str },
     #[error("archive/*-{name} is damaged: {why}")]
@@ -164,12 +187,18 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
     )
 }
 
-/// Describes a failed operation on a part of a segment.
+/// Describes a failed operation on a part of a segment. Unless the process lacks resources, the segment is damaged.
 pub(crate) fn segment_failed(
     what: &'static str,
     number: u64,
 ) -> impl FnOnce(io::Error) -> ReadError {
-    move |source| ReadError::Io { what: format!("{what} of segment {number}"), source }
+    move |source| {
+        if is_shortage(&source) {
+            ReadError::Io { what: format!("{what} of segment {number}"), source }
+        } else {
+            ReadError::Unreadable { segment: number, what, source }
+        }
+    }
 }
 
 impl ReadError {
@@ -184,7 +213,7 @@ impl ReadError {
             | Self::WrongFile { .. }
             | Self::Missing { .. } => RetryClass::Never,
             Self::Purged { .. } => RetryClass::AfterRefresh,
-            Self::Io { .. } => RetryClass::SameRequest,
+            Self::Io { .. } | Self::Unreadable { .. } => RetryClass::SameRequest,
         }
     }
 }

@@ -177,6 +177,15 @@ impl EventIndex {
         }
     }
 
+    /// The index file of a segment was built again. It can lack the events of purged entries.
+    pub(crate) fn index_file_replaced(&mut self, segment: Segment, topics: &[TopicRange]) {
+        if self.segments.contains_key(&segment.first) {
+            self.runs.values_mut().for_each(|runs| runs.retain(|run| run.number != segment.number));
+            self.runs.retain(|_, runs| !runs.is_empty());
+            self.add_indexed(segment, topics);
+        }
+    }
+
     /// Removes segments below this number.
     pub(crate) fn drop_before(&mut self, number: u64) {
         self.segments.retain(|_, segment| segment.number >= number);

@@ -192,13 +192,13 @@ fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
             }
             Err(error) => {
                 n_failed += 1;
-                assert!(matches!(error, ReadError::Io { .. }), "{error}");
+                assert!(matches!(error, ReadError::Unreadable { .. }), "{error}");
             }
         }
     }
     assert!(n_failed > 10 && n_read > 1000, "{n_failed} failed, {n_read} read");
     let of_peer = (1..=600).map(|number| reader.read_entries(index(number), 1));
-    let n_failed = of_peer.filter(|read| matches!(read, Err(ReadError::Io { .. }))).count();
+    let n_failed = of_peer.filter(|read| matches!(read, Err(ReadError::Unreadable { .. }))).count();
     assert!(n_failed > 0);
     // A start that needs the segment must fail, and succeed once it is readable.
     assert!(matches!(start(&disk), Err(OpenError::Io { .. })));

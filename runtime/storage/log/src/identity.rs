@@ -3,7 +3,7 @@
 //! ```text
 //!    0 magic u32      4 crc32c u32 over the rest     8 version u32   12 node u32
 //!   16 cluster 16 B  32 incarnation u64             40 segment u64   48 durable position u64
-//!   56 tail cut: incarnation u64 (0 if there was none) · last kept index u64 · is pending u32
+//!   56 tail cut: incarnation u64 (0 if there was none) · last kept index u64 · is pending u16 · needs a peer u16
 //!   76 first voters: n u32 · node u32 (n times)
 //! ```
 //!
@@ -76,6 +76,9 @@ pub struct TailCut {
     /// Whether the replica has yet to recover from the cut; see
     /// [`Log::tail_recovered`](crate::log::Log::tail_recovered).
     pub is_pending: bool,
+    /// Whether more than the last batch is gone. The rest of the log may then be from before the cluster grew, so the
+    /// replica must hear from a peer even if it seems to be the only voter.
+    pub needs_peer: bool,
 }
 
 /// Contents of the file.
@@ -90,6 +93,11 @@ pub(crate) struct IdentityFile {
 }
 
 impl IdentityFile {
+    /// Whether a pending cut [needs a peer](TailCut::needs_peer).
+    pub(crate) fn needs_peer(&self) -> bool {
+        self.tail_cut.is_some_and(|cut| cut.is_pending && cut.needs_peer)
+    }
+
     fn encode(&self) -> Vec<u8> {
         let Self { version, identity, known, tail_cut, first_voters } = self;
         let mut bytes = Vec::new();
@@ -101,7 +109,8 @@ impl IdentityFile {
         bytes.put_u64_le(known.durable.get());
         bytes.put_u64_le(tail_cut.map_or(0, |cut| cut.incarnation.get()));
         bytes.put_u64_le(tail_cut.map_or(0, |cut| cut.last.get()));
-        bytes.put_u32_le(tail_cut.is_some_and(|cut| cut.is_pending).into());
+        bytes.put_u16_le(tail_cut.is_some_and(|cut| cut.is_pending).into());
+        bytes.put_u16_le(tail_cut.is_some_and(|cut| cut.needs_peer).into());
         bytes.put_u32_le(u32::try_from(first_voters.len()).expect("node ids have 32 bits"));
         first_voters.iter().for_each(|voter| bytes.put_u32_le(voter.get()));
         [&MAGIC[..], &crc32c::crc32c(&bytes).to_le_bytes(), &bytes].concat()
@@ -137,7 +146,8 @@ impl IdentityFile {
         let cut = TailCut {
             incarnation: Incarnation::new(reader.u64()?),
             last: LogIndex::new(reader.u64()?),
-            is_pending: reader.u32()? != 0,
+            is_pending: reader.u16()? != 0,
+            needs_peer: reader.u16()? != 0,
         };
         let tail_cut = (cut.incarnation.get() != 0).then_some(cut);
         let voters = (0..reader.u32()?).map(|_| reader.u32().map(NodeId::new));
@@ -172,8 +182,12 @@ mod tests {
         let node = NodeId::new(3);
         let identity = Identity { cluster, node, incarnation: Incarnation::new(5) };
         let known = KnownEnd { segment: 2, durable: Position::new(999) };
-        let cut =
-            TailCut { incarnation: Incarnation::new(4), last: LogIndex::new(8), is_pending: true };
+        let cut = TailCut {
+            incarnation: Incarnation::new(4),
+            last: LogIndex::new(8),
+            is_pending: true,
+            needs_peer: false,
+        };
         let first_voters = vec![NodeId::new(1), node];
         let disk = MemoryDisk::new();
         assert_eq!(IdentityFile::read(&disk).unwrap(), None);

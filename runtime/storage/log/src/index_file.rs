@@ -27,6 +27,7 @@ use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{EntryId, LogIndex, Offset, Position, Term};
 
 use crate::disk::{Disk, File};
+use crate::error::is_shortage;
 use crate::identity::FORMAT;
 use crate::section_index::{SECTION_BYTES, SectionIndex, SectionLocation};
 use crate::segment::{self, Segment};
@@ -174,6 +175,11 @@ pub(crate) fn write(
     let head = [&MAGIC.to_le_bytes(), &crc32c::crc32c(&a).to_le_bytes(), a.as_slice()].concat();
     small_file::replace(disk, segment::DIR, &segment::index_name(segment.number), &[&head, &b])?;
     Ok(parse_head(segment, head.into()).expect("it was just encoded").topics)
+}
+
+/// An index file that the disk cannot read is built again, like a damaged one.
+pub(crate) fn unless_unreadable<T>(read: io::Result<Option<T>>) -> io::Result<Option<T>> {
+    read.or_else(|error| if is_shortage(&error) { Err(error) } else { Ok(None) })
 }
 
 /// Path of a segment's index file.

@@ -40,11 +40,17 @@ mod fill_throttle;
 
 mod segment;
 
+mod segment_swap;
+
 mod frames;
+
+mod salvage;
 
 mod segment_head;
 
 mod segment_entries;
+
+mod intact_frames;
 
 mod section_index;
 
@@ -90,7 +96,11 @@ mod inventory;
 
 mod verify;
 
+mod damaged_segments;
+
 mod checked_reads;
+
+mod index_rebuild;
 
 mod scrub;
 
@@ -125,6 +135,10 @@ pub mod replay;
 pub mod open;
 
 mod restore;
+
+mod survey;
+
+mod rewrite;
 
 pub mod thread;
 
@@ -171,6 +185,8 @@ pub use entry::{Entry, HardState};
 pub use erasure_filter::ErasureFilter;
 pub use error::{OpenError, ReadError, WriteError};
 pub use identity::{Identity, TailCut};
+pub use index_rebuild::Reapply;
+pub use intact_frames::TailLoss;
 pub use log::Log;
 pub use open::{OpenedLog, ReadOnlyLog, open, open_read_only};
 pub use options::LogOptions;
@@ -178,7 +194,9 @@ pub use reader::Reader;
 pub use repair_record::{DamagedPart, FinishedRepair, RepairProgress, RepairRecord, Repairs};
 pub use replay::Replay;
 pub use restore::Restore;
+pub use rewrite::Rewrite;
 pub use scrub::Scrubber;
+pub use survey::{Gap, LogBase, Survey};
 pub use suspects::Suspect;
 pub use thread::{WriterHandle, WriterThread};
 pub use write_job::{Persisted, Rolled, WriteJob};

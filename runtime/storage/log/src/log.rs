@@ -363,18 +363,7 @@ impl Log {
         let extra_bytes = if is_run { records.n_bytes() } else { records.decompressed_bytes() };
         self.count_block(accepted.index, extra_bytes);
         let position = self.position(accepted.index).expect("only persisted entries are applied");
-        let section = SectionLocation {
-            first: accepted.offset_range.first,
-            position,
-            at: accepted.at,
-            index: accepted.index,
-            stored_ms,
-            stored: accepted.stored,
-            events_bytes: u32::try_from(records.events_bytes()).expect("it fits a frame"),
-            n_events: accepted.offset_range.n_events,
-            n_skipped_bytes: accepted.n_skipped_bytes,
-            newest_stored_ms: stored_ms,
-        };
+        let section = SectionLocation::of(accepted, position, stored_ms);
         let is_in_tail = self.tail_entry(accepted.index).is_some();
         let mut events = self.shared.events();
         events.index.accept(&accepted.offset_range, section);

@@ -32,6 +32,7 @@ use crate::section_index::SectionIndex;
 use crate::segment::{self, Segment, zero};
 use crate::segment_entries::SegmentEntries;
 use crate::segment_head::SegmentHead;
+use crate::segment_swap::SegmentSwap;
 use crate::segment_writer::SegmentWriter;
 use crate::shared::Shared;
 use crate::spare_space::drop_ballast_if_needed;
@@ -115,6 +116,7 @@ pub(crate) fn open_unmarked(
     fresh: Identity,
 ) -> Result<OpenedLog, OpenError> {
     let free = disk.free_bytes().map_err(io_failed("reading the free disk space"))?;
+    SegmentSwap::read(&*disk)?.map_or(Ok(()), |swap| swap.complete(&*disk))?;
     let mut scan = scan(&*disk)?;
     // A node with data starts on a full disk, because only a running node can delete data.
     if scan.log_end.is_none() && free < options.free_bytes_min {
@@ -161,7 +163,8 @@ fn record_cut(disk: &dyn Disk, file: &mut IdentityFile, log_end: &LogEnd) -> Res
         position = %log_end.cut,
         "cutting off the end of the log: it is an unfinished write or a damaged last batch"
     );
-    file.tail_cut = Some(TailCut { incarnation, last, is_pending: true });
+    file.tail_cut =
+        Some(TailCut { incarnation, last, is_pending: true, needs_peer: file.needs_peer() });
     write_identity(disk, file)
 }
 

@@ -274,18 +274,20 @@ impl Reader {
         self.intact_index(segment, head.read_rest(self.disk(), segment.number)).map(drop)
     }
 
-    /// Unwraps a part of an index file. A damaged file is removed, so that the next start rebuilds it.
+    /// Unwraps a part of an index file. A damaged file is removed, so that no start uses it before it is built again.
     fn intact_index<T>(
         &self,
         segment: &Segment,
         read: io::Result<Option<T>>,
     ) -> Result<T, ReadError> {
         let segment = segment.number;
-        read.map_err(segment_failed("reading the index", segment))?.ok_or_else(|| {
-            // If the file cannot be removed, the node stays damaged, and says so.
-            let _ = self.disk().remove(&index_file::path(segment));
-            ReadError::DamagedIndex { segment, why: "it is missing, or its crc does not match" }
-        })
+        index_file::unless_unreadable(read)
+            .map_err(segment_failed("reading the index", segment))?
+            .ok_or_else(|| {
+                // If the file cannot be removed, the node stays damaged, and says so.
+                let _ = self.disk().remove(&index_file::path(segment));
+                ReadError::DamagedIndex { segment, why: "it is missing, or its crc does not match" }
+            })
     }
 
     /// Reads sections of one segment, in ascending order of their frames.

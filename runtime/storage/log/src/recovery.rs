@@ -9,7 +9,7 @@ use crate::checkpoint::{self, Checkpoint, Origin};
 use crate::directory_scan::{LogEnd, UsedSegment, failed, read_segment};
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::index_file::{self, IndexHead};
+use crate::index_file::{self, IndexHead, unless_unreadable};
 use crate::section_index::{SectionIndex, parse_local};
 use crate::segment::index_name;
 use crate::segment_entries::{ClosedSegment, SegmentEntries};
@@ -85,7 +85,7 @@ impl EarlierSegment {
         match self {
             Self::Unindexed(closed) => Ok(closed.entries.clone()),
             Self::Indexed(head) => {
-                let rest = head.read_rest(disk, number);
+                let rest = unless_unreadable(head.read_rest(disk, number));
                 match rest.map_err(failed("reading the index of", number))? {
                     Some((_, entries)) => Ok(entries),
                     None => read_segment(disk, used, closed_at).map(|(entries, _)| entries),
@@ -111,7 +111,7 @@ pub(crate) fn plan_recovery(
     }
     let mut earlier = Vec::new();
     for (before, after) in used.iter().zip(used.iter().skip(1)) {
-        let head = index_file::read_head(disk, &before.segment);
+        let head = unless_unreadable(index_file::read_head(disk, &before.segment));
         let head = head.map_err(failed("reading the index of", before.segment.number))?;
         earlier.push(match head {
             Some(head) if head.follows(before.head.last.index, after.head.last.index) => {

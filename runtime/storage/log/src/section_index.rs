@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use tidings_types::effect::Accepted;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, StoredSection};
 use tidings_types::layout::{ByteReader, Malformed};
@@ -47,6 +48,22 @@ pub(crate) struct SectionLocation {
 }
 
 impl SectionLocation {
+    /// The location of events that the entry at this position has brought.
+    pub(crate) fn of(accepted: &Accepted, position: Position, stored_ms: u64) -> Self {
+        Self {
+            first: accepted.offset_range.first,
+            position,
+            at: accepted.at,
+            index: accepted.index,
+            stored_ms,
+            stored: accepted.stored,
+            events_bytes: u32::try_from(accepted.records.events_bytes()).expect("it fits a frame"),
+            n_events: accepted.offset_range.n_events,
+            n_skipped_bytes: accepted.n_skipped_bytes,
+            newest_stored_ms: stored_ms,
+        }
+    }
+
     /// Offset after the last event.
     pub(crate) fn end(&self) -> Offset {
         self.first.plus(u64::from(self.n_events))

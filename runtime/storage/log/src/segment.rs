@@ -65,7 +65,15 @@ pub(crate) fn index_name(number: u64) -> String {
 
 /// The segment number in a file name.
 pub(crate) fn number_of(name: &str) -> Option<u64> {
-    let digits = name.strip_suffix(".seg")?;
+    parse_number(name.strip_suffix(".seg")?)
+}
+
+/// The segment number in the name of an index file.
+pub(crate) fn number_of_index(name: &str) -> Option<u64> {
+    parse_number(name.strip_suffix(".idx")?)
+}
+
+fn parse_number(digits: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 16)
 }
 
@@ -150,7 +158,8 @@ impl Segment {
         Ok(file)
     }
 
-    fn fill(
+    /// Creates the file of the segment at this path, with durable contents.
+    pub(crate) fn fill(
         &self,
         disk: &dyn Disk,
         path: &str,

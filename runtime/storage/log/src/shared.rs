@@ -3,11 +3,12 @@
 //! Index, tail and archive have one lock, because a lookup needs all of them. It is only held for a few map
 //! operations, never during I/O. The atomics are independent of each other.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use tidings_types::id::TopicId;
-use tidings_types::offset::{LogIndex, Offset, Position};
+use tidings_types::offset::{EntryId, LogIndex, Offset, Position};
 
 use crate::archive_index::ArchiveIndex;
 use crate::block::DiskSpace;
@@ -51,6 +52,15 @@ impl EventLookup {
     }
 }
 
+/// The damage that reads have found in the log, by the numbers of its segments.
+#[derive(Default)]
+pub(crate) struct LogDamage {
+    /// The newest damaged segment.
+    pub(crate) segment: Option<u64>,
+    /// The segments whose index files are damaged.
+    pub(crate) indexes: BTreeSet<u64>,
+}
+
 /// State shared by the log, its writer and its readers.
 pub(crate) struct Shared {
     pub(crate) disk: Arc<dyn Disk>,
@@ -70,6 +80,8 @@ pub(crate) struct Shared {
     /// Counts the times that erasures have left the filter.
     pub(crate) filter_generation: AtomicU64,
     durable: AtomicU64,
+    /// The last entry before that position.
+    last_durable: Mutex<EntryId>,
     /// Index of the last purged entry.
     purged: AtomicU64,
     log_bytes: AtomicU64,
@@ -78,6 +90,7 @@ pub(crate) struct Shared {
     lacks_descriptor: AtomicBool,
     pub(crate) gauge: WriterGauge,
     pub(crate) failed_reads: FailedReads,
+    log_damage: Mutex<LogDamage>,
     pub(crate) repairs: RepairRecord,
 }
 
@@ -100,12 +113,14 @@ impl Shared {
             erasures: RwLock::default(),
             filter_generation: AtomicU64::new(0),
             durable: AtomicU64::new(0),
+            last_durable: Mutex::default(),
             purged: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
             space: AtomicU8::new(DiskSpace::Available as u8),
             lacks_descriptor: AtomicBool::new(false),
             gauge: WriterGauge::default(),
             failed_reads: FailedReads::default(),
+            log_damage: Mutex::default(),
             repairs: RepairRecord::default(),
         }
     }
@@ -146,6 +161,14 @@ impl Shared {
     pub(crate) fn set_durable(&self, position: Position) {
         let before = self.durable.swap(position.get(), Ordering::Release);
         assert!(position.get() >= before, "the durable position never moves back");
+    }
+
+    pub(crate) fn log_damage(&self) -> MutexGuard<'_, LogDamage> {
+        lock(&self.log_damage)
+    }
+
+    pub(crate) fn last_durable(&self) -> MutexGuard<'_, EntryId> {
+        lock(&self.last_durable)
     }
 
     pub(crate) fn purged(&self) -> LogIndex {

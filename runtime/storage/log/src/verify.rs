@@ -49,7 +49,7 @@ impl Reader {
     }
 
     /// The end of a closed segment is in the Head of the next segment.
-    fn end_of_frames(&self, segment: &Segment) -> Result<Position, ReadError> {
+    pub(crate) fn end_of_frames(&self, segment: &Segment) -> Result<Position, ReadError> {
         let durable = self.durable();
         let next = self.shared.events().index.segment_at(segment.end());
         let Some(next) = next.filter(|_| segment.end() < durable) else { return Ok(durable) };

@@ -457,6 +457,9 @@ impl Writer {
 
     fn update_shared(&self) {
         self.shared.set_durable(self.writer.durable());
+        if self.writer.durable() == self.writer.end() {
+            *self.shared.last_durable() = self.head.last;
+        }
         self.shared.set_log_bytes(self.log_bytes());
         let prepared: u64 = self.prepared.iter().map(|(segment, _)| segment.size).sum();
         self.shared.gauge.set_space_left(self.writer.space_left() + prepared);

@@ -7,6 +7,7 @@ use tidings_log::{Checkpoint, Compactor, Disk, Horizons, Reader, checkpoint};
 use tidings_store::{ExportedPage, RepairStep, Store, StoreError};
 
 use crate::interface::{DiskTask, Input};
+use crate::reapply::EarlierState;
 use crate::wipe_task::{WipeError, WipeTask};
 
 /// The outcome of a [`DiskTask`] that writes.
@@ -99,6 +100,9 @@ impl DiskTask {
                     .as_ref()
                     .map_or(Input::ArchiveRepairFailed, |it| Input::ArchiveMended(*it));
                 (input, Some(Written::Archive(outcome(mended))))
+            }
+            Self::RebuildIndex { segment } => {
+                (Input::IndexRebuilt(reader.rebuild_index::<EarlierState>(segment)), None)
             }
             Self::AnswerRepair { to, request } => {
                 (Input::RepairAnswered { to, reply: request.answer(reader, store) }, None)

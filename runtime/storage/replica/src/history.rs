@@ -54,7 +54,7 @@ pub(crate) struct History {
 
 /// Whether the leader has written the checksum into the entry. raft-rs creates empty entries and
 /// some membership changes itself.
-fn has_checksum(entry: &Entry) -> bool {
+pub(crate) fn has_checksum(entry: &Entry) -> bool {
     entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty()
 }
 

@@ -114,6 +114,8 @@ pub enum Input {
     ArchiveMended(Mended),
     /// [`DiskTask::SalvageEvents`] or [`DiskTask::MendArchive`] has failed. The repair starts again after a pause.
     ArchiveRepairFailed,
+    /// The result of [`DiskTask::RebuildIndex`]: the path of the file, if it was written.
+    IndexRebuilt(Option<String>),
     /// The result of [`DiskTask::AnswerRepair`].
     RepairAnswered { to: NodeId, reply: RepairReply },
     /// Transfers leadership to another voter, before this node stops. Proposals are refused
@@ -246,6 +248,8 @@ pub enum DiskTask {
     SalvageEvents(Suspect),
     /// Call [`tidings_log::Archive::mend`]. Reply with [`Input::ArchiveMended`] or [`Input::ArchiveRepairFailed`].
     MendArchive { patch: Box<Patch>, erasures: ErasureFilter },
+    /// Call [`Reader::rebuild_index`](tidings_log::Reader::rebuild_index). It returns as [`Input::IndexRebuilt`]. One at a time.
+    RebuildIndex { segment: u64 },
     /// Read the data that a peer needs for a repair. It returns as [`Input::RepairAnswered`].
     AnswerRepair { to: NodeId, request: RepairRequest },
 }

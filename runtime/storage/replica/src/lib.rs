@@ -37,9 +37,13 @@ mod standstill_wire;
 
 mod standstill_watch;
 
+mod entries_copy;
+
 mod repair_wire;
 
 mod repair_answer;
+
+mod reapply;
 
 mod interface;
 
@@ -103,6 +107,10 @@ mod apply;
 
 mod open;
 
+mod log_repair;
+
+mod start_repair;
+
 mod new_cluster;
 
 mod directory_check;
@@ -129,6 +137,7 @@ pub use options::{ReplicaOptions, TimeoutProfile};
 pub use repair_wire::{RepairReply, RepairRequest};
 pub use replica::Replica;
 pub use standstill::{Standstill, StandstillCause};
+pub use start_repair::{StartFailure, StartInput, StartRepair};
 pub use state_export::{EntriesExport, StateExport};
 pub use status::{ReplicaStatus, Role};
 pub use wipe_task::{WipeError, WipeTask};

@@ -172,6 +172,7 @@ pub(crate) fn open(
     let commit = hard_state.commit.max(purged.index).max(started_at);
 
     let mut last = started_at;
+    let last_term = log.term(log.last_index()).unwrap_or_default();
     let mut rest = Vec::new();
     for entry in replay {
         let entry = entry?;
@@ -210,9 +211,9 @@ pub(crate) fn open(
         return Err(OpenError::LogTooShort { last, commit });
     }
     log.restore(rest);
-    // raft-rs sends votes of term 0 and then panics about them, so the first term is 1. A Reset can
-    // be durable without the hard state after it. In the term of its entry there was no vote yet.
-    let term = hard_state.term.max(purged.term).max(Term::new(1));
+    // raft-rs sends votes of term 0 and then panics about them, so the first term is 1. A Reset or an entry can
+    // be durable without the hard state after it. In its term there was no vote yet, or a pending cut says so.
+    let term = hard_state.term.max(purged.term).max(last_term).max(Term::new(1));
     let vote = hard_state.vote.filter(|_| term == hard_state.term.max(Term::new(1)));
     let hard_state = storage::hard_state(term, vote, commit);
     let state = ConsensusState { conf, removed, history, last_write };

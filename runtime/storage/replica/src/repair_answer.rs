@@ -4,6 +4,7 @@ use tidings_log::{ArchiveFile, Disk, Reader, checkpoint};
 use tidings_store::Store;
 use tidings_types::offset::LogIndex;
 
+use crate::entries_copy::EntriesCopy;
 use crate::repair_wire::{Answer, RepairReply, RepairRequest, Wanted};
 use crate::snapshot_wire::{EVENTS_BYTES_MAX, PART_BYTES_MAX, ROW_PAGE_BYTES_MAX};
 
@@ -14,6 +15,7 @@ impl RepairRequest {
     /// Reads the wanted data, blocking on the disk. Damage that the read finds is noted, and so repaired too.
     pub(crate) fn answer(self, reader: &Reader, store: &Store) -> RepairReply {
         let answer = match self.wanted {
+            Wanted::Entries(range) => Answer::Entries(EntriesCopy::of_open_log(reader, range)),
             Wanted::Events { topic, events, .. } => {
                 match reader.read_intact(topic, events, EVENTS_BYTES_MAX) {
                     Ok(blocks) if !blocks.is_empty() => {

@@ -3,9 +3,12 @@
 //! ```text
 //!   all       version u8 · kind u8 · variant u8 · 0 u8 · id u64
 //!   request   events:  topic u32 · first offset u64 · end offset u64 · applied u64
+//!             entries: first index u64 · end index u64
 //!             rows:    the key at which the page starts
 //!             checkpoint: index u64 · position u64
 //!   reply     no copy: nothing
+//!             entries: next index u64 · coverage u8 · is running u8 · last index u64 · last term u64
+//!                      · { index u64 · term u64 · kind u8 · length u32 · data } (to the end)
 //!             rows:    an exported page
 //!             checkpoint: index u64 · size of the file u64 · bytes
 //!             events:  an archive file
@@ -20,13 +23,15 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Offset};
 
-use crate::wire::VERSION;
+use crate::entries_copy::EntriesCopy;
+use crate::wire::{VERSION, take_count};
 
 const REQUEST: u8 = 40;
 const REPLY: u8 = 41;
 
 const NO_COPY: u8 = 0;
 const EVENTS: u8 = 1;
+const ENTRIES: u8 = 2;
 const ROWS: u8 = 4;
 const CHECKPOINT: u8 = 5;
 
@@ -54,6 +59,8 @@ pub struct RepairReply {
 /// The data that a request asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
+    /// The intact entries in this range, as many as fit into a reply.
+    Entries(Range<LogIndex>),
     /// The first of these events that the peer can read.
     Events {
         topic: TopicId,
@@ -73,19 +80,25 @@ pub(crate) enum Wanted {
 pub(crate) enum Answer {
     /// The peer lacks the data, or its own copy is damaged.
     NoCopy,
+    Entries(EntriesCopy),
     /// An archive file with some of the wanted events.
     Events(Bytes),
     /// An encoded [`tidings_store::ExportedPage`].
     Rows(Bytes),
     /// The wanted part of a checkpoint whose file has `total` bytes.
-    Checkpoint { index: LogIndex, total: u64, bytes: Bytes },
+    Checkpoint {
+        index: LogIndex,
+        total: u64,
+        bytes: Bytes,
+    },
 }
 
 impl Answer {
     /// The size of the copy, by which the rate of repairs is limited.
-    pub(crate) const fn n_bytes(&self) -> usize {
+    pub(crate) fn n_bytes(&self) -> usize {
         match self {
             Self::NoCopy => 0,
+            Self::Entries(copy) => copy.n_bytes(),
             Self::Events(file) => file.len(),
             Self::Rows(bytes) | Self::Checkpoint { bytes, .. } => bytes.len(),
         }
@@ -105,6 +118,12 @@ pub(crate) fn encode(message: &RepairMessage) -> Bytes {
     };
     let bytes = match message {
         RepairMessage::Request(RepairRequest { id, wanted }) => match wanted {
+            Wanted::Entries(range) => {
+                let mut bytes = header(REQUEST, ENTRIES, *id);
+                bytes.put_u64_le(range.start.get());
+                bytes.put_u64_le(range.end.get());
+                bytes
+            }
             Wanted::Events { topic, events, applied_min } => {
                 let mut bytes = header(REQUEST, EVENTS, *id);
                 bytes.put_u32_le(topic.get());
@@ -123,6 +142,11 @@ pub(crate) fn encode(message: &RepairMessage) -> Bytes {
         },
         RepairMessage::Reply(RepairReply { id, answer }) => match answer {
             Answer::NoCopy => header(REPLY, NO_COPY, *id),
+            Answer::Entries(copy) => {
+                let mut bytes = header(REPLY, ENTRIES, *id);
+                copy.encode(&mut bytes);
+                bytes
+            }
             Answer::Events(file) => {
                 let mut bytes = header(REPLY, EVENTS, *id);
                 bytes.put_slice(file);
@@ -165,6 +189,9 @@ pub(crate) fn decode(bytes: Bytes) -> Result<RepairMessage, Malformed> {
 
 fn take_wanted(reader: &mut ByteReader, variant: u8) -> Result<Wanted, Malformed> {
     match variant {
+        ENTRIES => Ok(Wanted::Entries(
+            LogIndex::new(take_count(reader)?)..LogIndex::new(take_count(reader)?),
+        )),
         EVENTS => Ok(Wanted::Events {
             topic: TopicId::new(reader.u32()?),
             events: Offset::new(reader.u64()?)..Offset::new(reader.u64()?),
@@ -181,6 +208,7 @@ fn take_wanted(reader: &mut ByteReader, variant: u8) -> Result<Wanted, Malformed
 fn take_answer(reader: &mut ByteReader, variant: u8) -> Result<Answer, Malformed> {
     match variant {
         NO_COPY => Ok(Answer::NoCopy),
+        ENTRIES => EntriesCopy::take(reader).map(Answer::Entries),
         EVENTS => Ok(Answer::Events(reader.bytes(reader.n_left())?)),
         ROWS => Ok(Answer::Rows(reader.bytes(reader.n_left())?)),
         CHECKPOINT => Ok(Answer::Checkpoint {

@@ -96,6 +96,7 @@ pub struct Replica {
     watch: StandstillWatch,
     /// The repair requests of peers for which the disk is being read.
     n_answers: usize,
+    is_rebuilding_index: bool,
     /// The last erasure that the state had forgotten when this replica was opened.
     forgotten_at_start: LogIndex,
     clock: ClusterClock,
@@ -166,6 +167,7 @@ impl Replica {
             wipe_reports: WipeReports::default(),
             watch: StandstillWatch::new(options.node, options.timeouts),
             n_answers: 0,
+            is_rebuilding_index: false,
             reader,
             elected: None,
             is_leader: false,
@@ -271,6 +273,7 @@ impl Replica {
                 self.repair_archive(now, out);
             }
             Input::ArchiveRepairFailed => self.archive_repair.failed(now.mono),
+            Input::IndexRebuilt(path) => self.index_rebuilt(path, now, out),
             Input::RepairAnswered { to, reply } => self.repair_answered(to, reply, out),
             Input::TransferLeadership { to } => self.consensus.transfer(to),
             Input::RecoverWithout(nodes) => self.consensus.recover_without(&nodes),
@@ -465,6 +468,7 @@ impl Replica {
         self.snapshots.tick(&mut self.consensus, out);
         self.tick_wipes(now, out);
         self.repair_archive(now, out);
+        self.rebuild_index(out);
         self.repair_checkpoints(now, out);
         if self.store().needs_repair() {
             self.row_repair.begin();

@@ -7,10 +7,12 @@
 //! A wipe covers all entries that were applied when it began. The events that its purge copies to the archive have
 //! passed the filter of the reader, and its checkpoint has flushed the deletions of rows. Each step can be
 //! repeated, so after a crash the wipe simply starts again.
+//!
+//! A damaged segment is retired with three of these steps: the roll, the checkpoint and the purge.
 
 use std::time::Duration;
 
-use tidings_log::{Persisted, Rolled};
+use tidings_log::{DamagedPart, Persisted, Rolled};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::limits::TICK;
@@ -24,6 +26,8 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 /// The time for which the entries before the checkpoint stay. Only a leader knows whether a follower needs them, but
 /// this replica may be about to lead, and a backup may be reading them.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
+/// The pause after a retirement, in which its purge becomes durable and its segments are removed.
+const RETIRE_PAUSE: Duration = Duration::from_secs(5);
 /// The fraction of a wipe's delay for which the purge also waits unless an erasure is urgent, by default five minutes.
 /// So a node that restarts just then needs no snapshot.
 const RESTART_FRACTION: u32 = 6;
@@ -40,10 +44,14 @@ pub(crate) struct WipeSchedule {
     /// For how long a wipe has been due, as of the last tick.
     due_for: Option<Duration>,
     running: Option<Wipe>,
+    /// The time before which no segment is retired.
+    retire_at: Duration,
 }
 
 #[derive(Debug)]
 struct Wipe {
+    /// The damaged segment, if the wipe only retires the segments so far.
+    damaged: Option<DamagedPart>,
     through: LogIndex,
     rolled: Rolled,
     phase: Phase,
@@ -78,13 +86,22 @@ pub(crate) enum WipeStep {
     /// Write a checkpoint of the applied state.
     Checkpoint,
     Run(WipeTask),
+    /// Record that this segment is retired.
+    Retired(DamagedPart),
 }
 
 impl WipeSchedule {
     /// A schedule without a running wipe. Half of the time `within` collects erasures, and the other half is for the
     /// work.
     pub(crate) fn new(within: Duration, wiped: LogIndex) -> Self {
-        Self { delay: within / 2, wiped, due: None, due_for: None, running: None }
+        Self {
+            delay: within / 2,
+            wiped,
+            due: None,
+            due_for: None,
+            running: None,
+            retire_at: Duration::ZERO,
+        }
     }
 
     pub(crate) const fn wiped(&self) -> LogIndex {
@@ -117,8 +134,15 @@ impl WipeSchedule {
         self.due_for.is_some() && !self.is_running()
     }
 
-    pub(crate) fn start(&mut self, through: LogIndex) {
+    /// Whether the retirement of a damaged segment can start.
+    pub(crate) fn can_retire(&self, now: Duration) -> bool {
+        !self.is_running() && now >= self.retire_at
+    }
+
+    /// Starts a wipe, or else the retirement of a damaged segment.
+    pub(crate) fn start(&mut self, through: LogIndex, damaged: Option<DamagedPart>) {
         self.running = Some(Wipe {
+            damaged,
             through,
             rolled: Rolled::default(),
             phase: Phase::RollDue,
@@ -143,7 +167,14 @@ impl WipeSchedule {
                 wipe.back_off(now);
                 Some(WipeStep::Checkpoint)
             }
-            Phase::Purging if log.purged >= needed => Some(wipe.run(WipeTask::RewriteStore)),
+            Phase::Purging if log.purged >= needed => match wipe.damaged.take() {
+                Some(damaged) => {
+                    self.running = None;
+                    self.retire_at = now + RETIRE_PAUSE;
+                    Some(WipeStep::Retired(damaged))
+                }
+                None => Some(wipe.run(WipeTask::RewriteStore)),
+            },
             Phase::TaskDue(task) => Some(wipe.run(task)),
             Phase::Rolling { .. }
             | Phase::TaskRunning(_)
@@ -160,8 +191,10 @@ impl WipeSchedule {
     /// Whether the log must now be purged up to [`WipeSchedule::needed`] or further.
     pub(crate) fn wants_purge(&self, now: Duration) -> bool {
         let wants = |wipe: &Wipe| matches!(wipe.phase, Phase::Purging) && now >= wipe.paused_until;
-        self.running.as_ref().is_some_and(wants)
-            && self.due_for.is_none_or(|time| time >= self.delay / RESTART_FRACTION)
+        let has_waited = self.due_for.is_none_or(|time| time >= self.delay / RESTART_FRACTION);
+        self.running
+            .as_ref()
+            .is_some_and(|wipe| wants(wipe) && (has_waited || wipe.damaged.is_some()))
     }
 
     pub(crate) const fn roll_started(&mut self, job: u64) {
@@ -174,7 +207,10 @@ impl WipeSchedule {
         let Some(wipe) = &mut self.running else { return };
         if let Some(rolled) = done.rolled {
             wipe.rolled = rolled;
-            wipe.phase = Phase::TaskDue(WipeTask::RewriteArchive { from: Default::default() });
+            wipe.phase = match wipe.damaged {
+                Some(_) => Phase::Checkpointing,
+                None => Phase::TaskDue(WipeTask::RewriteArchive { from: Default::default() }),
+            };
         } else if matches!(wipe.phase, Phase::Rolling { job } if job <= done.job) {
             wipe.phase = Phase::TaskDue(WipeTask::CheckSpace);
             wipe.paused_until = now + RETRY_AFTER_MIN;

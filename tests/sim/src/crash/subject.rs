@@ -46,7 +46,7 @@ impl From<WriteError> for Stop {
 impl From<ReadError> for Stop {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Io { .. } => Self::Disk(error.to_string()),
+            ReadError::Io { .. } | ReadError::Unreadable { .. } => Self::Disk(error.to_string()),
             _ => Self::Refused(error.to_string()),
         }
     }

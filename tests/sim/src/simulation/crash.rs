@@ -1,9 +1,9 @@
 //! Starts a node's process, and ends it by crashes and power failures.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{io, mem};
 
 use tidings_checker::history::HistoryEvent;
 use tidings_core::producer::OpenBatches;
@@ -11,7 +11,7 @@ use tidings_core::{Parts, Process};
 use tidings_log::disk::{CrashOutcome, Survivors};
 use tidings_log::{Disk, Identity, OpenError};
 use tidings_node_core::{NodeParts, NodeProcess, Task};
-use tidings_replica::{DiskTask, Output, RecoveredLog, Replica, ReplicaOptions};
+use tidings_replica::{DiskTask, Output, RecoveredLog, Replica, ReplicaOptions, StartFailure};
 use tidings_store::StoreError;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::PoisonEvent;
@@ -41,7 +41,7 @@ impl Simulation {
     /// Starts a node's process, unless it is running or the node was removed. An instance first needs its id.
     pub(crate) fn start(&mut self, at: usize) {
         let node = self.node(at);
-        if node.running.is_some() || node.is_gone {
+        if node.running.is_some() || node.repair.is_some() || node.is_gone {
             return;
         }
         if node.is_instance() { self.start_dialling(at) } else { self.start_process(at) }
@@ -50,7 +50,6 @@ impl Simulation {
     pub(crate) fn start_process(&mut self, at: usize) {
         let node = self.node(at);
         let id = node.id;
-        let is_flipped = node.is_flipped;
         let admission = node.admission;
         self.node_mut(at).start += 1;
         self.trace.note(at as u64 | 1 << 40);
@@ -59,19 +58,7 @@ impl Simulation {
                 (Some((store, replica)), incarnation)
             }
             Ok(None) => (None, admission.map(|it| it.incarnation).unwrap_or_default()),
-            Err(error) if is_temporary(&error) => {
-                self.trace.line(self.now_us, || format!("{id} cannot start: {error}"));
-                return self.after(SECOND, SimEvent::Start(at));
-            }
-            Err(OpenError::MustBeReplaced { why }) => {
-                return self.trace.line(self.now_us, || format!("{id} does not start: {why}"));
-            }
-            Err(error) if is_flipped => {
-                self.trace.line(self.now_us, || format!("{id} does not start: {error}"));
-                self.stats.damages += 1;
-                return self.replace_node(at);
-            }
-            Err(error) => return self.fail(format!("{id} does not start: {error}")),
+            Err(failure) => return self.refused(at, failure),
         };
         let (store, replica) = store.unzip();
         let batches = Arc::<OpenBatches>::default();
@@ -128,19 +115,40 @@ impl Simulation {
         self.run_process(at);
     }
 
+    /// Handles a start that has failed.
+    fn refused(&mut self, at: usize, failure: StartFailure) {
+        let id = self.id(at);
+        match self.begin_repair(at, failure) {
+            Ok(()) => {}
+            Err(failure) if is_temporary(&failure) => {
+                self.trace.line(self.now_us, || format!("{id} cannot start: {failure}"));
+                self.after(SECOND, SimEvent::Start(at));
+            }
+            Err(StartFailure::Log(OpenError::MustBeReplaced { why })) => {
+                self.trace.line(self.now_us, || format!("{id} does not start: {why}"));
+            }
+            Err(failure) => self.fail(format!("{id} does not start: {failure}")),
+        }
+    }
+
+    pub(crate) fn log_options(&self, at: usize) -> tidings_log::LogOptions {
+        let mut options = tidings_log::LogOptions::small(self.plan.segment_bytes);
+        options.tail_bytes_max = self.plan.tail_bytes_max;
+        // With a reserve, the log measures its spare space.
+        options.free_bytes_kept = u64::from(self.plan.shortage.is_some());
+        options.first_voters.clone_from(&self.node(at).voters);
+        options
+    }
+
     /// Opens log and replica. Returns `None` for an instance.
-    fn open(&mut self, at: usize) -> Result<Option<Opened>, OpenError> {
+    fn open(&mut self, at: usize) -> Result<Option<Opened>, StartFailure> {
         let now = self.now(at);
         let seed = self.rng.number();
         let node = self.node(at);
         let Some(disk) = node.disk.clone() else { return Ok(None) };
         let fresh = Identity { cluster: CLUSTER, node: node.id, incarnation: Incarnation::new(0) };
         let disk: Arc<dyn Disk> = Arc::new(disk);
-        let mut options = tidings_log::LogOptions::small(self.plan.segment_bytes);
-        options.tail_bytes_max = self.plan.tail_bytes_max;
-        // With a reserve, the log measures its spare space.
-        options.free_bytes_kept = u64::from(self.plan.shortage.is_some());
-        options.first_voters.clone_from(&node.voters);
+        let options = self.log_options(at);
         let opened = tidings_log::open(disk, options, fresh)?;
         let tidings_log::OpenedLog {
             identity,
@@ -193,17 +201,7 @@ impl Simulation {
                 let replica = (Box::new(replica), out);
                 Ok(Some(Opened { store, replica, incarnation: identity.incarnation }))
             }
-            Err(tidings_replica::OpenError::Store(
-                error @ (StoreError::Io { .. } | StoreError::SyncFailed { .. }),
-            )) => {
-                let what = "opening the store".to_owned();
-                let source = io::Error::other(error);
-                Err(OpenError::Io { what, source })
-            }
-            Err(error) => {
-                self.fail(format!("{node} does not start: {error}"));
-                Ok(None)
-            }
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -245,6 +243,7 @@ impl Simulation {
     pub(crate) fn end_process(&mut self, at: usize, exit: Exit) {
         self.compare_rows(at);
         let node = self.node_mut(at);
+        node.repair = None;
         node.nonce = None;
         node.admission = None;
         let Some(running) = node.running.take() else { return };
@@ -326,6 +325,12 @@ impl Simulation {
 }
 
 /// Whether a start can succeed later, once disk errors or a full disk are gone.
-fn is_temporary(error: &OpenError) -> bool {
-    matches!(error, OpenError::NotEnoughSpace { .. } | OpenError::Io { .. })
+fn is_temporary(failure: &StartFailure) -> bool {
+    matches!(
+        failure,
+        StartFailure::Log(OpenError::NotEnoughSpace { .. } | OpenError::Io { .. })
+            | StartFailure::Replica(tidings_replica::OpenError::Store(
+                StoreError::Io { .. } | StoreError::SyncFailed { .. }
+            ))
+    )
 }

@@ -24,7 +24,8 @@ const FORK_FOUND_US: u64 = 8 * SECOND;
 impl Simulation {
     /// Whether the cluster has no reserve for another damaged or lost disk.
     pub(crate) fn has_damaged_disk(&self) -> bool {
-        self.admin.is_changing() || self.stores().iter().any(|at| self.node(*at).is_flipped)
+        let is_damaged = |at: &usize| self.node(*at).is_flipped || self.node(*at).is_rotten;
+        self.admin.is_changing() || self.stores().iter().any(is_damaged)
     }
 
     /// Cuts the power, and then flips a bit of the newest segment.

@@ -295,6 +295,7 @@ impl Simulation {
                 | DiskTask::StoreEvents { .. }
                 | DiskTask::SalvageEvents(_)
                 | DiskTask::MendArchive { .. }
+                | DiskTask::RebuildIndex { .. }
                 | DiskTask::AnswerRepair { .. },
             ) => {
                 self.stats.archive_writes += 1;
@@ -352,7 +353,7 @@ impl Simulation {
         self.send_input(at, NodeInput::TaskDone(result));
     }
 
-    fn send_raft(&mut self, at: usize, to: NodeId, bytes: &Bytes) {
+    pub(crate) fn send_raft(&mut self, at: usize, to: NodeId, bytes: &Bytes) {
         let Some(target) = self.node_index(to) else { return };
         let from = self.id(at);
         for delay in self.net.copies(at, target, &mut self.rng).into_iter().flatten() {

@@ -58,6 +58,14 @@ impl Simulation {
 
     /// Describes work that is not done yet.
     fn unfinished(&mut self) -> Option<String> {
+        if self.stores().into_iter().any(|at| self.node(at).is_rotten) {
+            let is_late = self.now_us > self.plan.load_us + DRAIN_US;
+            return if is_late {
+                self.unhealed()
+            } else {
+                Some("a node has not healed".to_owned())
+            };
+        }
         let stores = self.stores();
         let leaders: Vec<usize> =
             stores.iter().copied().filter(|at| self.node(*at).leads()).collect();

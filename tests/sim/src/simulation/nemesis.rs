@@ -71,6 +71,7 @@ impl Simulation {
             Fault::Flip(target, down_us) => self.each(target, |sim, at| sim.flip(at, down_us)),
             Fault::FlipAfterAck => self.prepare_flip(),
             Fault::DamageArchive(target) => self.each(target, Self::damage_archive),
+            Fault::Rot(stopped_percent, down_us) => self.rot(stopped_percent, down_us),
             Fault::Revoke(for_us) => {
                 self.each(FaultTarget::Instance, |sim, at| sim.revoke(at, for_us))
             }

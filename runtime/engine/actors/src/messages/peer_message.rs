@@ -45,6 +45,8 @@ pub enum PeerMessage {
     ToHosted(RelayedLink, RelayedEvent),
     /// Relayed events of this many bytes have arrived since the last message of this kind.
     RelayReceived { n_bytes: u64 },
+    /// The sender cannot start before its files are repaired. Until then it answers only the requests of repairs.
+    Repairing { reason: String },
 }
 
 /// Identifies a link that a node relays for an instance. Events of an earlier link are dropped.

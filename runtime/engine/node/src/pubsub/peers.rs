@@ -44,6 +44,7 @@ impl NodeRole {
     }
 
     pub(super) fn peer_lost(&mut self, peer: NodeId) {
+        self.node.parts.peers.lock_repairing().remove(&peer);
         let input = self.driver.link_down(peer);
         self.node.note_incident(
             IncidentKind::NodeUnreachable,
@@ -83,6 +84,13 @@ impl NodeRole {
             }
             PeerMessage::Halted { reason } => {
                 self.node.parts.peers.lock_halted().insert(from, cut_message(&reason).to_owned());
+            }
+            PeerMessage::Repairing { reason } => {
+                self.node
+                    .parts
+                    .peers
+                    .lock_repairing()
+                    .insert(from, cut_message(&reason).to_owned());
             }
             PeerMessage::FromHosted(link, event) => {
                 relay.received(from, &event);

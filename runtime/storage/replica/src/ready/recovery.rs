@@ -29,9 +29,13 @@ fn send(to: NodeId, message: &RecoveryMessage, out: &mut Vec<Output>) {
 impl Consensus {
     /// Starts to recover if the log has a pending tail cut.
     pub(super) fn start_recovery(&mut self) {
-        if self.log().tail_cut().is_some_and(|cut| cut.is_pending) {
-            self.recovery = Some(TailRecovery::new(self.raft.raft.id, self.report()));
+        let Some(cut) = self.log().tail_cut().filter(|cut| cut.is_pending) else { return };
+        let mut own = self.report();
+        // The lost entries may have added the other voters. Like a new node, it then waits for a report.
+        if cut.needs_peer && own.voters.len() == 1 {
+            own.voters.clear();
         }
+        self.recovery = Some(TailRecovery::new(self.raft.raft.id, own));
     }
 
     /// The nodes that this replica waits for, if it is recovering.

@@ -1,6 +1,7 @@
 //! Repairs: the replica answers the requests of its peers, and passes their replies to its own repairs.
 
 use bytes::Bytes;
+use tidings_log::DamagedPart;
 use tidings_types::id::NodeId;
 use tidings_types::seam::StepTime;
 
@@ -79,6 +80,29 @@ impl Replica {
         if !self.row_repair.is_idle() {
             let peers = self.repair_peers();
             self.row_repair.settle(now.mono, &peers, self.reader.repairs(), out);
+        }
+    }
+
+    /// Starts to build the next damaged index file again.
+    pub(super) fn rebuild_index(&mut self, out: &mut Vec<Output>) {
+        if !self.is_rebuilding_index
+            && let Some(segment) = self.reader.take_damaged_index()
+        {
+            self.is_rebuilding_index = true;
+            out.push(Output::Run(DiskTask::RebuildIndex { segment }));
+        }
+    }
+
+    pub(super) fn index_rebuilt(
+        &mut self,
+        path: Option<String>,
+        now: StepTime,
+        out: &mut Vec<Output>,
+    ) {
+        self.is_rebuilding_index = false;
+        if let Some(path) = path {
+            self.reader.repairs().finish(DamagedPart::File(path), now.wall_ms);
+            self.rebuild_index(out);
         }
     }
 

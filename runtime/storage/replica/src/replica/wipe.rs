@@ -1,6 +1,7 @@
 //! The replica's part of an erasure: it drives its wipes, and reports them.
 
 use bytes::Bytes;
+use tidings_log::{DamagedPart, RepairProgress};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
@@ -18,18 +19,24 @@ impl Replica {
         self.wipes.wiped()
     }
 
-    /// Starts a wipe that is due, and reports the last wipe.
+    /// Starts a wipe that is due or the retirement of a damaged segment, and reports the last wipe.
     pub(super) fn tick_wipes(&mut self, now: StepTime, out: &mut Vec<Output>) {
         let state = self.applier.state();
         let now_ms = self.clock.read_ms(now);
-        if state.last_erased_entry() == LogIndex::ZERO {
+        let through = state.applied();
+        if self.wipes.can_retire(now.mono)
+            && let Some(damaged) = self.reader.damaged_segment().map(DamagedPart::File)
+        {
+            self.reader.repairs().update(&damaged, RepairProgress::Running);
+            self.wipes.start(through, Some(damaged));
+        }
+        if state.last_erased_entry() == LogIndex::ZERO && !self.wipes.is_running() {
             return;
         }
-        let through = state.applied();
         self.wipes.tick(state, self.node, now_ms);
         if self.wipes.is_due() && self.snapshots.drop_older(through) {
             tracing::info!(%through, "wiping erased data from the files of this node");
-            self.wipes.start(through);
+            self.wipes.start(through, None);
         }
         let report = WipeReport { wiped: self.wiped(), needed: self.wipes.needed() };
         let last = self.consensus.last_index();
@@ -74,6 +81,7 @@ impl Replica {
             }
             Some(WipeStep::Checkpoint) => self.local_checkpoint(now, out),
             Some(WipeStep::Run(task)) => out.push(Output::Run(DiskTask::Wipe(task))),
+            Some(WipeStep::Retired(damaged)) => self.reader.repairs().finish(damaged, now.wall_ms),
             None => {}
         }
     }

@@ -256,6 +256,17 @@ fn damaged_archives_heal() {
     assert!(stats.damaged_archive_files >= 12, "{stats:?}");
 }
 
+/// All disks are damaged in different data: once while all nodes are down, and once while they run.
+#[test]
+#[ignore = "slow"]
+fn disks_that_all_rot_heal() {
+    for stopped_percent in [100, 0] {
+        let stats = run_faults(3, unchanged, &[(5 * SECOND, Fault::Rot(stopped_percent, SECOND))]);
+        assert!(stats.healed == 12 && stats.harms >= 12, "{stats:?}");
+        assert!(stopped_percent == 0 || stats.start_repairs >= 6, "{stats:?}");
+    }
+}
+
 /// Two of three disks are restored. Events may be lost, but then the third node must halt.
 #[test]
 #[ignore = "slow"]

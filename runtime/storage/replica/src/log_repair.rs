@@ -1,0 +1,359 @@
+//! The repair of a log that cannot be opened: fills its gaps with the entries of peers, and writes it again.
+//!
+//! ```text
+//!   for each gap   own doubtful entries ─▶ each peer in turn ─┬─ the entries continue the chain ─▶ next gap
+//!                           ▲                                 ├─ a cut is safe ─▶ the log ends before the gap
+//!                           └──────────── pause ──────────────┘
+//! ```
+//!
+//! A cut gives up intact entries, and if every node did that, entries with two good copies would be lost. So a log is
+//! cut in only two cases:
+//! - A running peer cannot send the entries, because it has purged them or has other entries, and its log is at least
+//!   as up to date. It then has every committed entry that this log has.
+//! - All peers have shown all their entries at these indexes, and none has the entries of this log. They were never
+//!   committed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use tidings_log::{
+    DamagedPart, Entry, Gap, LogBase, LogOptions, OpenError, Rewrite, Survey, TailLoss,
+};
+use tidings_types::id::NodeId;
+use tidings_types::layout::entry::Checksum;
+use tidings_types::offset::{EntryId, LogIndex};
+
+use crate::entries_copy::{Coverage, EntriesCopy};
+use crate::history::{checksum_after, has_checksum, is_chained};
+use crate::interface::Output;
+use crate::repair::CopySearch;
+use crate::repair_wire::{Answer, RepairReply, Wanted};
+use crate::storage::{self, ConsensusState};
+use crate::wire;
+
+/// The pause after all peers were asked in vain.
+const ROUND_PAUSE: Duration = Duration::from_millis(500);
+/// The runs of missing entries that the problem names.
+const NAMED_RUNS_MAX: usize = 8;
+
+pub(crate) struct LogRepair {
+    survey: Survey,
+    base: LogBase,
+    /// The gaps that are not filled yet. The first one is being worked on.
+    gaps: VecDeque<Gap>,
+    rewrite: Rewrite,
+    /// Whether a running peer must confirm that it has the entries that the base skips.
+    awaits_cover: bool,
+    search: CopySearch,
+    /// The peer that has filled the last gap. It is asked first.
+    helper: Option<NodeId>,
+    round: Option<Round>,
+    paused_until: Duration,
+    /// The peers that were silent in the last round, if that round has failed.
+    silent: Option<Vec<NodeId>>,
+}
+
+/// One attempt to fill a gap, in which each peer is asked once.
+struct Round {
+    range: Range<LogIndex>,
+    /// The newest version of each entry. A peer's entries replace those of earlier peers.
+    entries: BTreeMap<LogIndex, Entry>,
+    /// The peers that have shown all that they have, or are silent.
+    asked: BTreeMap<NodeId, Option<PeerFacts>>,
+    asking: Option<Asking>,
+}
+
+/// The peer that is being asked.
+struct Asking {
+    peer: NodeId,
+    next: LogIndex,
+    facts: PeerFacts,
+}
+
+/// What a peer's copies have shown.
+#[derive(Clone, Copy, Default)]
+struct PeerFacts {
+    coverage: Coverage,
+    running_end: Option<EntryId>,
+    n_entries: u64,
+}
+
+impl LogRepair {
+    /// Fills the gaps for which this node's own entries are enough. `None` if the log has no holes, or if the repair
+    /// needs a peer and the node is alone.
+    pub(crate) fn begin(
+        survey: Survey,
+        is_alone: bool,
+        seed: u64,
+    ) -> Result<Option<Self>, OpenError> {
+        let base = survey.base()?;
+        let gaps = survey.gaps(base.id());
+        if gaps.is_empty() && survey.damaged_files().next().is_none() {
+            return Ok(None);
+        }
+        let last = survey.last(base.id()).index;
+        let mut repair = Self {
+            rewrite: Rewrite { base: base.id(), last, fetched: BTreeMap::new() },
+            awaits_cover: base.skips_entries,
+            gaps: VecDeque::new(),
+            survey,
+            base,
+            search: CopySearch::new(seed),
+            helper: None,
+            round: None,
+            paused_until: Duration::ZERO,
+            silent: None,
+        };
+        for gap in gaps {
+            let own = repair.own_entries(gap.first..gap.anchor.index.next())?;
+            // The checksum before this gap may depend on an earlier gap.
+            if !(repair.gaps.is_empty() && repair.fill(gap, &own, is_alone)?) {
+                repair.gaps.push_back(gap);
+            }
+        }
+        let needs_peer = !repair.is_ready() || repair.survey.tail_loss() == TailLoss::Entries;
+        Ok((!(is_alone && needs_peer)).then_some(repair))
+    }
+
+    pub(crate) const fn survey(&self) -> &Survey {
+        &self.survey
+    }
+
+    /// Whether the log can be written.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.gaps.is_empty() && !self.awaits_cover
+    }
+
+    /// Writes the repaired log, and returns the parts that were damaged.
+    pub(crate) fn finish(&self, options: &LogOptions) -> Result<Vec<DamagedPart>, OpenError> {
+        assert!(self.is_ready(), "every gap is filled or cut off");
+        self.survey.rewrite(options, &self.rewrite)?;
+        let files = self.survey.damaged_files().map(DamagedPart::File);
+        Ok(files.chain(self.missing(self.rewrite.base.index.next())).collect())
+    }
+
+    /// Sends the next request, if one is due.
+    pub(crate) fn poll(
+        &mut self,
+        now: Duration,
+        peers: &[NodeId],
+        out: &mut Vec<Output>,
+    ) -> Result<(), OpenError> {
+        while !self.is_ready() && now >= self.paused_until {
+            let mut round = match self.round.take() {
+                Some(round) => round,
+                None => self.begin_round()?,
+            };
+            let unasked = peers.iter().copied().filter(|peer| !round.asked.contains_key(peer));
+            let unasked = unasked.min_by_key(|&peer| Some(peer) != self.helper);
+            let next = round.range.start;
+            let first_request = |peer| Asking { peer, next, facts: PeerFacts::default() };
+            let Some(asking) = round.asking.take().or(unasked.map(first_request)) else {
+                self.end_round(&round, now);
+                continue;
+            };
+            self.search.want(Some(Wanted::Entries(asking.next..round.range.end)));
+            self.search.poll(now, &[asking.peer], out);
+            if self.search.failure().is_none() {
+                self.round = Some(Round { asking: Some(asking), ..round });
+                break;
+            }
+            self.search.want(None);
+            round.asked.insert(asking.peer, None);
+            self.round = Some(round);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn replied(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        reply: &RepairReply,
+    ) -> Result<(), OpenError> {
+        let Some(Answer::Entries(copy)) = self.search.replied(now, from, reply) else {
+            return Ok(());
+        };
+        self.search.want(None);
+        let Some(mut round) = self.round.take() else { return Ok(()) };
+        if let Some(facts) = round.add(copy)
+            && let Some(&gap) = self.gaps.front()
+        {
+            let is_of_one_log = facts.n_entries == round.range.end.since(round.range.start);
+            if self.fill(gap, &round.entries, is_of_one_log)? {
+                self.gaps.pop_front();
+                self.helper = Some(from);
+                self.silent = None;
+                return Ok(());
+            }
+        }
+        self.round = Some(round);
+        Ok(())
+    }
+
+    /// What the repair waits for, and what an operator can do.
+    pub(crate) fn problem(&self) -> String {
+        let Some(gap) = self.gaps.front() else {
+            return "the log and the checkpoint at its start are damaged; this node waits for a \
+                    running node that has their entries. Start the other nodes"
+                .to_owned();
+        };
+        let runs = self.missing(gap.first).take(NAMED_RUNS_MAX).map(|run| run.to_string());
+        let mut runs = runs.collect::<Vec<_>>().join(", ");
+        if runs.is_empty() {
+            runs = format!("a part before entry {}", gap.anchor.index);
+        }
+        match self.silent.as_deref() {
+            None => format!("the log has lost {runs}; this node asks its peers for a good copy"),
+            Some([]) => format!(
+                "the log has lost {runs}, and no other node has a good copy. This node keeps asking. \
+                 If no node can start, restore a backup: `tidings backup restore --help`"
+            ),
+            Some(silent) => {
+                let names: Vec<_> = silent.iter().map(ToString::to_string).collect();
+                format!(
+                    "the log has lost {runs}, and no node that has replied has a good copy. Start {}",
+                    names.join(" and ")
+                )
+            }
+        }
+    }
+
+    /// The entries from this index on that have no intact frame.
+    fn missing(&self, first: LogIndex) -> impl Iterator<Item = DamagedPart> {
+        let end = self.survey.last(self.rewrite.base).index.next();
+        let runs = self.survey.missing(first..end).into_iter();
+        runs.map(|run| DamagedPart::Entries { first: *run.start(), last: *run.end() })
+    }
+
+    fn own_entries(&self, range: Range<LogIndex>) -> Result<BTreeMap<LogIndex, Entry>, OpenError> {
+        let entries = self.survey.read_entries(range, usize::MAX)?;
+        Ok(entries.into_iter().map(|entry| (entry.index, entry)).collect())
+    }
+
+    /// Without a gap, the round asks for no entry, and only for the ends of the peers' logs.
+    fn begin_round(&self) -> Result<Round, OpenError> {
+        let end = self.rewrite.last.next();
+        let range = self.gaps.front().map_or(end..end, |gap| gap.first..gap.anchor.index.next());
+        let entries = self.own_entries(range.clone())?;
+        Ok(Round { range, entries, asked: BTreeMap::new(), asking: None })
+    }
+
+    /// Decides about a gap that no peer could fill.
+    fn end_round(&mut self, round: &Round, now: Duration) {
+        let own = self.survey.last(self.rewrite.base);
+        let covers = |facts: &PeerFacts| {
+            let is_up_to_date = |end: EntryId| (end.term, end.index) >= (own.term, own.index);
+            facts.coverage != Coverage::Damaged && facts.running_end.is_some_and(is_up_to_date)
+        };
+        let is_covered = round.asked.values().flatten().any(covers);
+        self.awaits_cover &= !is_covered;
+        let is_complete = |facts: &Option<PeerFacts>| {
+            facts.is_some_and(|facts| facts.coverage == Coverage::Complete)
+        };
+        let mut indexes = (round.range.start.get()..round.range.end.get()).map(LogIndex::new);
+        let first_unknown = indexes.find(|index| !round.entries.contains_key(index));
+        let anchor = self.gaps.front().map(|gap| gap.anchor.index);
+        let is_uncommitted = !round.asked.is_empty()
+            && round.asked.values().all(is_complete)
+            && self.survey.commit() < first_unknown.or(anchor).unwrap_or_default();
+        if let Some(gap) = self.gaps.front().filter(|_| is_covered || is_uncommitted) {
+            let last = LogIndex::new(gap.first.get() - 1);
+            tracing::warn!(%last, is_covered, "cutting the log before a hole; no committed entry is lost");
+            self.rewrite.last = last;
+            self.gaps.clear();
+        }
+        let silent = round.asked.iter().filter(|(_, facts)| facts.is_none());
+        self.silent = Some(silent.map(|(&peer, _)| peer).collect());
+        self.paused_until = now + ROUND_PAUSE;
+    }
+
+    /// Takes the entries of a gap, if they continue the chain on both sides. An anchor without a checksum cannot confirm
+    /// that. Then the entries must be of one log that also has the anchor: logs with a common entry are equal up to it.
+    fn fill(
+        &mut self,
+        gap: Gap,
+        entries: &BTreeMap<LogIndex, Entry>,
+        is_of_one_log: bool,
+    ) -> Result<bool, OpenError> {
+        let before_anchor = entries.range(gap.first..gap.anchor.index);
+        if (before_anchor.clone().count() as u64) < gap.anchor.index.since(gap.first) {
+            return Ok(false);
+        }
+        let anchor = self.entry(gap.anchor.index)?;
+        let is_common = is_of_one_log && entries.get(&anchor.index) == Some(&anchor);
+        let mut checksum = self.checksum_before(gap.first)?;
+        for entry in before_anchor.clone().map(|(_, entry)| entry).chain([&anchor]) {
+            let Some(entry) = of_log(entry).filter(|entry| is_chained(checksum, entry)) else {
+                return Ok(false);
+            };
+            checksum = checksum_after(checksum, &entry);
+        }
+        let is_filled = is_common || of_log(&anchor).as_ref().is_some_and(has_checksum);
+        if is_filled {
+            self.rewrite
+                .fetched
+                .extend(before_anchor.map(|(&index, entry)| (index, entry.clone())));
+        }
+        Ok(is_filled)
+    }
+
+    /// The checksum of the entry before a gap. All earlier gaps must be filled.
+    fn checksum_before(&self, first: LogIndex) -> Result<Checksum, OpenError> {
+        let mut without_checksum = Vec::new();
+        let mut stored = None;
+        for index in (self.rewrite.base.index.next().get()..first.get()).rev() {
+            match of_log(&self.entry(LogIndex::new(index))?) {
+                Some(entry) if has_checksum(&entry) => {
+                    stored = Some(Checksum::stored_in(&entry.data));
+                    break;
+                }
+                entry => without_checksum.extend(entry),
+            }
+        }
+        let start = stored.unwrap_or_else(|| self.base_checksum());
+        Ok(without_checksum.iter().rev().fold(start, checksum_after))
+    }
+
+    fn base_checksum(&self) -> Checksum {
+        // No entry continues the chain of a checkpoint that cannot be decoded.
+        let state = self.base.checkpoint.as_ref().and_then(|it| ConsensusState::decode(it).ok());
+        state.and_then(|it| it.history.checksum(it.history.last())).unwrap_or_default()
+    }
+
+    /// An entry outside of the gaps that are left.
+    fn entry(&self, index: LogIndex) -> Result<Entry, OpenError> {
+        if let Some(entry) = self.rewrite.fetched.get(&index) {
+            return Ok(entry.clone());
+        }
+        let intact = self.survey.read_entries(index..index.next(), 0)?.pop();
+        Ok(intact.expect("an entry outside of the gaps is intact"))
+    }
+}
+
+impl Round {
+    /// Adds a copy of the peer that is being asked. Returns the facts about that peer if it was its last copy.
+    fn add(&mut self, copy: EntriesCopy) -> Option<PeerFacts> {
+        let Asking { peer, next, mut facts } = self.asking.take()?;
+        facts.coverage = facts.coverage.max(copy.coverage);
+        facts.running_end = copy.running_end;
+        for entry in
+            copy.entries.into_iter().filter(|it| (next..self.range.end).contains(&it.index))
+        {
+            facts.n_entries += 1;
+            self.entries.insert(entry.index, entry);
+        }
+        if copy.next > next && copy.next < self.range.end {
+            self.asking = Some(Asking { peer, next: copy.next, facts });
+            return None;
+        }
+        self.asked.insert(peer, Some(facts));
+        Some(facts)
+    }
+}
+
+/// The entry for raft-rs; `None` if its kind is unknown.
+fn of_log(entry: &Entry) -> Option<raft::eraftpb::Entry> {
+    wire::entry_type(entry.kind).map(|_| storage::of_log(entry.clone()))
+}

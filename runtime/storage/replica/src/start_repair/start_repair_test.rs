@@ -1,0 +1,356 @@
+//! Three logs with holes repair each other, without replicas.
+
+use std::collections::VecDeque;
+
+use tidings_log::disk::{DiskCall, Fault};
+use tidings_log::{Checkpoint, Entry, HardState, Identity, MemoryDisk, OpenedLog, checkpoint};
+use tidings_types::id::{ClusterId, Incarnation};
+use tidings_types::layout::entry::{Checksum, EntryBuilder, SectionKind};
+use tidings_types::layout::frame::{FrameHeader, FrameKind};
+use tidings_types::limits::SEGMENT_HEADER_BYTES;
+use tidings_types::offset::{EntryId, LogIndex, Term};
+
+use super::*;
+use crate::history::checksum_after;
+use crate::storage;
+
+const SEGMENT_BYTES: u64 = 8 << 10;
+const N_ENTRIES: u64 = 24;
+
+fn options() -> LogOptions {
+    LogOptions::small(SEGMENT_BYTES)
+}
+
+fn node_id(idx: usize) -> NodeId {
+    NodeId::new(idx as u32 + 1)
+}
+
+fn open(disk: &MemoryDisk, idx: usize) -> Result<OpenedLog, tidings_log::OpenError> {
+    let cluster = ClusterId::new([7; 16]);
+    let fresh = Identity { cluster, node: node_id(idx), incarnation: Incarnation::new(0) };
+    tidings_log::open(Arc::new(disk.clone()), options(), fresh)
+}
+
+/// A chain of entries with these terms. The first entry of each term is empty.
+fn chain(terms: impl IntoIterator<Item = u64>) -> Vec<Entry> {
+    let mut entries: Vec<Entry> = Vec::new();
+    let mut checksum = Checksum::default();
+    for (index, term) in (1..).zip(terms) {
+        let id = EntryId { index: LogIndex::new(index), term: Term::new(term) };
+        let mut data = Bytes::new();
+        if entries.last().is_some_and(|last| last.term == id.term) {
+            let mut builder = EntryBuilder::with_capacity(0);
+            builder.push(SectionKind::Acks, &[index as u8; 400]);
+            data = checksum.chain(id, builder.finish(NodeId::new(1), index, index));
+        }
+        let entry = Entry { index: id.index, term: id.term, kind: 0, data };
+        checksum = checksum_after(checksum, &storage::of_log(entry.clone()));
+        entries.push(entry);
+    }
+    entries
+}
+
+/// Entries of three terms, which fill several segments.
+fn history() -> Vec<Entry> {
+    chain((0..N_ENTRIES).map(|n| 1 + n / 10))
+}
+
+/// Appends each entry in a batch of its own. The commit index follows one entry behind, up to `commit_max`.
+fn append(disk: &MemoryDisk, idx: usize, entries: &[Entry], commit_max: u64) {
+    let OpenedLog { mut log, mut writer, replay, .. } = open(disk, idx).unwrap();
+    log.restore(replay.map(Result::unwrap).collect());
+    for entry in entries {
+        let commit = LogIndex::new(commit_max.min(entry.index.get() - 1));
+        let hard_state = HardState { term: entry.term, vote: Some(NodeId::new(2)), commit };
+        writer.prepare().unwrap();
+        writer.write(vec![log.append(vec![entry.clone()], Some(hard_state))]).unwrap();
+        writer.idle_mark().unwrap();
+    }
+    writer.close().unwrap();
+}
+
+fn disk_with(idx: usize, entries: &[Entry]) -> MemoryDisk {
+    let disk = MemoryDisk::new();
+    append(&disk, idx, entries, u64::MAX);
+    disk
+}
+
+fn equal_disks() -> Vec<MemoryDisk> {
+    (0..3).map(|idx| disk_with(idx, &history())).collect()
+}
+
+/// A frame, and its place in a file.
+struct Place {
+    path: String,
+    at: u64,
+    header: FrameHeader,
+}
+
+fn frames(disk: &MemoryDisk) -> Vec<Place> {
+    let mut places = Vec::new();
+    for name in disk.list("log").unwrap().iter().filter(|name| name.ends_with(".seg")) {
+        let path = format!("log/{name}");
+        let bytes = disk.bytes(&path).unwrap();
+        let mut at = SEGMENT_HEADER_BYTES as usize;
+        while let Some(header) = bytes[at..].first_chunk().and_then(FrameHeader::peek) {
+            places.push(Place { path: path.clone(), at: at as u64, header });
+            at += FrameHeader::frame_bytes(header.body_bytes as usize);
+        }
+    }
+    places
+}
+
+fn place_of(disk: &MemoryDisk, index: u64, term: u64) -> Place {
+    let is_it = |place: &Place| {
+        let FrameHeader { kind, index: found, term: found_term, .. } = place.header;
+        kind == FrameKind::Entry && found.get() == index && found_term.get() == term
+    };
+    frames(disk).into_iter().find(is_it).unwrap()
+}
+
+fn flip(disk: &MemoryDisk, place: &Place) {
+    assert!(disk.flip(&place.path, 8 * (place.at + 33)));
+}
+
+enum Node {
+    Running(Box<OpenedLog>, Vec<Entry>),
+    Waiting(StartRepair),
+    Refused(StartFailure),
+}
+
+impl Node {
+    fn start(disk: &MemoryDisk, idx: usize, is_alone: bool) -> Self {
+        let failure = match open(disk, idx) {
+            Ok(mut opened) => match opened.replay.by_ref().collect() {
+                Ok(entries) => return Self::Running(Box::new(opened), entries),
+                Err(error) => OpenError::Read(error).into(),
+            },
+            Err(error) => error.into(),
+        };
+        let seed = 1_000 * idx as u64;
+        match StartRepair::begin(Arc::new(disk.clone()), options(), &failure, is_alone, seed) {
+            Ok(Some(repair)) => Self::Waiting(repair),
+            Ok(None) => Self::Refused(failure),
+            Err(failure) => Self::Refused(failure),
+        }
+    }
+
+    fn running(&self) -> (&OpenedLog, &[Entry]) {
+        match self {
+            Self::Running(opened, entries) => (opened, entries),
+            Self::Waiting(repair) => panic!("it waits: {}", repair.problem()),
+            Self::Refused(failure) => panic!("it is refused: {failure}"),
+        }
+    }
+
+    fn problem(&self) -> String {
+        let Self::Waiting(repair) = self else { panic!("it does not wait") };
+        repair.problem()
+    }
+
+    fn step(&mut self, now: Duration, input: StartInput) -> Vec<Output> {
+        let mut out = Vec::new();
+        match (self, input) {
+            (Self::Waiting(repair), input) => repair.step(now, input, &mut out).unwrap(),
+            (Self::Running(opened, _), StartInput::Message { from, bytes }) => {
+                if let Ok(RepairMessage::Request(RepairRequest {
+                    id,
+                    wanted: Wanted::Entries(range),
+                })) = repair_wire::decode(bytes)
+                {
+                    let answer =
+                        Answer::Entries(EntriesCopy::of_open_log(&opened.log.reader(), range));
+                    let reply = RepairMessage::Reply(RepairReply { id, answer });
+                    out.push(Output::Send { to: from, bytes: repair_wire::encode(&reply) });
+                }
+            }
+            _ => {}
+        }
+        out
+    }
+}
+
+/// Starts a node on each disk, and lets ten seconds pass. Further nodes up to `n_nodes` are down.
+fn run(disks: &[MemoryDisk], n_nodes: usize) -> Vec<Node> {
+    let start = |idx: usize| Node::start(&disks[idx], idx, n_nodes == 1);
+    let mut nodes: Vec<_> = (0..disks.len()).map(start).collect();
+    for now in (0..100).map(|tick| Duration::from_millis(100 * tick)) {
+        let tick = |idx| StartInput::Tick {
+            peers: (0..n_nodes).filter(|&peer| peer != idx).map(node_id).collect(),
+        };
+        let mut inputs: VecDeque<_> = (0..nodes.len()).map(|idx| (idx, tick(idx))).collect();
+        while let Some((idx, input)) = inputs.pop_front() {
+            let Some(node) = nodes.get_mut(idx) else { continue };
+            for output in node.step(now, input) {
+                let Output::Send { to, bytes } = output else { panic!("{output:?}") };
+                let message = StartInput::Message { from: node_id(idx), bytes };
+                inputs.push_back((to.get() as usize - 1, message));
+            }
+            if matches!(node, Node::Waiting(repair) if repair.repaired().is_some()) {
+                disks[idx].heal();
+                disks[idx].crash();
+                *node = start(idx);
+            }
+        }
+    }
+    nodes
+}
+
+/// The log must have all entries, or else know that its end is gone.
+fn assert_whole(node: &Node, what: &str) {
+    let (opened, entries) = node.running();
+    let is_cut = opened.log.tail_cut().is_some_and(|cut| cut.is_pending);
+    let n_min = if is_cut { N_ENTRIES - 1 } else { N_ENTRIES };
+    assert!(history().starts_with(entries) && entries.len() as u64 >= n_min, "{what}");
+    let last = HardState {
+        term: Term::new(3),
+        vote: Some(NodeId::new(2)),
+        commit: LogIndex::new(N_ENTRIES - 1),
+    };
+    assert!(is_cut || opened.hard_state == last, "{what}: {:?}", opened.hard_state);
+}
+
+/// Each frame is damaged on one node, while the other nodes are damaged a few frames further on.
+#[test]
+fn flips_in_different_frames_of_all_nodes_lose_nothing() {
+    let whole = equal_disks();
+    let places = frames(&whole[0]);
+    for first in 0..places.len() {
+        let disks: Vec<_> = whole.iter().map(MemoryDisk::durable_copy).collect();
+        for (idx, disk) in disks.iter().enumerate() {
+            flip(disk, &places[(first + 3 * idx) % places.len()]);
+        }
+        run(&disks, 3).iter().for_each(|node| assert_whole(node, &format!("frame {first}")));
+    }
+}
+
+#[test]
+fn lost_truncated_and_unreadable_segments_are_fetched() {
+    let path = |number: u64| format!("log/{number:016x}.seg");
+    for first in 0..3 {
+        let disks = equal_disks();
+        disks[0].lose(&path(first));
+        disks[1].cut(&path((first + 1) % 3), 5_000);
+        let sector = Fault::on(DiskCall::Read).of(&path((first + 2) % 3)).within(4_096..4_097);
+        disks[2].plan(sector.for_ever());
+        let nodes = run(&disks, 3);
+        let last_used = frames(&equal_disks()[0]).pop().unwrap().path;
+        for (number, node) in (first..).zip(&nodes) {
+            if path(number % 3) == last_used {
+                assert!(node.running().0.log.tail_cut().is_some_and(|cut| cut.needs_peer));
+            } else {
+                assert_whole(node, &format!("segment {number}"));
+            }
+        }
+    }
+}
+
+/// A lone node must heal if the hole has no data, and otherwise keep its error and its files.
+#[test]
+fn lone_node_heals_only_without_a_loss_of_data() {
+    let whole = disk_with(0, &history());
+    for place in frames(&whole) {
+        let disk = whole.durable_copy();
+        flip(&disk, &place);
+        let before = disk.bytes(&place.path);
+        let nodes = run(std::slice::from_ref(&disk), 1);
+        if place.header.kind == FrameKind::Entry {
+            assert!(matches!(nodes[0], Node::Refused(_)), "{:?}", place.header);
+            assert_eq!(disk.bytes(&place.path), before);
+        } else {
+            assert_eq!(nodes[0].running().1, history(), "{:?}", place.header);
+        }
+    }
+    for name in whole.list("log").unwrap() {
+        let disk = whole.durable_copy();
+        disk.put(&format!("log/{name}"), 0, &[0xa5; 100]);
+        assert_eq!(run(&[disk], 1)[0].running().1, history(), "header of {name}");
+    }
+}
+
+/// The hole hides that entry 6 of term 1 was replaced. A peer that is behind still has the old entry too.
+#[test]
+fn replaced_entry_does_not_return() {
+    let old = chain([1; 7]);
+    let new = chain([1, 1, 1, 1, 1, 2, 2, 2]);
+    let disks = [MemoryDisk::new(), MemoryDisk::new(), disk_with(2, &new)];
+    append(&disks[0], 0, &old, 5);
+    append(&disks[0], 0, &new[5..], u64::MAX);
+    append(&disks[1], 1, &old, 5);
+    flip(&disks[0], &place_of(&disks[0], 6, 2));
+    assert_eq!(run(&disks, 3)[0].running().1, new);
+}
+
+#[test]
+fn entries_that_no_peer_has_ever_had_are_cut_only_after_all_peers_have_replied() {
+    let entries = chain([1; 8]);
+    let disks = [MemoryDisk::new(), disk_with(1, &entries[..4]), disk_with(2, &entries[..4])];
+    append(&disks[0], 0, &entries, 4);
+    flip(&disks[0], &place_of(&disks[0], 6, 1));
+    assert_eq!(
+        run(&disks[..2], 3)[0].problem(),
+        "the log has lost the entries 6 to 6, and no node that has replied has a good copy. Start n3"
+    );
+    let nodes = run(&disks, 3);
+    let (opened, kept) = nodes[0].running();
+    assert_eq!(kept, &entries[..5]);
+    assert!(opened.log.tail_cut().is_some_and(|cut| cut.is_pending && cut.needs_peer));
+}
+
+#[test]
+fn entry_without_a_good_copy_keeps_all_nodes_waiting() {
+    let disks = equal_disks();
+    disks.iter().for_each(|disk| flip(disk, &place_of(disk, 15, 2)));
+    for node in run(&disks, 3) {
+        let problem = node.problem();
+        assert!(
+            problem.contains("entries 15 to 15, and no other node has a good copy"),
+            "{problem}"
+        );
+    }
+}
+
+/// The peer has purged the lost entry. Its snapshot can replace the log only if it has all of that log.
+#[test]
+fn purged_entries_are_cut_only_if_the_peer_is_up_to_date() {
+    for n_entries in [20, N_ENTRIES] {
+        let disks = [disk_with(0, &history()), disk_with(1, &history()[..n_entries as usize])];
+        let OpenedLog { mut log, mut writer, .. } = open(&disks[1], 1).unwrap();
+        let index = LogIndex::new(18);
+        log.applied(index);
+        let local = log.local_part();
+        let made =
+            Checkpoint { index, term: Term::new(2), consensus: vec![], state: vec![], local };
+        checkpoint::write(&disks[1], &made).unwrap();
+        writer.write(vec![log.purge(index)]).unwrap();
+        flip(&disks[0], &place_of(&disks[0], 15, 2));
+        let nodes = run(&disks, 3);
+        if n_entries == N_ENTRIES {
+            assert_eq!(nodes[0].running().1, &history()[..14]);
+        } else {
+            assert!(nodes[0].problem().contains("entries 15 to 15"));
+        }
+    }
+}
+
+/// The power fails at each change of the disk. The next start must find the damaged log or the repaired log.
+#[test]
+fn repair_survives_a_crash_at_every_step() {
+    let whole = disk_with(0, &history());
+    let marks = frames(&whole).into_iter().filter(|place| place.header.kind == FrameKind::Mark);
+    for place in marks.step_by(10) {
+        for n_changes in 0.. {
+            let disk = whole.durable_copy();
+            flip(&disk, &place);
+            let Node::Waiting(mut repair) = Node::start(&disk, 0, true) else { panic!("no hole") };
+            disk.fail_after(n_changes);
+            let tick = StartInput::Tick { peers: Vec::new() };
+            let is_done = repair.step(Duration::ZERO, tick, &mut Vec::new()).is_ok();
+            disk.crash();
+            assert_whole(&run(&[disk], 1)[0], &format!("after {n_changes} changes"));
+            if is_done {
+                break;
+            }
+        }
+    }
+}
