@@ -52,6 +52,10 @@ impl Simulation {
     pub(crate) fn rot(&mut self, stopped_percent: u64, down_us: u64) -> Vec<usize> {
         let stores = self.stores();
         let is_whole = |at: &usize| self.node(*at).replica().is_some_and(|it| it.is_member());
+        // A repair needs room for a copy of the log.
+        if self.plan.shortage.is_some() {
+            return Vec::new();
+        }
         if stores.len() < 3 || !stores.iter().all(is_whole) || self.has_damaged_disk() {
             return Vec::new();
         }
