@@ -316,8 +316,10 @@ impl Survey {
         let checkpoints = checkpoint::list(&*self.disk).map_err(reading)?;
         let last = self.frames.head.last.index;
         let is_covered = checkpoints.iter().any(|&(index, it)| it == Origin::Own && index > last);
-        if is_covered || end.is_some_and(|end| end.position < known.durable) {
+        if is_covered {
             self.add_hole(last_used, UNKNOWN_BYTES);
+        } else if let Some(end) = end.filter(|end| end.position < known.durable) {
+            self.add_hole(last_used, known.durable.since(end.position));
         }
         (last_used + 1..self.next_number).try_for_each(|number| {
             self.read_spare(number, numbers.contains(&number), headers.get(&number))

@@ -66,6 +66,10 @@ impl WipeReports {
         self.by_node.insert(node, report);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_node.is_empty()
+    }
+
     /// The command that is due at the cluster time `now_ms`, in a log that ends at `last`.
     pub(crate) fn due_command(
         &mut self,

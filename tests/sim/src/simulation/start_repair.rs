@@ -64,6 +64,7 @@ impl Simulation {
             (Ok(()), Some(parts)) => {
                 self.trace.line(self.now_us, || format!("{id} has repaired {parts:?}"));
                 self.stats.start_repairs += 1;
+                self.steps.forget(id);
                 self.start(at);
             }
             // The operator cannot free space on a disk that is too small.

@@ -27,7 +27,10 @@ use tracing::warn;
 const WAITING_MESSAGES_MAX: usize = 32;
 /// The time for which the links can connect before the first request. A request without a link costs its deadline.
 const CONNECT_DELAY: Duration = Duration::from_millis(300);
-const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// The next part of a copy is requested at the next tick, so this interval limits the rate of a repair.
+const TICK_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the node says why it waits.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why a repair has ended without success.
 #[derive(Debug)]
@@ -76,12 +79,12 @@ impl RepairDriver {
         let delay = if links.is_some() { CONNECT_DELAY } else { Duration::ZERO };
         let mut ticks = interval_at(Instant::now() + delay, TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut announce_at = Duration::ZERO;
         loop {
             let input = tokio::select! {
                 Some(message) = messages.recv() => message,
                 _ = ticks.tick() => StartInput::Tick { peers: peers(links.as_deref()) },
             };
-            let is_tick = matches!(input, StartInput::Tick { .. });
             let now = clock.now();
             let step = core.spawn_blocking(move || {
                 let mut out = Vec::new();
@@ -99,7 +102,8 @@ impl RepairDriver {
                     links.send(to, Body::encoding(PeerMessage::Process(Message::Raft(bytes))));
                 }
             }
-            if is_tick {
+            if now >= announce_at {
+                announce_at = now + ANNOUNCE_INTERVAL;
                 announce(repair.problem(), &problem, links);
             }
         }

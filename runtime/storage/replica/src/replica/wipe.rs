@@ -30,7 +30,8 @@ impl Replica {
             self.reader.repairs().update(&damaged, RepairProgress::Running);
             self.wipes.start(through, Some(damaged));
         }
-        if state.last_erased_entry() == LogIndex::ZERO && !self.wipes.is_running() {
+        let has_retirement = self.wipes.is_running() || !self.wipe_reports.is_empty();
+        if state.last_erased_entry() == LogIndex::ZERO && !has_retirement {
             return;
         }
         self.wipes.tick(state, self.node, now_ms);
