@@ -100,7 +100,7 @@ routes! {
         /// Remove a topic with its events.
         RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for TopicOwner, query DryRunQuery => 200, json TopicInfo;
         /// Give up damaged events of which no node has a good copy. They become gaps for all groups.
-        GiveUpEvents(topic) = POST "/v1/topics/{topic}/give-up" for Admin, body LostEvents => 200, json GivenUpInfo;
+        GiveUpEvents(topic) = POST "/v1/topics/{topic}/give-up" for Admin, body LostEvents => 200, json GivenUpEvents;
     }
     "groups" {
         /// List the consumer groups.

@@ -134,7 +134,7 @@ pub struct OffsetSpan {
 /// The events that were given up, or that would be after a dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct GivenUpInfo {
+pub struct GivenUpEvents {
     pub topic: String,
     /// The number of offsets. Some of them may have been gaps before.
     pub events: u64,

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use tidings_api::{GivenUpInfo, LostEvents, OffsetSpan};
+use tidings_api::{GivenUpEvents, LostEvents, OffsetSpan};
 use tidings_node::error::ReadError;
 use tidings_replica::Replica;
 use tidings_state_machine::Loss;
@@ -39,7 +39,7 @@ impl Admin {
         &self,
         name: &TopicName,
         lost: &LostEvents,
-    ) -> Result<GivenUpInfo, GiveUpError> {
+    ) -> Result<GivenUpEvents, GiveUpError> {
         let offsets = ranges(&lost.offsets).ok_or(GiveUpError::BadRanges { n_max: RANGES_MAX })?;
         let LossFacts { topic, retained, losses, members } =
             self.loss_facts(name, offsets.clone()).await?;
@@ -76,7 +76,7 @@ impl Admin {
         }
         let of_group = |loss: Loss| Some((loss.group?.to_string(), loss.n_events));
         let unhandled = losses.into_iter().filter_map(of_group).collect();
-        Ok(GivenUpInfo { topic: name.to_string(), events, unhandled, silent_nodes })
+        Ok(GivenUpEvents { topic: name.to_string(), events, unhandled, silent_nodes })
     }
 
     /// The first of these offsets that this node can read.

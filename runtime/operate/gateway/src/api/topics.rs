@@ -8,7 +8,7 @@ use tidings_api::routes::{
     ChangeTopic, CreateTopic, GiveUpEvents, ListTopics, RemoveTopic, ShowTopic,
 };
 use tidings_api::{
-    GivenUpInfo, LostEvents, NewTopic, Overrun, TopicChangeInfo, TopicInfo, TopicSettings,
+    GivenUpEvents, LostEvents, NewTopic, Overrun, TopicChangeInfo, TopicInfo, TopicSettings,
 };
 use tidings_config::quantity::{parse_duration, parse_size, show_duration, show_size};
 use tidings_types::name::TopicName;
@@ -98,7 +98,7 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveTopic>) -> ApiResult<Topic
     ok(&api.admin().remove_topic(&topic(call.path.topic)?, call.query.dry_run).await?)
 }
 
-pub(crate) async fn give_up(api: Api, call: Call<GiveUpEvents>) -> ApiResult<GivenUpInfo> {
+pub(crate) async fn give_up(api: Api, call: Call<GiveUpEvents>) -> ApiResult<GivenUpEvents> {
     let name = topic(call.path.topic)?;
     let lost: LostEvents = api.read_json(call.request).await?;
     ok(&api.admin().give_up_events(&name, &lost).await?)

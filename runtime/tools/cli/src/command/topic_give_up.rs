@@ -1,7 +1,7 @@
 //! `tidings topic give-up`: turns events of which no node has a good copy into gaps.
 
 use tidings::api::routes::GiveUpEvents;
-use tidings::api::{GivenUpInfo, LostEvents, OffsetSpan};
+use tidings::api::{GivenUpEvents, LostEvents, OffsetSpan};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
@@ -54,8 +54,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     Ok(())
 }
 
-fn describe(given_up: &GivenUpInfo, dry_run: bool) -> String {
-    let GivenUpInfo { topic, events, unhandled, silent_nodes } = given_up;
+fn describe(given_up: &GivenUpEvents, dry_run: bool) -> String {
+    let GivenUpEvents { topic, events, unhandled, silent_nodes } = given_up;
     let verb = if dry_run { "would give up" } else { "gave up" };
     let mut lines = vec![format!("{verb} {} of {topic}", count_noun(*events, "event"))];
     for (service, &n_events) in unhandled {
