@@ -132,7 +132,8 @@ impl Standstill {
             StandstillCause::CatchingUp => "Wait, or start a voting node that is down.".to_owned(),
             StandstillCause::Unreadable => format!(
                 "Start the nodes that are down, which may have good copies. If they are lost for \
-                 good, {RECOVER}. It refuses a directory that lacks events; take another one then."
+                 good, {RECOVER}. It refuses a directory that lacks events; then take another one, \
+                 or restore a backup."
             ),
             StandstillCause::NoEntries => format!(
                 "Read the log lines of {nodes} and check the disk there, or start a voting node \
