@@ -36,6 +36,7 @@ mod compaction;
 mod compression;
 mod consumers;
 mod damage;
+mod damaged_state;
 mod dashboard;
 mod data_kinds;
 mod dependencies;

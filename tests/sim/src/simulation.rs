@@ -46,6 +46,8 @@ mod publish;
 
 mod rot;
 
+mod rot_of_state;
+
 mod scheduled;
 
 mod scheduling;

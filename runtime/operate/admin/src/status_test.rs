@@ -350,7 +350,7 @@ async fn a_damaged_node_leads_if_no_healthy_one_can() {
 
 /// The log is purged up to a checkpoint, which a new node needs, and the leader's copy is damaged.
 #[tokio::test(start_paused = true)]
-async fn a_leader_with_a_damaged_snapshot_hands_over() {
+async fn a_leader_with_a_damaged_snapshot_replaces_it() {
     let mut cluster = Cluster::start().await;
     let [damaged, ..] = cluster.roles().await;
     let leader = &cluster.nodes[&damaged].core;
@@ -363,9 +363,8 @@ async fn a_leader_with_a_damaged_snapshot_hands_over() {
     cluster.start_node(4, Arc::default()).await;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(n_logged("snapshot transfer failed"), 1);
-    let problem = cluster.problem(4, ProblemKind::Damaged, damaged).await;
-    assert!(problem.error.unwrap().contains("checkpoint"));
-    assert!(!cluster.handle(damaged).is_leader());
+    let problem = cluster.problem(4, ProblemKind::Repaired, damaged).await;
+    assert!(problem.error.unwrap().contains(&name));
     cluster.handle(4).catch_up().await.unwrap();
 }
 

@@ -71,8 +71,8 @@ pub enum OpenError {
     #[error("the log ends at index {last}, but {what} refers to index {index}; {REPAIR}")]
     LogTooShort { last: LogIndex, what: &'static str, index: LogIndex },
     #[error(
-        "entries up to index {purged} were purged, but no intact checkpoint covers them; replace \
-         this node"
+        "entries up to index {purged} were purged, but no intact checkpoint covers them. A start \
+         fetches one from other nodes. A lone node needs a backup: `tidings backup restore`"
     )]
     MissingCheckpoint { purged: LogIndex },
     #[error("{file} is damaged: {why}; {REPLACE}")]
@@ -105,7 +105,8 @@ impl OpenError {
             Self::Damaged { .. }
             | Self::MissingSegment { .. }
             | Self::EndLost { .. }
-            | Self::LogTooShort { .. } => true,
+            | Self::LogTooShort { .. }
+            | Self::DamagedFile { .. } => true,
             Self::Io { source, .. } => {
                 !is_shortage(source) && source.kind() != io::ErrorKind::StorageFull
             }

@@ -87,6 +87,8 @@ mod snapshot_receiver;
 
 mod snapshot_transfers;
 
+mod checkpoint_fetch;
+
 mod admission;
 
 mod proposal_queue;

@@ -89,7 +89,7 @@ impl LogRepair {
     ) -> Result<Option<Self>, OpenError> {
         let base = survey.base()?;
         let gaps = survey.gaps(base.id());
-        if gaps.is_empty() && survey.damaged_files().next().is_none() {
+        if gaps.is_empty() && survey.damaged_files().next().is_none() && !base.skips_entries {
             return Ok(None);
         }
         let last = survey.last(base.id()).index;

@@ -54,7 +54,8 @@ pub enum OpenError {
     Read(#[from] ReadError),
     /// A file is missing that a start does not read.
     #[error(
-        "{0}; bring the file back, or replace this node. A lone node needs a backup: `tidings backup restore`"
+        "{0}; a start repairs that with copies from other nodes. On a lone node, bring the file back, or use a \
+         backup: `tidings backup restore`"
     )]
     Incomplete(ReadError),
     /// The store cannot be opened.

@@ -11,13 +11,15 @@ use bytes::Bytes;
 use raft::eraftpb::ConfState;
 use tidings_log::{Checkpoint, checkpoint};
 use tidings_state_machine::StateMachine;
-use tidings_types::offset::EntryId;
+use tidings_types::offset::{EntryId, LogIndex};
 
 use crate::event_fetch::EventFetch;
 use crate::membership;
 use crate::row_fetch::RowFetch;
 use crate::storage::ConsensusState;
 use crate::wire::Leadership;
+
+const OTHER_ENTRY: &str = "it belongs to another entry";
 
 /// A snapshot that is being received.
 pub(crate) struct SnapshotReceiver {
@@ -84,7 +86,10 @@ impl SnapshotReceiver {
         if (bytes.len() as u64) < self.total {
             return Ok(());
         }
-        let (contents, checkpoint) = validate(self.position, &std::mem::take(bytes))?;
+        let (contents, checkpoint) = validate(self.position.index, &std::mem::take(bytes))?;
+        if checkpoint.term != self.position.term {
+            return Err(OTHER_ENTRY.to_owned());
+        }
         let rows = RowFetch::new(contents.consensus.last_write);
         let fetch = Fetch { events: EventFetch::new(&contents.state), rows };
         self.phase = Phase::Fetching(contents, Box::new((checkpoint, fetch)));
@@ -151,10 +156,13 @@ impl SnapshotReceiver {
 }
 
 /// Refuses a snapshot that is damaged or belongs to another entry.
-fn validate(position: EntryId, bytes: &[u8]) -> Result<(SnapshotContents, Checkpoint), String> {
+pub(crate) fn validate(
+    index: LogIndex,
+    bytes: &[u8],
+) -> Result<(SnapshotContents, Checkpoint), String> {
     let sent = checkpoint::parse(bytes).ok_or("it is damaged")?;
-    if sent.index != position.index || sent.term != position.term {
-        return Err("it belongs to another entry".to_owned());
+    if sent.index != index {
+        return Err(OTHER_ENTRY.to_owned());
     }
     let state = StateMachine::decode(&sent.state).map_err(|error| error.to_string())?;
     if state.applied() != sent.index {

@@ -15,10 +15,12 @@ use thiserror::Error;
 use tidings_log::{DamagedPart, Disk, LogOptions, Survey};
 use tidings_types::id::NodeId;
 
+use crate::checkpoint_fetch::CheckpointFetch;
 use crate::entries_copy::EntriesCopy;
 use crate::interface::Output;
 use crate::log_repair::LogRepair;
 use crate::open::OpenError;
+use crate::repair_answer::checkpoint_part;
 use crate::repair_wire::{self, Answer, RepairMessage, RepairReply, RepairRequest, Wanted};
 
 /// Why a data directory could not be opened.
@@ -44,6 +46,7 @@ pub enum StartInput {
 
 /// The repair of one failure of a start.
 pub struct StartRepair {
+    disk: Arc<dyn Disk>,
     options: LogOptions,
     job: Job,
     peers: Vec<NodeId>,
@@ -53,6 +56,7 @@ pub struct StartRepair {
 
 enum Job {
     Log(Box<LogRepair>),
+    Checkpoint(Box<CheckpointFetch>),
 }
 
 impl StartRepair {
@@ -68,8 +72,8 @@ impl StartRepair {
         is_alone: bool,
         seed: u64,
     ) -> Result<Option<Self>, StartFailure> {
-        let job = Job::for_failure(disk, failure, is_alone, seed)?;
-        Ok(job.map(|job| Self { options, job, peers: Vec::new(), repaired: None }))
+        let job = Job::for_failure(Arc::clone(&disk), failure, is_alone, seed)?;
+        Ok(job.map(|job| Self { disk, options, job, peers: Vec::new(), repaired: None }))
     }
 
     /// Takes one input at this monotonic time, blocking on the disk. The outputs are only [`Output::Send`].
@@ -96,6 +100,10 @@ impl StartRepair {
                     self.repaired = Some(repair.finish(&self.options)?);
                 }
             }
+            Job::Checkpoint(fetch) => {
+                fetch.poll(now, &self.peers, out);
+                self.repaired = fetch.finish(&*self.disk)?.map(|part| vec![part]);
+            }
         }
         Ok(())
     }
@@ -109,6 +117,7 @@ impl StartRepair {
     pub fn problem(&self) -> String {
         match &self.job {
             Job::Log(repair) => repair.problem(),
+            Job::Checkpoint(fetch) => fetch.problem(),
         }
     }
 
@@ -129,6 +138,7 @@ impl StartRepair {
             }
             Ok(RepairMessage::Reply(reply)) => match &mut self.job {
                 Job::Log(repair) => repair.replied(now, from, &reply)?,
+                Job::Checkpoint(fetch) => fetch.replied(now, from, &reply),
             },
             Err(error) => tracing::warn!(%from, %error, "dropping a malformed message"),
         }
@@ -141,6 +151,7 @@ impl StartRepair {
                 EntriesCopy::of_survey(repair.survey(), range)
                     .map_or(Answer::NoCopy, Answer::Entries)
             }
+            (Wanted::Checkpoint { index, at }, _) => checkpoint_part(&*self.disk, index, at),
             _ => Answer::NoCopy,
         }
     }
@@ -153,15 +164,23 @@ impl Job {
         is_alone: bool,
         seed: u64,
     ) -> Result<Option<Self>, StartFailure> {
+        let fetch = |purged| Self::Checkpoint(Box::new(CheckpointFetch::new(purged, seed)));
         let may_be_hole = match failure {
+            StartFailure::Log(tidings_log::OpenError::MissingCheckpoint { purged }) => {
+                return Ok((!is_alone).then(|| fetch(*purged)));
+            }
             StartFailure::Log(error) => error.may_be_hole(),
             StartFailure::Replica(error) => matches!(error, OpenError::Read(_)),
         };
         if !may_be_hole {
             return Ok(None);
         }
-        let repair = LogRepair::begin(Survey::read(disk)?, is_alone, seed)?;
-        Ok(repair.map(|repair| Self::Log(Box::new(repair))))
+        match LogRepair::begin(Survey::read(disk)?, is_alone, seed) {
+            Err(tidings_log::OpenError::MissingCheckpoint { purged }) if !is_alone => {
+                Ok(Some(fetch(purged)))
+            }
+            begun => Ok(begun?.map(|repair| Self::Log(Box::new(repair)))),
+        }
     }
 }
 

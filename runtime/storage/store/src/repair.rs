@@ -21,7 +21,7 @@ use crate::error::StoreError;
 use crate::exported_page::ExportedPage;
 use crate::files::Files;
 use crate::key::{self, TableKey};
-use crate::rewrite::Part;
+use crate::rewrite::{Part, check_room};
 use crate::store::Store;
 use crate::write_batch::WriteBatch;
 
@@ -100,6 +100,8 @@ impl Store {
             (None, None) => None,
         };
         let Some(part) = part else {
+            // The wait can be long, and other writes may need the disk space of the copy.
+            check_room(&files, 1).inspect_err(|_| files.remove_copy())?;
             let before = self.row_after_damage(&files, &start);
             return Ok(RepairStep::Needs(MissingRows { start, before }));
         };

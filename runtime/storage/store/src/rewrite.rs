@@ -141,7 +141,7 @@ impl Store {
 }
 
 /// Checks that the disk has room for a copy, which leaves its reserve alone.
-fn check_room(files: &Files, needed: u64) -> Result<(), StoreError> {
+pub(crate) fn check_room(files: &Files, needed: u64) -> Result<(), StoreError> {
     files.reader.measure_space();
     let spare = files.reader.spare_bytes().min(files.reader.disk().free_bytes()?);
     if spare < needed { Err(StoreError::NoRoomForCopy { needed, spare }) } else { Ok(()) }

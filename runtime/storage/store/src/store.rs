@@ -298,6 +298,10 @@ impl Store {
         let Some(current) = current else { return };
         self.note_if_damage(error);
         match current.reopen() {
+            // The byte of the header that names the last commit has no checksum.
+            Ok(file) if file.coverage.complete < current.coverage.complete => {
+                self.note_damage(OLD_COPY.to_owned());
+            }
             Ok(file) => self.layers().file = Some(Arc::new(file)),
             Err(error) => self.note_if_damage(&error),
         }

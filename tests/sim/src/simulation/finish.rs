@@ -242,7 +242,10 @@ impl Simulation {
             Ok(page) => page,
             Err(error) => return Some(error),
         };
-        assert_eq!(page.next(), None, "the rows of a run fit into one page");
+        if page.next().is_some() {
+            assert!(self.node(at).is_rotten, "the rows of a run fit into one page");
+            return Some(StoreError::Damaged { why: "only its first rows can be read".to_owned() });
+        }
         let index = page.last_write.index.get();
         let compared = self.agreement.rows(self.id(at), index, page.rows);
         self.stats.row_checks += u64::from(index > 0 && compared == Ok(true));

@@ -5,6 +5,7 @@
 
 use std::ops::RangeInclusive;
 
+use bytes::Bytes;
 use tidings_log::{Disk, Scrubber};
 use tidings_types::layout::frame::{FrameHeader, FrameKind};
 use tidings_types::limits::SEGMENT_HEADER_BYTES;
@@ -61,7 +62,7 @@ impl Simulation {
         }
         let mut lost: Vec<(usize, RangeInclusive<u64>)> = Vec::new();
         let n_first = self.rng.below(stores.len() as u64) as usize;
-        for &at in stores.iter().cycle().skip(n_first).take(stores.len()) {
+        for (turn, &at) in stores.iter().cycle().skip(n_first).take(stores.len()).enumerate() {
             let Some(disk) = self.node(at).disk.clone() else { continue };
             if self.rng.percent(stopped_percent) {
                 self.power_failure(at);
@@ -84,6 +85,7 @@ impl Simulation {
                     lost.extend(harm.entries.map(|entries| (at, entries)));
                 }
             }
+            self.rot_state(at, turn);
             self.node_mut(at).is_rotten = true;
             self.steps.forget(self.id(at));
             let pause_us = self.rng.below(4 * SCRUB_PAUSE_US);
@@ -160,7 +162,9 @@ impl Simulation {
         let errors = [
             scrub().err().map(|error| error.to_string()),
             reader.check_inventory().err().map(|error| error.to_string()),
+            store.rows.scrub(Bytes::new(), usize::MAX).err().map(|error| error.to_string()),
             reader.damage().pop(),
+            reader.repairs().get().open.pop_first().map(|(part, _)| format!("it repairs {part}")),
             replica.awaited().map(|awaited| format!("it awaits {awaited:?}")),
             (!Store::is_written(store)).then(|| "it is writing".to_owned()),
         ];

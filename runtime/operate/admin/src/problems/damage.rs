@@ -128,6 +128,12 @@ impl NodeDamage<'_> {
                     .to_owned(),
                 format!("tidings topic give-up {topic} {spans} --dry-run"),
             ),
+            None if parts.iter().any(|part| matches!(part, DamagedPart::Rows(_))) => (
+                "Services, backups, erasures and new nodes wait at these rows, and only a backup has them. Keep the \
+                 data directories, and restore it. docs/operations/damage.md says more."
+                    .to_owned(),
+                "tidings backup restore --help".to_owned(),
+            ),
             None => (
                 "Keep the nodes running, and keep their data directories. docs/operations/damage.md says how to go on."
                     .to_owned(),

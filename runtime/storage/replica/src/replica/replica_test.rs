@@ -154,6 +154,8 @@ struct World {
     cuts: BTreeSet<(u32, u32)>,
     /// Whether all messages are lost, except for those of repairs.
     drops_raft_messages: bool,
+    /// The messages of repairs that were sent to a node whose replica does not run, with their senders.
+    for_start_repair: Vec<(u32, Bytes)>,
     /// Processes that are suspended. Their messages wait.
     paused: BTreeSet<usize>,
     /// Parts of snapshots that were sent: sender, receiver and message.
@@ -206,6 +208,7 @@ impl World {
             purges: false,
             cuts: BTreeSet::new(),
             drops_raft_messages: false,
+            for_start_repair: Vec::new(),
             paused: BTreeSet::new(),
             parts: Vec::new(),
             n_leases: 0,
@@ -484,6 +487,9 @@ impl World {
         let to = to.get() as usize - 1;
         if to >= self.nodes.len() || self.drops_raft_messages && !is_repair_message(&bytes) {
             return;
+        }
+        if self.nodes[to].running.is_none() && is_repair_message(&bytes) {
+            return self.for_start_repair.push((from, bytes));
         }
         let mut bytes = bytes;
         if snapshot_wire::is_snapshot_message(&bytes) {

@@ -6,6 +6,7 @@ use tidings_log::{DamagedPart, RepairProgress};
 use super::snapshot_test::purge;
 use super::store_test::{rows, schedule, world_with_topic};
 use super::*;
+use crate::start_repair::{StartInput, StartRepair};
 
 /// Three replicas that have flushed the same rows, and have purged their entries.
 fn world_with_rows(n_nodes: u32) -> World {
@@ -129,4 +130,93 @@ fn new_node_joins_although_the_checkpoint_of_the_purge_is_damaged_everywhere() {
     world.step(world.leader().unwrap(), change);
     world.run_for(3_000 * MS);
     assert_eq!((world.n_restored, rows(&world, 3)), (1, rows(&world, 0)));
+}
+
+/// Repairs the directory of a stopped node until its log opens, and starts it.
+fn start_with_repairs(world: &mut World, idx: usize) {
+    let disk: Arc<dyn Disk> = Arc::new(world.nodes[idx].disk.clone());
+    let own = NodeId::new(world.nodes[idx].id);
+    let peers: Vec<_> = (1..=3).map(NodeId::new).filter(|&peer| peer != own).collect();
+    let deadline_us = world.now_us + 20_000 * MS;
+    while let Err(error) = tidings_log::open_read_only(disk.clone()) {
+        let failure = error.into();
+        let options = LogOptions::small(SEGMENT_BYTES);
+        let begun = StartRepair::begin(disk.clone(), options, &failure, false, world.now_us);
+        let mut repair = begun.unwrap().unwrap_or_else(|| panic!("{failure}"));
+        while repair.repaired().is_none() {
+            assert!(world.now_us < deadline_us, "{}", repair.problem());
+            let replies = std::mem::take(&mut world.for_start_repair).into_iter();
+            let replies =
+                replies.map(|(from, bytes)| StartInput::Message { from: NodeId::new(from), bytes });
+            let mut out = Vec::new();
+            for input in [StartInput::Tick { peers: peers.clone() }].into_iter().chain(replies) {
+                repair.step(world.now().mono, input, &mut out).unwrap();
+            }
+            world.take(idx, out);
+            world.run_for(20 * MS);
+        }
+    }
+    world.start(idx);
+}
+
+fn lose_checkpoints(world: &World, idx: usize) {
+    let disk = &world.nodes[idx].disk;
+    disk.list("ckpt/0").unwrap().iter().for_each(|name| disk.lose(&format!("ckpt/0/{name}")));
+}
+
+/// The second node to start gets its checkpoint while the third one is still down, so there is no leader.
+#[test]
+fn nodes_without_a_checkpoint_get_one_and_keep_their_entries() {
+    let mut world = world_with_rows(3);
+    schedule(&mut world, 160..165);
+    let expected = rows(&world, 0);
+    let last = world.replica(0).status().last_index;
+    (0..3).for_each(|idx| world.crash(idx));
+    world.start(0);
+    for idx in 1..3 {
+        lose_checkpoints(&world, idx);
+        start_with_repairs(&mut world, idx);
+        assert!(world.replica(idx).status().last_index >= last);
+        assert_eq!(world.replica(idx).awaited(), None);
+    }
+    world.run_for(3_000 * MS);
+    (0..3).for_each(|idx| assert_eq!(rows(&world, idx), expected));
+}
+
+/// The peers have purged their logs further, within the log of the node or beyond its end.
+#[test]
+fn node_without_a_checkpoint_starts_from_a_later_one() {
+    for is_beyond_log in [false, true] {
+        let mut world = world_with_rows(3);
+        let idx = (world.leader().unwrap() + 1) % 3;
+        schedule(&mut world, 160..165);
+        world.step(
+            world.leader().unwrap(),
+            Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]),
+        );
+        schedule(&mut world, 165..170);
+        world.crash(idx);
+        if is_beyond_log {
+            schedule(&mut world, 170..175);
+            world.step(
+                world.leader().unwrap(),
+                Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]),
+            );
+            world.run_for(200 * MS);
+        }
+        let to_newest = command(Token::new(3), Command::Purge { index: world.newest_checkpoint });
+        world.step(world.leader().unwrap(), Input::Propose(vec![to_newest]));
+        world.run_for(3_000 * MS);
+        for peer in (0..3).filter(|&peer| peer != idx) {
+            let disk = &world.nodes[peer].disk;
+            let older = disk.list("ckpt/0").unwrap().into_iter().rev().skip(1);
+            older.for_each(|name| disk.lose(&format!("ckpt/0/{name}")));
+        }
+        lose_checkpoints(&world, idx);
+        start_with_repairs(&mut world, idx);
+        schedule(&mut world, 175..180);
+        world.run_for(3_000 * MS);
+        assert_eq!(rows(&world, idx), rows(&world, world.leader().unwrap()), "{is_beyond_log}");
+        assert_eq!(world.replica(idx).awaited(), None);
+    }
 }

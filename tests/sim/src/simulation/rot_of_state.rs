@@ -1,0 +1,86 @@
+//! The part of [rot](super::rot) that hits the store, the checkpoints and the small files.
+//!
+//! The rows of a run fit into a few pages, and a node may have only one checkpoint. So two damaged stores would often
+//! be damaged in the same data. One node loses rows, the next one loses checkpoints, and all have damaged small files.
+
+use tidings_log::page_file::{PAGE_BYTES, STORE_PATH};
+use tidings_log::{Disk, MemoryDisk};
+
+use crate::simulation::Simulation;
+
+const CHECKPOINT_DIR: &str = "ckpt/0";
+/// The small files that a flipped bit must not harm.
+const SMALL_FILES: [&str; 5] = ["IDENTITY", "WIPED", "COMPACTED", "SCRUBBED", "UNREADABLE"];
+/// The chance that the store of the first node is hit, and that the checkpoints of the second node are.
+const HARM_PERCENT: u64 = 70;
+
+impl Simulation {
+    /// Damages a node, of which `turn` says how many nodes were damaged before it.
+    pub(crate) fn rot_state(&mut self, at: usize, turn: usize) {
+        let Some(disk) = self.node(at).disk.clone() else { return };
+        let disk = disk.memory();
+        for path in SMALL_FILES {
+            if self.rng.percent(30) {
+                self.flip_any_bit(at, disk, path);
+            }
+        }
+        match turn {
+            _ if !self.rng.percent(HARM_PERCENT) => {}
+            0 => self.rot_store(at, disk),
+            1 => self.rot_checkpoints(at, disk),
+            _ => {}
+        }
+    }
+
+    fn rot_store(&mut self, at: usize, disk: &MemoryDisk) {
+        let Some(bytes) = disk.bytes(STORE_PATH) else { return };
+        if self.rng.percent(30) {
+            return self.lose_file(at, disk, STORE_PATH);
+        }
+        // Most pages were never written, and many others are free.
+        let pages = bytes.chunks(PAGE_BYTES as usize).zip(0..);
+        let written = pages.filter(|(page, _)| page.iter().any(|&byte| byte != 0));
+        let percent = self.rng.between(5, 50);
+        for (_, number) in written {
+            if self.rng.percent(percent) {
+                let bit = 8 * number * PAGE_BYTES + self.rng.below(8 * PAGE_BYTES);
+                self.flip_bit(at, disk, STORE_PATH, bit);
+            }
+        }
+    }
+
+    fn rot_checkpoints(&mut self, at: usize, disk: &MemoryDisk) {
+        let percent = self.rng.pick(&[40, 100]).unwrap_or_default();
+        for name in disk.list(CHECKPOINT_DIR).unwrap_or_default() {
+            let path = format!("{CHECKPOINT_DIR}/{name}");
+            if !self.rng.percent(percent) {
+                continue;
+            }
+            if self.rng.percent(50) {
+                self.lose_file(at, disk, &path);
+            } else {
+                self.flip_any_bit(at, disk, &path);
+            }
+        }
+    }
+
+    fn flip_any_bit(&mut self, at: usize, disk: &MemoryDisk, path: &str) {
+        if let Some(bytes) = disk.bytes(path).filter(|bytes| !bytes.is_empty()) {
+            let bit = self.rng.below(8 * bytes.len() as u64);
+            self.flip_bit(at, disk, path, bit);
+        }
+    }
+
+    fn flip_bit(&mut self, at: usize, disk: &MemoryDisk, path: &str, bit: u64) {
+        let id = self.id(at);
+        self.trace.line(self.now_us, || format!("{id} rots: bit {bit} of {path} is flipped"));
+        self.stats.harms += u64::from(disk.flip(path, bit));
+    }
+
+    fn lose_file(&mut self, at: usize, disk: &MemoryDisk, path: &str) {
+        let id = self.id(at);
+        self.trace.line(self.now_us, || format!("{id} rots: {path} is lost"));
+        self.stats.harms += 1;
+        disk.lose(path);
+    }
+}
