@@ -142,8 +142,8 @@ fn a_majority_waits_for_the_only_good_copy_of_an_acknowledged_event() {
 fn the_survivor_of_a_restored_majority_says_why_nothing_is_committed_and_is_recovered() {
     let (mut nodes, [survivor, second, third]) = Nodes::with_one_event();
     [second, third].into_iter().for_each(|node| nodes.copy_data(node));
-    nodes.wait_until_stored(survivor, "after the copies");
-    [second, third].into_iter().for_each(|node| nodes.wait_for_event(node, "after the copies"));
+    nodes.wait_until_stored(survivor, "later");
+    [second, third].into_iter().for_each(|node| nodes.wait_for_event(node, "later"));
     nodes.crash(&[second, third]);
     for node in [second, third] {
         nodes.restore_data(node);
@@ -154,7 +154,7 @@ fn the_survivor_of_a_restored_majority_says_why_nothing_is_committed_and_is_reco
     nodes.wait_for_problem(survivor, &[UNAVAILABLE, &reason, "tidings node recover"]);
     let server = &nodes.servers[survivor];
     assert_contains(&server.status()["checks"].to_string(), &reason);
-    assert_contains(&server.publish("too late").unwrap_err(), &reason);
+    assert_contains(&server.publish("refused").unwrap_err(), &reason);
     assert_contains(&nodes.processes[survivor].log(), &reason);
 
     nodes.crash(&[survivor]);
@@ -165,7 +165,7 @@ fn the_survivor_of_a_restored_majority_says_why_nothing_is_committed_and_is_reco
     recovered.publish("recovered").unwrap();
     let events: Vec<_> =
         recovered.events("t").into_iter().map(|mut it| it["data"].take()).collect();
-    for data in ["first", "after the copies", "recovered"] {
+    for data in ["first", "later", "recovered"] {
         assert!(events.contains(&data.into()), "{events:?}");
     }
 }
