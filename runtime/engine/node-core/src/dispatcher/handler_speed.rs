@@ -8,9 +8,11 @@
 
 use std::time::Duration;
 
-use tidings_types::limits::{
-    BATCH_WORK, DELIVERY_EVENTS_DEFAULT, PREFETCH_BATCHES_MAX, PREFETCH_WORK, RETURN_AFTER,
-};
+use tidings_types::limits::{BATCH_WORK, PREFETCH_BATCHES_MAX, PREFETCH_WORK, RETURN_AFTER};
+
+/// The events in a batch for the fastest handlers. Each batch wakes several threads of two processes, which costs
+/// as much as the delivery of dozens of events.
+const BATCH_EVENTS_MAX: usize = 256;
 
 /// The batches that must end before a member gets back one prefetched batch. It bounds the part of the batches that
 /// are delivered in vain.
@@ -66,7 +68,7 @@ impl HandlerSpeed {
 
     fn n_events_in(self, work: Duration) -> usize {
         let n_events = work.as_nanos() / self.event_time.as_nanos().max(1);
-        n_events.clamp(1, DELIVERY_EVENTS_DEFAULT as u128) as usize
+        n_events.clamp(1, BATCH_EVENTS_MAX as u128) as usize
     }
 
     /// Batches that may wait at the member, so that its workers need not wait for the leader.
@@ -99,7 +101,7 @@ mod tests {
         let mut speed = HandlerSpeed::default();
         (0..40).for_each(|_| speed.batch_ended(64, Duration::from_micros(64)));
         speed.batch_returned(false, 8);
-        assert_eq!((speed.batch_size(), speed.n_prefetched(8)), (64, 0));
+        assert_eq!((speed.batch_size(), speed.n_prefetched(8)), (256, 0));
         speed.batch_returned(true, 8);
         assert_eq!(speed.batch_size(), 1);
     }
@@ -119,7 +121,7 @@ mod tests {
 
     #[test]
     fn fast_handlers_get_much_and_slow_handlers_one_event_each() {
-        assert_eq!(settled_at(Duration::from_micros(1)), (64, 24));
+        assert_eq!(settled_at(Duration::from_micros(1)), (256, 24));
         assert_eq!(settled_at(Duration::from_micros(100)), (10, 16));
         assert_eq!(settled_at(Duration::from_millis(5)), (1, 3));
         assert_eq!(settled_at(Duration::from_millis(200)), (1, 0));
