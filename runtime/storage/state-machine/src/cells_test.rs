@@ -219,7 +219,7 @@ fn each_restore_gives_new_serials_to_the_places_after_its_backup() {
 #[test]
 fn a_restored_cell_gives_up_the_partitions_that_it_has_released() {
     let mut state = restored(&running(1), 7);
-    assert!(state.group_snapshots().iter().all(|it| it.awaits_cell));
+    assert!(state.group_snapshots().iter().all(|it| it.awaits_cell == (it.group == GROUP)));
     assert_eq!(run(&mut state, CellCommand::Receive(received(2, 1))), Err(Refused::CellChanged));
 
     let released = vec![Release { to: 2, epochs: [(0, 1)].into(), attempt: 1 }];
