@@ -41,6 +41,8 @@ mod faults_test;
 
 mod history_test;
 
+mod log_damage_test;
+
 mod row_repair_test;
 
 mod snapshot_test;
