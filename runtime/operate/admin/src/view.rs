@@ -117,6 +117,7 @@ impl LocalView {
             link: self.link.clone(),
             members: self.members.clone(),
             linked: self.linked.clone(),
+            is_disk_outlier: self.is_disk_outlier,
         }
     }
 }
