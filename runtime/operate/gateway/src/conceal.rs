@@ -41,6 +41,7 @@ no_data! {
     ErrorCodeInfo,
     EventResultsInfo,
     ForgetInfo,
+    GivenUpEvents,
     HistoryInfo,
     MoveInfo,
     MovesInfo,
