@@ -166,7 +166,7 @@ fn repair_does_not_bring_back_erased_events() {
     let mut n_steps = 0;
     while world.replica(other).reader().repairs().get().n_finished == 0 {
         world.queue.retain(|Reverse((_, _, event))| match event {
-            SimEvent::Arrives { bytes, .. } => crate::repair_wire::is_repair_message(bytes),
+            SimEvent::Arrives { bytes, .. } => is_repair_message(bytes),
             _ => true,
         });
         world.run_for(MS / 10);
