@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::brokers::cells::{keys, publish};
 use crate::brokers::route::PATIENCE;
 use crate::brokers::server::{Broker, Kind, new_place};
-use crate::harness::{self, becomes};
+use crate::harness::{self, Cli as _, becomes};
 
 const LAST_PRICE: u32 = 20;
 const N_ORDERS: u32 = 32;
