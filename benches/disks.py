@@ -218,7 +218,7 @@ def leader(tidings: Path) -> Figures:
         before_ms = statistics.median(ms for _, ms in replies(3))
         cluster.delay_syncs(cluster.nodes[0], SLOW_LEADER_MS)
         after = list(replies(20))
-    slow_until = max((end for end, ms in after if ms > SLOW_LEADER_MS / 2), default=0)
+    slow_until = max((end for end, ms in after if ms > SLOW_LEADER_MS), default=0)
     yield "a reply, ms", before_ms
     after_ms = statistics.median(ms for end, ms in after if end > 15)
     yield "a reply 15 to 20 s after the leader's disk slowed, ms", after_ms
