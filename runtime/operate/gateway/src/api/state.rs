@@ -1,5 +1,6 @@
-//! `/v1/groups/{group}/state`: read, list, set and remove the state of keys, or reset all of it. A reader can also
-//! wait until a group has settled its event.
+//! `/v1/groups/{group}/state`: read, list, set and remove the state of keys, or reset all of it.
+//!
+//! A reader can also wait until a group has settled its event.
 //!
 //! A key is a query parameter, because clients and proxies take `.` and `..` out of a path, even if they are escaped.
 
