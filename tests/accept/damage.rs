@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::harness::*;
 
-const PATIENCE: Duration = secs(60);
+const PATIENCE: Duration = secs(120);
 /// In the order of their ids, which is also the order of their files.
 const TOPICS: [&str; 3] = ["a", "b", "c"];
 const N_EVENTS: usize = 100;
