@@ -79,7 +79,7 @@ fn a_service_gets_all_events_although_each_node_has_a_damaged_file() {
     becomes(PATIENCE, 3 * N_EVENTS, || n_handled(&cluster));
     for (node, topic) in NODES.into_iter().zip(TOPICS) {
         assert_eq!(cluster.at(&[node]).events(topic).len(), N_EVENTS);
-        cluster.wait_for_metric(node, &format!("tidings_repairs_total{{node=\"{node}\"}} 1"));
+        cluster.wait_for_metric(node, "tidings_repairs_total 1\n");
     }
     becomes(PATIENCE, [0, 3], || {
         ["damaged", "repaired"].map(|kind| problems(&cluster, kind).len())
@@ -136,6 +136,6 @@ fn events_without_a_good_copy_are_named_and_given_up() {
     becomes(PATIENCE, [0, 1], || {
         ["no_good_copy", "events_lost"].map(|it| problems(&cluster, it).len())
     });
-    assert_contains(&cluster.printed("audit"), "give-up");
+    assert_contains(&cluster.printed("credential audit"), "give up events");
     cluster.run("backup saved");
 }
