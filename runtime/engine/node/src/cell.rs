@@ -15,6 +15,8 @@ pub(crate) struct CellParts {
     /// The link, while this node runs it.
     pub(crate) link: watch::Sender<Weak<Link>>,
     pub(crate) held_waits: Semaphore,
+    /// Each hold of keys has a receiver. The mirrors store no events while there is one.
+    pub(crate) key_holds: watch::Sender<()>,
 }
 
 impl Default for CellParts {
@@ -23,6 +25,7 @@ impl Default for CellParts {
             changes: watch::Sender::default(),
             link: watch::Sender::default(),
             held_waits: Semaphore::new(HELD_WAITS_MAX),
+            key_holds: watch::Sender::default(),
         }
     }
 }

@@ -145,6 +145,10 @@ impl Host for Leader {
 
     fn run(&self, mut command: Command) -> BoxFuture<'_, Result<CommandReply, HostError>> {
         Box::pin(async move {
+            // An erasure does not cover the events that are stored after its cut, so no old event may be copied there.
+            if matches!(command, Command::Cell(CellCommand::Mirror(_))) {
+                self.0.parts.cell.key_holds.closed().await;
+            }
             // The state machine would refuse them too, but only after they have taken space in the log.
             for section in command.attachments_mut() {
                 let records =

@@ -20,6 +20,7 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::GroupName;
+use tokio::sync::watch;
 
 use crate::handle::NodeHandle;
 use crate::peers::RequestHandler;
@@ -52,6 +53,7 @@ impl Drop for DeliveryHold {
 pub struct KeyHold {
     replica: Address<ToReplica>,
     scope: Arc<ErasureScope>,
+    _mirrors: watch::Receiver<()>,
 }
 
 impl Drop for KeyHold {
@@ -87,11 +89,16 @@ impl Control {
     }
 
     /// Stops the delivery, the timers and the scheduled events of keys, if this node leads. The hold precedes all
-    /// later commands and queries of the caller. Handlers that run already are not interrupted.
+    /// later commands and queries of the caller. Handlers that run already are not interrupted. In a cell, it also stops
+    /// all mirrors.
     pub fn hold_keys(&self, scope: ErasureScope) -> KeyHold {
         let scope = Arc::new(scope);
         self.node.parts.replica.tell(NodeInput::HoldKeys(Arc::clone(&scope)));
-        KeyHold { replica: self.node.parts.replica.address.clone(), scope }
+        KeyHold {
+            replica: self.node.parts.replica.address.clone(),
+            scope,
+            _mirrors: self.node.parts.cell.key_holds.subscribe(),
+        }
     }
 
     /// Lets this node finish its events and hand over its groups and leadership. Returns at once.
