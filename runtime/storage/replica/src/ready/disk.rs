@@ -25,6 +25,8 @@ const SYNC_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long a replica that has passed leadership on for a slow disk does not do so again. Perhaps it is the work of a
 /// leader that makes each disk slow.
 const SLOW_HAND_OVER_INTERVAL: Duration = Duration::from_secs(300);
+/// The age of a sync at which a disk hangs, in minimum election timeouts. It is far above each class but the slowest.
+const HANG_TIMEOUTS: u32 = 20;
 
 impl Consensus {
     /// Bytes that the log can still take if the disk is full.
@@ -154,11 +156,15 @@ impl Consensus {
     /// write for longer than two elections take while other disks do. Likewise if the buffer of the store fills up and
     /// cannot be flushed. raft-rs applies only what the leader has synced itself, so a slow disk is a reason too.
     pub(crate) fn hand_over_from_bad_disk(&mut self, has_flush_failed: bool) {
-        let stalled_max = 2 * TICK * self.timeouts.election_ticks_min() as u32;
+        let election_timeout = TICK * self.timeouts.election_ticks_min() as u32;
         let own = self.disk_health(self.raft.raft.id);
         let is_far_behind = self.syncs.is_far_behind(own.sync_class);
+        // The classes end too early to put any disk far behind a slow majority.
+        let hangs = self.syncs.running_for() > HANG_TIMEOUTS * election_timeout
+            && self.syncs.majority() < SyncClass::SLOWEST;
         let cannot_write = own.is_full()
-            || is_far_behind && self.syncs.running_for() > stalled_max
+            || hangs
+            || is_far_behind && self.syncs.running_for() > 2 * election_timeout
             || has_flush_failed && own.buffer != BufferLevel::Low;
         let is_slow =
             is_far_behind && self.syncs.speed().is_outlier() && self.may_leave_slow_disk();
