@@ -45,6 +45,8 @@ pub(crate) struct ClusterFacts<'a> {
 /// One try to repair a suspect.
 struct Job {
     suspect: Suspect,
+    /// The last erasure that the state had forgotten when the try began. Each peer that helps must have applied it.
+    forgotten: LogIndex,
     /// `None` while a disk task has it, or makes it.
     patch: Option<Box<Patch>>,
     /// The offset before which all peers were asked for the remaining holes.
@@ -79,7 +81,12 @@ impl ArchiveRepair {
         cluster: ClusterFacts<'_>,
         out: &mut Vec<Output>,
     ) {
-        let Some(job) = &mut self.job else { return self.begin(now, out) };
+        let forgotten = cluster.state.last_forgotten_erasure();
+        // The patch may have events of an erasure that is forgotten by now, and nothing could identify them.
+        if self.job.take_if(|job| job.patch.is_some() && job.forgotten != forgotten).is_some() {
+            self.search.want(None);
+        }
+        let Some(job) = &mut self.job else { return self.begin(now, forgotten, out) };
         let Some(patch) = &mut job.patch else { return };
         let topic = job.suspect.topic();
         for offsets in cluster.state.given_up(topic) {
@@ -89,8 +96,7 @@ impl ArchiveRepair {
             && let Some(events) = patch.holes().iter().find(|it| it.end > job.searched).cloned()
         {
             let end = events.end;
-            let applied_min = cluster.state.last_forgotten_erasure();
-            self.search.want(Some(Wanted::Events { topic, events, applied_min }));
+            self.search.want(Some(Wanted::Events { topic, events, applied_min: forgotten }));
             self.search.poll(now, cluster.peers, out);
             let Some(silent) = self.search.failure() else { return };
             job.searched = end;
@@ -106,12 +112,13 @@ impl ArchiveRepair {
     }
 
     /// Begins with the suspect that has waited longest, and with new suspects before all others.
-    fn begin(&mut self, now: Duration, out: &mut Vec<Output>) {
+    fn begin(&mut self, now: Duration, forgotten: LogIndex, out: &mut Vec<Output>) {
         let retry_at = |suspect: &Suspect| self.waiting.get(suspect).map(|it| it.retry_at);
         let next = self.reader.archive().suspects().into_iter().min_by_key(retry_at);
         if let Some(suspect) = next.filter(|it| retry_at(it) <= Some(now)) {
             self.job = Some(Job {
                 suspect,
+                forgotten,
                 patch: None,
                 searched: Offset::ZERO,
                 silent: Vec::new(),
