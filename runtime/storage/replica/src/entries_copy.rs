@@ -23,6 +23,8 @@ pub(crate) struct EntriesCopy {
     pub(crate) coverage: Coverage,
     /// The last durable entry of the node, if its replica runs. Only then its log is known to have no holes.
     pub(crate) running_end: Option<EntryId>,
+    /// Whether its replica runs and does not vote. No election then depends on its log.
+    pub(crate) is_learner: bool,
 }
 
 /// Why a copy lacks some of the entries that it covers.
@@ -53,7 +55,7 @@ impl EntriesCopy {
             }
             Err(_) => (Vec::new(), range.start.next(), Coverage::Damaged),
         };
-        Self { entries, next, coverage, running_end }
+        Self { entries, next, coverage, running_end, is_learner: false }
     }
 
     /// Reads the copy of a node that waits for a repair itself, blocking on the disk.
@@ -74,7 +76,7 @@ impl EntriesCopy {
         } else {
             Coverage::Complete
         };
-        Some(Self { entries, next, coverage, running_end: None })
+        Some(Self { entries, next, coverage, running_end: None, is_learner: false })
     }
 
     pub(crate) fn n_bytes(&self) -> usize {
@@ -86,6 +88,7 @@ impl EntriesCopy {
         bytes.put_u64_le(self.next.get());
         bytes.put_u8(self.coverage as u8);
         bytes.put_u8(self.running_end.is_some().into());
+        bytes.put_u8(self.is_learner.into());
         bytes.put_u64_le(end.index.get());
         bytes.put_u64_le(end.term.get());
         for Entry { index, term, kind, data } in &self.entries {
@@ -107,6 +110,7 @@ impl EntriesCopy {
             _ => return Err(reader.malformed("unknown coverage")),
         };
         let is_running = reader.u8()? != 0;
+        let is_learner = reader.u8()? != 0;
         let running_end = Some(take_id(reader)?).filter(|_| is_running);
         let mut entries = Vec::new();
         while reader.n_left() > 0 {
@@ -116,7 +120,7 @@ impl EntriesCopy {
             let n_bytes = reader.u32()? as usize;
             entries.push(Entry { index, term, kind, data: reader.bytes(n_bytes)? });
         }
-        Ok(Self { entries, next, coverage, running_end })
+        Ok(Self { entries, next, coverage, running_end, is_learner })
     }
 }
 
@@ -141,10 +145,11 @@ mod tests {
             entries: vec![entry],
             next: LogIndex::new(5),
             coverage: Coverage::Purged,
+            is_learner: true,
         };
         let mut bytes = Vec::new();
         copy.encode(&mut bytes);
-        let golden = b"\x05\0\0\0\0\0\0\0\x01\x01\x09\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\
+        let golden = b"\x05\0\0\0\0\0\0\0\x01\x01\x01\x09\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\
                        \x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x02\0\0\0ab";
         assert_eq!(bytes, golden);
         assert_eq!(EntriesCopy::take(&mut ByteReader::new("test", bytes.into())), Ok(copy));

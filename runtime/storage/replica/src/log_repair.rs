@@ -8,10 +8,10 @@
 //!
 //! A cut gives up intact entries, and if every node did that, entries with two good copies would be lost. So a log is
 //! cut in only two cases:
-//! - A running peer cannot send the entries, because it has purged them or has other entries, and its log is at least
+//! - A running voter cannot send the entries, because it has purged them or has other entries, and its log is at least
 //!   as up to date. It then has every committed entry that this log has.
 //! - All peers have shown all their entries at these indexes, and none has the entries of this log. They were never
-//!   committed.
+//!   committed, unless all these peers are learners.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -76,6 +76,7 @@ struct Asking {
 struct PeerFacts {
     coverage: Coverage,
     running_end: Option<EntryId>,
+    is_learner: bool,
     n_entries: u64,
 }
 
@@ -247,15 +248,17 @@ impl LogRepair {
             let is_up_to_date = |end: EntryId| (end.term, end.index) >= (own.term, own.index);
             facts.coverage != Coverage::Damaged && facts.running_end.is_some_and(is_up_to_date)
         };
-        let is_covered = round.asked.values().flatten().any(covers);
-        self.awaits_cover &= !is_covered;
+        self.awaits_cover &= !round.asked.values().flatten().any(covers);
+        // A learner never leads, so entries that only it has kept would be lost.
+        let voters = || round.asked.values().flatten().filter(|facts| !facts.is_learner);
+        let is_covered = voters().any(covers);
         let is_complete = |facts: &Option<PeerFacts>| {
             facts.is_some_and(|facts| facts.coverage == Coverage::Complete)
         };
         let mut indexes = (round.range.start.get()..round.range.end.get()).map(LogIndex::new);
         let first_unknown = indexes.find(|index| !round.entries.contains_key(index));
         let anchor = self.gaps.front().map(|gap| gap.anchor.index);
-        let is_uncommitted = !round.asked.is_empty()
+        let is_uncommitted = voters().next().is_some()
             && round.asked.values().all(is_complete)
             && self.survey.commit() < first_unknown.or(anchor).unwrap_or_default();
         if let Some(gap) = self.gaps.front().filter(|_| is_covered || is_uncommitted) {
@@ -338,6 +341,7 @@ impl Round {
         let Asking { peer, next, mut facts } = self.asking.take()?;
         facts.coverage = facts.coverage.max(copy.coverage);
         facts.running_end = copy.running_end;
+        facts.is_learner = copy.is_learner;
         for entry in
             copy.entries.into_iter().filter(|it| (next..self.range.end).contains(&it.index))
         {

@@ -7,8 +7,8 @@
 //!             rows:    the key at which the page starts
 //!             checkpoint: index u64 · position u64
 //!   reply     no copy: nothing
-//!             entries: next index u64 · coverage u8 · is running u8 · last index u64 · last term u64
-//!                      · { index u64 · term u64 · kind u8 · length u32 · data } (to the end)
+//!             entries: next index u64 · coverage u8 · is running u8 · is learner u8 · last index u64
+//!                      · last term u64 · { index u64 · term u64 · kind u8 · length u32 · data } (to the end)
 //!             rows:    an exported page
 //!             checkpoint: index u64 · size of the file u64 · bytes
 //!             events:  an archive file

@@ -47,10 +47,13 @@ impl Replica {
     pub(super) fn repair_answered(
         &mut self,
         to: NodeId,
-        reply: RepairReply,
+        mut reply: RepairReply,
         out: &mut Vec<Output>,
     ) {
         self.n_answers -= 1;
+        if let Answer::Entries(copy) = &mut reply.answer {
+            copy.is_learner = !self.is_voter();
+        }
         send_reply(to, reply, out);
     }
 

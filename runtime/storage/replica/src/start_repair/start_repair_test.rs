@@ -15,6 +15,8 @@ use crate::history::checksum_after;
 use crate::storage;
 
 const SEGMENT_BYTES: u64 = 8 << 10;
+/// The fourth node does not vote.
+const LEARNER: usize = 3;
 const N_ENTRIES: u64 = 24;
 
 fn options() -> LogOptions {
@@ -158,8 +160,9 @@ impl Node {
                     wanted: Wanted::Entries(range),
                 })) = repair_wire::decode(bytes)
                 {
-                    let answer =
-                        Answer::Entries(EntriesCopy::of_open_log(&opened.log.reader(), range));
+                    let mut copy = EntriesCopy::of_open_log(&opened.log.reader(), range);
+                    copy.is_learner = opened.identity.node == node_id(LEARNER);
+                    let answer = Answer::Entries(copy);
                     let reply = RepairMessage::Reply(RepairReply { id, answer });
                     out.push(Output::Send { to: from, bytes: repair_wire::encode(&reply) });
                 }
@@ -310,19 +313,37 @@ fn entry_without_a_good_copy_keeps_all_nodes_waiting() {
     }
 }
 
+fn purge_to_entry_18(disk: &MemoryDisk, idx: usize) {
+    let OpenedLog { mut log, mut writer, .. } = open(disk, idx).unwrap();
+    let index = LogIndex::new(18);
+    log.applied(index);
+    let local = log.local_part();
+    let made = Checkpoint { index, term: Term::new(2), consensus: vec![], state: vec![], local };
+    checkpoint::write(disk, &made).unwrap();
+    writer.write(vec![log.purge(index)]).unwrap();
+}
+
+/// After a cut, no voter would have the entries from 16 on.
+#[test]
+fn log_is_not_cut_because_a_learner_is_up_to_date() {
+    let entries = history();
+    let disks = [
+        disk_with(0, &entries),
+        disk_with(1, &entries[..10]),
+        disk_with(2, &entries[..10]),
+        disk_with(LEARNER, &entries),
+    ];
+    purge_to_entry_18(&disks[LEARNER], LEARNER);
+    flip(&disks[0], &place_of(&disks[0], 15, 2));
+    assert!(run(&disks, 4)[0].problem().contains("entries 15 to 15"));
+}
+
 /// The peer has purged the lost entry. Its snapshot can replace the log only if it has all of that log.
 #[test]
 fn purged_entries_are_cut_only_if_the_peer_is_up_to_date() {
     for n_entries in [20, N_ENTRIES] {
         let disks = [disk_with(0, &history()), disk_with(1, &history()[..n_entries as usize])];
-        let OpenedLog { mut log, mut writer, .. } = open(&disks[1], 1).unwrap();
-        let index = LogIndex::new(18);
-        log.applied(index);
-        let local = log.local_part();
-        let made =
-            Checkpoint { index, term: Term::new(2), consensus: vec![], state: vec![], local };
-        checkpoint::write(&disks[1], &made).unwrap();
-        writer.write(vec![log.purge(index)]).unwrap();
+        purge_to_entry_18(&disks[1], 1);
         flip(&disks[0], &place_of(&disks[0], 15, 2));
         let nodes = run(&disks, 3);
         if n_entries == N_ENTRIES {
