@@ -1,5 +1,6 @@
-//! Keeps the [mirrors](tidings_types::cell::mirror) of this cell current: asks each cell for the next events of the
-//! topics that have a read model here, and commits them with their cursors.
+//! Keeps the [mirrors](tidings_types::cell::mirror) of this cell current.
+//!
+//! It asks each cell for the next events of the topics that have a read model here, and commits them with their cursors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
