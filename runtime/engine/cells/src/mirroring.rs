@@ -23,6 +23,8 @@ use crate::wire::CallKind;
 
 /// The longest wait for the answer of another cell.
 const ANSWER_TIMEOUT: Duration = HOLD.saturating_add(Duration::from_secs(2));
+/// After so many refused answers in a row, the status shows that a mirror stands still.
+const QUIET_REFUSALS_MAX: u32 = 5;
 /// How often the broker is asked for new cells.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a mirror stays current after its last read model has gone. So a process that restarts need not wait for a
@@ -113,14 +115,26 @@ impl Follower<'_> {
         let mut is_behind = true;
         let mut failure = None;
         let mut pause = RETRY_PAUSE;
+        let mut n_refusals = 0_u32;
         loop {
-            let has_more = self.step(is_behind).await;
+            let result = self.step(is_behind).await;
+            // The answer of another owner or an erasure has come first.
+            let is_refused =
+                result == Err(LinkError::Host(HostError::Refused(Refused::CellChanged)));
+            n_refusals = if is_refused { n_refusals.saturating_add(1) } else { 0 };
             // The read models do not wait for a cell that is down, unless they have never had its keys.
-            if is_behind && has_more != Ok(true) {
+            if is_behind && !is_refused && result != Ok(true) {
                 is_behind = false;
                 link.report(|status| status.n_mirrors_behind -= 1);
             }
-            let reason = has_more.err().map(|error| error.to_string());
+            let reason = if is_refused {
+                (n_refusals > QUIET_REFUSALS_MAX).then(|| {
+                    "erasures, moves or a restore keep this cell from storing its answers"
+                        .to_owned()
+                })
+            } else {
+                result.err().map(|error| error.to_string())
+            };
             if reason != failure {
                 failure = reason;
                 link.report(|status| match &failure {
@@ -167,11 +181,7 @@ impl Follower<'_> {
             .into_iter()
             .map(|MirrorSection { topic, records }| with_topic(records, id_of(&topic)).into())
             .collect();
-        match link.run(CellCommand::Mirror(Mirrored { cursors, sections, last_erasure })).await {
-            // The answer of another owner or an erasure has come first.
-            Err(HostError::Refused(Refused::CellChanged)) => return Ok(true),
-            result => result?,
-        };
+        link.run(CellCommand::Mirror(Mirrored { cursors, sections, last_erasure })).await?;
         if has_gap {
             link.report_loss(format!(
                 "Cell {cell} has deleted events before this cell could mirror them, so the read models here may lack \

@@ -530,7 +530,7 @@ fn a_service_with_a_schedule_moves_with_its_keys() {
 }
 
 #[test]
-fn a_mirror_takes_no_answer_twice_and_none_from_before_an_erasure() {
+fn a_mirror_takes_no_answer_twice_and_none_that_a_later_erasure_covers() {
     let mut new = TestCell::new(2);
     let mirror = |revision, last_erasure| {
         let cursor = MirrorCursor { revision, has_caught_up: true, ..MirrorCursor::default() };
@@ -549,6 +549,19 @@ fn a_mirror_takes_no_answer_twice_and_none_from_before_an_erasure() {
     assert_eq!(new.run(mirror(2, 1)), Err(Refused::CellChanged));
     assert_eq!(new.events.len(), 1);
     assert!(new.state.is_mirroring(TOPIC) && !new.state.is_mirror_incomplete(TOPIC));
+
+    let erase = |cell: &mut TestCell, key: &str| {
+        let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
+        let through = cell.state.applied();
+        let cut = ErasureCut::default();
+        cell.run(Command::Erase { scope, through, cut, is_urgent: false }).unwrap();
+    };
+    erase(&mut new, STAYING);
+    new.run(mirror(2, 0)).unwrap();
+    erase(&mut new, MOVING);
+    assert_eq!(new.run(mirror(3, 0)), Err(Refused::CellChanged));
+    let last_erasure = new.state.last_erasure_entry().get();
+    new.run(mirror(3, last_erasure)).unwrap();
 
     new.run(Command::Cell(CellCommand::EndMirrors([TOPIC].into()))).unwrap();
     assert!(!new.state.is_mirroring(TOPIC) && new.state.is_mirror_incomplete(TOPIC));

@@ -34,6 +34,8 @@ use crate::handle::NodeHandle;
 /// The shortest and the longest time between two updates of the status of the link.
 const REPORT_PAUSE: Duration = Duration::from_millis(50);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the events of a mirror wait for the erasures that hold keys. Then they are refused, and asked for again.
+const KEY_HOLD_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl NodeHandle {
     /// Exchanges events with the other cells through a broker, and shows how that goes in `status`. It never returns;
@@ -147,7 +149,8 @@ impl Host for Leader {
         Box::pin(async move {
             // An erasure does not cover the events that are stored after its cut, so no old event may be copied there.
             if matches!(command, Command::Cell(CellCommand::Mirror(_))) {
-                self.0.parts.cell.key_holds.closed().await;
+                let released = timeout(KEY_HOLD_WAIT_MAX, self.0.parts.cell.key_holds.closed());
+                released.await.map_err(|_| HostError::Refused(Refused::CellChanged))?;
             }
             // The state machine would refuse them too, but only after they have taken space in the log.
             for section in command.attachments_mut() {

@@ -149,7 +149,7 @@ fn mirror(
     Mirrored { cursors, sections, last_erasure }: Mirrored,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    if !state.is_cell_running() || last_erasure != state.last_erasure_entry() {
+    if !state.is_cell_running() {
         return Err(Refused::CellChanged);
     }
     for (&topic, cursors) in &cursors {
@@ -168,6 +168,8 @@ fn mirror(
     let checked = checked.collect::<Result<Vec<_>, _>>()?;
     if checked.iter().any(|records| !cursors.contains_key(&records.topic)) {
         return Err(Refused::Malformed);
+    } else if may_be_erased(state, &checked, last_erasure) {
+        return Err(Refused::CellChanged);
     }
 
     for (records, section) in checked.iter().zip(sections) {
@@ -177,6 +179,21 @@ fn mirror(
         Arc::make_mut(state.link.mirrors.entry(topic).or_default()).extend(cursors);
     }
     Ok(())
+}
+
+/// Whether an erasure after the entry `last_erasure` covers one of the events, or the state cannot rule that out.
+fn may_be_erased(state: &StateMachine, sections: &[Records], last_erasure: LogIndex) -> bool {
+    if last_erasure == state.last_erasure_entry() {
+        return false;
+    }
+    if !(state.last_forgotten_erasure()..state.last_erasure_entry()).contains(&last_erasure) {
+        return true;
+    }
+    let later: Vec<_> = state.erasures_after(last_erasure).collect();
+    sections.iter().any(|records| {
+        let mut events = records.events().flatten();
+        events.any(|event| later.iter().any(|it| it.scope.contains(records.topic, &event)))
+    })
 }
 
 fn end_mirrors(state: &mut StateMachine, mut topics: BTreeSet<TopicId>, effects: &mut Vec<Effect>) {
