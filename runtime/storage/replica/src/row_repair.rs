@@ -25,6 +25,8 @@ use crate::repair_wire::{Answer, RepairReply, Wanted};
 
 /// The pause after a step that has failed, and between the tries of rows that the own file cannot provide.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// The most bytes of a key that the description of rows shows.
+const SHOWN_KEY_BYTES_MAX: usize = 64;
 
 /// The repair of one replica's store. One step runs at a time.
 pub(crate) struct RowRepair {
@@ -135,9 +137,7 @@ impl RowRepair {
 
 /// Names rows for an operator, such as `the rows after key "ann" of the state of carts and before key "bob" of …`.
 fn describe(rows: &MissingRows, state: &StateMachine) -> String {
-    let place = |TableKey { table, key }: &TableKey| {
-        format!("key \"{}\" of {}", key.escape_ascii(), table_name(*table, state))
-    };
+    let place = |row: &TableKey| format!("{} of {}", row_name(row), table_name(row.table, state));
     match (rows.after(), &rows.before) {
         (Some(after), Some(before)) => {
             format!("the rows after {} and before {}", place(&after), place(before))
@@ -146,6 +146,27 @@ fn describe(rows: &MissingRows, state: &StateMachine) -> String {
         (None, Some(before)) => format!("all rows before {}", place(before)),
         (None, None) => "all rows of the store".to_owned(),
     }
+}
+
+/// Names a row by the key to which it belongs. Viewers and log lines get this text, so it has no other part of the
+/// row's store key, such as the name of an entry.
+fn row_name(row: &TableKey) -> String {
+    let key = match row.table {
+        Table::State(_) => Some(&*row.key),
+        Table::Entries(_) => key_of_entry(&row.key),
+        _ => None,
+    };
+    let Some(key) = key else { return "a row".to_owned() };
+    match key.split_at_checked(SHOWN_KEY_BYTES_MAX) {
+        Some((start, rest)) if !rest.is_empty() => format!("key \"{}…\"", start.escape_ascii()),
+        _ => format!("key \"{}\"", key.escape_ascii()),
+    }
+}
+
+/// The key in the [store key](tidings_types::layout::entries::store_key) of an entry.
+fn key_of_entry(store_key: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = store_key.split_first_chunk::<2>()?;
+    rest.get(..usize::from(u16::from_be_bytes(*length)))
 }
 
 fn table_name(table: Table, state: &StateMachine) -> String {
@@ -160,5 +181,24 @@ fn table_name(table: Table, state: &StateMachine) -> String {
         Table::Scheduled(id) => format!("the scheduled events of {}", topic(id)),
         Table::ScheduledIds(id) => format!("the ids of the scheduled events of {}", topic(id)),
         Table::Move(_) => "a move between cells".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::id::GroupId;
+    use tidings_types::layout::entries::store_key;
+
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_row_has_only_the_start_of_its_key() {
+        let group = GroupId::new(1);
+        let name = |table, key| row_name(&TableKey { table, key });
+        assert_eq!(name(Table::Entries(group), store_key(b"ann", "cards", b"4711")), "key \"ann\"");
+        assert_eq!(name(Table::Timers(group), "ann".into()), "a row");
+        let start = "k".repeat(SHOWN_KEY_BYTES_MAX);
+        let long = format!("{start}k");
+        assert_eq!(name(Table::State(group), long.into()), format!("key \"{start}…\""));
     }
 }

@@ -106,7 +106,7 @@ fn rows_without_a_good_copy_are_named_until_a_node_with_a_copy_returns() {
     let Some((DamagedPart::Rows(text), progress)) = open.first_key_value() else {
         panic!("{open:?}")
     };
-    assert!(text.starts_with("the rows after key"), "{text}");
+    assert!(text.starts_with("the rows after a row of"), "{text}");
     assert!(text.contains("of the scheduled events of "), "{text}");
     assert_eq!(*progress, RepairProgress::NoCopy { silent: vec![NodeId::new(3)] });
     world.start(2);
