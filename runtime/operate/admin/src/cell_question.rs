@@ -54,7 +54,11 @@ pub(crate) enum CellQuestion {
     PendingErasures(Option<u64>),
     Holdings,
     Move(MoveOrder),
-    Change(Change),
+    Change {
+        change: Change,
+        /// The credential that has asked for it, unless that was an administrator.
+        credential: Option<CredentialName>,
+    },
     /// Asks the cell whether it could be retired.
     CheckRetirement,
     /// Tells a cell that the cell with this number is retired.
@@ -71,7 +75,6 @@ pub(crate) enum Change {
     RegisterSchema {
         topic: TopicName,
         schema: RegisteredSchema,
-        credential: Option<CredentialName>,
     },
     RemoveSchemas {
         topic: TopicName,
@@ -178,7 +181,7 @@ impl CellQuestion {
                 CellCall::once(channel)
             }
             // A late repeat would undo the next change.
-            Self::Change(_) => CellCall::once(channel),
+            Self::Change { .. } => CellCall::once(channel),
             Self::Move(MoveOrder::Plan { .. }) => {
                 CellCall { within: MOVE_TIMEOUT, ..CellCall::repeatable(channel) }
             }

@@ -54,6 +54,9 @@ pub enum FindError {
     /// `failures` names the cells. The other cells have made the change.
     #[error("the change has not covered all cells: {failures}")]
     Cells { failures: String },
+    /// The credential of this name in this cell does not allow the change that another cell asks for.
+    #[error("credential {credential} {reason}")]
+    Forbidden { credential: String, reason: String },
 }
 
 impl FindError {
@@ -61,7 +64,9 @@ impl FindError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotFound { .. } => RetryClass::AfterRefresh,
-            Self::Ambiguous { .. } | Self::OtherHistory { .. } => RetryClass::Never,
+            Self::Ambiguous { .. } | Self::OtherHistory { .. } | Self::Forbidden { .. } => {
+                RetryClass::Never
+            }
             Self::Incomplete { .. } => RetryClass::Unknown,
             Self::Call(call) => call.retry(),
             Self::Read(read) => read.retry(),

@@ -211,7 +211,8 @@ impl<E> Incoming<E> {
 
     /// The scope of a change that covers all cells.
     fn all_cells(&self) -> CellScope {
-        CellScope::AllCells(self.audit().map(Box::new))
+        let credential = self.caller().credential().cloned();
+        CellScope::AllCells { audit: self.audit().map(Box::new), credential }
     }
 
     fn caller(&self) -> Caller {

@@ -361,6 +361,7 @@ impl From<&FindError> for Problem {
                 Self::new(error_codes::CELL_OUTCOME_UNKNOWN, cell.to_string())
             }
             FindError::Cell(cell) => Self::new(error_codes::CELL_UNAVAILABLE, cell.to_string()),
+            FindError::Forbidden { .. } => Self::new(error_codes::FORBIDDEN, error.to_string()),
             FindError::Cells { .. } => Self::new(error_codes::CELLS_NOT_CHANGED, error.to_string()),
         }
     }

@@ -50,7 +50,9 @@ impl Admin {
             }
             CellQuestion::Flush => json(&self.flush_link().await),
             CellQuestion::FlushTicketAnswers => json(&self.flush_ticket_answers().await),
-            CellQuestion::Change(change) => self.as_owner(audit, self.change_here(change)).await,
+            CellQuestion::Change { change, credential } => {
+                self.as_owner(audit, self.change_here(change, credential)).await
+            }
             CellQuestion::CheckRetirement => json(&self.check_own_retirement().await),
             CellQuestion::Retire(cell) => {
                 let retiring = async { self.node.retire_cell(cell).await.map_err(FindError::from) };

@@ -10,6 +10,7 @@ use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{AuditRecord, GroupInfo, RemovedSchemasInfo};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
+use tidings_types::credential::Role;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::schema::RegisteredSchema;
 
@@ -21,8 +22,12 @@ use crate::error::FindError;
 #[derive(Clone, Debug)]
 pub enum CellScope {
     ThisCell,
-    /// With the record of the request, for the audit topics of the other cells.
-    AllCells(Option<Box<AuditRecord>>),
+    AllCells {
+        /// The record of the request, for the audit topics of the other cells.
+        audit: Option<Box<AuditRecord>>,
+        /// The caller, unless it is an administrator. Each cell needs a credential of this name that allows the change.
+        credential: Option<CredentialName>,
+    },
 }
 
 /// The number of things that a change has found in a cell. `None` if the cell lacks its group or its topic.
@@ -51,7 +56,7 @@ impl Admin {
     /// [Registers](Self::register_schema) a schema, and returns the cells that have it now.
     ///
     /// # Errors
-    /// If a cell has not made the change. Each cell needs a credential with the name of `credential`.
+    /// If a cell has not made the change.
     pub async fn register_schema_in(
         &self,
         scope: CellScope,
@@ -60,7 +65,7 @@ impl Admin {
         credential: Option<&CredentialName>,
     ) -> Result<Vec<u16>, FindError> {
         self.register_schema(topic.clone(), schema.clone(), credential).await?;
-        let change = Change::RegisterSchema { topic, schema, credential: credential.cloned() };
+        let change = Change::RegisterSchema { topic, schema };
         Ok(self.with_own_cell(self.change_other_cells(scope, change).await?))
     }
 
@@ -84,19 +89,19 @@ impl Admin {
     }
 
     /// Makes the change of another cell.
-    pub(super) async fn change_here(&self, change: Change) -> Result<Changed, FindError> {
+    pub(super) async fn change_here(
+        &self,
+        change: Change,
+        credential: Option<CredentialName>,
+    ) -> Result<Changed, FindError> {
+        if let Some(name) = &credential {
+            self.check_permission(name, &change).await?;
+        }
         let changed = match change {
             Change::SetPaused { group, is_paused } => {
                 self.set_paused(&group, is_paused).await.map(|_| 1)
             }
-            Change::RegisterSchema { topic, schema, credential } => {
-                if let Some(name) = credential.clone() {
-                    let what = format!("credential {name}");
-                    let exists = move |state: &StateMachine| state.credential(&name).is_some();
-                    if !self.node.read_state(exists).await? {
-                        return Err(FindError::NotFound { what });
-                    }
-                }
+            Change::RegisterSchema { topic, schema } => {
                 self.register_schema(topic, schema, credential.as_ref()).await?;
                 Ok(1)
             }
@@ -111,6 +116,42 @@ impl Admin {
         }
     }
 
+    /// Checks that the credential of this name could ask this cell for the change.
+    async fn check_permission(
+        &self,
+        name: &CredentialName,
+        change: &Change,
+    ) -> Result<(), FindError> {
+        let wanted = name.clone();
+        let find = move |state: &StateMachine| state.credential(&wanted).cloned();
+        let Some(credential) = self.node.read_state(find).await? else {
+            return Err(FindError::NotFound { what: format!("credential {name}") });
+        };
+        let permissions = &credential.permissions;
+        let is_team = permissions.role == Role::Team;
+        let reason = match change {
+            _ if credential.is_expired(self.node.wall_ms()) => Some("has expired".to_owned()),
+            _ if permissions.role == Role::Admin => None,
+            Change::SetPaused { group, .. } => {
+                let topics = self.node.topics_of_group(group).await?;
+                let may_consume = topics.iter().all(|topic| permissions.may_consume(group, topic));
+                let is_allowed = is_team && permissions.may_join(group) && may_consume;
+                (!is_allowed)
+                    .then(|| format!("is no team that has the service {group} and its topics"))
+            }
+            // The state machine checks the commands that run on behalf of a credential.
+            Change::RegisterSchema { .. } => None,
+            Change::RemoveSchemas { topic, .. } => {
+                let is_allowed = is_team && permissions.owns(topic);
+                (!is_allowed).then(|| format!("is no team that owns the topic {topic}"))
+            }
+        };
+        match reason {
+            Some(reason) => Err(FindError::Forbidden { credential: name.to_string(), reason }),
+            None => Ok(()),
+        }
+    }
+
     /// The other cells that have made a change, each with the number of things that it has found.
     async fn change_other_cells(
         &self,
@@ -118,14 +159,16 @@ impl Admin {
         change: Change,
     ) -> Result<BTreeMap<u16, u32>, FindError> {
         let mut changed = BTreeMap::new();
-        let audit = match scope {
-            CellScope::AllCells(audit) if self.node.cell_number() > 0 => audit.map(|it| *it),
-            _ => return Ok(changed),
-        };
+        let CellScope::AllCells { audit, credential } = scope else { return Ok(changed) };
+        if self.number_if_cell().is_none() {
+            return Ok(changed);
+        }
+        let audit = audit.map(|it| *it);
         let cells = self.node.other_cells().await;
         let cells = cells.map_err(|error| FindError::Cells { failures: error.to_string() })?;
         let ask = |&cell: &u16| {
-            let question = CellQuestion::Change(change.clone());
+            let question =
+                CellQuestion::Change { change: change.clone(), credential: credential.clone() };
             self.ask_cell::<Result<Changed, FindError>>(
                 Channel::Cell(cell),
                 question,
