@@ -3,7 +3,7 @@
 //! The question has all cursors, so this cell keeps nothing for the other one, and any message may be lost. The events of
 //! a key keep their order, also across topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,8 +27,8 @@ use crate::pack::RUNS_MAX;
 use crate::scan::{LogScan, find_start};
 use crate::view::Progress;
 
-/// How long a question waits for an event.
-pub(crate) const HOLD: Duration = Duration::from_secs(2);
+/// The longest time for which a question waits for an event.
+pub(crate) const HOLD_MAX: Duration = Duration::from_secs(8);
 /// The uncompressed size of the events that one pass over the log takes. A larger event travels alone.
 const PASS_BYTES: usize = 240 << 10;
 /// The size of the events that one pass looks at.
@@ -38,8 +38,10 @@ const SCANNED_BYTES_MAX: usize = 16 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MirrorQuestion {
     pub(crate) cursors: BTreeMap<TopicName, MirrorCursors>,
-    /// Whether the answer may wait for an event.
-    pub(crate) may_wait: bool,
+    /// The partitions of the last answer, if the question has only their cursors.
+    pub(crate) owned: Option<BTreeSet<u16>>,
+    /// How long the answer may wait for an event.
+    pub(crate) hold: Duration,
 }
 
 /// The answer to a [`MirrorQuestion`].
@@ -48,7 +50,9 @@ pub(crate) struct MirrorBatch {
     /// The cursors that have changed, with their next revisions.
     pub(crate) cursors: BTreeMap<TopicName, MirrorCursors>,
     pub(crate) sections: Vec<MirrorSection>,
-    /// Whether some cursor has not reached the end of its topic.
+    /// The partitions that the answering cell owns.
+    pub(crate) owned: BTreeSet<u16>,
+    /// Whether some cursor has not reached the end of its topic, or the question may have lacked one.
     pub(crate) has_more: bool,
     /// Whether retention has deleted events after a cursor that had caught up.
     pub(crate) has_gap: bool,
@@ -72,7 +76,7 @@ pub(crate) async fn answer_call(link: &Link, body: &[u8]) -> Bytes {
     codec::encode(&answer).into()
 }
 
-/// Answers as soon as there is something new, or after [`HOLD`]. It leaves out the topics that this cell does not share.
+/// Answers as soon as there is something new, or at the end of the hold. It leaves out the topics that this cell does not share.
 ///
 /// # Errors
 /// If the log cannot be read.
@@ -82,15 +86,17 @@ pub(crate) async fn answer(
 ) -> Result<MirrorBatch, HostError> {
     // The answer must not have the events of an erasure that has ended before the question.
     link.host.catch_up().await?;
-    let deadline = Instant::now() + HOLD;
+    let deadline = Instant::now() + question.hold.min(HOLD_MAX);
     let mut changes = link.progress.subscribe();
     let mut progress = changes.borrow_and_update().clone();
     let mut selection = Selection::new(link, &progress, question.cursors);
     loop {
         let has_more = selection.read(&progress).await?;
-        let is_due = !question.may_wait || has_more || selection.has_news();
+        let owned: BTreeSet<_> = progress.layout.ownership.with_role(Role::Owned).collect();
+        let has_more = has_more || question.owned.as_ref().is_some_and(|it| !owned.is_subset(it));
+        let is_due = question.hold.is_zero() || has_more || selection.has_news();
         if is_due || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
-            return Ok(selection.finish(&progress, has_more));
+            return Ok(MirrorBatch { owned, ..selection.finish(&progress, has_more) });
         }
         progress = changes.borrow_and_update().clone();
     }

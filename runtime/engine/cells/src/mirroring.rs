@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
+use std::mem;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -18,11 +19,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::HostError;
 use crate::link::{Link, LinkError, RETRY_PAUSE};
-use crate::mirror_source::{self, HOLD, MirrorBatch, MirrorQuestion, MirrorSection};
+use crate::mirror_source::{self, HOLD_MAX, MirrorBatch, MirrorQuestion, MirrorSection};
 use crate::wire::CallKind;
 
-/// The longest wait for the answer of another cell.
-const ANSWER_TIMEOUT: Duration = HOLD.saturating_add(Duration::from_secs(2));
+/// How long a question waits for an event after an answer with news. It doubles with each empty answer.
+const HOLD_MIN: Duration = Duration::from_secs(2);
+/// How long the answer of another cell may take beyond the hold of its question.
+const ANSWER_MARGIN: Duration = Duration::from_secs(2);
 /// After so many refused answers in a row, the status shows that a mirror stands still.
 const QUIET_REFUSALS_MAX: u32 = 5;
 /// How often the broker is asked for new cells.
@@ -108,6 +111,13 @@ struct Follower<'a> {
     cell: u16,
 }
 
+/// What the last answers of a cell say about the next question.
+struct NextQuestion {
+    /// The partitions that the cell owns, whose cursors suffice. `None` before its first answer.
+    owned: Option<BTreeSet<u16>>,
+    hold: Duration,
+}
+
 impl Follower<'_> {
     /// It never returns.
     async fn run(&self) {
@@ -115,9 +125,10 @@ impl Follower<'_> {
         let mut is_behind = true;
         let mut failure = None;
         let mut pause = RETRY_PAUSE;
+        let mut next = NextQuestion { owned: None, hold: HOLD_MIN };
         let mut n_refusals = 0_u32;
         loop {
-            let result = self.step(is_behind).await;
+            let result = self.step(is_behind, &mut next).await;
             // The answer of another owner or an erasure has come first.
             let is_refused =
                 result == Err(LinkError::Host(HostError::Refused(Refused::CellChanged)));
@@ -153,7 +164,7 @@ impl Follower<'_> {
 
     /// Stores the next events of the cell, for which it waits a while unless it `is_behind`. Returns whether that cell
     /// has more.
-    async fn step(&self, is_behind: bool) -> Result<bool, LinkError> {
+    async fn step(&self, is_behind: bool, next: &mut NextQuestion) -> Result<bool, LinkError> {
         let Self { link, topics, cell } = *self;
         let names = topics.clone();
         let stored = link.read(move |state| {
@@ -161,7 +172,7 @@ impl Follower<'_> {
                 names.into_iter().map(|(name, topic)| (name, state.mirror_cursors(topic)));
             (cursors.collect::<BTreeMap<_, _>>(), state.last_erasure_entry())
         });
-        let (cursors, last_erasure) = stored.await?;
+        let (mut cursors, last_erasure) = stored.await?;
         if cursors.values().all(BTreeMap::is_empty) {
             // This cell has always owned all partitions.
             if !is_behind {
@@ -169,9 +180,18 @@ impl Follower<'_> {
             }
             return Ok(false);
         }
-        let question = MirrorQuestion { cursors, may_wait: !is_behind };
-        let MirrorBatch { cursors, sections, has_more, has_gap } = self.ask(question).await?;
+        if let Some(owned) = &next.owned {
+            for of_topic in cursors.values_mut() {
+                of_topic.retain(|partition, _| owned.contains(partition));
+            }
+        }
+        let hold = if is_behind { Duration::ZERO } else { mem::replace(&mut next.hold, HOLD_MIN) };
+        let question = MirrorQuestion { cursors, owned: next.owned.clone(), hold };
+        let MirrorBatch { cursors, sections, owned, has_more, has_gap } =
+            self.ask(question).await?;
+        next.owned = Some(owned);
         if cursors.is_empty() {
+            next.hold = (hold * 2).clamp(HOLD_MIN, HOLD_MAX);
             return Ok(has_more);
         }
         // The log refuses a topic that was not asked for.
@@ -196,8 +216,9 @@ impl Follower<'_> {
             return Ok(mirror_source::answer(self.link, question).await?);
         }
         let channel = Channel::Cell(self.cell);
+        let within = question.hold + ANSWER_MARGIN;
         let question = codec::encode(&question).into();
-        let answer = self.link.call(channel, CallKind::Mirror, question, ANSWER_TIMEOUT).await?;
+        let answer = self.link.call(channel, CallKind::Mirror, question, within).await?;
         let answer: Result<MirrorBatch, String> = codec::decode(&answer).unwrap_or_else(|_| {
             Err("its answer cannot be decoded; run the same release in all cells".to_owned())
         });
