@@ -8,6 +8,7 @@ use std::mem;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tidings_state_machine::MIRROR_CURSORS_MAX;
 use tidings_types::cell::Channel;
 use tidings_types::codec;
 use tidings_types::effect::Refused;
@@ -46,6 +47,7 @@ pub(crate) async fn run(link: &Link) {
             }
             link.report(|status| {
                 status.n_mirrors_behind = 0;
+                status.mirror_limit = None;
                 status.mirror_failures.clear();
             });
         }
@@ -55,9 +57,13 @@ pub(crate) async fn run(link: &Link) {
 
 /// Follows all cells that the broker knows of. It never returns.
 async fn follow_cells(link: &Link, topics: &BTreeSet<TopicId>) {
-    let shared = link.layout.borrow().topics.clone();
-    let named = shared.into_iter().filter(|(topic, _)| topics.contains(topic));
-    let topics: &BTreeMap<_, _> = &named.map(|(topic, name)| (name, topic)).collect();
+    // Nothing has caught up while the state is read.
+    link.report(|status| status.n_mirrors_behind = 1);
+    let topics = &topics_with_room(link, topics).await;
+    if topics.is_empty() {
+        link.report(|status| status.n_mirrors_behind = 0);
+        return pending().await;
+    }
     // This cell needs no broker for its own partitions.
     let mut listed: Option<Vec<u16>> = None;
     loop {
@@ -79,6 +85,30 @@ async fn follow_cells(link: &Link, topics: &BTreeSet<TopicId>) {
         };
         listed = Some(cells);
     }
+}
+
+/// Names those of the topics whose mirrors have room, and reports the others.
+async fn topics_with_room(link: &Link, topics: &BTreeSet<TopicId>) -> BTreeMap<TopicName, TopicId> {
+    let without_room = loop {
+        let wanted = topics.clone();
+        let found = link.read(move |state| state.mirrors_without_room(wanted.into_iter())).await;
+        if let Ok(found) = found {
+            break found;
+        }
+        sleep(RETRY_PAUSE).await;
+    };
+    let shared = link.layout.borrow().topics.clone();
+    if let Some(name) = without_room.first().and_then(|topic| shared.get(topic)) {
+        let n_others = without_room.len() - 1;
+        let sentence = format!(
+            "The read models of {name} and of {n_others} other topics get no events from other cells, because a cell \
+             mirrors at most {MIRROR_CURSORS_MAX} partitions over all topics."
+        );
+        link.report(|status| status.mirror_limit = Some(sentence.clone()));
+    }
+    let has_room = |topic: &TopicId| topics.contains(topic) && !without_room.contains(topic);
+    let named = shared.into_iter().filter(|(topic, _)| has_room(topic));
+    named.map(|(topic, name)| (name, topic)).collect()
 }
 
 async fn wait_for_other_cells(link: &Link, known: Option<&[u16]>) -> Vec<u16> {

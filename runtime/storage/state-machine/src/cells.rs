@@ -1,6 +1,6 @@
 //! The cluster as a [cell](tidings_types::cell): its partitions, and the topics that it shares.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidings_types::cell::{Cell, CellConflict, CellSettings, ForeignKey, SENDER_GROUP};
@@ -10,7 +10,7 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::ownership::{Ownership, Role};
 
-use crate::link::LinkState;
+use crate::link::{LinkState, MIRROR_CURSORS_MAX};
 use crate::state::StateMachine;
 
 impl StateMachine {
@@ -52,6 +52,14 @@ impl StateMachine {
     /// The entry with the newest erasure, or with late data of an erasure.
     pub const fn last_erasure_entry(&self) -> LogIndex {
         self.erasures.last_entry
+    }
+
+    /// Those of these topics whose mirrors would exceed [`MIRROR_CURSORS_MAX`]. A topic that has had a mirror keeps its
+    /// room, and the first topics get the rest.
+    pub fn mirrors_without_room(&self, topics: impl Iterator<Item = TopicId>) -> BTreeSet<TopicId> {
+        let n_partitions = self.cell().map_or(1, |cell| usize::from(cell.n_partitions));
+        let n_free = (MIRROR_CURSORS_MAX / n_partitions).saturating_sub(self.link.mirrors.len());
+        topics.filter(|topic| !self.link.mirrors.contains_key(topic)).skip(n_free).collect()
     }
 
     /// For each shared topic, the offset below which the log has recorded all events as sent.

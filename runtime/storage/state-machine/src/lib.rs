@@ -216,7 +216,7 @@ pub use cron::{CronSchedule, LastTick};
 pub use erased_keys::ErasedKeys;
 pub use instances::{Credentials, Instance};
 pub use large_states::LargeState;
-pub use link::{Eras, LinkState, Recovery};
+pub use link::{Eras, LinkState, MIRROR_CURSORS_MAX, Recovery};
 pub use losses::{Loss, LossCause, LossRecord};
 pub use move_table::{Incoming, IncomingPhase, Moves, Outgoing, OutgoingPhase};
 pub use notes::OutgoingNote;

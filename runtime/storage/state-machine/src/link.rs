@@ -16,11 +16,11 @@ use crate::notes::{NOTES_BYTES_MAX, Notes, OutgoingNote};
 /// The most eras that a cell remembers. An event that stays unsent through more restores may reach its owner twice.
 const ERAS_MAX: usize = 16;
 /// The partitions of all mirrored topics that a checkpoint has room for.
-const MIRROR_CURSORS_BUDGETED: usize = 64 * PARTITIONS_MAX as usize;
+pub const MIRROR_CURSORS_MAX: usize = 64 * PARTITIONS_MAX as usize;
 /// The size of the state in a checkpoint at most.
 pub(crate) const LINK_BYTES_MAX: usize = NOTES_BYTES_MAX
     + (PARTITIONS_MAX as usize + 2) * (2 * CELLS_MAX as usize + 16) * 32
-    + MIRROR_CURSORS_BUDGETED * (CURSOR_EPOCHS_MAX + 1) * 32;
+    + MIRROR_CURSORS_MAX * (CURSOR_EPOCHS_MAX + 1) * 32;
 
 /// What a cell has sent and received. It is empty in a cluster that is no cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

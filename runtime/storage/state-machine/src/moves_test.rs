@@ -36,6 +36,7 @@ use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
 
+use crate::link::MIRROR_CURSORS_MAX;
 use crate::state::StateMachine;
 use crate::support_test::{GROUP, TOPIC, apply, create_group, event_state, filters};
 use crate::view::EventState;
@@ -527,6 +528,15 @@ fn a_service_with_a_schedule_moves_with_its_keys() {
     let clock = old.state.stateful_group(&service).unwrap();
     assert!(new.state.translate_offer(&offer).unwrap().groups.contains_key(&clock));
     assert!(new.state.check_key(clock, MOVING.as_bytes()).is_err());
+}
+
+#[test]
+fn the_mirrors_beyond_the_limit_of_cursors_have_no_room() {
+    let cell = TestCell::new(2);
+    let n_fitting = u32::try_from(MIRROR_CURSORS_MAX / 2).unwrap();
+    let last = TopicId::new(n_fitting + 1);
+    let topics = (1..=n_fitting + 1).map(TopicId::new);
+    assert_eq!(Vec::from_iter(cell.state.mirrors_without_room(topics)), [last]);
 }
 
 #[test]

@@ -94,6 +94,7 @@ impl NodeHandle {
                 format!("The read models get no events from cell {cell}: {reason}.")
             });
             status.set_warning("mirrors", of_mirror);
+            status.set_warning("mirror_limit", now.mirror_limit.clone());
             before = now;
             sleep(REPORT_PAUSE).await;
             _ = timeout(REPORT_INTERVAL, changes.changed()).await;

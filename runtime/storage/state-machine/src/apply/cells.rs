@@ -152,6 +152,9 @@ fn mirror(
     if !state.is_cell_running() {
         return Err(Refused::CellChanged);
     }
+    if !state.mirrors_without_room(cursors.keys().copied()).is_empty() {
+        return Err(Refused::Malformed);
+    }
     for (&topic, cursors) in &cursors {
         let ownership = state.topics.ownership_of(topic).ok_or(Refused::Malformed)?;
         let stored = state.link.mirrors.get(&topic);
