@@ -366,17 +366,21 @@ export class Client {
     event: Pick<Published, "topic" | "offset">,
     options: CallOptions = {},
   ): Promise<void> {
-    const group = nameOf(service);
-    if (isInHandler()) throw new AskedByHandler(`a handler cannot wait for ${group}; use cx.ask`);
-    const path = route`/v1/groups/${group}/settled?event=${event.topic}@${event.offset}`;
-    const request: Request = { method: "GET", path, signal: options.signal, waitMs: STATE_WAIT_MS };
+    if (isInHandler())
+      throw new AskedByHandler(`a handler cannot wait for ${nameOf(service)}; use cx.ask`);
+    const { signal } = options;
     const deadline = this.#deadline(options);
     for (;;) {
+      // A broadcast service can get another group while it is waited for.
+      const group = nameOf(service);
+      const path = route`/v1/groups/${group}/settled?event=${event.topic}@${event.offset}`;
+      const request: Request = { method: "GET", path, signal, waitMs: STATE_WAIT_MS };
       try {
         await this.#send(request, deadline);
         return;
       } catch (error) {
-        if (!hasCode(error, NOT_YET) || monotonicMs() >= deadline) throw error;
+        const isReplaced = hasCode(error, NOT_FOUND) && nameOf(service) !== group;
+        if (!(hasCode(error, NOT_YET) || isReplaced) || monotonicMs() >= deadline) throw error;
       }
     }
   }

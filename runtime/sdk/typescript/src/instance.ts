@@ -138,7 +138,12 @@ export class Instance implements AsyncDisposable {
     options: CallOptions = {},
   ): Promise<void> {
     const member = this.#members.find(({ plan }) => plan.group === nameOf(service));
-    await this.client.waitFor(member?.group ?? service, event, options);
+    const current = {
+      get name(): string {
+        return member?.group ?? nameOf(service);
+      },
+    };
+    await this.client.waitFor(current, event, options);
   }
 
   /** Resolves when the instance is ready for the first time. Rejects if it stops before that. */

@@ -310,19 +310,27 @@ class AsyncClient:
         stored, and will be handled. Raises `Refused` if the service does not read the event, and
         `AskedByHandler` in a handler. For a broadcast service, use `Service.wait_for`.
         """
-        name = name_of_service(service)
-        _refuse_in_handler(name)
-        path = f"{_path_of(name)}/settled?{urlencode({'event': f'{event.topic}@{event.offset}'})}"
+        await self._wait_for_group(partial(name_of_service, service), event, timeout)
+
+    async def _wait_for_group(
+        self, current_name: Callable[[], str], event: EventRef, timeout: Duration | None
+    ) -> None:
+        """A broadcast service can get another group while it is waited for."""
+        _refuse_in_handler(current_name())
+        query = urlencode({"event": f"{event.topic}@{event.offset}"})
         deadline = time.monotonic() + (self._timeout if timeout is None else seconds(timeout))
         with await self._admit([], self._asks, deadline):
             while True:
+                name = current_name()
+                path = f"{_path_of(name)}/settled?{query}"
                 try:
                     await self._transport.request(
                         "GET", path, None, _wire.Response, deadline=deadline, wait=_WAIT_MAX
                     )
                     return
                 except Refused as refused:
-                    if refused.code != _NOT_YET:
+                    is_replaced = refused.code == _NOT_FOUND and current_name() != name
+                    if refused.code != _NOT_YET and not is_replaced:
                         raise
                     if time.monotonic() >= deadline:
                         raise Unavailable(str(refused), False) from None

@@ -376,8 +376,10 @@ class Service(Generic[State]):
 
         A broadcast service waits for its copy in this process, so a route can read its own write.
         """
-        group = self._consumer.group if self._consumer else self.name
-        await self.client.wait_for(group, event, timeout=timeout)
+        await self.client._wait_for_group(self._current_group, event, timeout)
+
+    def _current_group(self) -> str:
+        return self._consumer.group if self._consumer else self.name
 
     @overload
     async def publish(
