@@ -104,7 +104,7 @@ async fn topics_with_room(link: &Link, topics: &BTreeSet<TopicId>) -> BTreeMap<T
             "The read models of {name} and of {n_others} other topics get no events from other cells, because a cell \
              mirrors at most {MIRROR_CURSORS_MAX} partitions over all topics."
         );
-        link.report(|status| status.mirror_limit = Some(sentence.clone()));
+        link.report(|status| status.mirror_limit = Some(sentence));
     }
     let has_room = |topic: &TopicId| topics.contains(topic) && !without_room.contains(topic);
     let named = shared.into_iter().filter(|(topic, _)| has_room(topic));
