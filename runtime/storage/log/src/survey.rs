@@ -340,9 +340,11 @@ impl Survey {
         self.segments.insert(segment.first, segment);
         let end = self.read_frames(&mut frames, previous, is_closed);
         let position = end.map_err(failed("reading", number))?;
-        let is_cut_off = file.n_bytes() < segment.size
-            && file.n_bytes() < segment.at(position) + FRAME_HEADER_BYTES as u64;
         let is_clean = frames.is_zero_from(position).map_err(failed("reading", number))?;
+        // Only zeros in the place of the next header show that a truncated file has all its frames.
+        let shows_end =
+            is_clean && file.n_bytes() >= segment.at(position) + FRAME_HEADER_BYTES as u64;
+        let is_cut_off = file.n_bytes() < segment.size && !shows_end;
         if !is_intact || file.n_bytes() < segment.size || file.has_bad_sector() {
             self.damaged.insert(number);
         }

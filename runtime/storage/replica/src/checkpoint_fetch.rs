@@ -90,6 +90,11 @@ impl CheckpointFetch {
         Ok(())
     }
 
+    /// The checkpoint, once it has arrived, for a caller that writes it itself.
+    pub(crate) const fn take(&mut self) -> Option<Checkpoint> {
+        self.fetched.take()
+    }
+
     /// Writes the checkpoint, once it has arrived. Returns the part that was damaged.
     pub(crate) fn finish(&self, disk: &dyn Disk) -> Result<Option<DamagedPart>, OpenError> {
         let Some(fetched) = &self.fetched else { return Ok(None) };

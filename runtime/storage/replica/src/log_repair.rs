@@ -12,18 +12,24 @@
 //!   as up to date. It then has every committed entry that this log has.
 //! - All peers have shown all their entries at these indexes, and none has the entries of this log. They were never
 //!   committed, unless all these peers are learners.
+//!
+//! If a running peer has purged the entries and no cut is safe, its checkpoint becomes the base of this log. The entries
+//! after it stay, and the repair of the archive fetches the events before it. A gap that is too large for the memory is
+//! treated as if running peers had purged it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
 use tidings_log::{
-    DamagedPart, Entry, Gap, LogBase, LogOptions, OpenError, Rewrite, Survey, TailLoss,
+    Checkpoint, DamagedPart, Disk, Entry, Gap, LogBase, LogOptions, OpenError, Rewrite, Survey,
+    TailLoss, checkpoint,
 };
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::Checksum;
 use tidings_types::offset::{EntryId, LogIndex};
 
+use crate::checkpoint_fetch::CheckpointFetch;
 use crate::entries_copy::{Coverage, EntriesCopy};
 use crate::history::{checksum_after, has_checksum, is_chained};
 use crate::interface::Output;
@@ -36,6 +42,8 @@ use crate::wire;
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// The runs of missing entries that the problem names.
 const NAMED_RUNS_MAX: usize = 8;
+/// The memory for fetched entries, beyond which a repair takes no more entries from running peers.
+const FETCHED_BYTES_MAX: usize = if cfg!(test) { 24 << 10 } else { 128 << 20 };
 
 pub(crate) struct LogRepair {
     survey: Survey,
@@ -52,6 +60,17 @@ pub(crate) struct LogRepair {
     paused_until: Duration,
     /// The peers that were silent in the last round, if that round has failed.
     silent: Option<Vec<NodeId>>,
+    next_base: Option<NextBase>,
+    /// The base of the damaged log, if `base` is the checkpoint of a peer.
+    old_base: Option<LogIndex>,
+    seed: u64,
+}
+
+/// The search for a checkpoint in or beyond the first gap. The rounds go on meanwhile.
+struct NextBase {
+    fetch: CheckpointFetch,
+    /// The running peers that have purged the start of the gap.
+    peers: Vec<NodeId>,
 }
 
 /// One attempt to fill a gap, in which each peer is asked once.
@@ -62,6 +81,8 @@ struct Round {
     /// The peers that have shown all that they have, or are silent.
     asked: BTreeMap<NodeId, Option<PeerFacts>>,
     asking: Option<Asking>,
+    /// The memory of its entries, and of the entries of earlier gaps.
+    n_bytes: usize,
 }
 
 /// The peer that is being asked.
@@ -85,10 +106,10 @@ impl LogRepair {
     /// needs a peer and the node is alone.
     pub(crate) fn begin(
         survey: Survey,
+        base: LogBase,
         is_alone: bool,
         seed: u64,
     ) -> Result<Option<Self>, OpenError> {
-        let base = survey.base()?;
         let gaps = survey.gaps(base.id());
         if gaps.is_empty() && survey.damaged_files().next().is_none() && !base.skips_entries {
             return Ok(None);
@@ -105,6 +126,9 @@ impl LogRepair {
             round: None,
             paused_until: Duration::ZERO,
             silent: None,
+            next_base: None,
+            old_base: None,
+            seed,
         };
         for gap in gaps {
             let own = repair.own_entries(gap.first..gap.anchor.index.next())?;
@@ -127,8 +151,18 @@ impl LogRepair {
     }
 
     /// Writes the repaired log, and returns the parts that were damaged.
-    pub(crate) fn finish(&self, options: &LogOptions) -> Result<Vec<DamagedPart>, OpenError> {
+    pub(crate) fn finish(
+        &self,
+        disk: &dyn Disk,
+        options: &LogOptions,
+    ) -> Result<Vec<DamagedPart>, OpenError> {
         assert!(self.is_ready(), "every gap is filled or cut off");
+        if let Some((old_base, fetched)) = self.old_base.zip(self.base.checkpoint.as_ref()) {
+            let what = "writing the checkpoint of a peer".to_owned();
+            // After a crash before the swap, the next repair needs the old base again.
+            checkpoint::write_keeping(disk, fetched, &[old_base, fetched.index])
+                .map_err(|source| OpenError::Io { what, source })?;
+        }
         self.survey.rewrite(options, &self.rewrite)?;
         let files = self.survey.damaged_files().map(DamagedPart::File);
         Ok(files.chain(self.missing(self.rewrite.base.index.next())).collect())
@@ -141,6 +175,9 @@ impl LogRepair {
         peers: &[NodeId],
         out: &mut Vec<Output>,
     ) -> Result<(), OpenError> {
+        if let Some(NextBase { fetch, peers }) = &mut self.next_base {
+            fetch.poll(now, peers, out);
+        }
         while !self.is_ready() && now >= self.paused_until {
             let mut round = match self.round.take() {
                 Some(round) => round,
@@ -173,6 +210,12 @@ impl LogRepair {
         from: NodeId,
         reply: &RepairReply,
     ) -> Result<(), OpenError> {
+        if let Some(NextBase { fetch, .. }) = &mut self.next_base {
+            fetch.replied(now, from, reply);
+            if let Some(fetched) = fetch.take() {
+                self.start_after(fetched);
+            }
+        }
         let Some(Answer::Entries(copy)) = self.search.replied(now, from, reply) else {
             return Ok(());
         };
@@ -184,6 +227,7 @@ impl LogRepair {
             let is_of_one_log = facts.n_entries == round.range.end.since(round.range.start);
             if self.fill(gap, &round.entries, is_of_one_log)? {
                 self.gaps.pop_front();
+                self.next_base = None;
                 self.helper = Some(from);
                 self.silent = None;
                 return Ok(());
@@ -238,7 +282,8 @@ impl LogRepair {
         let end = self.rewrite.last.next();
         let range = self.gaps.front().map_or(end..end, |gap| gap.first..gap.anchor.index.next());
         let entries = self.own_entries(range.clone())?;
-        Ok(Round { range, entries, asked: BTreeMap::new(), asking: None })
+        let n_bytes = entries.values().chain(self.rewrite.fetched.values()).map(memory_of).sum();
+        Ok(Round { range, entries, asked: BTreeMap::new(), asking: None, n_bytes })
     }
 
     /// Decides about a gap that no peer could fill.
@@ -267,9 +312,44 @@ impl LogRepair {
             self.rewrite.last = last;
             self.gaps.clear();
         }
+        self.seek_base(round);
         let silent = round.asked.iter().filter(|(_, facts)| facts.is_none());
         self.silent = Some(silent.map(|(&peer, _)| peer).collect());
         self.paused_until = now + ROUND_PAUSE;
+    }
+
+    /// Asks for a checkpoint, if a gap is left that running peers have purged.
+    fn seek_base(&mut self, round: &Round) {
+        let has_purged =
+            |facts: PeerFacts| facts.coverage == Coverage::Purged && facts.running_end.is_some();
+        let peers = round.asked.iter().filter(|(_, facts)| facts.is_some_and(has_purged));
+        let peers: Vec<_> = peers.map(|(&peer, _)| peer).collect();
+        let running = self.next_base.take().map(|it| it.fetch);
+        if let Some(gap) = self.gaps.front().filter(|_| !peers.is_empty()) {
+            let first_id = self.seed.wrapping_add(gap.first.get() << 32);
+            let fetch = running.unwrap_or_else(|| CheckpointFetch::new(gap.first, first_id));
+            self.next_base = Some(NextBase { fetch, peers });
+        }
+    }
+
+    /// Makes the checkpoint of a peer the base. A gap that ends with it stays, without entries, because its anchor must
+    /// still continue the chain.
+    fn start_after(&mut self, fetched: Checkpoint) {
+        self.old_base.get_or_insert(self.rewrite.base.index);
+        self.base = LogBase { checkpoint: Some(fetched), skips_entries: true };
+        let base = self.base.id();
+        tracing::warn!(base = %base.index, "the log starts again after the checkpoint of a peer");
+        let last = self.survey.last(base).index;
+        self.rewrite = Rewrite { base, last, fetched: BTreeMap::new() };
+        self.gaps.retain(|gap| base.index < gap.anchor.index && gap.anchor.index <= last);
+        if let Some(gap) = self.gaps.front_mut() {
+            gap.first = gap.first.max(base.index.next());
+        }
+        self.awaits_cover = false;
+        self.next_base = None;
+        self.round = None;
+        self.silent = None;
+        self.search.want(None);
     }
 
     /// Takes the entries of a gap, if they continue the chain on both sides. An anchor without a checksum cannot confirm
@@ -342,11 +422,17 @@ impl Round {
         facts.coverage = facts.coverage.max(copy.coverage);
         facts.running_end = copy.running_end;
         facts.is_learner = copy.is_learner;
+        if self.n_bytes >= FETCHED_BYTES_MAX && facts.running_end.is_some() {
+            facts.coverage = facts.coverage.max(Coverage::Purged);
+            self.asked.insert(peer, Some(facts));
+            return Some(facts);
+        }
         for entry in
             copy.entries.into_iter().filter(|it| (next..self.range.end).contains(&it.index))
         {
             facts.n_entries += 1;
-            self.entries.insert(entry.index, entry);
+            self.n_bytes += memory_of(&entry);
+            self.n_bytes -= self.entries.insert(entry.index, entry).as_ref().map_or(0, memory_of);
         }
         if copy.next > next && copy.next < self.range.end {
             self.asking = Some(Asking { peer, next: copy.next, facts });
@@ -355,6 +441,10 @@ impl Round {
         self.asked.insert(peer, Some(facts));
         Some(facts)
     }
+}
+
+fn memory_of(entry: &Entry) -> usize {
+    size_of::<Entry>() + entry.data.len()
 }
 
 /// The entry for raft-rs; `None` if its kind is unknown.

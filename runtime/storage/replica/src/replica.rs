@@ -464,6 +464,9 @@ impl Replica {
         if self.is_leader {
             self.majority = self.consensus.majority_health();
             self.consensus.hand_over_from_bad_disk(self.flushes.has_failed());
+        } else if self.consensus.is_leader() && self.consensus.is_disk_stalled() {
+            // It cannot apply the first entry of its term, and its heartbeats prevent an election.
+            self.consensus.hand_over_from_bad_disk(self.flushes.has_failed());
         }
         self.snapshots.tick(&mut self.consensus, out);
         self.tick_wipes(now, out);

@@ -56,7 +56,11 @@ pub struct StartRepair {
 
 enum Job {
     Log(Box<LogRepair>),
-    Checkpoint(Box<CheckpointFetch>),
+    /// The survey only serves the requests of peers.
+    Checkpoint {
+        fetch: Box<CheckpointFetch>,
+        survey: Box<Survey>,
+    },
 }
 
 impl StartRepair {
@@ -97,10 +101,10 @@ impl StartRepair {
             Job::Log(repair) => {
                 repair.poll(now, &self.peers, out)?;
                 if repair.is_ready() {
-                    self.repaired = Some(repair.finish(&self.options)?);
+                    self.repaired = Some(repair.finish(&*self.disk, &self.options)?);
                 }
             }
-            Job::Checkpoint(fetch) => {
+            Job::Checkpoint { fetch, .. } => {
                 fetch.poll(now, &self.peers, out);
                 self.repaired = fetch.finish(&*self.disk)?.map(|part| vec![part]);
             }
@@ -117,7 +121,7 @@ impl StartRepair {
     pub fn problem(&self) -> String {
         match &self.job {
             Job::Log(repair) => repair.problem(),
-            Job::Checkpoint(fetch) => fetch.problem(),
+            Job::Checkpoint { fetch, .. } => fetch.problem(),
         }
     }
 
@@ -138,7 +142,7 @@ impl StartRepair {
             }
             Ok(RepairMessage::Reply(reply)) => match &mut self.job {
                 Job::Log(repair) => repair.replied(now, from, &reply)?,
-                Job::Checkpoint(fetch) => fetch.replied(now, from, &reply),
+                Job::Checkpoint { fetch, .. } => fetch.replied(now, from, &reply),
             },
             Err(error) => tracing::warn!(%from, %error, "dropping a malformed message"),
         }
@@ -146,12 +150,10 @@ impl StartRepair {
     }
 
     fn answer(&self, wanted: Wanted) -> Answer {
-        match (wanted, &self.job) {
-            (Wanted::Entries(range), Job::Log(repair)) => {
-                EntriesCopy::of_survey(repair.survey(), range)
-                    .map_or(Answer::NoCopy, Answer::Entries)
-            }
-            (Wanted::Checkpoint { index, at }, _) => checkpoint_part(&*self.disk, index, at),
+        match wanted {
+            Wanted::Entries(range) => EntriesCopy::of_survey(self.job.survey(), range)
+                .map_or(Answer::NoCopy, Answer::Entries),
+            Wanted::Checkpoint { index, at } => checkpoint_part(&*self.disk, index, at),
             _ => Answer::NoCopy,
         }
     }
@@ -164,22 +166,39 @@ impl Job {
         is_alone: bool,
         seed: u64,
     ) -> Result<Option<Self>, StartFailure> {
-        let fetch = |purged| Self::Checkpoint(Box::new(CheckpointFetch::new(purged, seed)));
+        let fetch = |purged, survey| Self::Checkpoint {
+            fetch: Box::new(CheckpointFetch::new(purged, seed)),
+            survey: Box::new(survey),
+        };
         let may_be_hole = match failure {
-            StartFailure::Log(tidings_log::OpenError::MissingCheckpoint { purged }) => {
-                return Ok((!is_alone).then(|| fetch(*purged)));
+            StartFailure::Log(tidings_log::OpenError::MissingCheckpoint { purged })
+                if !is_alone =>
+            {
+                return Ok(Some(fetch(*purged, Survey::read(disk)?)));
             }
+            StartFailure::Log(tidings_log::OpenError::MissingCheckpoint { .. }) => false,
             StartFailure::Log(error) => error.may_be_hole(),
             StartFailure::Replica(error) => matches!(error, OpenError::Read(_)),
         };
         if !may_be_hole {
             return Ok(None);
         }
-        match LogRepair::begin(Survey::read(disk)?, is_alone, seed) {
+        let survey = Survey::read(disk)?;
+        match survey.base() {
             Err(tidings_log::OpenError::MissingCheckpoint { purged }) if !is_alone => {
-                Ok(Some(fetch(purged)))
+                Ok(Some(fetch(purged, survey)))
             }
-            begun => Ok(begun?.map(|repair| Self::Log(Box::new(repair)))),
+            base => {
+                let begun = LogRepair::begin(survey, base?, is_alone, seed)?;
+                Ok(begun.map(|repair| Self::Log(Box::new(repair))))
+            }
+        }
+    }
+
+    fn survey(&self) -> &Survey {
+        match self {
+            Self::Log(repair) => repair.survey(),
+            Self::Checkpoint { survey, .. } => survey,
         }
     }
 }

@@ -15,6 +15,9 @@
 //! - That log is its target. While it catches up, it follows a leader, and votes only for candidates
 //!   that have reached the target. It stays out of the terms in which it may have voted.
 //! - It is recovered once its own log has reached the target.
+//!
+//! A lone voter commits by itself, so no other log need have its entries. If it has lost durable entries, it gets no
+//! target, until an operator gives up the learners and with them these entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,14 +51,16 @@ pub(crate) struct TailRecovery {
     peers: BTreeSet<u64>,
     /// Nodes that an operator has given up.
     excluded: BTreeSet<u64>,
+    /// Whether the log has lost entries that were durable.
+    needs_peer: bool,
     target: Option<LogEnd>,
 }
 
 impl TailRecovery {
-    pub(crate) fn new(node: u64, own: ReplicaReport) -> Self {
+    pub(crate) fn new(node: u64, own: ReplicaReport, needs_peer: bool) -> Self {
         let (peers, excluded) = Default::default();
         let reports = BTreeMap::from([(node, own)]);
-        let mut recovery = Self { node, reports, peers, excluded, target: None };
+        let mut recovery = Self { node, reports, peers, excluded, needs_peer, target: None };
         recovery.update_target();
         recovery
     }
@@ -103,7 +108,27 @@ impl TailRecovery {
             **node != self.node && self.target.is_some_and(|target| report.end >= target)
         };
         let nodes: Vec<_> = self.reports.iter().filter(has_target).map(|(&node, _)| node).collect();
-        if nodes.is_empty() { self.missing().collect() } else { nodes }
+        if !nodes.is_empty() {
+            return nodes;
+        }
+        let missing: Vec<_> = self.missing().collect();
+        if missing.is_empty() && self.lacks_witness() { self.others().collect() } else { missing }
+    }
+
+    /// The other nodes that this replica knows of, and that no operator has given up.
+    fn others(&self) -> impl Iterator<Item = u64> {
+        self.recipients().into_iter().filter(|it| *it != self.node && !self.excluded.contains(it))
+    }
+
+    /// Whether this replica may have committed the lost entries alone, and no other voter has shown its log.
+    fn lacks_witness(&self) -> bool {
+        let is_lone = |report: &ReplicaReport| report.voters.iter().eq([&self.node]);
+        let was_lone =
+            self.reports.get(&self.node).is_some_and(is_lone) || self.voters().eq([self.node]);
+        let has_log = |voter| self.reports.get(&voter).is_some_and(|it| it.end > LogEnd::default());
+        let has_witness = self.voters().filter(|&voter| voter != self.node).any(has_log);
+        let is_given_up = !self.excluded.is_empty() && self.others().next().is_none();
+        self.needs_peer && was_lone && !has_witness && !is_given_up
     }
 
     /// The voters according to the replica that has applied the most.
@@ -120,7 +145,9 @@ impl TailRecovery {
     /// meanwhile.
     fn update_target(&mut self) {
         let of_leaders = self.reports.values().filter(|it| it.has_leader_lease).map(|it| it.end);
-        let is_complete = self.voters().next().is_some() && self.missing().next().is_none();
+        let is_complete = self.voters().next().is_some()
+            && self.missing().next().is_none()
+            && !self.lacks_witness();
         let ends = self.voters().filter_map(|voter| self.reports.get(&voter)).map(|it| it.end);
         let of_all = is_complete.then(|| ends.max().unwrap_or_default());
         self.target = of_leaders.chain(of_all).chain(self.target).min();
@@ -140,7 +167,7 @@ mod tests {
     }
 
     fn recovery() -> TailRecovery {
-        TailRecovery::new(2, report(end(4, 9)))
+        TailRecovery::new(2, report(end(4, 9)), false)
     }
 
     #[test]
@@ -191,11 +218,29 @@ mod tests {
         assert_eq!(recovery.awaited(), [4]);
     }
 
+    /// The lost entries may have made this replica the lone voter, or begun to promote the learner.
+    #[test]
+    fn lost_entries_of_a_lone_voter_need_the_log_of_another_voter() {
+        let with = |voters: &[u64], end, applied| ReplicaReport {
+            voters: voters.iter().copied().collect(),
+            applied,
+            ..report(end)
+        };
+        for (own, reported) in [(&[2][..], &[2][..]), (&[1, 2], &[2]), (&[2], &[1, 2])] {
+            let mut recovery = TailRecovery::new(2, with(own, end(4, 9), 9), true);
+            recovery.heard_from(1);
+            recovery.add_report(1, with(reported, LogEnd::default(), 12));
+            assert_eq!((recovery.target(), recovery.awaited()), (None, vec![1]));
+            recovery.add_report(1, with(&[1, 2], end(4, 14), 14));
+            assert_eq!(recovery.target(), Some(end(4, 14)));
+        }
+    }
+
     #[test]
     fn lone_voter_waits_for_nobody_and_a_new_node_for_a_report() {
         let with = |voters: &[u64]| {
             let voters = voters.iter().copied().collect();
-            TailRecovery::new(2, ReplicaReport { voters, ..report(end(4, 9)) }).target()
+            TailRecovery::new(2, ReplicaReport { voters, ..report(end(4, 9)) }, false).target()
         };
         assert_eq!((with(&[2]), with(&[])), (Some(end(4, 9)), None));
     }

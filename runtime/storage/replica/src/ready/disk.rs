@@ -156,15 +156,10 @@ impl Consensus {
     /// write for longer than two elections take while other disks do. Likewise if the buffer of the store fills up and
     /// cannot be flushed. raft-rs applies only what the leader has synced itself, so a slow disk is a reason too.
     pub(crate) fn hand_over_from_bad_disk(&mut self, has_flush_failed: bool) {
-        let election_timeout = TICK * self.timeouts.election_ticks_min() as u32;
         let own = self.disk_health(self.raft.raft.id);
         let is_far_behind = self.syncs.is_far_behind(own.sync_class);
-        // The classes end too early to put any disk far behind a slow majority.
-        let hangs = self.syncs.running_for() > HANG_TIMEOUTS * election_timeout
-            && self.syncs.majority() < SyncClass::SLOWEST;
         let cannot_write = own.is_full()
-            || hangs
-            || is_far_behind && self.syncs.running_for() > 2 * election_timeout
+            || self.is_disk_stalled()
             || has_flush_failed && own.buffer != BufferLevel::Low;
         let is_slow =
             is_far_behind && self.syncs.speed().is_outlier() && self.may_leave_slow_disk();
@@ -191,6 +186,16 @@ impl Consensus {
         };
         tracing::warn!(successor = %successor.node, "this disk {why}; passing leadership on");
         self.transfer(successor.node);
+    }
+
+    /// Whether a sync of this leader does not end, while the disks of a majority complete theirs.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        let election_timeout = TICK * self.timeouts.election_ticks_min() as u32;
+        let running_for = self.syncs.running_for();
+        // The classes end too early to put any disk far behind a slow majority.
+        let hangs = running_for > HANG_TIMEOUTS * election_timeout
+            && self.syncs.majority() < SyncClass::SLOWEST;
+        hangs || self.syncs.is_far_behind(self.syncs.class()) && running_for > 2 * election_timeout
     }
 
     /// Whether a slow disk is a reason to pass leadership on now. A transfer that has failed is repeated.

@@ -30,12 +30,12 @@ impl Consensus {
     /// Starts to recover if the log has a pending tail cut.
     pub(super) fn start_recovery(&mut self) {
         let Some(cut) = self.log().tail_cut().filter(|cut| cut.is_pending) else { return };
-        let mut own = self.report();
-        // The lost entries may have added the other voters. Like a new node, it then waits for a report.
-        if cut.needs_peer && own.voters.len() == 1 {
-            own.voters.clear();
+        let mut recovery = TailRecovery::new(self.raft.raft.id, self.report(), cut.needs_peer);
+        if cut.needs_peer {
+            // The lost entries may have promoted them.
+            self.conf().learners.iter().for_each(|&learner| recovery.heard_from(learner));
         }
-        self.recovery = Some(TailRecovery::new(self.raft.raft.id, own));
+        self.recovery = Some(recovery);
     }
 
     /// The nodes that this replica waits for, if it is recovering.

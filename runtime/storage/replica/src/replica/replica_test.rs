@@ -41,9 +41,13 @@ mod faults_test;
 
 mod history_test;
 
+mod holes_test;
+
 mod log_damage_test;
 
 mod row_repair_test;
+
+mod slow_disk_test;
 
 mod snapshot_test;
 
@@ -174,6 +178,8 @@ struct World {
     leaders: BTreeMap<u64, usize>,
     /// A hash of all sent messages.
     trace: u64,
+    /// The time that each sync of a log takes longer than usual.
+    slow_sync_us: u64,
 }
 
 impl World {
@@ -220,6 +226,7 @@ impl World {
             n_parts: 0,
             leaders: BTreeMap::new(),
             trace: 0,
+            slow_sync_us: 0,
         };
         for idx in 0..world.nodes.len() {
             world.start(idx);
@@ -384,7 +391,7 @@ impl World {
                     let Some(running) = self.nodes[idx].running.as_mut() else { return };
                     running.jobs.push(job);
                     if !std::mem::replace(&mut running.is_writing, true) {
-                        let delay = MS + self.below(5 * MS);
+                        let delay = MS + self.below(5 * MS) + self.slow_sync_us;
                         self.after(delay, SimEvent::Written(idx, start));
                     }
                 }
@@ -641,7 +648,8 @@ impl World {
                 let running = self.nodes[idx].running.as_mut().unwrap();
                 running.is_writing = false;
                 let jobs = std::mem::take(&mut running.jobs);
-                let done = running.writer.write(jobs).unwrap();
+                let mut done = running.writer.write(jobs).unwrap();
+                done.duration += Duration::from_micros(self.slow_sync_us);
                 running.writer.prepare().unwrap();
                 self.step(idx, Input::Persisted(done));
             }

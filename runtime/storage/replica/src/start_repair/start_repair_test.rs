@@ -354,6 +354,27 @@ fn purged_entries_are_cut_only_if_the_peer_is_up_to_date() {
     }
 }
 
+/// The peer cannot start without a checkpoint, but it has the only good copy of the entry.
+#[test]
+fn peer_that_waits_for_a_checkpoint_offers_its_entries() {
+    let disks = [disk_with(0, &history()), disk_with(1, &history())];
+    purge_to_entry_18(&disks[1], 1);
+    disks[1].lose(&checkpoint::own_path(LogIndex::new(18)));
+    flip(&disks[0], &place_of(&disks[0], 23, 3));
+    let nodes = run(&disks, 2);
+    assert_eq!(nodes[0].running().1, history());
+    assert!(nodes[1].problem().starts_with("no intact checkpoint"));
+}
+
+#[test]
+fn gap_that_is_too_large_for_the_memory_is_cut_if_a_running_voter_covers_it() {
+    let entries = chain([1; 100]);
+    let disks = [disk_with(0, &entries), disk_with(1, &entries)];
+    let places: Vec<_> = (5..90).map(|index| place_of(&disks[0], index, 1)).collect();
+    places.iter().for_each(|place| flip(&disks[0], place));
+    assert_eq!(run(&disks, 2)[0].running().1, &entries[..4]);
+}
+
 /// The power fails at each change of the disk. The next start must find the damaged log or the repaired log.
 #[test]
 fn repair_survives_a_crash_at_every_step() {

@@ -133,7 +133,7 @@ fn new_node_joins_although_the_checkpoint_of_the_purge_is_damaged_everywhere() {
 }
 
 /// Repairs the directory of a stopped node until its log opens, and starts it.
-fn start_with_repairs(world: &mut World, idx: usize) {
+pub(super) fn start_with_repairs(world: &mut World, idx: usize) {
     let disk: Arc<dyn Disk> = Arc::new(world.nodes[idx].disk.clone());
     let own = NodeId::new(world.nodes[idx].id);
     let peers: Vec<_> = (1..=3).map(NodeId::new).filter(|&peer| peer != own).collect();
