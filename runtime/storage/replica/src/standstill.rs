@@ -47,10 +47,12 @@ pub enum StandstillCause {
     NoEntries = 14,
     /// A majority answers this node, but no candidate wins.
     NoElection = 15,
+    /// The only voter has lost entries that it may have committed alone. The nodes are its learners.
+    LoneVoterLost = 16,
 }
 
 impl StandstillCause {
-    pub(crate) const ALL: [Self; 15] = [
+    pub(crate) const ALL: [Self; 16] = [
         Self::NotJoined,
         Self::CutOff,
         Self::Halted,
@@ -66,6 +68,7 @@ impl StandstillCause {
         Self::Unreadable,
         Self::NoEntries,
         Self::NoElection,
+        Self::LoneVoterLost,
     ];
 }
 
@@ -117,6 +120,11 @@ impl Standstill {
             StandstillCause::Awaited => format!(
                 "Start {nodes}. Only if that is impossible, give up the events that no other node \
                  has: see `tidings node continue-without {} --help`.",
+                self.names(" ")
+            ),
+            StandstillCause::LoneVoterLost => format!(
+                "The lost events may still be on {nodes}. Keep all data directories, {RECOVER}. To \
+                 give these events up instead, see `tidings node continue-without {} --help`.",
                 self.names(" ")
             ),
             StandstillCause::DiskFull => {
@@ -181,6 +189,9 @@ impl fmt::Display for Standstill {
                 f,
                 "a node has lost the end of its log, and waits for {nodes} before it votes"
             ),
+            StandstillCause::LoneVoterLost => {
+                write!(f, "the only voter has lost the end of its log, and {nodes} cannot vote")
+            }
             StandstillCause::DiskFull => write!(f, "there is no disk space for the log of {nodes}"),
             StandstillCause::DiskStalls => write!(f, "no write of {nodes} reaches the disk"),
             StandstillCause::StoreFull => write!(f, "the rows of {nodes} do not reach the disk"),

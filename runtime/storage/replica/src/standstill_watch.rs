@@ -17,7 +17,7 @@ use raft::eraftpb::ConfState;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
-use crate::membership::is_majority;
+use crate::membership::{is_lone_voter, is_majority};
 use crate::options::TimeoutProfile;
 use crate::standstill::{Standstill, StandstillCause};
 use crate::standstill_wire::Notice;
@@ -219,6 +219,10 @@ impl StandstillWatch {
         let awaited = Standstill::new(StandstillCause::Awaited, awaited);
         if !awaited.nodes.is_empty() {
             return Some(awaited);
+        }
+        if !facts.awaited.is_empty() && is_lone_voter(&facts.conf, self.node) {
+            let learners = facts.awaited.iter().copied();
+            return Some(Standstill::new(StandstillCause::LoneVoterLost, learners));
         }
         facts.own_disk.map(|cause| Standstill::new(cause, [self.node]))
     }

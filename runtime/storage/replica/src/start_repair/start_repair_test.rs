@@ -271,6 +271,20 @@ fn lone_node_heals_only_without_a_loss_of_data() {
     }
 }
 
+/// After a crash, nothing but the size of the file shows that the half frame is no unfinished write.
+#[test]
+fn lone_node_refuses_a_last_segment_that_is_truncated_within_a_frame() {
+    let disk = MemoryDisk::new();
+    let OpenedLog { mut log, mut writer, .. } = open(&disk, 0).unwrap();
+    for entry in chain([1; 5]) {
+        writer.write(vec![log.append(vec![entry], None)]).unwrap();
+    }
+    drop(writer);
+    let place = place_of(&disk, 3, 1);
+    disk.cut(&place.path, place.at + 200);
+    assert!(matches!(Node::start(&disk, 0, true), Node::Refused(_)));
+}
+
 /// The hole hides that entry 6 of term 1 was replaced. A peer that is behind still has the old entry too.
 #[test]
 fn replaced_entry_does_not_return() {

@@ -3,10 +3,13 @@
 use std::ops::Range;
 
 use tidings_log::{ArchiveName, DamagedPart, RepairProgress};
+use tidings_state_machine::StateMachine;
+use tidings_types::layout::entry::EntryBuilder;
 
 use super::snapshot_test::purge;
 use super::wipe_test::{erase, event, has_secret, n_pending, offsets, propose, world_with_secret};
 use super::*;
+use crate::archive_repair::{ArchiveRepair, ClusterFacts};
 
 /// An event of this size fills a chunk of an archive file.
 const PAYLOAD_BYTES: usize = 130 << 10;
@@ -175,6 +178,42 @@ fn repair_does_not_bring_back_erased_events() {
     }
     assert_eq!((offsets(&world, behind), offsets(&world, other)), (vec![0, 1, 2, 3], vec![1, 3]));
     assert!(!has_secret(&world, other));
+}
+
+/// The same state a month later, when it has forgotten its erasures.
+fn without_erasures(state: &StateMachine, now_ms: u64) -> StateMachine {
+    let mut later = StateMachine::decode(&state.encode()).unwrap();
+    let wiped = [(NodeId::new(1), state.applied())].into();
+    let mut entry = EntryBuilder::with_capacity(0);
+    entry.push(SectionKind::Command, &Command::ReportWipes { wiped }.encode());
+    let later_ms = now_ms + 30 * 24 * 3_600_000;
+    let data = entry.finish(NodeId::new(1), later_ms, later_ms);
+    later.apply(state.applied().next(), &data, &mut Vec::new()).unwrap();
+    assert!(later.last_forgotten_erasure() > state.last_forgotten_erasure());
+    later
+}
+
+#[test]
+fn patch_starts_again_when_an_erasure_is_forgotten() {
+    let mut world = world_with_archive(&[1, 2, 3]);
+    flip(&world, 0, 1);
+    erase(&mut world, false);
+    assert!(read_fails(&world, 0, 1));
+    let replica = world.replica(0);
+    let later = without_erasures(replica.state(), world.now().wall_ms);
+    let advance = |repair: &mut ArchiveRepair, state: &StateMachine| {
+        let cluster = ClusterFacts { state, peers: &[NodeId::new(2)], is_leader: false };
+        let mut out = Vec::new();
+        repair.advance(Duration::ZERO, cluster, &mut out);
+        out.pop()
+    };
+    let mut repair = ArchiveRepair::new(replica.reader(), 1);
+    let Some(Output::Run(task)) = advance(&mut repair, replica.state()) else { panic!() };
+    let (input, _) = task.run(&world.nodes[0].disk, &replica.reader(), replica.store());
+    let Input::EventsSalvaged(patch) = input else { panic!() };
+    repair.salvaged(patch);
+    assert!(matches!(advance(&mut repair, replica.state()), Some(Output::Send { .. })));
+    assert!(matches!(advance(&mut repair, &later), Some(Output::Run(DiskTask::SalvageEvents(_)))));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use super::history_test::id;
 use super::row_repair_test::start_with_repairs;
 use super::wipe_test::{event, offsets, propose};
 use super::*;
+use crate::standstill::{Standstill, StandstillCause};
 
 const SEGMENT: &str = "log/0000000000000000.seg";
 
@@ -37,6 +38,8 @@ fn lone_voter_that_has_lost_entries_leads_only_on_the_word_of_an_operator() {
     world.run_for(5_000 * MS);
     assert_eq!((world.leader(), world.replica(0).awaited()), (None, Some(vec![id(1)])));
     assert_eq!(offsets(&world, 1), [0, 1]);
+    let expected = Standstill::new(StandstillCause::LoneVoterLost, [id(1)]);
+    assert_eq!(world.replica(0).standstill(), Some(&expected));
 
     world.may_halt = true;
     world.step(0, Input::RecoverWithout(vec![id(1)]));
