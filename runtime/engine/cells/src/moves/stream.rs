@@ -112,7 +112,11 @@ impl<'a> Stream<'a> {
         let number = oldest.number;
         let reply = match oldest.reply.take() {
             Some(reply) => reply.within(REPLY_TIMEOUT).await,
-            None => None,
+            None => {
+                // A broker can refuse a part and still take the probe, for example if it is nearly full.
+                sleep(FAILURE_PAUSE).await;
+                None
+            }
         };
         match reply {
             Some(MoveReply::Stored { next }) if next > number => {
