@@ -16,7 +16,7 @@ use tidings_types::layout::cell_command::{CellCommand, Note};
 use tidings_types::layout::command::Command;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::broker::{Broker, BrokerFailure};
@@ -59,6 +59,9 @@ pub struct Link {
     pub(crate) cell: Cell,
     pub(crate) layout: watch::Sender<Arc<Layout>>,
     pub(crate) progress: watch::Sender<Progress>,
+    /// Wakes the calls that wait for progress. A `watch` would wake them in a random order, which no seed of the
+    /// simulator determines.
+    pub(crate) progress_changed: Notify,
     /// For each shared topic, the offset below which the broker has confirmed all events.
     pub(crate) floors: watch::Sender<BTreeMap<TopicId, Offset>>,
     /// Whether the moves to this cell are stored that the broker had when the link began to read them.
@@ -96,6 +99,7 @@ impl Link {
             cell: progress.layout.ownership.cell,
             layout: watch::Sender::new(Arc::clone(&progress.layout)),
             progress: watch::Sender::new(progress),
+            progress_changed: Notify::new(),
             floors: watch::Sender::default(),
             has_read_moves: watch::Sender::default(),
             status: watch::Sender::default(),

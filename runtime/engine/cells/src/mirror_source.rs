@@ -87,18 +87,19 @@ pub(crate) async fn answer(
     // The answer must not have the events of an erasure that has ended before the question.
     link.host.catch_up().await?;
     let deadline = Instant::now() + question.hold.min(HOLD_MAX);
-    let mut changes = link.progress.subscribe();
-    let mut progress = changes.borrow_and_update().clone();
+    let mut changed = link.progress_changed.notified();
+    let mut progress = link.progress.borrow().clone();
     let mut selection = Selection::new(link, &progress, question.cursors);
     loop {
         let has_more = selection.read(&progress).await?;
         let owned: BTreeSet<_> = progress.layout.ownership.with_role(Role::Owned).collect();
         let has_more = has_more || question.owned.as_ref().is_some_and(|it| !owned.is_subset(it));
         let is_due = question.hold.is_zero() || has_more || selection.has_news();
-        if is_due || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+        if is_due || timeout_at(deadline, changed).await.is_err() {
             return Ok(MirrorBatch { owned, ..selection.finish(&progress, has_more) });
         }
-        progress = changes.borrow_and_update().clone();
+        changed = link.progress_changed.notified();
+        progress = link.progress.borrow().clone();
     }
 }
 

@@ -68,6 +68,7 @@ async fn follow_state(link: &Link) {
             link.layout.send_replace(Arc::clone(&progress.layout));
         }
         link.progress.send_replace(progress);
+        link.progress_changed.notify_waiters();
         if changes.changed().await.is_err() {
             return;
         }
