@@ -1,5 +1,7 @@
 //! Sorts events into runs, such as one for each topic, without changing the order of the events of any key.
 
+#![expect(clippy::disallowed_types, reason = "the map is never iterated")]
+
 use std::collections::HashMap;
 
 /// A sequence of runs. Events of different keys change places if that makes the runs longer.

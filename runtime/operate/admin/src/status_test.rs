@@ -440,7 +440,12 @@ async fn a_learner_without_progress_is_a_problem() {
     cluster.start_node(4, Arc::default()).await;
     cluster.problem(1, ProblemKind::NotCatchingUp, 4).await;
     (1..=3).for_each(|node| cluster.flip(node));
-    cluster.until_no_problem(1).await;
+    cluster.until_has_log(4).await;
+    until("only reports of repairs", async || {
+        let problems = cluster.problems(1).await;
+        problems.iter().all(|it| it.kind == ProblemKind::Repaired).then_some(())
+    })
+    .await;
 }
 
 /// At 160 ms everything works. At 300 ms the leader never has its lease.

@@ -232,7 +232,7 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
         let is_allowed = is_allowed(route, name);
         let is_status_right = match route {
             _ if !is_allowed => status == 403 && text.contains(&format!("credential {name} ")),
-            CancelScheduled | ReadAnswers | ListCells => status == 404,
+            CancelScheduled | ReadAnswers | ListCells | WaitUntilSettled => status == 404,
             ToDashboard => status == 307,
             OpenSocket => status == 426,
             CreateTopic | RegisterSchema | ReadEntries => status == 200,
