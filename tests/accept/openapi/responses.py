@@ -92,6 +92,9 @@ wait_until(lambda: call("listRetrying", group="billing")["events"])
 wait_until(lambda: len(call("showChain", id="a")["events"]) == 2)
 call("showEvent", id="a")
 call("showEventAt", topic="invoices", offset=0)
+call("waitUntilSettled", group="billing", event="orders@0")
+# This event can be read.
+call("giveUpEvents", {"offsets": [{"first": 0, "last": 0}]}, 409, topic="orders")
 
 # Keyed state.
 call("publish", {"type": "item.added.v1", "key": "c-1", "data": {"cart": "c-1"}}, 201, topic="items")
