@@ -152,10 +152,11 @@ pub(crate) fn schedule(
     if n_stores == 3 && rng.percent(15) {
         faults.push((rng.between(3 * SECOND, load_us - 5 * SECOND), Fault::FlipAfterAck));
     }
-    if n_stores > 1 && rng.percent(ROT_PERCENT) {
-        let stopped_percent = rng.pick(&[0, 50, 100, 100]).unwrap_or_default();
-        let rot = Fault::Rot(stopped_percent, rng.between(50 * MS, 2 * SECOND));
-        faults.push((rng.between(3 * SECOND, load_us - SECOND), rot));
+    let mut rot_rng = rng.aside();
+    if n_stores > 1 && rot_rng.percent(ROT_PERCENT) {
+        let stopped_percent = rot_rng.pick(&[0, 50, 100, 100]).unwrap_or_default();
+        let rot = Fault::Rot(stopped_percent, rot_rng.between(50 * MS, 2 * SECOND));
+        faults.push((rot_rng.between(3 * SECOND, load_us - SECOND), rot));
     }
     if n_stores == 1 && rng.percent(20) {
         faults.push((rng.between(SECOND, load_us / 2), Fault::Grow));

@@ -36,6 +36,12 @@ impl SimRng {
         items.get(idx).copied()
     }
 
+    /// An independent generator that takes no number from this one. A further choice that uses it leaves the rest of
+    /// each seed's plan as it is, so the seeds that have found bugs keep their meaning.
+    pub(crate) fn aside(&self) -> Self {
+        Self::new(self.clone().number())
+    }
+
     /// An independent generator.
     pub(crate) fn generator(&mut self) -> SplitMix {
         SplitMix::new(self.number())
