@@ -316,6 +316,8 @@ async fn a_damaged_leader_hands_over_and_does_not_take_it_back() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all().await;
     let [damaged, ..] = cluster.roles().await;
+    // The node cannot store the good copy that it fetches, so it stays damaged.
+    cluster.nodes[&damaged].core.disk.plan(Fault::on(DiskCall::Create).of("archive").for_ever());
     cluster.flip(damaged);
     cluster.start_node(4, Arc::default()).await;
     cluster.until_has_log(4).await;
