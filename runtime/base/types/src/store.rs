@@ -98,11 +98,19 @@ pub enum StoreWrite {
 }
 
 impl StoreWrite {
-    /// Its table, and the first key that it changes.
-    pub const fn target(&self) -> (Table, &Bytes) {
+    pub const fn table(&self) -> Table {
         match self {
-            Self::Put { table, key, .. } | Self::Delete { table, key } => (*table, key),
-            Self::DeleteRange { table, keys } => (*table, &keys.start),
+            Self::Put { table, .. }
+            | Self::Delete { table, .. }
+            | Self::DeleteRange { table, .. } => *table,
+        }
+    }
+
+    /// The first key that it changes.
+    pub const fn first_key(&self) -> &Bytes {
+        match self {
+            Self::Put { key, .. } | Self::Delete { key, .. } => key,
+            Self::DeleteRange { keys, .. } => &keys.start,
         }
     }
 }

@@ -266,7 +266,7 @@ fn the_journal_has_the_writes_of_the_moving_keys() {
     old.commit(MOVING, vec![], vec![]);
     let journal = old.table(Table::Move(MoveTable::Journal));
     let writes: Vec<StoreWrite> = codec::decode(&journal[0].1).unwrap();
-    let tables: Vec<_> = writes.iter().map(|write| write.target().0).collect();
+    let tables: Vec<_> = writes.iter().map(StoreWrite::table).collect();
     assert_eq!(tables, [Table::Timers(GROUP), Table::State(GROUP)]);
 
     old.run_move(MoveCommand::Abort).unwrap();

@@ -178,7 +178,7 @@ pub fn put_mirrored(encoded: &[u8], target: &mut Vec<u8>) {
 
 /// Appends the headers that an event has after it has moved away from the place of this stamp.
 pub fn put_moved(encoded: &[u8], stamp: Stamp, target: &mut Vec<u8>) {
-    let name = split_publisher(encoded).map_or("", |(publisher, _)| split_note(publisher).1);
+    let name = split_publisher(encoded).map_or("", |(publisher, _)| split_note(publisher).name);
     let room = usize::from(u8::MAX).saturating_sub(NOTE_START.len() + 1 + name.len());
     let mut stamps: Vec<_> = stamps_of(encoded).chain([stamp]).map(|it| format!(" {it}")).collect();
     while stamps.len() > STAMPS_MAX || stamps.len() > 2 && stamps.concat().len() > room {
@@ -190,7 +190,7 @@ pub fn put_moved(encoded: &[u8], stamp: Stamp, target: &mut Vec<u8>) {
 fn put_with_note(encoded: &[u8], note: &str, target: &mut Vec<u8>) {
     let (address, rest) = split_address(encoded);
     let (publisher, pairs) = split_publisher(encoded).unwrap_or(("", rest));
-    let (_, name) = split_note(publisher);
+    let name = split_note(publisher).name;
     let n_note_bytes = NOTE_START.len() + note.len() + 1;
     // Only a faulty instance names a publisher that is longer than a name.
     let name = name.get(..name.len().min(usize::from(u8::MAX) - n_note_bytes)).unwrap_or_default();
@@ -203,14 +203,22 @@ fn put_with_note(encoded: &[u8], note: &str, target: &mut Vec<u8>) {
     target.put_slice(pairs);
 }
 
-/// Splits a stored publisher into its note, if it has one, and its name.
-fn split_note(publisher: &str) -> (Option<&str>, &str) {
-    let split = publisher.strip_prefix(NOTE_START).and_then(|rest| rest.split_once(')'));
-    split.map_or((None, publisher), |(note, name)| (Some(note), name))
+/// The parts of a stored publisher.
+struct NotedPublisher<'a> {
+    /// The text between [`NOTE_START`] and the closing parenthesis.
+    note: Option<&'a str>,
+    name: &'a str,
+}
+
+fn split_note(publisher: &str) -> NotedPublisher<'_> {
+    match publisher.strip_prefix(NOTE_START).and_then(|rest| rest.split_once(')')) {
+        Some((note, name)) => NotedPublisher { note: Some(note), name },
+        None => NotedPublisher { note: None, name: publisher },
+    }
 }
 
 fn note_of(encoded: &[u8]) -> Option<&str> {
-    split_note(split_publisher(encoded)?.0).0
+    split_note(split_publisher(encoded)?.0).note
 }
 
 fn stamps_of(encoded: &[u8]) -> impl Iterator<Item = Stamp> {
@@ -248,7 +256,7 @@ impl Event {
     /// from an instance.
     pub fn publisher(&self) -> Option<&str> {
         let (publisher, _) = split_publisher(self.headers())?;
-        Some(split_note(publisher).1).filter(|it| !it.is_empty())
+        Some(split_note(publisher).name).filter(|it| !it.is_empty())
     }
 
     /// Whether the event has come to this [cell](crate::cell) through the broker.

@@ -152,7 +152,8 @@ impl Selection<'_> {
 
     /// The write that the receiver needs because of a write in this cell, if any.
     pub fn for_receiver(&self, write: &StoreWrite) -> Option<StoreWrite> {
-        let (table, key) = write.target();
+        let table = write.table();
+        let key = write.first_key();
         let (Table::State(group)
         | Table::Entries(group)
         | Table::Timers(group)

@@ -87,11 +87,11 @@ impl Arrivals {
 
     /// Staged records keep the ids of the other cell until they are unpacked.
     pub(super) fn write(&self, mut write: StoreWrite) -> Option<StoreWrite> {
-        let (source, store_key) = write.target();
+        let source = write.table();
         if source == Table::Move(MoveTable::Staged) {
             return Some(write);
         }
-        let key = key_of_row(source, store_key)?;
+        let key = key_of_row(source, write.first_key())?;
         let (StoreWrite::Put { table, .. }
         | StoreWrite::Delete { table, .. }
         | StoreWrite::DeleteRange { table, .. }) = &mut write;

@@ -346,8 +346,8 @@ async fn measure(link: &Link, writes: Vec<StoreWrite>) -> Result<RowChanges, Mov
     let mut changes = RowChanges::default();
     // Only the last write of a row matters.
     for write in writes.into_iter().rev() {
-        if let (Table::State(group), key) = write.target()
-            && !keys.entry(group).or_default().insert(key.clone())
+        if let Table::State(group) = write.table()
+            && !keys.entry(group).or_default().insert(write.first_key().clone())
         {
             continue;
         }

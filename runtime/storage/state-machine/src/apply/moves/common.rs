@@ -52,7 +52,8 @@ pub(super) fn change_rows(
     let mut added = BTreeMap::<GroupId, RowTotals>::new();
     let no_row = Bytes::new();
     for write in writes {
-        let (table, key) = write.target();
+        let table = write.table();
+        let key = write.first_key();
         let row = if let StoreWrite::Put { value, .. } = &write { value } else { &no_row };
         match table {
             Table::State(id) => {

@@ -332,7 +332,7 @@ fn seal(state: &mut StateMachine, epochs: &BTreeMap<u16, u32>, effects: &mut Vec
         let key = Bytes::from(schedule.definition.event.key.clone());
         if schedule.definition.group.is_some_and(|group| moves(state, epochs, group, &key)) {
             let record = Record::Schedule { name: name.clone(), key, next_ms: schedule.next_ms };
-            records.push((Rank::Schedule, record));
+            records.push(RankedRecord { rank: Rank::Schedule, record });
         }
     }
     let entrances: Vec<_> =
@@ -344,10 +344,10 @@ fn seal(state: &mut StateMachine, epochs: &BTreeMap<u16, u32>, effects: &mut Vec
             (*topic, source.bookmarks.get(&u32::from(partition)).cloned().unwrap_or_default())
         });
         let record = Record::Partition { partition, cursor, bookmarks: bookmarks.collect() };
-        records.push((Rank::Partition, record));
+        records.push(RankedRecord { rank: Rank::Partition, record });
     }
-    records.push((Rank::Acquire, Record::Acquire));
-    for (number, (rank, record)) in (0_u32..).zip(records) {
+    records.push(RankedRecord { rank: Rank::Acquire, record: Record::Acquire });
+    for (number, RankedRecord { rank, record }) in (0_u32..).zip(records) {
         keep(&record, rank.key(&[&number.to_be_bytes()]), effects);
     }
     outgoing_mut(state).phase = OutgoingPhase::Sealed;
@@ -398,12 +398,18 @@ fn take_ask(state: &mut StateMachine, id: AskId) -> MovedAsk {
     }
 }
 
+/// A record, and the rank that decides when the receiver applies it.
+struct RankedRecord {
+    rank: Rank,
+    record: Record,
+}
+
 /// Removes the redriven events and the cancelled timers of some partitions, and returns their records.
 fn take_from_groups(
     state: &mut StateMachine,
     epochs: &BTreeMap<u16, u32>,
     effects: &mut Vec<Effect>,
-) -> Vec<(Rank, Record)> {
+) -> Vec<RankedRecord> {
     let Some(cell) = state.cell() else { return Vec::new() };
     let moves = |key: &[u8]| epochs.contains_key(&cell.partition_of(key));
     let catalog = state.move_catalog();
@@ -411,7 +417,8 @@ fn take_from_groups(
     for &group in catalog.groups.keys() {
         let found = group_mut(&mut state.groups, group).expect("it is in the catalog");
         for timer in found.cancellations.timers.extract_if(.., |it| moves(&it.key)) {
-            records.push((Rank::CancelledTimer, Record::CancelledTimer { group, timer }));
+            let record = Record::CancelledTimer { group, timer };
+            records.push(RankedRecord { rank: Rank::CancelledTimer, record });
         }
         for redriven in found.dead_letters.redriven() {
             let event =
@@ -426,7 +433,8 @@ fn take_from_groups(
             let range = AckRange { start: position.offset, len: 1 };
             effects.push(Effect::MovedAway { group, events: vec![position] });
             effects.push(Effect::Settled { group, topic: position.topic, range, dead: false });
-            records.extend(Record::of_dead_letter(group, row, true).map(|it| (Rank::Redriven, it)));
+            let record = Record::of_dead_letter(group, row, true);
+            records.extend(record.map(|record| RankedRecord { rank: Rank::Redriven, record }));
         }
     }
     records
