@@ -65,6 +65,22 @@ pub(crate) enum SimEvent {
     CheckFinished,
 }
 
+impl SimEvent {
+    /// The node at which it happens, if it is for one node.
+    pub(crate) const fn node(&self) -> Option<usize> {
+        match *self {
+            Self::To { node, .. }
+            | Self::Arrives { node, .. }
+            | Self::RepairTick { node, .. }
+            | Self::Start(node)
+            | Self::Scrub(node)
+            | Self::Resume(node)
+            | Self::SpaceFreed(node) => Some(node),
+            _ => None,
+        }
+    }
+}
+
 /// An event for one process.
 #[derive(Debug)]
 pub(crate) enum ProcessEvent {

@@ -81,6 +81,9 @@ struct Seeds {
     /// Skip the seeds in which no disk is restored from an old copy
     #[arg(long)]
     only_restores: bool,
+    /// Skip the seeds in which the disks of the nodes are not all damaged at once
+    #[arg(long)]
+    only_rot: bool,
 }
 
 fn seeds(text: &str) -> Result<(u64, u64), String> {
@@ -108,6 +111,7 @@ fn run_seeds(seeds: &Seeds) -> Summary<Stats> {
     let is_chosen = |plan: &Plan| {
         (plan.has_shortage() || !seeds.only_shortages)
             && (plan.has_restore() || !seeds.only_restores)
+            && (plan.has_rot() || !seeds.only_rot)
     };
     let summary = sweep(seeds.nodes, range, seeds.threads, is_chosen);
     print_summary(seeds.nodes, &summary);

@@ -228,6 +228,11 @@ impl Plan {
         faults.any(|(_, it)| matches!(it, Fault::Restore(..) | Fault::RestoreFollowers(_)))
     }
 
+    /// Whether all disks are damaged at once.
+    pub fn has_rot(&self) -> bool {
+        self.faults.iter().any(|(_, it)| matches!(it, Fault::Rot(..)))
+    }
+
     fn with_shortage(self, rng: &mut SimRng) -> Self {
         let start_us = rng.between(self.load_us / 3, self.load_us / 10 * 9);
         let free_bytes = rng.between(256, 2_048) << 20;

@@ -85,7 +85,7 @@ use crate::plan::Plan;
 use crate::record::Record;
 use crate::rng::SimRng;
 use crate::stats::Stats;
-use crate::trace::Trace;
+use crate::trace::{EngineLog, Trace};
 use crate::workers::GroupEvent;
 
 pub(crate) use admin::Admin;
@@ -268,6 +268,7 @@ impl Simulation {
 
     /// Runs until all work is done or something fails.
     pub(crate) fn run(&mut self) {
+        let log = self.plan.wants_trace.then(EngineLog::collect);
         while self.broken.is_none()
             && !self.is_done
             && let Some((at_us, event)) = self.queue.take()
@@ -276,7 +277,12 @@ impl Simulation {
             self.record.set_time(at_us);
             self.stats.sim_events += 1;
             self.trace.note(at_us);
+            let source = event.node().map(|at| self.id(at));
             self.handle_event(event);
+            for line in log.iter().flat_map(EngineLog::take) {
+                let source = source.map_or("a node".to_owned(), |id| id.to_string());
+                self.trace.line(at_us, || format!("{source} logs {line}"));
+            }
         }
         self.stats.simulated_us = self.now_us;
         self.stats.leaderships = self.leaders.n_terms();

@@ -4,6 +4,10 @@
 //! equal. Text is slow, so it is written only on request.
 
 use std::fmt::Write;
+use std::io;
+use std::sync::mpsc;
+
+use tracing::subscriber::DefaultGuard;
 
 /// Hash and text of a run.
 #[derive(Debug, Default)]
@@ -37,5 +41,40 @@ impl Trace {
 
     pub(crate) fn into_text(self) -> String {
         self.text.unwrap_or_default()
+    }
+}
+
+/// Collects what the engine logs on this thread, until it is dropped.
+pub(crate) struct EngineLog {
+    lines: mpsc::Receiver<String>,
+    _subscription: DefaultGuard,
+}
+
+impl EngineLog {
+    pub(crate) fn collect() -> Self {
+        let (sender, lines) = mpsc::channel();
+        let writer = move || LineSender(sender.clone());
+        let subscriber =
+            tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(writer).finish();
+        Self { lines, _subscription: tracing::subscriber::set_default(subscriber) }
+    }
+
+    /// The lines since the last call.
+    pub(crate) fn take(&self) -> impl Iterator<Item = String> {
+        self.lines.try_iter()
+    }
+}
+
+/// The subscriber writes each line with one call.
+struct LineSender(mpsc::Sender<String>);
+
+impl io::Write for LineSender {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.send(String::from_utf8_lossy(line).trim().to_owned()).map_err(io::Error::other)?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
