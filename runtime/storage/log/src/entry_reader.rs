@@ -3,22 +3,27 @@
 //! Segments are searched from the newest back, because an entry replaces all earlier entries with
 //! the same or a higher index. Index files contain the positions of entries. Segments without an
 //! index file are scanned once, and the result is cached.
+//!
+//! A scan continues after damaged frames. Otherwise a leader could not send the intact end of its log, and without a
+//! commit it could not retire the segment either.
 
 use std::sync::Arc;
+use std::{io, iter};
 
-use tidings_types::layout::frame::FrameKind;
+use tidings_types::layout::frame::{FRAME_HEADER_BYTES, FrameKind};
 use tidings_types::limits::READ_STEP_BYTES;
-use tidings_types::offset::{EntryId, LogIndex};
+use tidings_types::offset::{EntryId, LogIndex, Position};
 
 use crate::entry::Entry;
 use crate::error::{ReadError, segment_failed};
-use crate::frames::{Frames, SCAN_STEP_BYTES};
+use crate::frames::{Frame, Frames, SCAN_STEP_BYTES};
 use crate::index_file::{self, IndexHead};
 use crate::reader::Reader;
+use crate::salvage::SalvagedFile;
 use crate::segment::{self, Segment};
 use crate::segment_entries::{EntryLocation, SegmentEntries, SegmentScan};
 
-fn failed(number: u64) -> impl FnOnce(std::io::Error) -> ReadError {
+fn failed(number: u64) -> impl FnOnce(io::Error) -> ReadError {
     segment_failed("reading entries", number)
 }
 
@@ -49,7 +54,7 @@ impl Reader {
         if !entries.is_empty() || first <= self.shared.purged() {
             return Ok(entries);
         }
-        // A scan ends at a damaged frame, and so does not find the entries from there on.
+        // A scan knows nothing of damaged entries at the start or at the end of its segment.
         let segments: Vec<Segment> = self.shared.events().index.segments().collect();
         let is_kept = |number| segments.iter().any(|segment| segment.number == number);
         match self.shared.scans().iter().find(|scan| scan.is_damaged && is_kept(scan.number)) {
@@ -158,9 +163,13 @@ impl Reader {
                 is_damaged: false,
             },
         };
-        let mut frames = self.frames(segment, SCAN_STEP_BYTES)?;
+        let file =
+            self.shared.disk.open(&segment::path(segment.number)).and_then(SalvagedFile::new);
+        let file = file.map_err(failed(segment.number))?;
+        let mut frames = Frames::new(*segment, file, SCAN_STEP_BYTES);
+        let end = durable.min(segment.end());
         scan.is_damaged = false;
-        while scan.end < durable.min(segment.end()) {
+        while scan.end < end {
             let frame = frames.read(scan.end).map_err(failed(segment.number))?;
             let Some(frame) = frame else {
                 // Only zeros follow the last frame of a closed segment.
@@ -168,15 +177,17 @@ impl Reader {
                     || !frames.is_zero_from(scan.end).map_err(failed(segment.number))?;
                 break;
             };
-            let id = EntryId { index: frame.header.index, term: frame.header.term };
-            match frame.header.kind {
-                FrameKind::Entry => scan.entries.add_entry(id, frame.position, false, &[]),
-                FrameKind::Reset => scan.entries.add_reset(id),
-                _ => {}
-            }
+            add_scanned(&mut scan.entries, &frame);
             scan.end = frame.end();
         }
-        let seen = look(&scan.entries);
+        let seen = if scan.is_damaged {
+            self.note_damaged_segment(segment.number);
+            // This part is not cached, because the disk may yet return the right bytes.
+            let salvaged = scan_past_damage(&scan, &mut frames, end);
+            look(&salvaged.map_err(failed(segment.number))?)
+        } else {
+            look(&scan.entries)
+        };
         // Older segments usually have an index file by now.
         scans.retain(|other| segment.number < other.number + SCANS_KEPT);
         scans.push(scan);
@@ -190,13 +201,56 @@ impl Reader {
     }
 }
 
+fn add_scanned(entries: &mut SegmentEntries, frame: &Frame) {
+    let id = EntryId { index: frame.header.index, term: frame.header.term };
+    match frame.header.kind {
+        FrameKind::Entry => entries.add_entry(id, frame.position, false, &[]),
+        FrameKind::Reset => entries.add_reset(id),
+        _ => {}
+    }
+}
+
+/// The entries of a scan that has met damage, and all later entries before `end`. An entry that damage hides gets the
+/// position of that damage, so its read fails.
+fn scan_past_damage(
+    scan: &SegmentScan,
+    frames: &mut Frames,
+    end: Position,
+) -> io::Result<SegmentEntries> {
+    let mut entries = scan.entries.clone();
+    let mut damage = scan.end;
+    let mut next = frames.find(damage, |_| true)?;
+    while let Some(frame) = next.filter(|frame| frame.position < end) {
+        if frame.header.kind == FrameKind::Entry
+            && let Some(last) = entries.last()
+        {
+            let n_hidden = frame.header.index.get().saturating_sub(last.next().get());
+            // A greater distance means that the damage hides a Reset.
+            if n_hidden <= frame.position.since(scan.end) / FRAME_HEADER_BYTES as u64 {
+                let hidden = iter::repeat_n((frame.header.term, damage), n_hidden as usize);
+                entries.entries.extend(hidden);
+            }
+        }
+        add_scanned(&mut entries, &frame);
+        next = frames.read(frame.end())?;
+        if next.is_none() && frame.end() < end {
+            damage = frame.end();
+            next = frames.find(damage, |_| true)?;
+        }
+    }
+    Ok(entries)
+}
+
 /// Number of newest segments whose scan is cached.
 const SCANS_KEPT: u64 = 4;
 
 #[cfg(test)]
 mod tests {
+    use tidings_types::limits::SEGMENT_HEADER_BYTES;
+
     use crate::disk::MemoryDisk;
     use crate::log::Log;
+    use crate::segment;
     use crate::support_test::{SEGMENT, index, plain, start, write};
 
     /// Reads all entries like a lagging follower, and compares their terms with the log.
@@ -216,6 +270,26 @@ mod tests {
             }
         }
         found
+    }
+
+    #[test]
+    fn entries_around_damaged_frames_can_be_read() {
+        let disk = MemoryDisk::new();
+        let mut opened = start(&disk).unwrap();
+        for number in 1..=9 {
+            write(&mut opened.log, &mut opened.writer, vec![plain(number, 1, 1_000)], None)
+                .unwrap();
+        }
+        let path = segment::path(0);
+        // Each entry takes a little more than 1,000 bytes.
+        for number in [3, 6, 7] {
+            assert!(disk.flip(&path, 8 * (SEGMENT_HEADER_BYTES + 1_050 * number - 300)));
+        }
+        let reader = opened.log.reader();
+        assert_eq!(reader.read_entries(index(8), 10_000).unwrap().len(), 2);
+        assert_eq!(reader.damaged_segment(), Some(path));
+        let is_readable = |number: &u64| reader.read_entries(index(*number), 0).is_ok();
+        assert_eq!((1..=9).filter(is_readable).collect::<Vec<_>>(), [1, 2, 4, 5, 8, 9]);
     }
 
     /// Entries must be read in their current version, whether their segment has an index file, is
