@@ -312,6 +312,11 @@ impl Survey {
                 }
             };
         }
+        // Nothing but the entries before the first Head shows that the oldest segments are lost, and were not purged.
+        let lacks_start = self.frames.before_first.is_some_and(|before| self.purged() < before);
+        if self.damaged.is_empty() && lacks_start {
+            self.damaged.extend(first.checked_sub(1));
+        }
         let reading = |source| OpenError::Io { what: "listing checkpoints".to_owned(), source };
         let checkpoints = checkpoint::list(&*self.disk).map_err(reading)?;
         let last = self.frames.head.last.index;
@@ -344,7 +349,9 @@ impl Survey {
         // Only zeros in the place of the next header show that a truncated file has all its frames.
         let shows_end =
             is_clean && file.n_bytes() >= segment.at(position) + FRAME_HEADER_BYTES as u64;
-        let is_cut_off = file.n_bytes() < segment.size && !shows_end;
+        // Only the header knows the size, so without it a file that ends with a frame may be truncated too.
+        let may_be_truncated = file.n_bytes() < segment.size || !is_intact && is_clean;
+        let is_cut_off = may_be_truncated && !shows_end;
         if !is_intact || file.n_bytes() < segment.size || file.has_bad_sector() {
             self.damaged.insert(number);
         }

@@ -285,6 +285,35 @@ fn lone_node_refuses_a_last_segment_that_is_truncated_within_a_frame() {
     assert!(matches!(Node::start(&disk, 0, true), Node::Refused(_)));
 }
 
+/// Without the header, nothing says how long the file was.
+#[test]
+fn segment_that_has_lost_its_header_and_its_end_counts_as_cut() {
+    let disk = MemoryDisk::new();
+    let OpenedLog { mut log, mut writer, .. } = open(&disk, 0).unwrap();
+    for entry in chain([1; 5]) {
+        writer.write(vec![log.append(vec![entry], None)]).unwrap();
+    }
+    drop(writer);
+    let place = place_of(&disk, 3, 1);
+    disk.cut(&place.path, place.at);
+    assert!(disk.flip(&place.path, 100));
+    let nodes = run(&[disk], 3);
+    assert!(nodes[0].running().0.log.tail_cut().is_some_and(|cut| cut.needs_peer));
+}
+
+#[test]
+fn log_that_has_lost_its_only_segment_with_entries_counts_as_cut() {
+    let disk = MemoryDisk::new();
+    let OpenedLog { mut log, mut writer, .. } = open(&disk, 0).unwrap();
+    writer.write(vec![log.append(chain([1; 5]), None)]).unwrap();
+    writer.prepare().unwrap();
+    writer.write(vec![log.roll()]).unwrap();
+    writer.close().unwrap();
+    disk.lose(&place_of(&disk, 1, 1).path);
+    let nodes = run(&[disk], 3);
+    assert!(nodes[0].running().0.log.tail_cut().is_some_and(|cut| cut.needs_peer));
+}
+
 /// The hole hides that entry 6 of term 1 was replaced. A peer that is behind still has the old entry too.
 #[test]
 fn replaced_entry_does_not_return() {
