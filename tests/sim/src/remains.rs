@@ -18,6 +18,12 @@ pub(crate) struct Remains {
     pub(crate) events: Vec<u64>,
 }
 
+impl Remains {
+    pub(crate) fn is_in_segment(&self) -> bool {
+        self.path.ends_with(".seg")
+    }
+}
+
 /// Searches the files as they are now, and as they would be after a power failure.
 pub(crate) fn find(disk: &MemoryDisk) -> impl Iterator<Item = Remains> {
     in_files(disk).into_iter().chain(in_files(&disk.durable_copy()))

@@ -120,7 +120,10 @@ impl Simulation {
         if (before.0, before.2) != (start, wiped) {
             self.stats.wipes += u64::from(wiped > before.2);
             // Later entries may repeat erased events, and need another wipe.
-            self.require(self.check_files(at, |remains| remains.entry <= Some(wiped)));
+            // After a damaged frame, the entries of the bytes are unknown.
+            let is_rotten = self.node(at).is_rotten;
+            let is_unknown = |it: &Remains| is_rotten && it.entry.is_none() && it.is_in_segment();
+            self.require(self.check_files(at, |it| it.entry <= Some(wiped) && !is_unknown(it)));
         }
     }
 
