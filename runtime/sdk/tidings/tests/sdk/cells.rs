@@ -122,7 +122,8 @@ impl Cells {
         let node = leader.handle().clone();
         let broker = Arc::clone(&self.broker);
         let status = Arc::new(BridgeStatus::new(BridgeInfo::default()));
-        tokio::spawn(async move { node.run_cell_link(broker, status).await })
+        tokio::runtime::Handle::current()
+            .spawn(async move { node.run_cell_link(broker, status).await })
     }
 
     fn cut_off_second(&mut self) {
