@@ -66,7 +66,7 @@ fn assert_bank_grows_under_kills(kind: Kind) {
 mod alone {
     use super::*;
 
-    /// The total must stay, and each transfer and timer must count once. Only the full size fills the window of ids.
+    /// The total must stay, and each transfer and timer must count once.
     #[test]
     #[ignore = "broker"]
     fn money_adds_up_when_leaders_cells_and_the_broker_are_killed() {

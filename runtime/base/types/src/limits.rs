@@ -84,8 +84,12 @@ pub const PRODUCERS_MAX: usize = 25_000;
 pub const PRODUCER_IDLE_MAX: Duration = Duration::from_secs(3_600);
 /// How long the log remembers an id that a publisher has chosen, to recognize duplicates.
 pub const DUPLICATE_WINDOW: Duration = Duration::from_secs(600);
-/// Such ids of all topics. With more, the publishers with the most ids lose their oldest ids early.
-pub const DUPLICATE_WINDOW_IDS_MAX: usize = 200_000;
+/// Memory for such ids of all topics. With more, the publishers with the most ids lose their oldest ids early.
+pub const DUPLICATE_WINDOW_BYTES_MAX: usize = 128 * MIB;
+/// The rate of such ids at which that memory lasts for the whole window, in up to 1,000 topics.
+pub const DUPLICATE_WINDOW_IDS_PER_SECOND: usize = 10_000;
+/// Chosen ids of the events that were scheduled within the window. They are shared in the same way.
+pub const RECENTLY_SCHEDULED_IDS_MAX: usize = 200_000;
 /// Chosen ids of scheduled events that are remembered until their time. They are shared in the same way.
 pub const WAITING_IDS_MAX: usize = 500_000;
 /// Bytes of events that one node has accepted from callers and not yet confirmed.
@@ -143,7 +147,7 @@ pub const TAIL_PINNED_BYTES_MAX: usize = 32 * MIB;
 pub const READ_STEP_BYTES: usize = 256 * KIB;
 /// The time without a write after which the writer adds a Mark frame.
 pub const MARK_AFTER_IDLE: Duration = Duration::from_millis(50);
-/// The bytes of log after which a checkpoint is proposed.
+/// The bytes of log after which a checkpoint is proposed. Many remembered ids add to them.
 pub const CHECKPOINT_EVERY_BYTES: u64 = 128 * MIB as u64;
 /// The time after which a checkpoint is proposed, if anything changed.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
@@ -175,7 +179,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 830 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 958 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;

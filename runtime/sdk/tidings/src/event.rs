@@ -148,7 +148,7 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// ```
     ///
     /// A topic stores an id once, whatever the type and the content of the second event. It remembers
-    /// the id for ten minutes, or until the cluster has received 200,000 newer ids. Events with different
+    /// the id for ten minutes, unless the cluster gets more than 10,000 ids a second. Events with different
     /// `source` headers are never duplicates of each other. An emitted event has its group as source, and is
     /// left out if it is a duplicate. A topic that another broker stores is not checked.
     ///

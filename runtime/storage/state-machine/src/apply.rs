@@ -73,11 +73,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::erased_keys::ErasedKeys;
 use crate::group::group_mut;
-use crate::id_table::Share;
 use crate::instances::Credentials;
 use crate::producers::SequenceCheck;
 use crate::recent_ids::{IdOrigin, Run, runs};
 use crate::schedule::is_readable;
+use crate::share_sizes::Share;
 use crate::state::StateMachine;
 use crate::topics::Topics;
 

@@ -15,13 +15,14 @@ use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX};
+use tidings_types::limits::{
+    DUPLICATE_WINDOW, DUPLICATE_WINDOW_BYTES_MAX, DUPLICATE_WINDOW_IDS_PER_SECOND,
+};
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::millis;
 
-use crate::id_table::KNOWN_ID_BYTES;
-use crate::recent_ids::WAITING_MAX;
+use crate::recent_ids::{APPENDED_BYTES_MAX, WAITING_MAX};
 use crate::state::StateMachine;
 use crate::support_test::{GROUP, TOPIC, apply, command, create_group, names};
 
@@ -29,6 +30,9 @@ const EVENT: NewEvent<'_> =
     NewEvent { id: "e", kind: "t.v1", key: b"k", time_ms: 9, headers: b"", payload: b"p" };
 
 const OTHER: TopicId = TopicId::new(2);
+
+/// More ids than there is room for.
+const N_FLOODING: usize = APPENDED_BYTES_MAX / 16;
 
 fn with_two_topics() -> StateMachine {
     let mut state = StateMachine::new();
@@ -120,34 +124,56 @@ fn an_id_is_remembered_for_the_window() {
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
 }
 
-/// One id too many must evict only the oldest id, be reported, and fit the budget of a checkpoint.
+/// The rate is smaller than the promised rate by the same factor as the room. The ids must outlast a restart too.
 #[test]
-#[ignore = "takes seconds"]
+fn the_promised_rate_keeps_the_whole_window() {
+    let n_per_second =
+        DUPLICATE_WINDOW_IDS_PER_SECOND * APPENDED_BYTES_MAX / DUPLICATE_WINDOW_BYTES_MAX;
+    let window_s = DUPLICATE_WINDOW.as_secs() as usize;
+    let ids = names("id", n_per_second * (window_s + 100));
+    let events = with_ids(&ids);
+    let mut state = with_two_topics();
+    for batch in events.chunks(n_per_second) {
+        let next_ms = state.ts_ms() + 1_000;
+        advance_to(&mut state, next_ms);
+        assert!(publish(&mut state, TOPIC, batch, Id));
+        assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), []);
+    }
+    let mut restarted = StateMachine::decode(&state.encode()).unwrap();
+    assert!(restarted == state, "derived fields differ");
+    let (expired, recent) = events.split_at(events.len() - n_per_second * (window_s + 1));
+    assert!(!publish(&mut restarted, TOPIC, recent, Id));
+    assert!(publish(&mut restarted, TOPIC, &expired[expired.len() - 1..], Id));
+}
+
+/// Too many ids must evict only the oldest ids, be reported, and fit the budget of a checkpoint.
+#[test]
 fn too_many_ids_shorten_the_window() {
     let mut state = with_two_topics();
     let first_ms = state.ts_ms();
     let empty_bytes = state.encode().len();
-    let ids = names("id", DUPLICATE_WINDOW_IDS_MAX);
+    let ids = names("id", N_FLOODING);
     let events = with_ids(&ids);
-    assert!(publish(&mut state, TOPIC, &events, Id));
+    let (older, newer) = events.split_at(N_FLOODING / 2);
+    assert!(publish(&mut state, TOPIC, older, Id));
     advance_to(&mut state, first_ms + 5_000);
     assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), []);
 
     let clone = state.clone();
-    assert!(publish(&mut state, TOPIC, &[EVENT], Id));
+    assert!(publish(&mut state, TOPIC, newer, Id));
     assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), [(TOPIC, Duration::from_secs(5))]);
     let asked = GroupName::new("group").unwrap();
     assert_eq!(state.duplicate_window(TOPIC, None, state.ts_ms()), Duration::from_secs(5));
     assert_eq!(state.duplicate_window(TOPIC, Some(&asked), state.ts_ms()), DUPLICATE_WINDOW);
-    assert!(!publish(&mut state, TOPIC, &events[1..9], Id));
+    assert!(!publish(&mut state, TOPIC, &events[N_FLOODING / 4..], Id));
     assert!(publish(&mut state, TOPIC, &events[..1], Id));
     assert!(!publish(&mut { clone }, TOPIC, &events[..1], Id));
-    assert!(state.encode().len() - empty_bytes < (DUPLICATE_WINDOW_IDS_MAX + 9) * KNOWN_ID_BYTES);
+    assert!(state.encode().len() - empty_bytes < APPENDED_BYTES_MAX);
 
     // The newest of the expired ids still has its memory, but must not count.
     advance_to(&mut state, first_ms + millis(DUPLICATE_WINDOW) + 1);
     assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), []);
-    let newest = &events[events.len() - 1..];
+    let newest = &older[older.len() - 1..];
     assert!(publish(&mut state, TOPIC, newest, Id) && !publish(&mut state, TOPIC, newest, Id));
 }
 
@@ -253,42 +279,33 @@ fn a_published_event_cannot_pass_for_the_event_of_a_group() {
     assert_eq!(group, GROUP);
 }
 
-mod slow {
-    use super::*;
+#[test]
+fn a_flood_of_ids_shortens_only_the_window_of_its_topic() {
+    let mut state = with_two_topics();
+    assert!(publish(&mut state, TOPIC, &[EVENT], Id));
+    assert!(publish(&mut state, OTHER, &with_ids(&names("id", N_FLOODING)), Id));
+    assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
+    assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), [(OTHER, Duration::ZERO)]);
+}
 
-    #[test]
-    #[ignore = "slow"]
-    fn a_flood_of_ids_shortens_only_the_window_of_its_topic() {
-        let mut state = with_two_topics();
-        assert!(publish(&mut state, TOPIC, &[EVENT], Id));
-        assert!(publish(&mut state, OTHER, &with_ids(&names("id", DUPLICATE_WINDOW_IDS_MAX)), Id));
-        assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
-        assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), [(OTHER, Duration::ZERO)]);
-    }
-
-    /// The quiet topic has more ids than each topic of the flood.
-    #[test]
-    #[ignore = "slow"]
-    fn a_flood_over_many_topics_costs_only_the_ids_of_its_credential() {
-        let mut state = with_two_topics();
-        let permissions =
-            Permissions { publish: ["noise*".parse().unwrap()].into(), ..Permissions::default() };
-        let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
-        let credential = Credential::new(permissions, verifier, 0);
-        Arc::make_mut(&mut state.credentials)
-            .insert(CredentialName::new("noise").unwrap(), credential.into());
-        let ids = names("id", 5_000);
-        assert!(publish(&mut state, TOPIC, &with_ids(&ids), Id));
-        for name in names("noise", DUPLICATE_WINDOW_IDS_MAX / 1_000) {
-            command(
-                &mut state,
-                Command::CreateTopic { name: name.try_into().unwrap(), creator: None },
-            )
+/// The quiet topic has more ids than each topic of the flood.
+#[test]
+fn a_flood_over_many_topics_costs_only_the_ids_of_its_credential() {
+    let mut state = with_two_topics();
+    let permissions =
+        Permissions { publish: ["noise*".parse().unwrap()].into(), ..Permissions::default() };
+    let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
+    let credential = Credential::new(permissions, verifier, 0);
+    Arc::make_mut(&mut state.credentials)
+        .insert(CredentialName::new("noise").unwrap(), credential.into());
+    let ids = names("id", 5_000);
+    assert!(publish(&mut state, TOPIC, &with_ids(&ids), Id));
+    for name in names("noise", N_FLOODING / 1_000) {
+        command(&mut state, Command::CreateTopic { name: name.try_into().unwrap(), creator: None })
             .unwrap();
-            let topic = state.last_topic_id();
-            assert!(publish(&mut state, topic, &with_ids(&ids[..1_000]), Id));
-        }
-        assert!(!publish(&mut state, TOPIC, &with_ids(&ids), Id));
-        assert!(StateMachine::decode(&state.encode()) == Ok(state), "derived fields differ");
+        let topic = state.last_topic_id();
+        assert!(publish(&mut state, topic, &with_ids(&ids[..1_000]), Id));
     }
+    assert!(!publish(&mut state, TOPIC, &with_ids(&ids), Id));
+    assert!(StateMachine::decode(&state.encode()) == Ok(state), "derived fields differ");
 }

@@ -1,11 +1,9 @@
-//! A bounded table of ids, which its topics share fairly.
+//! A bounded table of ids from which single ids can be removed, as those of scheduled events must be.
 //!
-//! Topics to which the same credentials may publish form a *share*. When the table is full, the largest topic of
-//! the largest share loses its oldest id. So a flood costs only its own ids, over however many topics it is spread.
-//!
+//! Its topics [share it fairly](crate::share_sizes).
 //! Clones share the chunks of the queues and the shards of the index until they change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -13,12 +11,10 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::Offset;
 
 use crate::chunked_map::ChunkedMap;
+use crate::share_sizes::{Share, ShareSizes};
 
 /// Size of one id in a checkpoint.
 pub(crate) const KNOWN_ID_BYTES: usize = 50;
-
-/// A hash of the names of the credentials that may publish to a topic.
-pub(crate) type Share = u64;
 
 /// The identity of an event, which is equal for its duplicates. Events with different ids would have to collide in both
 /// hashes. Topic and emitter are not hashed, so nobody can craft a collision with the events of another topic or group.
@@ -52,13 +48,9 @@ pub(crate) struct IdTable {
     /// The number of each fingerprint.
     #[serde(skip)]
     index: FingerprintIndex,
-    /// The number of ids of each share that has ids.
+    /// In ids.
     #[serde(skip)]
-    share_sizes: BTreeMap<Share, usize>,
-    #[serde(skip)]
-    shares_by_size: BTreeSet<(usize, Share)>,
-    #[serde(skip)]
-    topics_by_size: BTreeSet<(Share, usize, TopicId)>,
+    sizes: ShareSizes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,7 +122,6 @@ impl IdTable {
             self.queue.remove(replaced);
             self.change_topic(id.fingerprint.topic, |numbers| _ = numbers.remove(replaced));
         }
-        self.check_invariants();
     }
 
     pub(crate) fn remove(&mut self, number: Offset) -> Option<KnownId> {
@@ -138,7 +129,6 @@ impl IdTable {
         let fingerprint = id.fingerprint;
         self.index.remove(&fingerprint);
         self.change_topic(fingerprint.topic, |numbers| _ = numbers.remove(number));
-        self.check_invariants();
         Some(id)
     }
 
@@ -149,9 +139,7 @@ impl IdTable {
 
     /// Removes one id if the table has more than `n_max`.
     pub(crate) fn evict(&mut self, n_max: usize) -> Option<KnownId> {
-        let &(_, share) = self.shares_by_size.last().filter(|_| self.queue.len() > n_max)?;
-        let end_of_share = (share, usize::MAX, TopicId::default());
-        let &(.., topic) = self.topics_by_size.range(..end_of_share).next_back()?;
+        let topic = self.sizes.largest_topic().filter(|_| self.queue.len() > n_max)?;
         self.remove_oldest_of(topic)
     }
 
@@ -164,13 +152,7 @@ impl IdTable {
                     && self.topics.contains_key(&id.fingerprint.topic)
                     && self.add_to_index(number, id.fingerprint).is_none()
             })
-            && self.topics.len() == self.topics_by_size.len()
-    }
-
-    /// Checks that the orders by size are complete, because an eviction relies on them.
-    fn check_invariants(&self) {
-        assert_eq!(self.topics_by_size.len(), self.topics.len(), "each topic has one size");
-        assert_eq!(self.shares_by_size.len(), self.share_sizes.len(), "each share has one size");
+            && self.topics.len() == self.sizes.n_topics()
     }
 
     /// Adds an id to the derived fields. Returns the number that the fingerprint had before.
@@ -179,26 +161,15 @@ impl IdTable {
         self.index.insert(fingerprint, number)
     }
 
-    /// Changes the ids of a topic, and keeps the orders by size in step.
+    /// Changes the ids of a topic, and keeps its size in step.
     fn change_topic(&mut self, topic: TopicId, change: impl FnOnce(&mut ChunkedMap<()>)) {
         let ids = self.topics.get_mut(&topic).expect("every id has its topic");
-        let share = ids.share;
         let n_before = ids.numbers.len();
         change(&mut ids.numbers);
         let n_after = ids.numbers.len();
-        self.topics_by_size.remove(&(share, n_before, topic));
+        self.sizes.replace(ids.share, topic, n_before, n_after);
         if n_after == 0 {
             self.topics.remove(&topic);
-        } else {
-            self.topics_by_size.insert((share, n_after, topic));
-        }
-        let size = self.share_sizes.entry(share).or_default();
-        self.shares_by_size.remove(&(*size, share));
-        *size = *size + n_after - n_before;
-        if *size == 0 {
-            self.share_sizes.remove(&share);
-        } else {
-            self.shares_by_size.insert((*size, share));
         }
     }
 }

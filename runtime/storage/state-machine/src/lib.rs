@@ -59,7 +59,13 @@ mod erased_keys;
 
 mod ancestry;
 
+mod share_sizes;
+
 mod id_table;
+
+mod id_generation;
+
+mod appended_ids;
 
 mod request_table;
 

@@ -21,26 +21,35 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::scheduled::ScheduledRef;
-use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX};
+use tidings_types::limits::{
+    DUPLICATE_WINDOW, DUPLICATE_WINDOW_BYTES_MAX, RECENTLY_SCHEDULED_IDS_MAX, WAITING_IDS_MAX,
+};
 use tidings_types::offset::Offset;
 use tidings_types::ownership::Ownership;
 use tidings_types::seam::millis;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::id_table::{Fingerprint, IdTable, KnownId, Share};
+use crate::appended_ids::{AppendedIds, Evicted};
+use crate::id_table::{Fingerprint, IdTable, KnownId};
 use crate::request_table::RequestTable;
+use crate::share_sizes::Share;
 
 /// Expired ids that one entry removes, so that the first entry after a pause does not stop the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
 /// The largest number of ids of scheduled events that wait. Unit tests reach a lower limit in less time.
 pub(crate) const WAITING_MAX: usize = if cfg!(test) { 1_000 } else { WAITING_IDS_MAX };
+/// The memory for the ids of appended events, which is lower in unit tests too.
+pub(crate) const APPENDED_BYTES_MAX: usize =
+    if cfg!(test) { 1 << 19 } else { DUPLICATE_WINDOW_BYTES_MAX };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecentIds {
-    /// The ids that were stored within the window.
-    recent: IdTable,
+    /// The ids of the events that were appended within the window.
+    appended: AppendedIds,
+    /// The ids of the events that were scheduled within the window.
+    scheduled: IdTable,
     last_number: Offset,
-    /// For each topic, when the newest id was stored that had to make room in `recent`.
+    /// For each topic, when the newest id was stored that had to make room in `appended` or in `scheduled`.
     evicted_ms: BTreeMap<TopicId, u64>,
     /// The ids of scheduled events that are not due yet. Their numbers are the sequences of their events.
     waiting: IdTable,
@@ -122,8 +131,7 @@ impl RecentIds {
             let is_forwarded = ownership.is_some_and(|it| !it.tenure_of(&event).is_direct());
             let fingerprint = if is_forwarded { fingerprint.forwarded() } else { fingerprint };
             let id = KnownId { fingerprint, original, stored_ms: now_ms };
-            self.last_number = self.last_number.next();
-            self.recent.insert(self.last_number, id, &share);
+            self.insert(id, &share);
             if records.is_scheduled() {
                 self.waiting.insert(place, id, &share);
             }
@@ -147,17 +155,36 @@ impl RecentIds {
             let fingerprint = Fingerprint::of(records, None, &event);
             if let Some(fingerprint) = fingerprint.filter(|it| self.original(it, now_ms).is_none())
             {
-                self.last_number = self.last_number.next();
-                let id = KnownId { fingerprint, original, stored_ms: now_ms };
-                self.recent.insert(self.last_number, id, &share);
+                self.insert(KnownId { fingerprint, original, stored_ms: now_ms }, &share);
             }
         }
         self.make_room();
     }
 
+    /// The memory of the ids of appended events. A checkpoint needs somewhat less for them.
+    pub(crate) const fn appended_bytes(&self) -> usize {
+        self.appended.n_bytes()
+    }
+
+    fn insert(&mut self, id: KnownId, share: impl FnOnce() -> Share) {
+        if id.fingerprint.is_scheduled {
+            self.last_number = self.last_number.next();
+            self.scheduled.insert(self.last_number, id, share);
+        } else {
+            self.appended.insert(&id, share);
+        }
+    }
+
     fn make_room(&mut self) {
-        while let Some(id) = self.recent.evict(DUPLICATE_WINDOW_IDS_MAX) {
-            self.evicted_ms.insert(id.fingerprint.topic, id.stored_ms);
+        let mut shorten_window = |topic: TopicId, stored_ms: u64| {
+            let evicted_ms = self.evicted_ms.entry(topic).or_default();
+            *evicted_ms = stored_ms.max(*evicted_ms);
+        };
+        while let Some(Evicted { topic, stored_ms }) = self.appended.evict(APPENDED_BYTES_MAX) {
+            shorten_window(topic, stored_ms);
+        }
+        while let Some(id) = self.scheduled.evict(RECENTLY_SCHEDULED_IDS_MAX) {
+            shorten_window(id.fingerprint.topic, id.stored_ms);
         }
         while let Some(id) = self.waiting.evict(WAITING_MAX) {
             let until_ms = self.unknown_until_ms.entry(id.fingerprint.topic).or_default();
@@ -202,8 +229,8 @@ impl RecentIds {
     pub(crate) fn end_wait(&mut self, event: &ScheduledRef, is_cancelled: bool) {
         self.waiting.remove(Offset::new(event.key.sequence));
         if is_cancelled {
-            for number in self.recent.scheduled_as(event.topic, xxh3_64(event.id.as_bytes())) {
-                self.recent.remove(number);
+            for number in self.scheduled.scheduled_as(event.topic, xxh3_64(event.id.as_bytes())) {
+                self.scheduled.remove(number);
             }
         }
     }
@@ -217,11 +244,12 @@ impl RecentIds {
 
     /// Frees the memory of some ids that are older than the window, or whose topic was removed.
     pub(crate) fn expire(&mut self, now_ms: u64) {
+        self.appended.expire(now_ms);
         for _ in 0..EXPIRED_PER_ENTRY {
-            let oldest = self.recent.oldest();
+            let oldest = self.scheduled.oldest();
             if let Some((number, _)) = oldest.filter(|(_, id)| !is_in_window(id.stored_ms, now_ms))
             {
-                self.recent.remove(number);
+                self.scheduled.remove(number);
             } else if self.removed_topics.is_empty() {
                 return;
             } else {
@@ -251,7 +279,8 @@ impl RecentIds {
 
     /// Rebuilds derived fields after decoding. `false`: the decoded ids are invalid.
     pub(crate) fn restore(&mut self, last_sequence: u64) -> bool {
-        self.recent.restore(DUPLICATE_WINDOW_IDS_MAX, self.last_number)
+        self.appended.restore(APPENDED_BYTES_MAX)
+            && self.scheduled.restore(RECENTLY_SCHEDULED_IDS_MAX, self.last_number)
             && self.waiting.restore(WAITING_MAX, Offset::new(last_sequence))
     }
 
@@ -267,9 +296,14 @@ impl RecentIds {
     }
 
     fn original(&self, fingerprint: &Fingerprint, now_ms: u64) -> Option<u64> {
-        let recent = self.recent.get(fingerprint).filter(|id| is_in_window(id.stored_ms, now_ms));
-        let waiting = || fingerprint.is_scheduled.then(|| self.waiting.get(fingerprint))?;
-        recent.or_else(waiting).map(|id| id.original)
+        let is_recent = |id: &KnownId| is_in_window(id.stored_ms, now_ms);
+        let id = if fingerprint.is_scheduled {
+            let recent = self.scheduled.get(fingerprint).copied().filter(is_recent);
+            recent.or_else(|| self.waiting.get(fingerprint).copied())
+        } else {
+            self.appended.get(fingerprint).filter(is_recent)
+        };
+        id.map(|id| id.original)
     }
 }
 

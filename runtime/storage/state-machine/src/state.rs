@@ -117,6 +117,12 @@ impl StateMachine {
         shortened.filter(|&(topic, _)| self.topics.get(topic).is_some()).collect()
     }
 
+    /// The memory of the chosen ids of the events that were appended within the duplicate window. Each checkpoint
+    /// has them all, in somewhat fewer bytes.
+    pub const fn appended_id_bytes(&self) -> u64 {
+        self.recent_ids.appended_bytes() as u64
+    }
+
     /// The topics with scheduled events after this wall time whose ids had to make room for other ids.
     pub fn topics_with_forgotten_ids(&self, wall_ms: u64) -> Vec<TopicId> {
         let topics = self.recent_ids.with_forgotten_waits(wall_ms);

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, shell_quote};
 use tidings_types::limits::{
-    ALL_REQUESTS_BYTES_MAX, DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX,
+    ALL_REQUESTS_BYTES_MAX, DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_PER_SECOND,
+    RECENTLY_SCHEDULED_IDS_MAX, WAITING_IDS_MAX,
 };
 
 use crate::problems::text::{count, problem, quoted};
@@ -19,9 +20,10 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
         format!("Duplicates in {} are recognized for a shorter time", topics(topic, n_topics));
     ProblemInfo {
         detail: format!(
-            "The cluster remembers {DUPLICATE_WINDOW_IDS_MAX} ids from publishers and bridges, and the share of \
-             {topic} covers {window_s} s instead of {whole_s} s. An event that is published again after that \
-             time is stored twice. Generated ids do not count."
+            "The cluster has room for about {DUPLICATE_WINDOW_IDS_PER_SECOND} ids a second from publishers and bridges, \
+             and for {RECENTLY_SCHEDULED_IDS_MAX} ids of newly scheduled events. The share of {topic} covers \
+             {window_s} s instead of {whole_s} s. An event that is published again after that time is stored \
+             twice. Generated ids do not count."
         ),
         command: "tidings topic ls".to_owned(),
         ..problem(1, ProblemKind::DuplicateWindow, title)

@@ -251,25 +251,68 @@ async fn emitted_and_scheduled_ids_are_stored_once() {
 }
 
 mod slow {
+    use tidings_types::duplicate::DuplicateCheck;
+    use tidings_types::event::NewEvent;
+    use tidings_types::id::{ProducerId, Sequence};
+    use tidings_types::layout::command::Command;
+    use tidings_types::layout::records::RecordsBuilder;
+    use tidings_types::limits::RECENTLY_SCHEDULED_IDS_MAX;
+    use tidings_types::name::TopicName;
+
     use super::*;
 
+    async fn is_window_shortened(node: &TestNode) -> bool {
+        let problems = node.admin().status().await.unwrap().problems;
+        problems.iter().any(|problem| problem.kind == ProblemKind::DuplicateWindow)
+    }
+
+    /// Unit tests have less room for ids. Here a generation of ids fills up, and a checkpoint brings it back.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn a_late_retry_is_a_duplicate_after_many_other_ids_and_a_crash() {
+        let node = TestNode::builder().start().await;
+        let order = |number| OrderPlaced { customer: 0, number }.with_id(number);
+        for first in (0..300_000).step_by(10_000) {
+            let orders: Vec<_> = (first..first + 10_000).map(order).collect();
+            node.publisher().publish_all(&orders).await.unwrap();
+        }
+        node.core().command(Command::Checkpoint).await.unwrap();
+        tokio::time::sleep(9.mins()).await;
+        let node = TestNode::builder().start_on(node.crash().await).await;
+        for number in [0, 299_999] {
+            assert!(node.publish(order(number)).await.is_duplicate);
+        }
+        assert!(!is_window_shortened(&node).await);
+    }
+
+    /// The ids of scheduled events have the least room.
     #[tokio::test(start_paused = true)]
     #[ignore = "slow"]
     async fn status_reports_a_shortened_duplicate_window() {
         let node = TestNode::builder().start().await;
-        let is_reported = async || {
-            let problems = node.admin().status().await.unwrap().problems;
-            problems.iter().any(|problem| problem.kind == ProblemKind::DuplicateWindow)
+        node.publish(OrderPlaced { customer: 0, number: 0 }).await;
+        let name = TopicName::new("orders").unwrap();
+        let topic = node.handle().read_state(move |state| state.topic_id(&name)).await;
+        let topic = topic.unwrap().unwrap();
+        let schedule = async |numbers: std::ops::Range<usize>| {
+            let ids: Vec<_> = numbers.map(|number| number.to_string()).collect();
+            let time_ms = node.handle().wall_ms() + 3_600_000;
+            let event =
+                NewEvent { id: "", kind: "t.v1", key: b"", time_ms, headers: b"", payload: b"{}" };
+            let events: Vec<_> = ids.iter().map(|id| NewEvent { id, ..event }).collect();
+            let mut records = RecordsBuilder::with_capacity(0);
+            records.push_all(&events, &vec![DuplicateCheck::Id; events.len()]);
+            records.mark_scheduled();
+            let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).into();
+            node.core().command(Command::Schedule { records }).await.unwrap();
         };
-        let order = |number| OrderPlaced { customer: 0, number }.with_id(number);
-        for first in (0..200_000).step_by(10_000) {
-            let orders: Vec<_> = (first..first + 10_000).map(order).collect();
-            node.publisher().publish_all(&orders).await.unwrap();
+        for first in (0..RECENTLY_SCHEDULED_IDS_MAX).step_by(10_000) {
+            schedule(first..first + 10_000).await;
         }
-        assert!(!is_reported().await);
-        node.publish(order(200_000)).await;
-        assert!(is_reported().await);
+        assert!(!is_window_shortened(&node).await);
+        schedule(RECENTLY_SCHEDULED_IDS_MAX..RECENTLY_SCHEDULED_IDS_MAX + 1).await;
+        assert!(is_window_shortened(&node).await);
         tokio::time::sleep(12.mins()).await;
-        assert!(!is_reported().await);
+        assert!(!is_window_shortened(&node).await);
     }
 }

@@ -14,6 +14,9 @@ use crate::interface::{Proposal, ProposeRefused};
 
 /// The bytes of log after which a checkpoint is proposed on a full disk.
 const FULL_DISK_CHECKPOINT_BYTES: u64 = 4 << 20;
+/// The bytes of log by which each byte of remembered ids postpones a checkpoint. Each checkpoint writes all ids again,
+/// so this keeps them below a quarter of the size of the log. In return, a restart applies more entries.
+const LOG_BYTES_PER_ID_BYTE: u64 = 3;
 /// The time, and the bytes of log, after which the shares are checked.
 const SHARES_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const SHARES_CHECK_BYTES: u64 = 1 << 20;
@@ -64,10 +67,11 @@ impl Replica {
     /// Queues the commands of the leader itself that are due.
     pub(super) fn manage_space(&mut self, now: StepTime) {
         self.check_shares(now.mono);
-        // A purge needs a checkpoint, and room for the events that it copies from the entries before it.
-        let early_bytes = FULL_DISK_CHECKPOINT_BYTES.max(self.spare_bytes() / 4);
-        let n_bytes = self.consensus.log().bytes_since_checkpoint();
-        let n_bytes = if n_bytes >= early_bytes { u64::MAX } else { n_bytes };
+        let n_bytes = bytes_towards_checkpoint(
+            self.consensus.log().bytes_since_checkpoint(),
+            self.state().appended_id_bytes(),
+            self.spare_bytes(),
+        );
         if self.checkpoints.is_due(self.applier.changed(), n_bytes, now.mono) {
             self.proposals.admit_own(Command::Checkpoint, now.mono);
         }
@@ -143,5 +147,33 @@ impl Replica {
         } else if is_low && self.proposals.n_bytes() == 0 {
             self.checkpoints.check_retention_soon();
         }
+    }
+}
+
+/// How many of the bytes of log since the last checkpoint count towards the next one.
+fn bytes_towards_checkpoint(log_bytes: u64, id_bytes: u64, spare_bytes: u64) -> u64 {
+    // A purge needs a checkpoint, and room for the events that it copies from the entries before it.
+    if log_bytes >= FULL_DISK_CHECKPOINT_BYTES.max(spare_bytes / 4) {
+        return u64::MAX;
+    }
+    log_bytes.saturating_sub(LOG_BYTES_PER_ID_BYTE * id_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::limits::CHECKPOINT_EVERY_BYTES;
+
+    use super::*;
+
+    #[test]
+    fn remembered_ids_postpone_a_checkpoint_unless_the_disk_is_low() {
+        let is_due = |log_mib: u64, id_mib: u64, spare_mib: u64| {
+            bytes_towards_checkpoint(log_mib << 20, id_mib << 20, spare_mib << 20)
+                >= CHECKPOINT_EVERY_BYTES
+        };
+        assert!(is_due(128, 0, 10_000));
+        assert!(!is_due(427, 100, 10_000));
+        assert!(is_due(428, 100, 10_000));
+        assert!(is_due(128, 100, 512));
     }
 }

@@ -221,7 +221,7 @@ pub(super) struct CellsRun {
     target: Role,
     #[command(flatten)]
     load: BankLoadFlags,
-    /// Twice suspend a sending node while this many other ids pass through the receiving cell; 200000 fill its window
+    /// Twice suspend a sending node while this many other ids pass through the receiving cell
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     ids: Option<u32>,
 }
