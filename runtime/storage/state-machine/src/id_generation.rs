@@ -181,7 +181,7 @@ impl Generation {
     fn place_of(&self, id: &KnownId) -> Option<u64> {
         let time = id.stored_ms.checked_sub(self.first_ms)?;
         let offset = id.original.checked_sub(self.first_offset)?;
-        (time < OPEN_MS && offset < (1 << OFFSET_BITS)).then(|| (time << OFFSET_BITS) | offset)
+        (time < OPEN_MS && offset < (1 << OFFSET_BITS)).then_some((time << OFFSET_BITS) | offset)
     }
 
     const fn time_of(&self, place: u64) -> u64 {

@@ -262,7 +262,7 @@ mod slow {
     use super::*;
 
     async fn is_window_shortened(node: &TestNode) -> bool {
-        let problems = node.admin().status().await.unwrap().problems;
+        let problems = node.admin().status().await.expect("the node runs").problems;
         problems.iter().any(|problem| problem.kind == ProblemKind::DuplicateWindow)
     }
 
