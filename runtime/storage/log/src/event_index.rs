@@ -1,6 +1,6 @@
 //! Finds the segment and the section of an event by topic and offset, or by stored time.
 //!
-//! Memory use: 48 bytes per segment and topic, the sections of segments without an index file, and
+//! Memory use: 64 bytes per segment and topic, the sections of segments without an index file, and
 //! the [`SectionCache`].
 
 use std::collections::BTreeMap;
@@ -33,6 +33,9 @@ pub(crate) struct EventIndex {
 struct SegmentRun {
     number: u64,
     first: Offset,
+    /// The offset after its last known gap, or else `first`. A snapshot leaves a gap, which index files do not show.
+    after_gap: Offset,
+    end: Offset,
     /// The latest time at which one of its events was stored.
     newest_stored_ms: u64,
     /// The place of the sections in the segment's index file; `None` until it has one.
@@ -53,8 +56,11 @@ impl EventIndex {
     /// Adds a segment without an index file.
     pub(crate) fn add_segment(&mut self, segment: Segment, sections: SectionIndex) {
         for (&topic, sections) in &sections.by_topic {
-            if let (Some(first), Some(last)) = (sections.first(), sections.last()) {
-                self.add_run(topic, segment.number, first.first..last.end(), last.newest_stored_ms);
+            for unbroken in sections.chunk_by(|before, section| before.end() == section.first) {
+                if let (Some(first), Some(last)) = (unbroken.first(), unbroken.last()) {
+                    let events = first.first..last.end();
+                    self.add_run(topic, segment.number, events, last.newest_stored_ms);
+                }
             }
         }
         self.segments.insert(segment.first, segment);
@@ -81,10 +87,22 @@ impl EventIndex {
         let runs = self.runs.entry(topic).or_default();
         let idx = runs.partition_point(|run| run.number < number);
         if runs.get(idx).is_none_or(|run| run.number != number) {
-            let first = events.start;
-            runs.insert(idx, SegmentRun { number, first, newest_stored_ms: 0, list: None });
+            let Range { start: first, end } = events;
+            let run = SegmentRun {
+                number,
+                first,
+                after_gap: first,
+                end,
+                newest_stored_ms: 0,
+                list: None,
+            };
+            runs.insert(idx, run);
         }
         let run = runs.get_mut(idx).expect("found or just inserted");
+        if events.start > run.end {
+            run.after_gap = events.start;
+        }
+        run.end = run.end.max(events.end);
         run.newest_stored_ms = run.newest_stored_ms.max(stored_ms);
         run
     }
@@ -128,6 +146,13 @@ impl EventIndex {
     /// The first offset of the topic in the first segment that begins after this offset, or in any segment.
     pub(crate) fn next_start(&self, topic: TopicId, after: Option<Offset>) -> Option<Offset> {
         self.runs.get(&topic)?.iter().map(|run| run.first).find(|&first| after < Some(first))
+    }
+
+    /// The offset from which the log has the events of the topic without a known gap.
+    pub(crate) fn unbroken_start(&self, topic: TopicId) -> Option<Offset> {
+        let continues = |before: &SegmentRun, run: &SegmentRun| run.after_gap <= before.end;
+        let unbroken = self.runs.get(&topic)?.chunk_by(continues).next_back()?;
+        unbroken.first().map(|run| run.after_gap)
     }
 
     /// The offsets of the topic in the segment that has this offset.
@@ -199,5 +224,26 @@ impl EventIndex {
     /// The sections of all segments without an index file, for a checkpoint.
     pub(crate) fn local_part(&self) -> Vec<u8> {
         encode_local(self.open.iter().map(|(&number, sections)| (number, &**sections)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Only the archive has the events of a snapshot, so the check for lost files must not end at older events.
+    #[test]
+    fn the_unbroken_events_start_after_the_gap_of_a_snapshot() {
+        let topic = TopicId::new(1);
+        let mut index = EventIndex::default();
+        let mut start_after = |segment: u64, events: Range<u64>| {
+            index.add_run(topic, segment, Offset::new(events.start)..Offset::new(events.end), 0);
+            index.unbroken_start(topic).map(Offset::get)
+        };
+        assert_eq!(start_after(0, 3..7), Some(3));
+        assert_eq!(start_after(1, 7..9), Some(3));
+        assert_eq!(start_after(1, 20..25), Some(20), "a gap within a segment");
+        assert_eq!(start_after(2, 25..30), Some(20));
+        assert_eq!(start_after(3, 40..45), Some(40), "a gap between segments");
     }
 }

@@ -94,7 +94,8 @@ impl Reader {
         if index == self.shared.purged() { Err(damaged("its file is missing")) } else { Ok(()) }
     }
 
-    /// Verifies that the archive has the retained events at these offsets, up to the first events in the log.
+    /// Verifies that the archive has the retained events at these offsets, up to the events that the log has
+    /// without a gap.
     ///
     /// # Errors
     /// Names the first missing events.
@@ -103,7 +104,7 @@ impl Reader {
         let start = offsets.start.max(events.archive.starts.of(topic));
         let end = offsets.end;
         let first = events.archive.files.first_missing(topic, start);
-        let end = events.index.next_start(topic, None).map_or(end, |in_log| in_log.min(end));
+        let end = events.index.unbroken_start(topic).map_or(end, |in_log| in_log.min(end));
         if end <= first {
             return Ok(());
         }
