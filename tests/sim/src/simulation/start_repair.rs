@@ -30,6 +30,7 @@ impl Simulation {
         };
         let id = self.id(at);
         self.trace.line(self.now_us, || format!("{id} repairs its files: {failure}"));
+        self.steps.forget(id);
         self.node_mut(at).repair = Some(repair);
         self.after(0, SimEvent::RepairTick { node: at, start: self.node(at).start });
         Ok(())
@@ -64,7 +65,6 @@ impl Simulation {
             (Ok(()), Some(parts)) => {
                 self.trace.line(self.now_us, || format!("{id} has repaired {parts:?}"));
                 self.stats.start_repairs += 1;
-                self.steps.forget(id);
                 self.start(at);
             }
             // The operator cannot free space on a disk that is too small.
