@@ -45,12 +45,49 @@ fn a_job_that_was_just_committed_is_cancelled_at_any_node() {
         commit_job(&session, &name);
         assert_eq!(cancel(port, &json!({"key": name}))["cancelled"], 1);
     }
+}
 
-    // The rows of a paused outbox are out of reach, and the caller must learn that.
-    cluster.run("bridge pause shop");
-    let by_key = json!({"key": "paused"});
-    becomes(PATIENCE, json!(true), || cancel(ports[0], &by_key)["is_outbox_behind"].take());
-    commit_job(&session, "paused");
-    cluster.run("bridge resume shop");
-    becomes(PATIENCE, json!(1), || cancel(ports[0], &by_key)["cancelled"].take());
+/// The relay is paused, and the node is killed before it goes on. The key `ann` is used again after its cancellation.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_job_that_is_cancelled_in_a_paused_outbox_never_starts() {
+    let mut shop = Shop::started();
+    let insert_job = |id: &str, key: &str| {
+        format!(
+            "insert into tidings.outbox (id, topic, type, key, data) values ('{id}', 't', 'a.v1', '{key}', '0');"
+        )
+    };
+    let insert_reminder = |id: &str| {
+        format!(
+            "insert into tidings.outbox (id, topic, type, data, deliver_at)
+             values ('{id}', 'reminders', 'a.v1', '0', now() + interval '1 day');"
+        )
+    };
+    let lease = json!({"plan": {"handlers": [{"topic": "t"}]}, "max_events": 10, "wait_ms": 100});
+    post(shop.node.port, "lease", &lease);
+    shop.node.run("bridge pause shop");
+    becomes(PATIENCE, json!("paused"), || shop.bridge()["state"].take());
+
+    shop.sql(&(insert_job("by-id", "bob") + &insert_job("by-key", "ann")));
+    shop.sql(&(insert_reminder("cancelled") + &insert_reminder("kept")));
+    let pending = json!({"outcome": "pending", "cancelled": 0, "was_running": false, "refused": 0});
+    for target in [json!({"topic": "t", "id": "by-id"}), json!({"key": "ann"})] {
+        assert_eq!(post(shop.node.port, "cancellations", &target), pending);
+    }
+    shop.sql(&insert_job("again", "ann"));
+    assert_contains(&shop.node.command("event cancel cancelled").error(), "does not exist");
+    shop.restart_node();
+    post(shop.node.port, "lease", &lease);
+    shop.node.run("bridge resume shop");
+
+    let leased = eventually(PATIENCE, || {
+        let events = post(shop.node.port, "lease", &lease)["events"].take();
+        events.as_array().filter(|it| !it.is_empty()).cloned().ok_or("no event is leased")
+    });
+    assert_eq!(leased.iter().map(|event| &event["id"]).collect::<Vec<_>>(), ["again"]);
+    let repeated = post(shop.node.port, "cancellations", &json!({"topic": "t", "id": "by-id"}));
+    assert_eq!(repeated["outcome"], "cancelled");
+    let scheduled = shop.node.json("/v1/scheduled")["events"].take();
+    let ids = scheduled.as_array().unwrap().iter().map(|event| &event["id"]);
+    assert_eq!(ids.collect::<Vec<_>>(), ["kept"]);
 }

@@ -44,7 +44,8 @@ pub struct CancelledInfo {
     pub was_running: bool,
     /// The number of events of the key that stay, because their handlers are not cancellable.
     pub refused: u64,
-    /// Whether an outbox is paused, fails or lags, so that rows of the key may still become events.
+    /// Whether rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: cells share
+    /// the topic, or too many cancellations wait.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outbox_behind: bool,
 }
@@ -56,5 +57,8 @@ open_enum! {
         Cancelled = "cancelled",
         /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
         TooLate = "too_late",
+        /// No stored event was cancelled, but an outbox is paused, fails or lags. The rows that it has now are cancelled
+        /// as they arrive.
+        Pending = "pending",
     }
 }

@@ -74,7 +74,8 @@ pub trait Cluster: Any + Send + Sync {
     /// operator, whatever the request says.
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>>;
 
-    /// Lets the other cells delete scheduled events, and returns their number. An instance acts with its own credential.
+    /// Deletes the scheduled events that wait in an outbox or in another cell, and returns their number. The rows of an
+    /// outbox that is behind are deleted later, and do not count. An instance acts with its own credential.
     fn cancel_scheduled_elsewhere(
         &self,
         request: CancelScheduled,

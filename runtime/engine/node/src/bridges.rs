@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::service::ServiceSpec;
-use tidings_actors::status::bridge::BridgeStatus;
+use tidings_actors::status::bridge::{BridgeStatus, bridge_name, outbox_source};
 use tidings_api::BridgeInfo;
 use tidings_types::cell::{ENTRANCE_PREFIX, SENDER_GROUP};
 use tidings_types::name::{GroupName, TopicName};
@@ -40,17 +40,25 @@ impl Bridges {
         self.0.values().any(|bridge| bridge.flushes().is_some())
     }
 
-    /// Waits until the relays of this node have published the rows that are committed by now. Returns `false` after
-    /// [`FLUSH_TIMEOUT`].
+    /// The sources of all outboxes.
+    pub(crate) fn outbox_sources(&self) -> Vec<String> {
+        let outboxes = self.0.iter().filter(|(_, bridge)| bridge.flushes().is_some());
+        outboxes.filter_map(|(group, _)| bridge_name(group.as_str())).map(outbox_source).collect()
+    }
+
+    /// Waits until the relays of this node have published the rows that are committed by now. Returns `false` if an
+    /// outbox is paused, if rows wait for room, and after [`FLUSH_TIMEOUT`].
     pub(crate) async fn flush_outboxes(&self) -> bool {
         let flush = async {
+            let mut is_complete = true;
             for bridge in self.0.values() {
                 if let Some(flushes) = bridge.flushes() {
-                    flushes.request().await;
+                    is_complete &= !bridge.is_paused() && flushes.request().await;
                 }
             }
+            is_complete
         };
-        timeout(FLUSH_TIMEOUT, flush).await.is_ok()
+        timeout(FLUSH_TIMEOUT, flush).await.unwrap_or(false)
     }
 
     pub(crate) fn forget_error_texts(&self) {

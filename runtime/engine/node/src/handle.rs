@@ -231,8 +231,8 @@ impl NodeHandle {
         &self.parts.refused_services
     }
 
-    /// Waits until the rows that outboxes have committed by now are published, or wait for room in their topics. Returns
-    /// `false` if that takes more than a few seconds, as when an outbox is paused, failing or behind.
+    /// Waits until the rows that outboxes have committed by now are published. Returns `false`, within a few seconds,
+    /// if an outbox is paused, failing or behind, or if rows wait for room in their topics.
     pub async fn flush_outboxes(&self) -> bool {
         self.parts.flush_outboxes().await
     }

@@ -266,10 +266,14 @@ export function openCancel(group, { topic, offset }, key) {
     isWholeKey = event.target.checked;
     update();
   };
-  const describe = ({ outcome, cancelled, was_running: wasRunning }) =>
-    outcome === 'too_late'
+  const describe = ({ outcome, cancelled, was_running: wasRunning }) => {
+    if (outcome === 'pending') {
+      return 'An outbox is behind. Its rows of this key are cancelled as they arrive.';
+    }
+    return outcome === 'too_late'
       ? `Too late: ${group} had already finished with ${isWholeKey ? 'this key' : where}.`
       : `${count(cancelled, 'event')} cancelled in ${group}.${wasRunning ? ' A handler may have done a part of its work.' : ''}`;
+  };
   const onsubmit = onSubmit(() =>
     run(
       post(`/v1/groups/${group}/cancellations`, isWholeKey ? { key } : { topic, offset }),

@@ -19,6 +19,8 @@ mod floor;
 
 mod failure;
 
+mod clock;
+
 mod erased;
 
 mod batch;

@@ -234,7 +234,8 @@ impl Publisher {
     }
 
     /// Deletes the scheduled event with this id from the topic of `E`, so that it is never published. Returns `false`
-    /// if no such event waits, for example because it was due.
+    /// if no such event waits, for example because it was due. The result is also `false` for the row of an outbox that
+    /// is behind, which is deleted when it arrives.
     ///
     /// In an instance, it finds only the events that its credential has scheduled, and those that its services have
     /// emitted for later. A program that is a node has no credential, and finds the events of all publishers. If
@@ -248,9 +249,7 @@ impl Publisher {
         if self.node.cancel_scheduled(topic, id).await? > 0 {
             return Ok(true);
         }
-        let shared =
-            TopicName::new(E::TOPIC).ok().filter(|_| self.handle.is_shared_topic(E::TOPIC));
-        let Some(topic) = shared else { return Ok(false) };
+        let Ok(topic) = TopicName::new(E::TOPIC) else { return Ok(false) };
         let request = CancelScheduled { topic, id: id.to_owned(), by: None };
         let elsewhere = self.handle.cluster().cancel_scheduled_elsewhere(request).await;
         Ok(elsewhere.map_err(|_| NodeError::Unknown)? > 0)

@@ -89,15 +89,21 @@ export interface Scheduled {
 
 /** The result of a cancellation. */
 export interface Cancelled {
-  /** With `too_late`, nothing was cancelled, for example because the handler had finished. */
-  outcome: "cancelled" | "too_late";
+  /**
+   * With `too_late`, nothing was cancelled, for example because the handler had finished. With `pending`, no stored event
+   * was cancelled, but an outbox is paused, fails or lags. The rows that it has now are cancelled as they arrive.
+   */
+  outcome: "cancelled" | "too_late" | "pending";
   /** The number of cancelled events. */
   count: number;
   /** Whether a handler was interrupted. It may have had some of its effects. */
   wasRunning: boolean;
   /** The number of events of the key that stay, because their handlers are not `cancellable`. */
   refused: number;
-  /** An outbox is paused, fails or lags, so rows of the key may still become events. Repeat once it has caught up. */
+  /**
+   * Rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: cells share the topic,
+   * or too many cancellations wait. Repeat it once the outbox has caught up.
+   */
   isOutboxBehind: boolean;
 }
 
@@ -243,7 +249,8 @@ export class Client {
   /**
    * Deletes a scheduled event, so that it is never published. Returns `false` if no such event waits, for example
    * because it was due. With a credential, it finds only the events that this credential has scheduled, and those
-   * that its services have emitted for later.
+   * that its services have emitted for later. The result is also `false` for the row of an outbox that is behind, which
+   * is deleted when it arrives.
    *
    * @throws {RequestError} if several topics have the id and `topic` names none. If its `retry` is `unknown`, the
    * event may be cancelled.

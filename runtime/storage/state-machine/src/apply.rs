@@ -36,6 +36,8 @@ mod new_cluster;
 
 mod patterns;
 
+mod pending_cancellations;
+
 mod purge;
 
 pub(crate) mod retract;

@@ -91,6 +91,8 @@ mod balances;
 
 mod cancellations;
 
+mod pending_cancellations;
+
 mod group;
 
 mod readers;
@@ -169,6 +171,9 @@ mod sources_test;
 
 #[cfg(test)]
 mod cancellations_test;
+
+#[cfg(test)]
+mod pending_cancellations_test;
 
 #[cfg(test)]
 mod cells_test;

@@ -24,6 +24,7 @@ use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
 use crate::link::LinkState;
 use crate::losses::{LossRecord, Losses};
+use crate::pending_cancellations::PendingCancellations;
 use crate::producers::Producers;
 use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
@@ -53,6 +54,7 @@ pub struct StateMachine {
     pub(crate) recent_ids: RecentIds,
     /// The position in each source outside the cluster, up to which its events are stored.
     pub(crate) sources: Sources,
+    pub(crate) pending_cancellations: PendingCancellations,
     pub(crate) link: LinkState,
     pub(crate) requests: RequestTable,
     pub(crate) asks: AskTable,

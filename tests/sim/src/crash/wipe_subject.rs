@@ -90,6 +90,7 @@ fn fill(node: &mut Node<'_>) -> Result<(), Stop> {
             after,
             through: after + 1,
             bookmarks: [].into(),
+            commit_times_ms: Vec::new(),
             sections,
         }
     };

@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::erasure_scope::KeyDigest;
 use super::row::RowTimer;
 use crate::id::{GroupId, TopicId};
-use crate::name::CredentialName;
+use crate::name::{CredentialName, TopicName};
 use crate::offset::TopicOffset;
 
 /// Events of one key that one group is not to handle. The proposer has checked the permission of the caller.
@@ -38,4 +39,34 @@ pub struct CancelledTimer {
     pub topic: TopicId,
     pub key: Bytes,
     pub timer: RowTimer,
+}
+
+/// A cancellation of rows that outboxes have yet to publish. It covers the rows that were committed before its entry.
+///
+/// The topic of a row may not exist yet, so the permission of the caller is checked when the row arrives.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingCancellation {
+    pub rows: RowSelector,
+    /// `None` for all topics.
+    pub topic: Option<TopicName>,
+    /// The credential of the caller. Without one, the caller may use every topic.
+    pub by: Option<CredentialName>,
+    pub action: PendingAction,
+}
+
+/// The rows with one key or one id. It has only a digest, so an erasure need not remove it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum RowSelector {
+    Key(KeyDigest),
+    Id(KeyDigest),
+}
+
+/// The effect of a [`PendingCancellation`] on a row that arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PendingAction {
+    /// Settles the event of a row that is not scheduled, in one group. Only an operator of the group reaches the events
+    /// whose handlers are not cancellable.
+    Settle { group: GroupId, is_operator: bool },
+    /// Drops a scheduled row. With a digest, only if that is the digest of its header `source`.
+    DropScheduled { source: Option<KeyDigest> },
 }

@@ -24,7 +24,7 @@ pub struct CancelRequest {
     pub audit: Option<Box<AuditRecord>>,
 }
 
-/// A request to delete the scheduled events of a shared topic that have this id. They wait in the cell that got them.
+/// A request to delete the scheduled events of a topic that have this id, in the outboxes and in the other cells.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CancelScheduled {
     pub topic: TopicName,
@@ -71,8 +71,8 @@ pub struct Cancelled {
     pub was_running: bool,
     /// The number of events of the key that stay, because their handlers are not cancellable.
     pub refused: u64,
-    /// Whether an outbox is paused, fails or lags, so that rows of the key may still become events. Repeat the
-    /// cancellation once it has caught up.
+    /// Whether rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: cells share
+    /// the topic, or too many cancellations wait. Repeat the cancellation once the outbox has caught up.
     pub is_outbox_behind: bool,
 }
 
@@ -85,6 +85,9 @@ pub enum CancelOutcome {
     /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
     #[default]
     TooLate,
+    /// No stored event was cancelled, but an outbox is paused, fails or lags. The rows that it has now are cancelled as
+    /// they arrive, so their handlers never start.
+    Pending,
 }
 
 /// Why a cancellation has no result.
@@ -97,10 +100,11 @@ pub enum CancelError {
         /// The thing that is missing.
         what: String,
     },
-    /// The event was not found, but it may be among the rows that an outbox has yet to publish.
+    /// The event was not found, but it may be among the rows that an outbox has yet to publish. The cancellation cannot
+    /// wait for them, because cells share the topic, or because too many cancellations wait.
     #[error(
-        "{what} was not found, but an outbox is paused, failing or behind; repeat the cancellation when \
-         `tidings bridge ls` shows that the outbox has caught up"
+        "{what} was not found, but it may wait in an outbox that this cancellation cannot reach; repeat the \
+         cancellation when `tidings bridge ls` shows that the outbox has caught up"
     )]
     OutboxBehind {
         /// The thing that is missing.

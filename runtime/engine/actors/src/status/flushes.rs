@@ -6,19 +6,28 @@ use tokio::sync::watch;
 #[derive(Debug, Default)]
 pub struct Flushes {
     n_requested: watch::Sender<u64>,
-    n_finished: watch::Sender<u64>,
+    finished: watch::Sender<Finished>,
+}
+
+#[derive(Debug, Default)]
+struct Finished {
+    /// The number of the last flush that has ended.
+    number: u64,
+    is_complete: bool,
 }
 
 impl Flushes {
-    /// Requests a flush, and waits for its end. That never comes while the relay does not run.
-    pub async fn request(&self) {
+    /// Requests a flush, and waits for its end. That never comes while the relay does not run. Returns `false` if
+    /// rows still wait for room in their topics.
+    pub async fn request(&self) -> bool {
         let mut number = 0;
         self.n_requested.send_modify(|n_requested| {
             *n_requested += 1;
             number = *n_requested;
         });
         // This fails only without a sender, and `self` has one.
-        let _ = self.n_finished.subscribe().wait_for(|&n_finished| n_finished >= number).await;
+        let mut finished = self.finished.subscribe();
+        finished.wait_for(|it| it.number >= number).await.is_ok_and(|it| it.is_complete)
     }
 
     /// The number of all requests so far. A relay reads it before it looks for rows.
@@ -26,9 +35,9 @@ impl Flushes {
         *self.n_requested.borrow()
     }
 
-    /// Ends the flushes up to this number.
-    pub fn finish(&self, number: u64) {
-        self.n_finished.send_replace(number);
+    /// Ends the flushes up to this number. They are not complete if rows wait for room in their topics.
+    pub fn finish(&self, number: u64, is_complete: bool) {
+        self.finished.send_replace(Finished { number, is_complete });
     }
 
     /// Waits for a request after this number.
@@ -53,10 +62,10 @@ mod tests {
         let before = flushes.n_requested();
         let mut request = pin!(flushes.request());
         assert!(timeout(Duration::ZERO, &mut request).await.is_err());
-        flushes.finish(before);
+        flushes.finish(before, true);
         assert!(timeout(Duration::ZERO, &mut request).await.is_err());
         flushes.requested_after(before).await;
-        flushes.finish(flushes.n_requested());
-        request.await;
+        flushes.finish(flushes.n_requested(), false);
+        assert!(!request.await);
     }
 }

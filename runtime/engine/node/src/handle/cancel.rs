@@ -4,6 +4,7 @@
 //! reading the unsettled events of the group, so it does not matter how many of them the leader has in memory.
 
 mod cells;
+mod outboxes;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -78,37 +79,8 @@ struct Unread {
 }
 
 impl ServerParts {
-    /// See [`Cluster::cancel`](tidings_actors::cluster::Cluster::cancel).
-    ///
-    /// The caller may have committed its event to an outbox a moment ago, and that event must not escape.
-    pub(super) async fn cancel_events(
-        &self,
-        request: CancelRequest,
-    ) -> Result<Cancelled, CancelError> {
-        if matches!(request.target, CancelTarget::Key { .. }) {
-            // An outbox that is down must not keep anybody from cancelling the stored events.
-            let is_flushed = self.flush_outboxes().await;
-            let mut cancelled = self.cancel_stored(&request).await?;
-            cancelled.is_outbox_behind |= !is_flushed;
-            return Ok(cancelled);
-        }
-        let result = self.cancel_stored(&request).await;
-        let may_be_in_outbox = self.bridges.has_outbox()
-            && matches!(request.target, CancelTarget::Id { .. })
-            && matches!(result, Err(CancelError::NotFound { .. }));
-        if !may_be_in_outbox {
-            return result;
-        }
-        let is_flushed = self.flush_outboxes().await;
-        match self.cancel_stored(&request).await {
-            Err(CancelError::NotFound { what }) if !is_flushed => {
-                Err(CancelError::OutboxBehind { what })
-            }
-            result => result,
-        }
-    }
-
-    async fn cancel_stored(&self, request: &CancelRequest) -> Result<Cancelled, CancelError> {
+    /// The part of its group that a request may reach, in a state that has all entries before this call.
+    async fn scope_of(&self, request: &CancelRequest) -> Result<Scope, CancelError> {
         if let Some(topic) = request.target.topic()
             && self.reader().check_in_log(topic).is_err()
         {
@@ -116,7 +88,12 @@ impl ServerParts {
         }
         self.replica.catch_up().await.map_err(CancelError::unfinished)?;
         let asked = request.clone();
-        let scope = self.query(move |state| Scope::of(state, &asked, None)).await??;
+        self.query(move |state| Scope::of(state, &asked, None)).await?
+    }
+
+    /// Cancels the events that are in the log.
+    async fn cancel_stored(&self, request: &CancelRequest) -> Result<Cancelled, CancelError> {
+        let scope = self.scope_of(request).await?;
         let first = scope.topics.first().expect("a scope has a topic");
         match &request.target {
             CancelTarget::Key { key, .. } if key.is_empty() => Err(CancelError::EmptyKey),
@@ -251,13 +228,7 @@ impl ServerParts {
             if command.events.iter().all(|it| it.timer.is_none()) {
                 command.timer_key = Bytes::new();
             }
-            let mut reply = Err(CommandError::Unknown);
-            for _ in 0..PROPOSALS_MAX {
-                reply = self.pubsub.run(Command::Cancel(command.clone())).await;
-                if reply != Err(CommandError::Unknown) {
-                    break;
-                }
-            }
+            let reply = self.run_repeatable(Command::Cancel(command)).await;
             match reply.map_err(CancelError::unfinished)? {
                 CommandReply::Cancelled { n_events, was_running } => {
                     result.add_events(n_events.into(), was_running);
@@ -266,6 +237,17 @@ impl ServerParts {
             }
         }
         Ok(())
+    }
+
+    /// Runs a command that may be applied twice, again if the leader changes before its reply.
+    async fn run_repeatable(&self, command: Command) -> Result<CommandReply, CommandError> {
+        for _ in 0..PROPOSALS_MAX {
+            let reply = self.pubsub.run(command.clone()).await;
+            if reply != Err(CommandError::Unknown) {
+                return reply;
+            }
+        }
+        Err(CommandError::Unknown)
     }
 
     /// The event that a group gets at a position. The log may no longer have a redriven event.

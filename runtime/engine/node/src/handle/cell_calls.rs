@@ -339,7 +339,7 @@ impl NodeHandle {
             CellQuestion::Settled(group, event) => encode(&parts.wait_for_cell(group, event).await),
             CellQuestion::Cancel(cancel) => encode(&self.cancel_for_cell(*cancel).await),
             CellQuestion::CancelScheduled(request) => {
-                encode(&parts.cancel_scheduled_for_cell(request).await)
+                encode(&parts.cancel_scheduled_in_cell(request).await)
             }
             CellQuestion::Retired => {
                 encode(&self.read_state(|state| state.link().retired.clone()).await.ok()?)

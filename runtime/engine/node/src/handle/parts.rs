@@ -67,9 +67,19 @@ impl ServerParts {
         self.group_topics.clear();
     }
 
+    /// Whether this cluster has outboxes, and publishes their rows. All cells have their settings, but only the first
+    /// runs their relays.
+    pub(crate) fn relays_outboxes(&self) -> bool {
+        self.bridges.has_outbox()
+            && self.catalog.cell.borrow().as_ref().is_none_or(|it| it.cell.number <= 1)
+    }
+
     /// See [`NodeHandle::flush_outboxes`](crate::handle::NodeHandle::flush_outboxes).
     pub(crate) async fn flush_outboxes(&self) -> bool {
-        if !self.bridges.has_outbox() || self.replica.is_leader() {
+        if !self.relays_outboxes() {
+            return true;
+        }
+        if self.replica.is_leader() {
             return self.bridges.flush_outboxes().await;
         }
         let reply = self.pubsub.ask_leader(PeerRequest::FlushOutboxes, CALL_TIMEOUT).await;

@@ -96,7 +96,7 @@ impl Cluster for ServerParts {
         &self,
         request: CancelScheduled,
     ) -> BoxFuture<'_, Result<u32, CancelError>> {
-        Box::pin(self.cancel_scheduled_in_other_cells(request))
+        Box::pin(self.cancel_scheduled_outside_log(request))
     }
 
     fn position(&self, group: GroupName) -> BoxFuture<'_, Option<GroupPosition>> {

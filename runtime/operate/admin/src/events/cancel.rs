@@ -10,7 +10,9 @@ use tidings_node_core::task::scheduled::{EventOwner, ScheduledId};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::CommandReply;
+use tidings_types::erasure::KeyDigest;
 use tidings_types::id::TopicId;
+use tidings_types::layout::cancellation::{PendingAction, PendingCancellation, RowSelector};
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
@@ -77,12 +79,32 @@ impl Admin {
         }
     }
 
+    /// The caller may have committed the event to an outbox. If that is behind, its row is dropped later, and does not
+    /// count.
     pub(crate) async fn cancel_scheduled_here(
+        &self,
+        selection: &ScheduledSelection,
+    ) -> Result<u32, FindError> {
+        let is_flushed = self.node.flush_outboxes().await;
+        let result = self.cancel_stored_scheduled(selection).await;
+        if is_flushed || !matches!(result, Ok(0) | Err(FindError::NotFound { .. })) {
+            return result;
+        }
+        let source = selection.source.as_ref().map(|it| KeyDigest::of(it.as_bytes()));
+        let cancellation = PendingCancellation {
+            rows: RowSelector::Id(KeyDigest::of(selection.id.as_bytes())),
+            topic: selection.topic.clone(),
+            by: selection.credential.clone(),
+            action: PendingAction::DropScheduled { source },
+        };
+        self.node.add_pending_cancellation(cancellation).await?;
+        self.cancel_stored_scheduled(selection).await
+    }
+
+    async fn cancel_stored_scheduled(
         &self,
         ScheduledSelection { id, topic, source, credential }: &ScheduledSelection,
     ) -> Result<u32, FindError> {
-        // The caller may have committed the event to an outbox a moment ago.
-        self.node.flush_outboxes().await;
         self.node.catch_up().await?;
         let only = match topic {
             Some(name) => Some(self.find_topic(name).await?.id),

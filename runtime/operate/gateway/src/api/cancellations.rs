@@ -56,6 +56,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
         outcome: match done.outcome {
             CancelOutcome::Cancelled => CancellationOutcome::Cancelled,
             CancelOutcome::TooLate => CancellationOutcome::TooLate,
+            CancelOutcome::Pending => CancellationOutcome::Pending,
         },
         cancelled: done.count,
         was_running: done.was_running,

@@ -25,18 +25,21 @@ use crate::refusal;
 const DUPLICATE_CHECK: DuplicateCheck = DuplicateCheck::Content;
 
 /// Adds rows to an empty batch, and removes from `rows` those that do not fit. If the batch is too small, it returns
-/// the position of the last row that it has taken. `topics` is the result of [`check`].
+/// the position of the last row that it has taken. `topics` is the result of [`check`], and `clock_offset_ms` turns a
+/// time of the database into a time of the cluster.
 pub(super) async fn fill(
     outbox: &Outbox,
     node: &NodeHandle,
     topics: &BTreeMap<String, TopicId>,
     batch: &mut SourceBatch,
     rows: &mut Vec<Row>,
+    clock_offset_ms: i64,
 ) -> Result<Option<u64>, Failure> {
     let has_refusals = rows.iter().any(|row| row.refusal.is_some());
     let report_topic = if has_refusals { report_topic(outbox, node).await? } else { None };
     let mut n_added = 0;
     for row in &*rows {
+        let committed_ms = row.committed_ms.saturating_add_signed(clock_offset_ms);
         let fits = if let Some(report) = row.report() {
             let id = position_text(row.position);
             let headers = &row.report_headers();
@@ -44,12 +47,12 @@ pub(super) async fn fill(
                 NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report, &row.fields) };
             report_topic.is_none_or(|topic| {
                 let destination = Destination { topic, timing: EventTiming::Immediate };
-                batch.push(row.position, destination, &event, DuplicateCheck::Off)
+                batch.push_row(row.position, destination, &event, DuplicateCheck::Off, committed_ms)
             })
         } else {
             let topic = *topics.get(&row.topic).expect("a row without a topic is refused");
             let destination = Destination { topic, timing: EventTiming::of(row.is_scheduled) };
-            batch.push(row.position, destination, &row.event(), DUPLICATE_CHECK)
+            batch.push_row(row.position, destination, &row.event(), DUPLICATE_CHECK, committed_ms)
         };
         if !fits {
             break;

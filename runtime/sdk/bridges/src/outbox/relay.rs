@@ -10,6 +10,7 @@ use tidings_node::handle::NodeHandle;
 use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
+use tidings_types::layout::command::Command;
 use tidings_types::layout::headers;
 use tidings_types::offset::LogIndex;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,6 +18,7 @@ use tracing::{info, warn};
 
 use crate::backoff::wall_ms;
 use crate::outbox::batch;
+use crate::outbox::clock::clock_offset_ms;
 use crate::outbox::database::{Database, Table, are_all};
 use crate::outbox::erased::Erased;
 use crate::outbox::failure::Failure;
@@ -37,6 +39,10 @@ const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The largest fraction of the time that the clean-up takes. It passes over the deleted rows that an old snapshot
 /// keeps.
 const CLEAN_FRACTION: u32 = 50;
+/// How long the relay relies on a measured difference between the clocks.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the relay looks for pending cancellations that it can end.
+const CANCELLATIONS_INTERVAL: Duration = Duration::from_secs(1);
 /// The batches of parked rows in each round. With more than one, they catch up with an outbox that is busy.
 const PARKED_BATCHES_MAX: usize = 4;
 /// The parked queues whose rows share a batch.
@@ -58,8 +64,14 @@ pub(super) struct Relay<'a> {
     n_admitted: usize,
     /// An estimate of the rows that are not published.
     lag: u64,
+    /// Turns a time of the database into a time of the cluster.
+    clock_offset_ms: i64,
+    /// An entry that was applied before the rows of this round were read, if cancellations were pending then.
+    pending_through: Option<LogIndex>,
     count_at: Instant,
     clean_at: Instant,
+    clock_at: Instant,
+    cancellations_at: Instant,
 }
 
 /// Connects to the database of an outbox in the name of this cluster.
@@ -91,8 +103,12 @@ impl<'a> Relay<'a> {
             erased_through: None,
             n_admitted: 0,
             lag: 0,
+            clock_offset_ms: 0,
+            pending_through: None,
             count_at: now,
             clean_at: now,
+            clock_at: now,
+            cancellations_at: now,
         };
         relay.warn_of_parked_rows();
         if relay.progress.complete_through() < deleted_through {
@@ -131,10 +147,11 @@ impl<'a> Relay<'a> {
 
     /// Publishes or parks the first rows, and returns the number of rows that it has dealt with.
     async fn round(&mut self) -> Result<usize, Failure> {
+        self.find_pending_cancellations().await?;
         let n_flushes = self.outbox.flushes.n_requested();
         let look = self.database.look(self.floor.seq(), self.progress.published()).await?;
         if !look.has_rows {
-            self.outbox.flushes.finish(n_flushes);
+            self.note_caught_up(n_flushes).await?;
         }
         self.erased_through = look.erased_through;
         self.floor.follow_sequence(look.sequence_file);
@@ -174,9 +191,43 @@ impl<'a> Relay<'a> {
         }
         self.publish(rows, end, next, Progress::advance).await?;
         if has_read_all && self.progress.published() >= end {
-            self.outbox.flushes.finish(n_flushes);
+            self.note_caught_up(n_flushes).await?;
         }
         Ok(n_rows)
+    }
+
+    /// Ends the flushes and the pending cancellations that came before the rows of this round were read. All these rows
+    /// are published or parked.
+    async fn note_caught_up(&mut self, n_flushes: u64) -> Result<(), Failure> {
+        let is_complete = self.progress.parked().next().is_none();
+        self.outbox.flushes.finish(n_flushes, is_complete);
+        if is_complete && let Some(through) = self.pending_through.take() {
+            let outbox = self.outbox.source.clone();
+            self.node.run(Command::EndPendingCancellations { outbox, through }).await?;
+        }
+        Ok(())
+    }
+
+    async fn find_pending_cancellations(&mut self) -> Result<(), CommandError> {
+        let now = Instant::now();
+        if now >= self.cancellations_at {
+            let outbox = self.outbox.source.clone();
+            let through = self.node.read_state(move |state| {
+                state.has_pending_cancellations(&outbox).then_some(state.applied())
+            });
+            self.pending_through = through.await?;
+            self.cancellations_at = now + CANCELLATIONS_INTERVAL;
+        }
+        Ok(())
+    }
+
+    async fn follow_clock(&mut self) -> Result<(), Failure> {
+        let now = Instant::now();
+        if now >= self.clock_at {
+            self.clock_offset_ms = clock_offset_ms(self.node, &self.database).await?;
+            self.clock_at = now + CLOCK_INTERVAL;
+        }
+        Ok(())
     }
 
     /// Publishes the first parked rows whose topics have room again, and returns their number.
@@ -221,12 +272,21 @@ impl<'a> Relay<'a> {
     ) -> Result<(), Failure> {
         let Outbox { name, source, status, .. } = self.outbox;
         self.wait_for_rate(rows.len()).await?;
+        self.follow_clock().await?;
         // The check fills in keys. The erasures are read as late as possible, because a rate can delay rows for long.
         let topics = batch::check(self.outbox, self.node, &mut rows).await?;
         let erased = Erased::after(self.erased_through, self.node, &self.database).await?;
         rows.retain(|row| !erased.covers(row));
         let mut batch = self.progress.next_batch();
-        let cut_at = batch::fill(self.outbox, self.node, &topics, &mut batch, &mut rows).await?;
+        let cut_at = batch::fill(
+            self.outbox,
+            self.node,
+            &topics,
+            &mut batch,
+            &mut rows,
+            self.clock_offset_ms,
+        )
+        .await?;
         let through = cut_at.unwrap_or(end);
         advance(&mut next, through);
         next.store_with(&mut batch, &self.progress);

@@ -326,7 +326,7 @@ class Cancellation(Struct, omit_defaults=True):
 
 
 class CancellationResult(Response):
-    outcome: Literal["cancelled", "too_late"]
+    outcome: Literal["cancelled", "too_late", "pending"]
     cancelled: int = 0
     was_running: bool = False
     refused: int = 0

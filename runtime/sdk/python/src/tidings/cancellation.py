@@ -13,15 +13,18 @@ class Cancelled:
 
     Attributes:
         outcome: `too_late` if there was nothing to cancel, because the events were settled.
+            `pending` if no stored event was cancelled, but an outbox is paused, fails or lags. The
+            rows that it has now are cancelled as they arrive, so their handlers never start.
         count: The number of cancelled events.
         was_running: A handler was running, and is being interrupted. It may have had effects.
         refused: The number of events of the key that stay, since their handlers are not
             `cancellable`.
-        is_outbox_behind: An outbox is paused, fails or lags, so rows of the key may still become
-            events. Repeat the cancellation once it has caught up.
+        is_outbox_behind: Rows of the key may escape, because the cancellation cannot wait for an
+            outbox that is behind: cells share the topic, or too many cancellations wait. Repeat it
+            once the outbox has caught up.
     """
 
-    outcome: Literal["cancelled", "too_late"]
+    outcome: Literal["cancelled", "too_late", "pending"]
     count: int = 0
     was_running: bool = False
     refused: int = 0

@@ -239,7 +239,8 @@ class AsyncClient:
         Returns `False` if no such event waits, for example because it was due. With a credential,
         it finds only the events that this credential has scheduled, and those that its services
         have emitted for later. If several topics have the id, it raises `Refused` unless `topic`
-        names one. After `Unavailable`, the event may be cancelled.
+        names one. After `Unavailable`, the event may be cancelled. The result is also `False` for
+        the row of an outbox that is behind, which is deleted when it arrives.
         """
         query = "?" + urlencode({"topic": topic}) if topic else ""
         path = f"/v1/scheduled/{quote(id, safe='')}{query}"

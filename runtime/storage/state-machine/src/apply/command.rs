@@ -27,6 +27,7 @@ use super::{
     erase, keyed_state, losses, moves, patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
+use crate::pending_cancellations::KeptCancellation;
 use crate::places::Creator;
 use crate::sources::Source;
 use crate::state::StateMachine;
@@ -207,9 +208,16 @@ fn execute(
         Command::ChangeCron(ScheduleChange::Tick { name, advance, records }) => {
             cron::tick(state, &name, advance, records, effects).map(|()| CommandReply::Done)
         }
-        Command::AppendFromSource { source, after, through, bookmarks, sections } => {
+        Command::AppendFromSource {
+            source,
+            after,
+            through,
+            bookmarks,
+            commit_times_ms,
+            sections,
+        } => {
             let new = Source { position: through, bookmarks };
-            sources::append(state, source, after, new, sections, effects)
+            sources::append(state, source, after, new, sections, &commit_times_ms, effects)
         }
         Command::Cell(command) => {
             let place = LogPlace { index: state.applied, at };
@@ -238,6 +246,18 @@ fn execute(
         Command::Cancel(events) => cancel::cancel(state, events, effects),
         Command::DeclareCancellable { group, handled, cancellable } => {
             cancel::declare(state, group, &handled, &cancellable)
+        }
+        Command::AddPendingCancellation { outboxes, cancellation } => {
+            let kept = KeptCancellation {
+                index: state.applied,
+                cancelled_ms: state.wall_ms,
+                cancellation: *cancellation,
+            };
+            state.pending_cancellations.add(&outboxes, &kept).map(|()| CommandReply::Done)
+        }
+        Command::EndPendingCancellations { outbox, through } => {
+            state.pending_cancellations.end(&outbox, through);
+            Ok(CommandReply::Done)
         }
         Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
         Command::Erase { scope, through, cut, is_urgent } => {

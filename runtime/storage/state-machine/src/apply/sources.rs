@@ -6,11 +6,13 @@ use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::layout::records::Records;
 use tidings_types::limits::ID_BYTES_MAX;
 
+use super::pending_cancellations::OutboxRows;
 use super::{append_records, check_topic_records, scheduled};
 use crate::sources::Source;
 use crate::state::StateMachine;
 
-/// Moves a source from the position `after` to its `new` position, and appends or schedules the sections.
+/// Moves a source from the position `after` to its `new` position, and appends or schedules the sections. The rows of an
+/// outbox have their `commit_times_ms`, and meet the cancellations that wait for them.
 ///
 /// # Errors
 /// If the source has another position, or one of the sections cannot be stored. Nothing is changed.
@@ -20,6 +22,7 @@ pub(super) fn append(
     after: u64,
     new: Source,
     sections: Vec<Attachment>,
+    commit_times_ms: &[Vec<u64>],
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let position = state.source_position(&source);
@@ -30,17 +33,23 @@ pub(super) fn append(
     }
     let checked = sections.iter().map(|section| check(state, &section.body));
     let checked = checked.collect::<Result<Vec<_>, _>>()?;
-    state.sources.advance(source, new)?;
+    state.sources.advance(source.clone(), new)?;
     let mut n_duplicates = 0;
-    for (records, section) in checked.iter().zip(sections) {
-        let duplicates = if records.is_scheduled() {
-            scheduled::add_without_duplicates(state, records, None, effects)
+    for (idx, (records, section)) in checked.iter().zip(sections).enumerate() {
+        let commit_times_ms = commit_times_ms.get(idx).map(Vec::as_slice).unwrap_or_default();
+        let rows = OutboxRows { outbox: &source, records, commit_times_ms };
+        if records.is_scheduled() {
+            for kept in rows.without_cancelled(state) {
+                n_duplicates +=
+                    scheduled::add_without_duplicates(state, &kept, None, effects).len();
+            }
         } else {
-            append_records(state, section.at, records, None, effects).1
-        };
-        n_duplicates += duplicates.len() as u64;
+            let (offsets, duplicates) = append_records(state, section.at, records, None, effects);
+            rows.settle_cancelled(state, offsets.first, &duplicates, effects);
+            n_duplicates += duplicates.len();
+        }
     }
-    Ok(CommandReply::Appended { n_duplicates })
+    Ok(CommandReply::Appended { n_duplicates: n_duplicates as u64 })
 }
 
 fn check(state: &StateMachine, section: &Bytes) -> Result<Records, Refused> {

@@ -1,7 +1,9 @@
 //! `tidings event cancel`: cancel an event or a key in one service, or a scheduled event.
 
 use tidings::api::routes::{CancelEvents, CancelScheduled, ShowEvent};
-use tidings::api::{CancelQuery, CancellationRequest, CancelledInfo, EventRef, IdQuery};
+use tidings::api::{
+    CancelQuery, CancellationOutcome, CancellationRequest, CancelledInfo, EventRef, IdQuery,
+};
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -89,6 +91,9 @@ async fn request_for(
 
 fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
     let mut text = match done.cancelled {
+        0 if done.outcome == CancellationOutcome::Pending => {
+            format!("an outbox is behind: its rows are cancelled in {service} as they arrive")
+        }
         0 if is_key => {
             format!("nothing was cancelled: {service} has no such event of this key left")
         }

@@ -123,8 +123,8 @@ impl ServerParts {
         self.offset_of(group, &topic, is_it).await
     }
 
-    /// See [`Cluster::cancel_scheduled_elsewhere`](tidings_actors::cluster::Cluster::cancel_scheduled_elsewhere).
-    pub(crate) async fn cancel_scheduled_in_other_cells(
+    /// Lets the other cells delete scheduled events, which wait in the cell that got them.
+    pub(super) async fn cancel_scheduled_in_other_cells(
         &self,
         request: CancelScheduled,
     ) -> Result<u32, CancelError> {
@@ -138,7 +138,7 @@ impl ServerParts {
         }
     }
 
-    pub(crate) async fn cancel_scheduled_for_cell(
+    pub(super) async fn cancel_stored_scheduled(
         &self,
         CancelScheduled { topic, id, by }: CancelScheduled,
     ) -> Result<u32, CancelError> {

@@ -1,0 +1,129 @@
+//! The cancellations that wait for the rows of outboxes that are paused, failing or behind.
+//!
+//! Each outbox has its own list. A cancellation stays in it until the relay has published all rows that were committed
+//! before that cancellation, however long that takes. So a full list refuses new cancellations, and drops none.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::effect::Refused;
+use tidings_types::erasure::KeyDigest;
+use tidings_types::layout::cancellation::{PendingCancellation, RowSelector};
+use tidings_types::layout::records::Event;
+use tidings_types::limits::PENDING_CANCELLATION_BYTES_MAX;
+use tidings_types::offset::LogIndex;
+
+use crate::state::StateMachine;
+
+/// The encoded size of a kept cancellation and its list besides their texts, rounded up.
+const FIXED_BYTES: usize = 160;
+
+/// The pending cancellations, by the source of their outbox. No list is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PendingCancellations(BTreeMap<String, Arc<OutboxCancellations>>);
+
+/// The pending cancellations of one outbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OutboxCancellations {
+    by_rows: BTreeMap<RowSelector, Vec<KeptCancellation>>,
+    n_bytes: usize,
+}
+
+/// A pending cancellation with the entry that has added it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeptCancellation {
+    pub(crate) index: LogIndex,
+    /// Wall time of that entry, in milliseconds since 1970.
+    pub(crate) cancelled_ms: u64,
+    pub(crate) cancellation: PendingCancellation,
+}
+
+impl StateMachine {
+    /// Whether cancellations wait for the rows of the outbox with this source.
+    pub fn has_pending_cancellations(&self, outbox: &str) -> bool {
+        self.pending_cancellations.of(outbox).is_some()
+    }
+}
+
+impl PendingCancellations {
+    pub(crate) fn of(&self, outbox: &str) -> Option<&Arc<OutboxCancellations>> {
+        self.0.get(outbox)
+    }
+
+    /// Adds a cancellation to the list of each outbox. No relay ends the list of an outbox that was removed from the
+    /// settings, so the lists of other outboxes are dropped if their room is needed.
+    ///
+    /// # Errors
+    /// If there is no room. Nothing is changed.
+    pub(crate) fn add(
+        &mut self,
+        outboxes: &[String],
+        kept: &KeptCancellation,
+    ) -> Result<(), Refused> {
+        let list_bytes = |outbox: &String| self.of(outbox).map_or(0, |list| list.n_bytes);
+        let added_bytes: usize = outboxes.iter().map(|outbox| kept.n_bytes(outbox)).sum();
+        let named_bytes: usize = outboxes.iter().map(list_bytes).sum();
+        let all_bytes: usize = self.0.keys().map(list_bytes).sum();
+        if named_bytes + added_bytes > PENDING_CANCELLATION_BYTES_MAX {
+            return Err(Refused::TooManyPendingCancellations);
+        }
+        if all_bytes + added_bytes > PENDING_CANCELLATION_BYTES_MAX {
+            self.0.retain(|outbox, _| outboxes.contains(outbox));
+        }
+        for outbox in outboxes {
+            let list = Arc::make_mut(self.0.entry(outbox.clone()).or_default());
+            let of_rows = list.by_rows.entry(kept.cancellation.rows).or_default();
+            // A repeat covers all rows that the earlier cancellation covers.
+            if let Some(earlier) =
+                of_rows.iter_mut().find(|it| it.cancellation == kept.cancellation)
+            {
+                earlier.index = kept.index;
+                earlier.cancelled_ms = earlier.cancelled_ms.max(kept.cancelled_ms);
+            } else {
+                of_rows.push(kept.clone());
+                list.n_bytes += kept.n_bytes(outbox);
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the cancellations of an outbox up to this entry.
+    pub(crate) fn end(&mut self, outbox: &str, through: LogIndex) {
+        let Some(list) = self.0.get_mut(outbox).map(Arc::make_mut) else { return };
+        list.by_rows.retain(|_, of_rows| {
+            of_rows.retain(|it| it.index > through);
+            !of_rows.is_empty()
+        });
+        list.n_bytes = list.by_rows.values().flatten().map(|it| it.n_bytes(outbox)).sum();
+        if list.by_rows.is_empty() {
+            self.0.remove(outbox);
+        }
+    }
+}
+
+impl OutboxCancellations {
+    /// The cancellations that name the key or the id of a row, and that came after its commit.
+    pub(crate) fn after_commit(
+        &self,
+        row: &Event,
+        committed_ms: u64,
+    ) -> impl Iterator<Item = &PendingCancellation> {
+        let selectors = [
+            RowSelector::Key(KeyDigest::of(row.key())),
+            RowSelector::Id(KeyDigest::of(row.id().as_bytes())),
+        ];
+        let named = selectors.into_iter().filter_map(|it| self.by_rows.get(&it)).flatten();
+        named.filter(move |it| committed_ms <= it.cancelled_ms).map(|it| &it.cancellation)
+    }
+}
+
+impl KeptCancellation {
+    /// Its size in the list of this outbox.
+    fn n_bytes(&self, outbox: &str) -> usize {
+        let PendingCancellation { topic, by, .. } = &self.cancellation;
+        let topic_bytes = topic.as_ref().map_or(0, |name| name.as_str().len());
+        let credential_bytes = by.as_ref().map_or(0, |name| name.as_str().len());
+        FIXED_BYTES + outbox.len() + topic_bytes + credential_bytes
+    }
+}
