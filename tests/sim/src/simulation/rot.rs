@@ -60,19 +60,19 @@ impl Simulation {
         if stores.len() < 3 || !stores.iter().all(is_whole) || self.has_damaged_disk() {
             return Vec::new();
         }
-        // A node that cannot fill a hole gives up the entries after it too. So two logs with holes and a damaged archive
-        // can leave no copy of an event.
-        let n_logs_max = if self.unrepaired_archive().is_some() { 1 } else { stores.len() };
+        // A node that cannot fill a hole, or has no checkpoint left, gives up intact entries too. So two such nodes and a
+        // damaged archive can leave no copy of an event.
+        let n_nodes_max = if self.unrepaired_archive().is_some() { 1 } else { stores.len() };
         let mut lost: Vec<(usize, RangeInclusive<u64>)> = Vec::new();
         let n_first = self.rng.below(stores.len() as u64) as usize;
-        for (turn, &at) in stores.iter().cycle().skip(n_first).take(stores.len()).enumerate() {
+        for (turn, &at) in stores.iter().cycle().skip(n_first).take(n_nodes_max).enumerate() {
             let Some(disk) = self.node(at).disk.clone() else { continue };
             if self.rng.percent(stopped_percent) {
                 self.power_failure(at);
                 let down_us = self.rng.below(down_us);
                 self.after(down_us, SimEvent::Start(at));
             }
-            let segments = if turn < n_logs_max { used_segments(&disk) } else { Vec::new() };
+            let segments = used_segments(&disk);
             for _ in 0..=self.rng.below(HARMS_MAX) {
                 let Some(harm) = self.choose_harm(&segments) else { continue };
                 let is_lost_elsewhere = |(other, range): &(usize, RangeInclusive<u64>)| {
@@ -98,9 +98,6 @@ impl Simulation {
     }
 
     fn choose_harm(&mut self, segments: &[UsedSegment]) -> Option<Harm> {
-        if segments.is_empty() {
-            return None;
-        }
         // Most starts read only the newest segments.
         let n_back = if self.rng.percent(50) { 0 } else { self.rng.below(segments.len() as u64) };
         let segment = segments.iter().rev().nth(n_back as usize)?;
