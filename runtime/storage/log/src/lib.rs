@@ -138,6 +138,8 @@ mod restore;
 
 mod survey;
 
+mod entry_spool;
+
 mod rewrite;
 
 pub mod thread;
@@ -182,6 +184,7 @@ pub use checkpoint::Checkpoint;
 pub use compaction::{Compactor, Horizons};
 pub use disk::{Disk, MemoryDisk, RealDisk};
 pub use entry::{Entry, HardState};
+pub use entry_spool::{EntrySpool, FetchedEntry};
 pub use erasure_filter::ErasureFilter;
 pub use error::{OpenError, ReadError, WriteError};
 pub use identity::{Identity, TailCut};

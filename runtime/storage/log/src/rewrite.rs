@@ -14,6 +14,7 @@ use tidings_types::offset::{EntryId, LogIndex, Position};
 
 use crate::disk::Disk;
 use crate::entry::{Entry, HardState};
+use crate::entry_spool::FetchedEntry;
 use crate::error::{OpenError, WriteError};
 use crate::fill_throttle::FillThrottle;
 use crate::identity::{Identity, IdentityFile, KnownEnd, TailCut};
@@ -26,14 +27,14 @@ use crate::segment_writer::{NewFrame, SegmentWriter};
 use crate::survey::Survey;
 
 /// The content of a repaired log.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct Rewrite {
     /// The last entry before the log. It must have an intact checkpoint, unless it is zero.
     pub base: EntryId,
     /// The last entry. If intact entries follow it, the log is cut, and the replica must make up for that.
     pub last: LogIndex,
     /// The entries of all gaps up to `last`.
-    pub fetched: BTreeMap<LogIndex, Entry>,
+    pub fetched: BTreeMap<LogIndex, FetchedEntry>,
 }
 
 /// Where the new segments begin.
@@ -136,7 +137,7 @@ impl Survey {
         let mut next = start.first_moved;
         while next <= rewrite.last {
             let entries = match rewrite.fetched.range(next..=rewrite.last).next() {
-                Some((&index, entry)) if index == next => vec![entry.clone()],
+                Some((&index, entry)) if index == next => vec![entry.read()?],
                 fetched => {
                     let end = fetched.map_or(rewrite.last.next(), |(&index, _)| index);
                     self.read_entries(next..end, WRITE_BYTES_MAX)?

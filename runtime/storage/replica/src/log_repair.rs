@@ -22,8 +22,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tidings_log::{
-    Checkpoint, DamagedPart, Disk, Entry, Gap, LogBase, LogOptions, OpenError, Rewrite, Survey,
-    TailLoss, checkpoint,
+    Checkpoint, DamagedPart, Disk, Entry, EntrySpool, FetchedEntry, Gap, LogBase, LogOptions,
+    OpenError, Rewrite, Survey, TailLoss, checkpoint,
 };
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::Checksum;
@@ -42,7 +42,8 @@ use crate::wire;
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// The runs of missing entries that the problem names.
 const NAMED_RUNS_MAX: usize = 8;
-/// The memory for fetched entries, beyond which a repair takes no more entries from running peers.
+/// The memory for fetched entries, beyond which a repair takes no more entries from running peers, and holds those of
+/// waiting peers in a file.
 const FETCHED_BYTES_MAX: usize = if cfg!(test) { 24 << 10 } else { 128 << 20 };
 
 pub(crate) struct LogRepair {
@@ -77,7 +78,8 @@ struct NextBase {
 struct Round {
     range: Range<LogIndex>,
     /// The newest version of each entry. A peer's entries replace those of earlier peers.
-    entries: BTreeMap<LogIndex, Entry>,
+    entries: BTreeMap<LogIndex, FetchedEntry>,
+    spool: EntrySpool,
     /// The peers that have shown all that they have, or are silent.
     asked: BTreeMap<NodeId, Option<PeerFacts>>,
     asking: Option<Asking>,
@@ -143,6 +145,12 @@ impl LogRepair {
 
     pub(crate) const fn survey(&self) -> &Survey {
         &self.survey
+    }
+
+    /// The memory of the entries of the gaps that are filled.
+    #[cfg(test)]
+    pub(crate) fn filled_bytes(&self) -> usize {
+        self.rewrite.fetched.values().map(FetchedEntry::memory_bytes).sum()
     }
 
     /// Whether the log can be written.
@@ -221,7 +229,7 @@ impl LogRepair {
         };
         self.search.want(None);
         let Some(mut round) = self.round.take() else { return Ok(()) };
-        if let Some(facts) = round.add(copy)
+        if let Some(facts) = round.add(copy)?
             && let Some(&gap) = self.gaps.front()
         {
             let is_of_one_log = facts.n_entries == round.range.end.since(round.range.start);
@@ -272,9 +280,12 @@ impl LogRepair {
         runs.map(|run| DamagedPart::Entries { first: *run.start(), last: *run.end() })
     }
 
-    fn own_entries(&self, range: Range<LogIndex>) -> Result<BTreeMap<LogIndex, Entry>, OpenError> {
+    fn own_entries(
+        &self,
+        range: Range<LogIndex>,
+    ) -> Result<BTreeMap<LogIndex, FetchedEntry>, OpenError> {
         let entries = self.survey.read_entries(range, usize::MAX)?;
-        Ok(entries.into_iter().map(|entry| (entry.index, entry)).collect())
+        Ok(entries.into_iter().map(|entry| (entry.index, entry.into())).collect())
     }
 
     /// Without a gap, the round asks for no entry, and only for the ends of the peers' logs.
@@ -282,8 +293,10 @@ impl LogRepair {
         let end = self.rewrite.last.next();
         let range = self.gaps.front().map_or(end..end, |gap| gap.first..gap.anchor.index.next());
         let entries = self.own_entries(range.clone())?;
-        let n_bytes = entries.values().chain(self.rewrite.fetched.values()).map(memory_of).sum();
-        Ok(Round { range, entries, asked: BTreeMap::new(), asking: None, n_bytes })
+        let held = entries.values().chain(self.rewrite.fetched.values());
+        let n_bytes = held.map(FetchedEntry::memory_bytes).sum();
+        let spool = self.survey.spool();
+        Ok(Round { range, entries, spool, asked: BTreeMap::new(), asking: None, n_bytes })
     }
 
     /// Decides about a gap that no peer could fill.
@@ -357,7 +370,7 @@ impl LogRepair {
     fn fill(
         &mut self,
         gap: Gap,
-        entries: &BTreeMap<LogIndex, Entry>,
+        entries: &BTreeMap<LogIndex, FetchedEntry>,
         is_of_one_log: bool,
     ) -> Result<bool, OpenError> {
         let before_anchor = entries.range(gap.first..gap.anchor.index);
@@ -365,10 +378,13 @@ impl LogRepair {
             return Ok(false);
         }
         let anchor = self.entry(gap.anchor.index)?;
-        let is_common = is_of_one_log && entries.get(&anchor.index) == Some(&anchor);
+        let peers_anchor = entries.get(&anchor.index).map(FetchedEntry::read).transpose()?;
+        let is_common = is_of_one_log && peers_anchor.as_ref() == Some(&anchor);
         let mut checksum = self.checksum_before(gap.first)?;
-        for entry in before_anchor.clone().map(|(_, entry)| entry).chain([&anchor]) {
-            let Some(entry) = of_log(entry).filter(|entry| is_chained(checksum, entry)) else {
+        for entry in
+            before_anchor.clone().map(|(_, entry)| entry.read()).chain([Ok(anchor.clone())])
+        {
+            let Some(entry) = of_log(&entry?).filter(|entry| is_chained(checksum, entry)) else {
                 return Ok(false);
             };
             checksum = checksum_after(checksum, &entry);
@@ -408,7 +424,7 @@ impl LogRepair {
     /// An entry outside of the gaps that are left.
     fn entry(&self, index: LogIndex) -> Result<Entry, OpenError> {
         if let Some(entry) = self.rewrite.fetched.get(&index) {
-            return Ok(entry.clone());
+            return entry.read();
         }
         let intact = self.survey.read_entries(index..index.next(), 0)?.pop();
         Ok(intact.expect("an entry outside of the gaps is intact"))
@@ -417,34 +433,41 @@ impl LogRepair {
 
 impl Round {
     /// Adds a copy of the peer that is being asked. Returns the facts about that peer if it was its last copy.
-    fn add(&mut self, copy: EntriesCopy) -> Option<PeerFacts> {
-        let Asking { peer, next, mut facts } = self.asking.take()?;
+    fn add(&mut self, copy: EntriesCopy) -> Result<Option<PeerFacts>, OpenError> {
+        let Some(Asking { peer, next, mut facts }) = self.asking.take() else { return Ok(None) };
         facts.coverage = facts.coverage.max(copy.coverage);
         facts.running_end = copy.running_end;
         facts.is_learner = copy.is_learner;
         if self.n_bytes >= FETCHED_BYTES_MAX && facts.running_end.is_some() {
             facts.coverage = facts.coverage.max(Coverage::Purged);
             self.asked.insert(peer, Some(facts));
-            return Some(facts);
+            return Ok(Some(facts));
         }
-        for entry in
-            copy.entries.into_iter().filter(|it| (next..self.range.end).contains(&it.index))
-        {
+        let wanted = next..self.range.end;
+        for entry in copy.entries.into_iter().filter(|it| wanted.contains(&it.index)) {
             facts.n_entries += 1;
-            self.n_bytes += memory_of(&entry);
-            self.n_bytes -= self.entries.insert(entry.index, entry).as_ref().map_or(0, memory_of);
+            self.hold(entry)?;
         }
         if copy.next > next && copy.next < self.range.end {
             self.asking = Some(Asking { peer, next: copy.next, facts });
-            return None;
+            return Ok(None);
         }
         self.asked.insert(peer, Some(facts));
-        Some(facts)
+        Ok(Some(facts))
     }
-}
 
-fn memory_of(entry: &Entry) -> usize {
-    size_of::<Entry>() + entry.data.len()
+    fn hold(&mut self, entry: Entry) -> Result<(), OpenError> {
+        let index = entry.index;
+        let known = self.entries.get(&index).map(FetchedEntry::read).transpose()?;
+        if known.as_ref() == Some(&entry) {
+            return Ok(());
+        }
+        let has_room = self.n_bytes < FETCHED_BYTES_MAX;
+        let held = if has_room { entry.into() } else { self.spool.put(&entry)? };
+        self.n_bytes += held.memory_bytes();
+        self.n_bytes -= self.entries.insert(index, held).map_or(0, |old| old.memory_bytes());
+        Ok(())
+    }
 }
 
 /// The entry for raft-rs; `None` if its kind is unknown.

@@ -418,6 +418,31 @@ fn gap_that_is_too_large_for_the_memory_is_cut_if_a_running_voter_covers_it() {
     assert_eq!(run(&disks, 2)[0].running().1, &entries[..4]);
 }
 
+/// The peer waits for a checkpoint, so no cut is safe. A later gap without a copy shows what the repair holds.
+#[test]
+fn gap_that_is_too_large_for_the_memory_is_filled_from_a_waiting_peer() {
+    for has_all in [true, false] {
+        let entries = chain([2; 200]);
+        let disks = [disk_with(0, &entries), disk_with(1, &entries)];
+        purge_to_entry_18(&disks[1], 1);
+        disks[1].lose(&checkpoint::own_path(LogIndex::new(18)));
+        let gap = (20..190).chain([195]);
+        let places: Vec<_> = gap.map(|index| place_of(&disks[0], index, 2)).collect();
+        places.iter().for_each(|place| flip(&disks[0], place));
+        if has_all {
+            assert_eq!(run(&disks, 2)[0].running().1, entries);
+            continue;
+        }
+        flip(&disks[1], &place_of(&disks[1], 195, 2));
+        let nodes = run(&disks, 2);
+        assert!(nodes[0].problem().contains("lost the entries 195 to 195"));
+        let Node::Waiting(StartRepair { job: Job::Log(repair), .. }) = &nodes[0] else {
+            panic!("it does not repair its log")
+        };
+        assert!(repair.filled_bytes() < 40 << 10, "the gap has more than 70 KiB");
+    }
+}
+
 /// The power fails at each change of the disk. The next start must find the damaged log or the repaired log.
 #[test]
 fn repair_survives_a_crash_at_every_step() {
