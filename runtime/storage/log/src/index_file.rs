@@ -28,7 +28,7 @@ use tidings_types::offset::{EntryId, LogIndex, Offset, Position, Term};
 
 use crate::disk::{Disk, File};
 use crate::error::is_shortage;
-use crate::identity::FORMAT;
+use crate::identity::{FORMAT, Identity};
 use crate::section_index::{SECTION_BYTES, SectionIndex, SectionLocation};
 use crate::segment::{self, Segment};
 use crate::segment_entries::{ClosedSegment, SegmentEntries};
@@ -36,6 +36,7 @@ use crate::small_file;
 
 const MAGIC: u32 = 0x5844_4954; // "TIDX"
 const HEADER_BYTES: usize = 88;
+const SALT_AT: u64 = 12;
 const RUN_BYTES: usize = 16;
 const TOPIC_BYTES: usize = 36;
 /// Size of the first read; part a is rarely larger.
@@ -213,6 +214,25 @@ pub(crate) fn read_head(disk: &dyn Disk, segment: &Segment) -> io::Result<Option
     let is_whole =
         |head: &IndexHead| head.a_bytes + head.b_bytes() == file_bytes && head.is_sound();
     Ok(head.filter(is_whole))
+}
+
+/// Reads all sections of a segment that may be lost; `None` if the file does not exist or is damaged. Nothing ties the
+/// file to this log then, so the caller must verify each section.
+pub(crate) fn read_sections(
+    disk: &dyn Disk,
+    owner: Identity,
+    number: u64,
+) -> io::Result<Option<SectionIndex>> {
+    let Identity { cluster, node, .. } = owner;
+    let first = Position::ZERO;
+    let anywhere =
+        Segment { number, first, size: u64::MAX / 2, salt: 0, created_ms: 0, cluster, node };
+    let Some(file) = open(disk, &anywhere)? else { return Ok(None) };
+    let mut salt = [0; 4];
+    file.read_at(&mut salt, SALT_AT)?;
+    let segment = Segment { salt: u32::from_le_bytes(salt), ..anywhere };
+    let Some(head) = read_head(disk, &segment)? else { return Ok(None) };
+    Ok(head.read_rest(disk, number)?.map(|(sections, _)| sections))
 }
 
 fn a_bytes(bytes: &[u8]) -> Option<usize> {

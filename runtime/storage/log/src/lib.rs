@@ -142,6 +142,8 @@ mod entry_spool;
 
 mod rewrite;
 
+mod skipped_events;
+
 pub mod thread;
 
 pub mod check;
@@ -199,6 +201,7 @@ pub use replay::Replay;
 pub use restore::Restore;
 pub use rewrite::Rewrite;
 pub use scrub::Scrubber;
+pub use skipped_events::SkippedEvents;
 pub use survey::{Gap, LogBase, Survey};
 pub use suspects::Suspect;
 pub use thread::{WriterHandle, WriterThread};

@@ -52,6 +52,20 @@ pub(crate) fn read_blocks(
     Ok(blocks)
 }
 
+/// The block at a location in the data of an entry; `None` if the entry has other bytes there.
+pub(crate) fn block_in_entry(
+    data: &Bytes,
+    topic: TopicId,
+    location: &SectionLocation,
+) -> Option<Block> {
+    let start = location.at as usize;
+    let bytes = data.slice_ref(data.get(start..start + location.stored.n_bytes as usize)?);
+    let mut blocks = Vec::new();
+    let section = Section { in_file: 0..0, location, runs: std::slice::from_ref(location) };
+    section.add_blocks(topic, bytes, &mut blocks).ok()?;
+    blocks.pop()
+}
+
 /// Reads a range of a segment's file. The result is shorter if the file ends within the range.
 fn read(segment: &Segment, file: &dyn File, range: Range<u64>) -> Result<Bytes, ReadError> {
     let mut bytes = vec![0; range.end.min(segment.size).saturating_sub(range.start) as usize];

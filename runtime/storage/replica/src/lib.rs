@@ -109,6 +109,8 @@ mod apply;
 
 mod open;
 
+mod skipped_entries;
+
 mod log_repair;
 
 mod start_repair;

@@ -35,6 +35,7 @@ use crate::history::{checksum_after, has_checksum, is_chained};
 use crate::interface::Output;
 use crate::repair::CopySearch;
 use crate::repair_wire::{Answer, RepairReply, Wanted};
+use crate::skipped_entries::SkippedEntries;
 use crate::storage::{self, ConsensusState};
 use crate::wire;
 
@@ -52,8 +53,10 @@ pub(crate) struct LogRepair {
     /// The gaps that are not filled yet. The first one is being worked on.
     gaps: VecDeque<Gap>,
     rewrite: Rewrite,
-    /// Whether a running peer must confirm that it has the entries that the base skips.
+    /// Whether a running peer must confirm that it has the entries that the base skips. If none does in a round, this
+    /// node archives their events itself.
     awaits_cover: bool,
+    skipped: SkippedEntries,
     search: CopySearch,
     /// The peer that has filled the last gap. It is asked first.
     helper: Option<NodeId>,
@@ -119,7 +122,9 @@ impl LogRepair {
         let last = survey.last(base.id()).index;
         let mut repair = Self {
             rewrite: Rewrite { base: base.id(), last, fetched: BTreeMap::new() },
-            awaits_cover: base.skips_entries,
+            // A hole may hide a purge up to the base, but the checkpoint of an earlier purge may just as well be lost.
+            awaits_cover: base.skips_entries || !is_alone && base.id().index > survey.purged(),
+            skipped: SkippedEntries::new(seed.wrapping_add(1 << 63)),
             gaps: VecDeque::new(),
             survey,
             base,
@@ -186,6 +191,10 @@ impl LogRepair {
         if let Some(NextBase { fetch, peers }) = &mut self.next_base {
             fetch.poll(now, peers, out);
         }
+        if self.awaits_cover && self.silent.is_some() {
+            self.skipped.poll(&self.survey, &self.base, now, peers, out)?;
+            self.awaits_cover = !self.skipped.are_archived();
+        }
         while !self.is_ready() && now >= self.paused_until {
             let mut round = match self.round.take() {
                 Some(round) => round,
@@ -224,6 +233,7 @@ impl LogRepair {
                 self.start_after(fetched);
             }
         }
+        self.skipped.replied(now, from, reply)?;
         let Some(Answer::Entries(copy)) = self.search.replied(now, from, reply) else {
             return Ok(());
         };
@@ -247,7 +257,12 @@ impl LogRepair {
 
     /// What the repair waits for, and what an operator can do.
     pub(crate) fn problem(&self) -> String {
-        let Some(gap) = self.gaps.front() else {
+        let skipped = self.skipped.missing().filter(|_| self.awaits_cover);
+        let skipped = skipped.map(|it| Gap {
+            first: it.start,
+            anchor: EntryId { index: it.end, ..self.rewrite.base },
+        });
+        let Some(gap) = self.gaps.front().copied().or(skipped) else {
             return "the log and the checkpoint at its start are damaged; this node waits for a \
                     running node that has their entries. Start the other nodes"
                 .to_owned();
@@ -302,11 +317,14 @@ impl LogRepair {
     /// Decides about a gap that no peer could fill.
     fn end_round(&mut self, round: &Round, now: Duration) {
         let own = self.survey.last(self.rewrite.base);
-        let covers = |facts: &PeerFacts| {
-            let is_up_to_date = |end: EntryId| (end.term, end.index) >= (own.term, own.index);
+        let reaches = |facts: &PeerFacts, last: EntryId| {
+            let is_up_to_date = |end: EntryId| (end.term, end.index) >= (last.term, last.index);
             facts.coverage != Coverage::Damaged && facts.running_end.is_some_and(is_up_to_date)
         };
-        self.awaits_cover &= !round.asked.values().flatten().any(covers);
+        let covers = |facts: &PeerFacts| reaches(facts, own);
+        // The base is committed, so a log that reaches it has all the entries that it skips.
+        let base = self.rewrite.base;
+        self.awaits_cover &= !round.asked.values().flatten().any(|facts| reaches(facts, base));
         // A learner never leads, so entries that only it has kept would be lost.
         let voters = || round.asked.values().flatten().filter(|facts| !facts.is_learner);
         let is_covered = voters().any(covers);

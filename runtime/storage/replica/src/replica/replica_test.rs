@@ -160,8 +160,8 @@ struct World {
     cuts: BTreeSet<(u32, u32)>,
     /// Whether all messages are lost, except for those of repairs.
     drops_raft_messages: bool,
-    /// The messages of repairs that were sent to a node whose replica does not run, with their senders.
-    for_start_repair: Vec<(u32, Bytes)>,
+    /// The messages of repairs that were sent to a node whose replica does not run, with that node and their senders.
+    for_start_repair: Vec<(usize, u32, Bytes)>,
     /// Processes that are suspended. Their messages wait.
     paused: BTreeSet<usize>,
     /// Parts of snapshots that were sent: sender, receiver and message.
@@ -498,7 +498,7 @@ impl World {
             return;
         }
         if self.nodes[to].running.is_none() && is_repair_message(&bytes) {
-            return self.for_start_repair.push((from, bytes));
+            return self.for_start_repair.push((to, from, bytes));
         }
         let mut bytes = bytes;
         if snapshot_wire::is_snapshot_message(&bytes) {

@@ -146,8 +146,8 @@ pub(super) fn start_with_repairs(world: &mut World, idx: usize) {
         while repair.repaired().is_none() {
             assert!(world.now_us < deadline_us, "{}", repair.problem());
             let replies = std::mem::take(&mut world.for_start_repair).into_iter();
-            let replies =
-                replies.map(|(from, bytes)| StartInput::Message { from: NodeId::new(from), bytes });
+            let replies = replies
+                .map(|(_, from, bytes)| StartInput::Message { from: NodeId::new(from), bytes });
             let mut out = Vec::new();
             for input in [StartInput::Tick { peers: peers.clone() }].into_iter().chain(replies) {
                 repair.step(world.now().mono, input, &mut out).unwrap();
