@@ -8,11 +8,14 @@
 //! A commit waits for the disks of a majority. So a disk is an outlier only if it is much slower than each disk of some
 //! majority. Then the cluster is faster without it. Equally slow disks have no outlier, and neither has a lone node.
 //!
-//! The verdicts count ticks instead of time, so that a process which was suspended does not blame its disk.
+//! Flushes of the store can be slow although syncs are not, as on a disk with few operations per second. No commit waits
+//! for a flush, so that is only reported.
+//!
+//! The verdicts on syncs count ticks instead of time, so that a process which was suspended does not blame its disk.
 
 use std::time::Duration;
 
-use tidings_types::limits::{TICK, WRITE_BYTES_MAX};
+use tidings_types::limits::{CHECKPOINT_INTERVAL, TICK, WRITE_BYTES_MAX};
 
 use crate::options::TimeoutProfile;
 
@@ -30,6 +33,12 @@ const SLOW_AFTER: Duration = Duration::from_secs(5);
 const RECOVERED_AFTER: Duration = Duration::from_secs(10);
 /// The pause between the writes with which an idle replica finds out whether its disk is still slow.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The time above which a flush is slow, besides the time for its size. Times the timeout factor.
+const SLOW_FLUSH: Duration = Duration::from_secs(2);
+/// The same for a flush that has not ended yet, and counts by itself.
+const HANGING_FLUSH: Duration = Duration::from_secs(30);
+/// For how long a slow flush counts if no other flush follows. A store with few writes flushes only for checkpoints.
+const SLOW_FLUSH_COUNTS_FOR: Duration = CHECKPOINT_INTERVAL.saturating_mul(2);
 
 /// How fast the disk of a replica is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -195,6 +204,66 @@ impl SyncTimes {
     }
 }
 
+/// The times of a replica's flushes. It takes two slow flushes in a row, because a single one may have deleted a large
+/// table or compacted the file.
+#[derive(Debug)]
+pub(crate) struct FlushTimes {
+    timeouts: TimeoutProfile,
+    running: Option<RunningFlush>,
+    /// The slow flushes since the last fast one.
+    n_slow: u64,
+    last: Duration,
+    last_ended_at: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RunningFlush {
+    since: Duration,
+    /// The time that a healthy disk may need for its size.
+    transfer: Duration,
+}
+
+impl FlushTimes {
+    pub(crate) const fn new(timeouts: TimeoutProfile) -> Self {
+        Self {
+            timeouts,
+            running: None,
+            n_slow: 0,
+            last: Duration::ZERO,
+            last_ended_at: Duration::ZERO,
+        }
+    }
+
+    /// Records the start of a flush that writes at most `n_bytes`.
+    pub(crate) fn started(&mut self, n_bytes: u64, now: Duration) {
+        let transfer = TIME_PER_MIB * u32::try_from(n_bytes >> 20).unwrap_or(u32::MAX);
+        self.running = Some(RunningFlush { since: now, transfer });
+    }
+
+    pub(crate) fn flushed(&mut self, now: Duration) {
+        let Some(RunningFlush { since, transfer }) = self.running.take() else { return };
+        self.last = now.saturating_sub(since);
+        self.last_ended_at = now;
+        let is_slow = self.last > transfer + SLOW_FLUSH * self.timeouts.factor();
+        self.n_slow = if is_slow { self.n_slow + 1 } else { 0 };
+    }
+
+    /// A flush that has failed says nothing about the speed.
+    pub(crate) const fn failed(&mut self) {
+        self.running = None;
+    }
+
+    /// The time that a flush takes, if flushes are slow.
+    pub(crate) fn slow(&self, now: Duration) -> Option<Duration> {
+        let hanging = self.running.and_then(|RunningFlush { since, transfer }| {
+            let age = now.saturating_sub(since);
+            (age > transfer + HANGING_FLUSH * self.timeouts.factor()).then_some(age)
+        });
+        let is_slow = self.n_slow >= 2 && now < self.last_ended_at + SLOW_FLUSH_COUNTS_FOR;
+        hanging.or(is_slow.then_some(self.last))
+    }
+}
+
 /// The part of a write's duration that its size does not explain.
 fn without_transfer(duration: Duration, n_bytes: usize) -> Duration {
     let n_kib = (n_bytes.min(WRITE_BYTES_MAX) >> 10) as u32;
@@ -326,6 +395,23 @@ mod tests {
             assert!(subject.write(4_000, 2, 100).is_outlier());
         }
         assert_eq!(subject.write(1_500, 2, 100), DiskSpeed::Normal);
+    }
+
+    #[test]
+    fn flushes_are_slow_if_two_in_a_row_take_too_long_for_their_size() {
+        let mut times = FlushTimes::new(TimeoutProfile::Normal);
+        let mut now = Duration::ZERO;
+        let mut flush = |flush_ms, n_bytes| {
+            times.started(n_bytes, now);
+            now += ms(flush_ms);
+            times.flushed(now);
+            times.slow(now)
+        };
+        assert_eq!([flush(9_000, 1 << 30), flush(9_000, 1 << 30)], [None, None]);
+        assert_eq!([flush(9_000, 100), flush(3_000, 100)], [None, Some(ms(3_000))]);
+        assert_eq!([flush(20, 100), flush(3_000, 100)], [None, None]);
+        assert_eq!(flush(4_000, 100), Some(ms(4_000)));
+        assert_eq!(times.slow(now + SLOW_FLUSH_COUNTS_FOR), None);
     }
 
     #[test]

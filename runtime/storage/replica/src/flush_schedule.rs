@@ -14,7 +14,9 @@ use tidings_store::Store;
 use tidings_types::limits::DISK_LOW_BYTES;
 use tidings_types::offset::LogIndex;
 
+use crate::disk_speed::FlushTimes;
 use crate::interface::{DiskTask, Output};
+use crate::options::TimeoutProfile;
 use crate::ready::Consensus;
 
 /// The pause after a flush that has failed, and between the flushes of a small buffer on a disk that is low.
@@ -29,6 +31,7 @@ pub(crate) struct FlushSchedule {
     flush_bytes: usize,
     phase: Phase,
     frozen_at: Duration,
+    times: FlushTimes,
     /// A checkpoint that is written as soon as the store has flushed this entry.
     checkpoint: Option<(LogIndex, DiskTask)>,
 }
@@ -48,8 +51,9 @@ enum Phase {
 }
 
 impl FlushSchedule {
-    pub(crate) const fn new(flush_bytes: usize) -> Self {
-        Self { flush_bytes, phase: Phase::Idle, frozen_at: Duration::ZERO, checkpoint: None }
+    pub(crate) const fn new(flush_bytes: usize, timeouts: TimeoutProfile) -> Self {
+        let times = FlushTimes::new(timeouts);
+        Self { flush_bytes, phase: Phase::Idle, frozen_at: Duration::ZERO, times, checkpoint: None }
     }
 
     /// Starts the task that writes a checkpoint, as soon as the store has flushed the entry `last_write`.
@@ -103,6 +107,7 @@ impl FlushSchedule {
         }
         if self.phase == Phase::Due {
             self.phase = Phase::Running;
+            self.times.started(consensus.store().flush_bytes_max(), now);
             out.push(Output::Run(DiskTask::FlushStore));
         }
     }
@@ -119,13 +124,19 @@ impl FlushSchedule {
         matches!(self.phase, Phase::Failed { .. })
     }
 
-    pub(crate) const fn flushed(&mut self) {
+    pub(crate) const fn times(&self) -> &FlushTimes {
+        &self.times
+    }
+
+    pub(crate) fn flushed(&mut self, now: Duration) {
+        self.times.flushed(now);
         self.phase = Phase::Idle;
     }
 
     /// Records that the flush has failed, and returns the index of the checkpoint that has waited for it. That
     /// checkpoint is given up, because no purge could free disk space while it waits.
     pub(crate) fn failed(&mut self, now: Duration) -> Option<LogIndex> {
+        self.times.failed();
         self.phase = Phase::Failed { retry_at: now + RETRY_AFTER };
         match self.checkpoint.take()? {
             (_, DiskTask::WriteCheckpoint { index, .. }) => Some(index),

@@ -158,7 +158,7 @@ impl Replica {
             share_limits: options.share_limits,
             checkpoints,
             checkpoint_repair: CheckpointRepair::default(),
-            flushes: FlushSchedule::new(options.flush_bytes),
+            flushes: FlushSchedule::new(options.flush_bytes, options.timeouts),
             row_repair: RowRepair::new(options.seed ^ ROW_REPAIR_IDS),
             archive: ArchiveSchedule::default(),
             archive_repair: ArchiveRepair::new(reader.clone(), options.seed),
@@ -227,7 +227,7 @@ impl Replica {
                 self.consensus.log_mut().checkpointed(index);
             }
             Input::CheckpointFailed { index } => self.checkpoints.failed(index, now.mono),
-            Input::StoreFlushed { is_ok: true } => self.flushes.flushed(),
+            Input::StoreFlushed { is_ok: true } => self.flushes.flushed(now.mono),
             Input::StoreFlushed { is_ok: false } => {
                 if let Some(index) = self.flushes.failed(now.mono) {
                     self.checkpoints.failed(index, now.mono);
@@ -346,6 +346,11 @@ impl Replica {
     /// Whether the disk is slow, as of the last tick.
     pub const fn disk_speed(&self) -> DiskSpeed {
         self.consensus.syncs().speed()
+    }
+
+    /// The time that a flush of the store takes, if its flushes are slow as of the last tick.
+    pub fn slow_flush(&self) -> Option<Duration> {
+        self.flushes.times().slow(self.ticked_at?)
     }
 
     /// The duration of the last sync of the log, or the age of the running sync if that is longer, as of the last tick.

@@ -134,6 +134,11 @@ impl Store {
         layers.buffer.batch.n_bytes() + layers.frozen.as_ref().map_or(0, |it| it.batch.n_bytes())
     }
 
+    /// The bytes of the file that the flush of the frozen buffer can write at most.
+    pub fn flush_bytes_max(&self) -> u64 {
+        self.layers().frozen.as_ref().map_or(0, |it| it.batch.disk_bytes_max())
+    }
+
     /// Whether the next flush compacts the file. That stops all reads for a while, so it is done only if it adds at
     /// least half to the spare space of the disk. Otherwise new rows reuse the space of deleted rows.
     pub fn needs_compaction(&self) -> bool {

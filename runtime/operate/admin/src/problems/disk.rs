@@ -4,6 +4,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tidings_api::{ProblemInfo, ProblemKind};
 use tidings_config::quantity::show_rounded_size;
@@ -145,6 +146,19 @@ pub(crate) fn disk_slow(node: &str, speed: DiskSpeed) -> Option<ProblemInfo> {
         command: "tidings node ls".to_owned(),
         ..problem(severity, ProblemKind::DiskSlow, format!("The disk of {node} is slow"))
     })
+}
+
+/// The problem of a node whose store takes this long for a flush.
+pub(crate) fn flushes_slow(node: &str, flush_time: Duration) -> ProblemInfo {
+    ProblemInfo {
+        detail: format!(
+            "A flush of its state, timers and dead letters takes {} s. Services that write much of them wait for that, \
+             or this node falls behind. Check the disk, its limit of operations per second, and other programs that use it.",
+            flush_time.as_secs()
+        ),
+        command: "tidings node ls".to_owned(),
+        ..problem(2, ProblemKind::DiskSlow, format!("The disk of {node} is slow"))
+    }
 }
 
 /// One problem for each share that is used up, with its largest holder. The problem of a full disk replaces them.

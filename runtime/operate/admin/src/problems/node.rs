@@ -4,6 +4,7 @@
 //! problem has a metric and log lines.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::SignedDuration;
 use tidings_actors::time::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
@@ -22,7 +23,7 @@ use tidings_types::offset::LogIndex;
 
 use crate::problems::credentials::refused_service;
 use crate::problems::damage::{damage_problems, repaired_topics};
-use crate::problems::disk::{Holding, disk_full, disk_slow};
+use crate::problems::disk::{Holding, disk_full, disk_slow, flushes_slow};
 use crate::problems::schemas::schema_problems;
 use crate::problems::service::Trouble;
 use crate::problems::shares::share_exceeded;
@@ -42,6 +43,8 @@ pub(crate) struct ReplicaFindings {
     /// The holders that use the most disk space; empty unless the disk is full.
     largest: Vec<Holding>,
     disk_speed: DiskSpeed,
+    /// See [`Replica::slow_flush`].
+    slow_flush: Option<Duration>,
     /// The names of the topics in the record of repairs.
     repaired_topics: BTreeMap<TopicId, String>,
 }
@@ -55,6 +58,7 @@ impl ReplicaFindings {
             awaited: replica.awaited(),
             largest,
             disk_speed: replica.disk_speed(),
+            slow_flush: replica.slow_flush(),
             repaired_topics: repaired_topics(replica),
             forks: replica.forks().filter(is_current).collect(),
         }
@@ -71,7 +75,8 @@ pub(crate) fn node_problems(
     let name = &node.identity.node.to_string();
     let mut problems = Vec::new();
     problems.extend(disk_full(name, &node.log, &findings.largest));
-    problems.extend(disk_slow(name, findings.disk_speed));
+    let slow_flushes = || findings.slow_flush.map(|flush_time| flushes_slow(name, flush_time));
+    problems.extend(disk_slow(name, findings.disk_speed).or_else(slow_flushes));
     problems.extend(clocks_differ(name, node.clock));
     problems.extend(shortages(name, node));
     problems.extend(node.services.iter().filter_map(|(group, it)| {

@@ -1,6 +1,7 @@
 //! Leaders whose disks hang or are slow.
 
 use super::history_test::idle_world;
+use super::store_test::{schedule, world_with_topic};
 use super::*;
 
 /// Keeps the running sync of a node from ending. Returns the event that would end it.
@@ -58,4 +59,31 @@ fn leader_whose_disk_hangs_hands_over_to_slow_followers() {
     hang(&mut world, leader);
     world.run_for(40_000 * MS);
     assert_replaced(&world, leader);
+}
+
+#[test]
+fn flush_that_hangs_is_reported_although_the_log_is_fast() {
+    let (mut world, leader) = world_with_topic(3, &[1, 2, 3]);
+    let slow = (leader + 1) % 3;
+    schedule(&mut world, 100..102);
+    world.step(leader, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
+    let is_flushing = |world: &World| {
+        let tasks = &world.nodes[slow].running.as_ref().unwrap().tasks;
+        tasks.iter().any(|task| matches!(task, DiskTask::FlushStore))
+    };
+    let deadline_us = world.now_us + 1_000 * MS;
+    while !is_flushing(&world) {
+        assert!(world.now_us < deadline_us, "no flush has started");
+        world.run_for(MS / 100);
+    }
+    let run = SimEvent::RunTask(slow, world.nodes[slow].start);
+    world.queue.retain(|Reverse((_, _, event))| *event != run);
+    world.run_for(32_000 * MS);
+    assert!(world.replica(slow).slow_flush() > Some(Duration::from_secs(30)));
+    assert_eq!(world.replica(slow).disk_speed(), crate::DiskSpeed::Normal);
+    assert_eq!(world.replica(leader).slow_flush(), None);
+
+    world.after(0, run);
+    world.run_for(100 * MS);
+    assert_eq!(world.replica(slow).slow_flush(), None);
 }
