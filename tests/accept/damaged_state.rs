@@ -54,11 +54,12 @@ fn assert_healed(cluster: &Cluster, scheduled: &[Value]) {
         assert_eq!(read("tail t --from start --no-follow").len(), N_EVENTS, "{node}");
     }
     cluster.run("backup saved");
-    becomes(PATIENCE, vec![json!("repaired"); NODES.len()], || {
-        let problems = cluster.status()["problems"].take();
-        let kinds = problems.as_array().into_iter().flatten().map(|it| it["kind"].clone());
-        kinds.collect::<Vec<_>>()
-    });
+    becomes(PATIENCE, vec![json!("repaired"); NODES.len()], || problem_kinds(cluster));
+}
+
+fn problem_kinds(cluster: &Cluster) -> Vec<Value> {
+    let problems = cluster.status()["problems"].take();
+    problems.as_array().into_iter().flatten().map(|it| it["kind"].clone()).collect()
 }
 
 #[test]
@@ -70,6 +71,22 @@ fn two_damaged_stores_and_a_lost_one_heal_each_other() {
     fs::remove_file(cluster.file("n3", STORE)).unwrap();
     cluster.run("up");
     assert_healed(&cluster, &scheduled);
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn rows_without_a_good_copy_block_no_others_once_their_topic_is_removed() {
+    let (cluster, _) = stopped_cluster();
+    NODES.iter().for_each(|node| flip_bit(&cluster, node, STORE, &marker(N_EVENTS / 2)));
+    cluster.run("up");
+    let kept = json!({"id": "kept", "type": "a.v1", "data": 1, "deliver_at": "24h"});
+    eventually(PATIENCE, || cluster.publish_all("u", [&kept]));
+    cluster.wait_for_text(LIST, "damaged");
+    cluster.wait_for_text("status", "of the scheduled events of t");
+    eventually(PATIENCE, || cluster.try_run("topic rm t"));
+    becomes(PATIENCE, vec![json!("repaired"); NODES.len()], || problem_kinds(&cluster));
+    assert_eq!(eventually(PATIENCE, || cluster.try_list(LIST)).len(), 1);
+    cluster.run("backup saved");
 }
 
 #[test]

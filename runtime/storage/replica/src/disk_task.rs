@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use tidings_log::{Checkpoint, Compactor, Disk, Horizons, Reader, checkpoint};
-use tidings_store::{ExportedPage, RepairStep, Store, StoreError};
+use tidings_store::{RepairStep, Store, StoreError};
 
 use crate::interface::{DiskTask, Input};
 use crate::reapply::EarlierState;
@@ -107,7 +107,10 @@ impl DiskTask {
             Self::AnswerRepair { to, request } => {
                 (Input::RepairAnswered { to, reply: request.answer(reader, store) }, None)
             }
-            Self::RepairStore { page } => repair_store(page, store),
+            Self::RepairStore { used: Some(used), .. } => {
+                store_repaired(store.repair_without_copy(&used))
+            }
+            Self::RepairStore { page, used: None } => store_repaired(store.repair(page)),
             Self::Wipe(task) => wipe(task, reader, store),
             Self::ImportRows { needed, page } => match store.import(needed, page.as_ref()) {
                 Ok(next) => (Input::RowsImported { needed, next }, Some(Written::Store(Ok(())))),
@@ -129,8 +132,8 @@ fn compact(
     (Input::Compacted { compactor, has_worked }, written)
 }
 
-fn repair_store(page: Option<ExportedPage>, store: &Store) -> (Input, Option<Written>) {
-    match store.repair(page) {
+fn store_repaired(stepped: Result<RepairStep, StoreError>) -> (Input, Option<Written>) {
+    match stepped {
         // Only the last step says that the store can be written again.
         Ok(step) => {
             let written = (step == RepairStep::Replaced).then_some(Written::Store(Ok(())));

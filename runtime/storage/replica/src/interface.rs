@@ -12,7 +12,7 @@ use tidings_log::{
     Persisted, Suspect, WriteJob,
 };
 use tidings_state_machine::StateMachine;
-use tidings_store::{ExportedPage, RepairStep};
+use tidings_store::{ExportedPage, RepairStep, UsedTables};
 use tidings_types::effect::{CommandReply, Effect, GroupSnapshot, Refused};
 use tidings_types::id::{NodeId, Token, TopicId};
 use tidings_types::layout::entry::SectionKind;
@@ -240,8 +240,9 @@ pub enum DiskTask {
     /// Add rows of a snapshot with [`tidings_store::Store::import`]. Reply with [`Input::RowsImported`] or
     /// [`Input::ImportFailed`]. One at a time.
     ImportRows { needed: LogIndex, page: Option<ExportedPage> },
-    /// Call [`tidings_store::Store::repair`]. Reply with [`Input::StoreRepairStepped`]. One at a time.
-    RepairStore { page: Option<ExportedPage> },
+    /// Call [`tidings_store::Store::repair`], or with `used`, [`tidings_store::Store::repair_without_copy`]. Reply with
+    /// [`Input::StoreRepairStepped`]. One at a time.
+    RepairStore { page: Option<ExportedPage>, used: Option<UsedTables> },
     /// Take a step of a wipe. Reply with [`Input::WipeTaskDone`] or [`Input::WipeTaskFailed`]. One at a time.
     Wipe(WipeTask),
     /// Call [`tidings_log::Archive::salvage`]. Reply with [`Input::EventsSalvaged`] or [`Input::ArchiveRepairFailed`].

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tidings_log::page_file::STORE_PATH;
 use tidings_log::{DamagedPart, RepairProgress, RepairRecord};
 use tidings_state_machine::StateMachine;
-use tidings_store::{ExportedPage, MissingRows, RepairStep, TableKey};
+use tidings_store::{ExportedPage, MissingRows, RepairStep, TableKey, UsedTables};
 use tidings_types::id::NodeId;
 use tidings_types::seam::StepTime;
 use tidings_types::store::Table;
@@ -70,13 +70,18 @@ impl RowRepair {
         &mut self,
         now: Duration,
         peers: &[NodeId],
+        state: &StateMachine,
         record: &RepairRecord,
         out: &mut Vec<Output>,
     ) {
         let Phase::Waiting { until } = self.phase else { return };
         if self.page.is_some() || now >= until {
             self.phase = Phase::Running;
-            return out.push(Output::Run(DiskTask::RepairStore { page: self.page.take() }));
+            let page = self.page.take();
+            let has_no_copy =
+                page.is_none() && self.search.failure().is_some_and(|silent| silent.is_empty());
+            let used = if has_no_copy { used_tables(state) } else { None };
+            return out.push(Output::Run(DiskTask::RepairStore { page, used }));
         }
         self.search.poll(now, peers, out);
         if let Some((rows, silent)) = self.missing.as_ref().zip(self.search.failure()) {
@@ -133,6 +138,28 @@ impl RowRepair {
         self.phase = Phase::Idle;
         self.page = None;
     }
+}
+
+/// The tables that have rows according to the totals of the state. `None` during a move, whose rows come before their
+/// totals.
+fn used_tables(state: &StateMachine) -> Option<UsedTables> {
+    state.check_no_move().ok()?;
+    let mut tables = Vec::new();
+    for group in state.groups() {
+        let totals = group.state.unwrap_or_default();
+        let counts = [
+            (Table::State(group.id), totals.n_keys),
+            (Table::Timers(group.id), totals.n_timers),
+            (Table::Entries(group.id), totals.n_entries),
+            (Table::DeadLetters(group.id), group.n_dead as u64),
+            (Table::Asks(group.id), state.n_kept_asks(group.id)),
+        ];
+        tables.extend(counts.into_iter().filter(|&(_, n_rows)| n_rows > 0).map(|(table, _)| table));
+    }
+    for &topic in state.scheduled().keys() {
+        tables.extend([Table::Scheduled(topic), Table::ScheduledIds(topic)]);
+    }
+    Some(UsedTables { applied: state.applied(), tables })
 }
 
 /// Names rows for an operator, such as `the rows after key "ann" of the state of carts and before key "bob" of …`.

@@ -57,7 +57,7 @@ pub use error::StoreError;
 pub use exported_page::ExportedPage;
 pub use key::TableKey;
 pub use reads::{Read, WithRow};
-pub use repair::{MissingRows, RepairStep};
+pub use repair::{MissingRows, RepairStep, UsedTables};
 pub use store::Store;
 pub use view::Page;
 pub use write_batch::WriteBatch;

@@ -11,10 +11,12 @@
 //! A page of a peer must have all writes that this store has flushed. The buffers have all later writes, and repeat
 //! them over the page. So a page can neither lack a write nor bring a deleted row back. It may be ahead of this replica
 //! by any distance: reads then wait for its last write, as after a snapshot.
+//!
+//! Rows that were deleted since the last flush need no copy. So if no peer has them, deleting them ends the repair.
 
 use bytes::Bytes;
 use tidings_types::offset::{EntryId, LogIndex};
-use tidings_types::store::KeyRange;
+use tidings_types::store::{KeyRange, Table};
 
 use crate::direction::Direction;
 use crate::error::StoreError;
@@ -47,11 +49,20 @@ pub struct MissingRows {
     pub before: Option<TableKey>,
 }
 
+/// The tables that have rows after an applied entry. All other tables are empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UsedTables {
+    pub applied: LogIndex,
+    pub tables: Vec<Table>,
+}
+
 impl MissingRows {
-    /// The last row before the missing rows; `None` if they start with the first table.
+    /// The last row before the missing rows, or the key at which deleted rows end; `None` if the missing rows start with
+    /// the first table.
     pub fn after(&self) -> Option<TableKey> {
         // A page starts at the successor of the last key, which has one more byte.
-        TableKey::parse(&self.start.slice(..self.start.len().saturating_sub(1)))
+        let is_successor = self.start.len() > key::PREFIX_BYTES && self.start.ends_with(&[0]);
+        TableKey::parse(&self.start.slice(..self.start.len() - usize::from(is_successor)))
     }
 }
 
@@ -74,6 +85,22 @@ impl Store {
     /// # Errors
     /// If the disk has no room for a copy, or the copy cannot be written. The next step starts again then.
     pub fn repair(&self, page: Option<ExportedPage>) -> Result<RepairStep, StoreError> {
+        self.repair_step(page, None)
+    }
+
+    /// As [`Store::repair`], for rows that no peer has. It passes over unreadable rows if they are deleted by now.
+    ///
+    /// # Errors
+    /// As [`Store::repair`].
+    pub fn repair_without_copy(&self, used: &UsedTables) -> Result<RepairStep, StoreError> {
+        self.repair_step(None, Some(used))
+    }
+
+    fn repair_step(
+        &self,
+        page: Option<ExportedPage>,
+        used: Option<&UsedTables>,
+    ) -> Result<RepairStep, StoreError> {
         let mut files = self.files();
         // Only the log knows of a bad sector, and of damage that an earlier process has found.
         let known = self.layers().damage.clone();
@@ -99,7 +126,7 @@ impl Store {
             }),
             (None, None) => None,
         };
-        let Some(part) = part else {
+        let Some(part) = part.or_else(|| self.deleted_part(&files, &start, used?)) else {
             // The wait can be long, and other writes may need the disk space of the copy.
             check_room(&files, 1).inspect_err(|_| files.remove_copy())?;
             let before = self.row_after_damage(&files, &start);
@@ -109,6 +136,30 @@ impl Store {
         // Closing the old file frees its blocks, for which no flush should wait.
         drop(files);
         Ok(if is_complete { RepairStep::Replaced } else { RepairStep::Copied })
+    }
+
+    /// The keys from `start` on that have no flushed row any more, as a part without rows. Like the page of a peer, it
+    /// is ahead of the file. It ends at a readable row at the latest.
+    fn deleted_part(&self, files: &Files, start: &Bytes, used: &UsedTables) -> Option<Part> {
+        let readable = self.row_after_damage(files, start);
+        let readable = readable.map_or(key::END, |row| key::full(row.table, &row.key));
+        let layers = self.layers();
+        // The file may have rows of a table that is newer than the list.
+        if layers.coverage().complete > used.applied {
+            return None;
+        }
+        let nothing = WriteBatch::default();
+        let frozen = layers.frozen.as_ref().map_or(&nothing, |it| &it.batch);
+        let first_kept = |&table: &Table| {
+            let all = key::range(table, &KeyRange::ALL);
+            let keys = Some(all.start.max(start.clone())..all.end).filter(|it| !it.is_empty())?;
+            let kept = frozen.deleted().gaps(keys, Direction::Forward);
+            let mut kept =
+                kept.flat_map(|it| layers.buffer.batch.deleted().gaps(it, Direction::Forward));
+            kept.next().map(|keys| keys.start)
+        };
+        let end = used.tables.iter().filter_map(first_kept).fold(readable, Ord::min);
+        (end > *start).then(|| Part { rows: WriteBatch::default(), end, newest: layers.newest() })
     }
 
     /// A readable row after the damage at `start`. It scans backward from keys that are further and further away, so the

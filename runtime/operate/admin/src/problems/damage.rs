@@ -130,7 +130,8 @@ impl NodeDamage<'_> {
             ),
             None if parts.iter().any(|part| matches!(part, DamagedPart::Rows(_))) => (
                 "Services, backups, erasures and new nodes wait at these rows, and only a backup has them. Keep the \
-                 data directories, and restore it. docs/operations/damage.md says more."
+                 data directories, and restore it. Or delete all data of the service or topic that is named first, \
+                 and then the others go on. docs/operations/damage.md says how."
                     .to_owned(),
                 "tidings backup restore --help".to_owned(),
             ),

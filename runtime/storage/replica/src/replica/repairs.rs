@@ -82,7 +82,13 @@ impl Replica {
     pub(super) fn repair_rows(&mut self, now: StepTime, out: &mut Vec<Output>) {
         if !self.row_repair.is_idle() {
             let peers = self.repair_peers();
-            self.row_repair.settle(now.mono, &peers, self.reader.repairs(), out);
+            self.row_repair.settle(
+                now.mono,
+                &peers,
+                self.applier.state(),
+                self.reader.repairs(),
+                out,
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 //! Repairs of stores whose files are damaged or lost, from peers that are damaged elsewhere.
 
 use super::*;
-use crate::{MissingRows, RepairStep, TableKey};
+use crate::{MissingRows, RepairStep, TableKey, UsedTables};
 
 const N_ROWS: u64 = 60;
 const CACHE_BYTES: usize = 512 << 10;
@@ -59,6 +59,19 @@ impl Subject {
             assert!(!matches!(step, RepairStep::Needs(_)), "the page is new enough");
         }
         Ok(())
+    }
+
+    /// Takes steps as if no peer had a copy. `None` once the file is replaced.
+    fn repair_without_copy(&self, tables: &[Table]) -> Option<MissingRows> {
+        let used =
+            UsedTables { applied: LogIndex::new(self.log.len() as u64), tables: tables.to_vec() };
+        loop {
+            match self.store.repair_without_copy(&used).unwrap() {
+                RepairStep::Copied => {}
+                RepairStep::Needs(missing) => return Some(missing),
+                RepairStep::Intact | RepairStep::Replaced => return None,
+            }
+        }
     }
 
     fn check_healed(&mut self) {
@@ -155,6 +168,57 @@ fn missing_rows_are_named_by_readable_rows_around_them() {
     assert_eq!(missing.after(), Some(TableKey { table: TABLE, key: key(lost[0] - 1) }));
     let before = missing.before.unwrap();
     assert!(before.table == TABLE && before.key > key(lost[lost.len() - 1]), "{before:?}");
+}
+
+/// The table is empty after its deletion, or has new rows. The other table keeps its rows.
+#[test]
+fn rows_without_a_copy_are_passed_over_only_once_they_are_deleted() {
+    for has_new_rows in [false, true] {
+        let mut subject = Subject::new();
+        let other = |number| StoreWrite::Put {
+            table: ENTRIES,
+            key: key(number),
+            value: vec![7; 900].into(),
+        };
+        subject.apply((0..N_ROWS).flat_map(|it| [put(it, value(it)), other(it)]).collect());
+        subject.flush().unwrap();
+        subject.disk.flip(STORE_PATH, 8 * subject.position_of(30));
+        subject.start_again();
+        subject.scrub().unwrap_err();
+        let missing = subject.repair_without_copy(&TABLES).unwrap();
+        assert_eq!(missing.after().unwrap().table, TABLE);
+
+        subject.apply(vec![StoreWrite::DeleteRange { table: TABLE, keys: KeyRange::ALL }]);
+        subject.flush().unwrap_err();
+        let mut used = vec![ENTRIES];
+        if has_new_rows {
+            subject.apply(vec![put(30, "new")]);
+            used.push(TABLE);
+        }
+        assert_eq!(subject.repair_without_copy(&used), None);
+        subject.start_again();
+        subject.check_healed();
+    }
+}
+
+/// Nothing says which table the first rows of the damaged page belong to.
+#[test]
+fn page_with_rows_of_two_tables_needs_both_deleted() {
+    let mut subject = Subject::new();
+    let other = StoreWrite::Put { table: ENTRIES, key: key(0), value: "other".into() };
+    subject.apply((0..N_ROWS).map(|it| put(it, value(it))).chain([other]).collect());
+    subject.flush().unwrap();
+    let file = subject.disk.bytes(STORE_PATH).unwrap();
+    let at = file.windows(5).position(|it| it == b"other").unwrap();
+    subject.disk.flip(STORE_PATH, 8 * at as u64);
+    subject.start_again();
+    subject.scrub().unwrap_err();
+    for (table, used) in [(TABLE, &[TABLE, ENTRIES][..]), (ENTRIES, &[ENTRIES])] {
+        assert_eq!(subject.repair_without_copy(used).unwrap().after().unwrap().table, table);
+        subject.apply(vec![StoreWrite::DeleteRange { table, keys: KeyRange::ALL }]);
+    }
+    assert_eq!(subject.repair_without_copy(&[]), None);
+    subject.check_healed();
 }
 
 #[test]

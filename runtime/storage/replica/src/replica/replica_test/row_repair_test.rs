@@ -114,6 +114,27 @@ fn rows_without_a_good_copy_are_named_until_a_node_with_a_copy_returns() {
     (0..2).for_each(|idx| assert_healed(&world, idx));
 }
 
+#[test]
+fn lone_node_flushes_again_once_its_damaged_rows_are_deleted() {
+    let (mut world, _) = world_with_topic(1, &[1]);
+    schedule(&mut world, 100..160);
+    purge(&mut world);
+    world.crash(0);
+    damage_row(&world.nodes[0].disk, 102);
+    world.start(0);
+    assert!(!scrub(&world, 0));
+    world.run_for(10_000 * MS);
+    assert!(world.replica(0).store().needs_repair());
+    let remove = command(Token::new(2), Command::RemoveTopic { topic: TOPIC });
+    world.step(0, Input::Propose(vec![remove]));
+    world.run_for(10_000 * MS);
+    assert_healed(&world, 0);
+    let before = world.replica(0).store().flushed();
+    purge(&mut world);
+    assert!(world.replica(0).store().flushed() > before);
+    assert_eq!(rows(&world, 0).n_bytes(), 0);
+}
+
 /// No node could send a snapshot, and none could start again.
 #[test]
 fn new_node_joins_although_the_checkpoint_of_the_purge_is_damaged_everywhere() {
