@@ -333,8 +333,12 @@ fn a_node_finds_damage_that_nobody_reads() {
         !node.text("/metrics").contains("tidings_scrub_timestamp_seconds{node=\"n1\"} 0")
     });
     assert_eq!(node.status()["problems"], json!([]));
-    flip_byte(&node.data.join("log/0000000000000000.seg"), 500_000);
-    assert_contains(&problem(&node, "damaged")["error"].to_string(), "segment 0 is damaged");
+    let segment = "log/0000000000000000.seg";
+    flip_byte(&node.data.join(segment), 500_000);
+    // The events are still in memory, so even a lone node has a good copy.
+    assert_contains(&problem(&node, "repaired")["error"].to_string(), segment);
+    wait_until(PATIENCE, || !node.data.join(segment).exists());
+    assert_eq!(node.events("t").len(), 2);
 }
 
 mod release {
