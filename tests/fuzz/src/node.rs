@@ -124,7 +124,7 @@ impl Node {
                     Input::Persisted(self.writer.write(vec![job]).expect("a disk without faults"))
                 }
                 Output::Run(task) => {
-                    task.run(&self.disk, &self.replica.reader(), self.replica.store()).0
+                    task.run(&self.disk, &self.replica.reader(), self.replica.store()).input
                 }
                 Output::Send { to, bytes } => {
                     self.sent.push((to, bytes));

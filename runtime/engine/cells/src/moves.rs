@@ -62,7 +62,8 @@ pub struct MovePlan {
 pub async fn plan(link: &Link, to: u16, choice: Choice) -> Result<MovePlan, MoveError> {
     let from = link.cell.number;
     link.host.catch_up().await?;
-    let (partitions, offer) = link.read(move |state| choose(state, from, to, choice)).await??;
+    let Chosen { partitions, offer } =
+        link.read(move |state| choose(state, from, to, choice)).await??;
     let mut plan =
         MovePlan { from, to, partitions, load: MoveLoad::default(), was_running: offer.is_none() };
     if let Some(offer) = offer {
@@ -95,13 +96,14 @@ pub async fn abort(link: &Link) -> Result<(), MoveError> {
     run(link, MoveCommand::Abort).await
 }
 
-/// The chosen partitions, with their offer unless they are moving to that cell already.
-fn choose(
-    state: &StateMachine,
-    cell: u16,
-    to: u16,
-    choice: Choice,
-) -> Result<(BTreeSet<u16>, Option<Offer>), MoveRefused> {
+/// The partitions that a [`Choice`] stands for.
+struct Chosen {
+    partitions: BTreeSet<u16>,
+    /// `None` if they are moving to that cell already.
+    offer: Option<Offer>,
+}
+
+fn choose(state: &StateMachine, cell: u16, to: u16, choice: Choice) -> Result<Chosen, MoveRefused> {
     if let Some(outgoing) = &state.moves().outgoing {
         let moving: BTreeSet<_> = outgoing.epochs.keys().copied().collect();
         let is_same = match &choice {
@@ -109,7 +111,11 @@ fn choose(
             Choice::Count(count) => usize::from(*count) == moving.len(),
         };
         let is_same = is_same && outgoing.to == to;
-        return if is_same { Ok((moving, None)) } else { Err(MoveRefused::Busy { cell }) };
+        return if is_same {
+            Ok(Chosen { partitions: moving, offer: None })
+        } else {
+            Err(MoveRefused::Busy { cell })
+        };
     }
     let partitions = match choice {
         Choice::Partitions(partitions) => partitions,
@@ -123,5 +129,5 @@ fn choose(
         }
     };
     let offer = state.offer_of(to, &partitions)?;
-    Ok((partitions, Some(offer)))
+    Ok(Chosen { partitions, offer: Some(offer) })
 }

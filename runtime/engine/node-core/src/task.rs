@@ -10,7 +10,7 @@ mod in_memory;
 
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Reader};
-use tidings_replica::{self as replica, DiskTask, WipeError, Written};
+use tidings_replica::{self as replica, DiskTask, DiskTaskResult, WipeError, Written};
 use tidings_store::{Store, StoreError};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::Offset;
@@ -123,7 +123,7 @@ impl Task {
     pub fn run(self, disk: &dyn Disk, reader: &Reader, store: &Store) -> TaskResult {
         TaskResult(match self {
             Self::Replica(task) => {
-                let (input, written) = task.run(disk, reader, store);
+                let DiskTaskResult { input, written } = task.run(disk, reader, store);
                 Done::Replica(input, written)
             }
             Self::ReadStore(read) => Done::StoreRead(read.run(store)),

@@ -46,6 +46,13 @@ pub struct StateQuery {
     pub with_asks: bool,
 }
 
+/// An event that a group must have settled before a caller gets its response.
+#[derive(Clone, Debug)]
+pub struct AwaitedEvent {
+    pub topic: TopicName,
+    pub offset: Offset,
+}
+
 impl Admin {
     /// The state, the timers and the maps of a key. With `after`, it first waits until the group has settled that event.
     /// Its asks come only on request, because their search holds up the node's other work.
@@ -57,11 +64,11 @@ impl Admin {
         &self,
         name: &GroupName,
         key: &str,
-        after: Option<(TopicName, Offset)>,
+        after: Option<AwaitedEvent>,
         with_asks: bool,
     ) -> Result<KeyStateInfo, StateError> {
         checked_key(key)?;
-        if let Some((topic, offset)) = after {
+        if let Some(AwaitedEvent { topic, offset }) = after {
             self.wait_until_settled(&self.find_stateful(name).await?, topic, offset).await?;
         }
         let here = self.key_state_here(name, key, with_asks).await;
@@ -76,10 +83,9 @@ impl Admin {
     pub async fn wait_for_event(
         &self,
         name: &GroupName,
-        topic: TopicName,
-        offset: Offset,
+        event: AwaitedEvent,
     ) -> Result<(), StateError> {
-        self.wait_until_settled(&self.find_group(name).await?, topic, offset).await
+        self.wait_until_settled(&self.find_group(name).await?, event.topic, event.offset).await
     }
 
     pub(crate) async fn key_state_here(

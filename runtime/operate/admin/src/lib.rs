@@ -54,7 +54,7 @@ pub use events::search::EventFilter;
 pub use groups::GroupRemoval;
 pub use groups::retrying::RetrySelection;
 pub use groups::seek::SeekTo;
-pub use keyed_state::StateQuery;
+pub use keyed_state::{AwaitedEvent, StateQuery};
 pub use recorder::Recorder;
 
 #[cfg(test)]

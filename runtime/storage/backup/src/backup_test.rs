@@ -111,7 +111,7 @@ impl Node {
             let input = match output {
                 Output::Write(job) => Input::Persisted(self.writer.write(vec![job]).unwrap()),
                 Output::Run(task) => {
-                    task.run(&self.disk, &self.replica.reader(), self.replica.store()).0
+                    task.run(&self.disk, &self.replica.reader(), self.replica.store()).input
                 }
                 _ => continue,
             };

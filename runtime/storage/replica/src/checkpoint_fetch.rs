@@ -85,7 +85,7 @@ impl CheckpointFetch {
             self.download = Some(Download { peer, index, bytes });
             return Ok(());
         }
-        let (_, checkpoint) = validate(index, &bytes)?;
+        let checkpoint = validate(index, &bytes)?.checkpoint;
         self.fetched = Some(checkpoint);
         Ok(())
     }

@@ -10,6 +10,25 @@ use crate::interface::{DiskTask, Input};
 use crate::reapply::EarlierState;
 use crate::wipe_task::{WipeError, WipeTask};
 
+/// The result of a [`DiskTask`].
+#[derive(Debug)]
+pub struct DiskTaskResult {
+    /// The input for the replica.
+    pub input: Input,
+    /// `None` if the task says nothing about the writes to the disk.
+    pub written: Option<Written>,
+}
+
+impl DiskTaskResult {
+    const fn with_write(input: Input, written: Written) -> Self {
+        Self { input, written: Some(written) }
+    }
+
+    const fn without_write(input: Input) -> Self {
+        Self { input, written: None }
+    }
+}
+
 /// The outcome of a [`DiskTask`] that writes.
 #[derive(Debug)]
 pub enum Written {
@@ -24,9 +43,8 @@ pub enum Written {
 }
 
 impl DiskTask {
-    /// Runs the task, blocking on the disk. Returns the input for the replica, and the outcome if the task
-    /// writes. The reader logs and remembers every read that fails because of damage.
-    pub fn run(self, disk: &dyn Disk, reader: &Reader, store: &Store) -> (Input, Option<Written>) {
+    /// Runs the task, blocking on the disk. The reader logs and remembers every read that fails because of damage.
+    pub fn run(self, disk: &dyn Disk, reader: &Reader, store: &Store) -> DiskTaskResult {
         match self {
             Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
                 let made = Checkpoint { index, term, consensus, state: state.encode(), local };
@@ -38,11 +56,14 @@ impl DiskTask {
                     Ok(()) => Input::CheckpointWritten { index },
                     Err(_) => Input::CheckpointFailed { index },
                 };
-                (input, Some(Written::Checkpoint(outcome(written))))
+                DiskTaskResult::with_write(input, Written::Checkpoint(outcome(written)))
             }
             Self::FlushStore => {
                 let flushed = store.flush();
-                (Input::StoreFlushed { is_ok: flushed.is_ok() }, Some(Written::Store(flushed)))
+                DiskTaskResult::with_write(
+                    Input::StoreFlushed { is_ok: flushed.is_ok() },
+                    Written::Store(flushed),
+                )
             }
             Self::WriteSnapshot { checkpoint: snapshot } => {
                 let index = snapshot.index;
@@ -51,29 +72,31 @@ impl DiskTask {
                     Ok(digest) => Input::SnapshotWritten { index, digest },
                     Err(_) => Input::SnapshotFailed { index },
                 };
-                (input, Some(Written::Checkpoint(outcome(written))))
+                DiskTaskResult::with_write(input, Written::Checkpoint(outcome(written)))
             }
             Self::UpdateArchive { through } => {
                 let updated = outcome(reader.archive().update(through));
-                (
+                DiskTaskResult::with_write(
                     Input::ArchiveUpdated { through, is_ok: updated.is_ok() },
-                    Some(Written::Archive(updated)),
+                    Written::Archive(updated),
                 )
             }
             Self::Compact { compactor, horizons } => compact(compactor, &horizons, reader),
             Self::StoreEvents { blocks } => {
                 let stored = outcome(reader.archive().store(&blocks));
-                (Input::EventsStored { is_ok: stored.is_ok() }, Some(Written::Archive(stored)))
+                DiskTaskResult::with_write(
+                    Input::EventsStored { is_ok: stored.is_ok() },
+                    Written::Archive(stored),
+                )
             }
-            Self::ReadEntries { first, max_bytes } => (
+            Self::ReadEntries { first, max_bytes } => DiskTaskResult::without_write(
                 Input::EntriesRead(reader.read_entries(first, max_bytes).unwrap_or_default()),
-                None,
             ),
             Self::ReadCheckpoint { index, at, max_bytes } => {
                 let part = reader.read_snapshot(index, at, max_bytes);
                 let (bytes, total) =
                     part.map_or((None, 0), |(bytes, total)| (Some(Bytes::from(bytes)), total));
-                (Input::CheckpointRead { index, at, bytes, total }, None)
+                DiskTaskResult::without_write(Input::CheckpointRead { index, at, bytes, total })
             }
             Self::ReadEvents { topic, events, max_bytes } => {
                 let exported = reader.export(topic, events.clone(), max_bytes);
@@ -81,17 +104,21 @@ impl DiskTask {
                 if exported.is_err() {
                     reader.check_retained(topic, events);
                 }
-                (Input::EventsRead(exported.ok()), None)
+                DiskTaskResult::without_write(Input::EventsRead(exported.ok()))
             }
             Self::ExportRows { start, max_bytes } => {
                 let page = store.export(start, max_bytes).ok();
-                (Input::RowsExported(page.map(|page| page.encode().into())), None)
+                DiskTaskResult::without_write(Input::RowsExported(
+                    page.map(|page| page.encode().into()),
+                ))
             }
             Self::SalvageEvents(suspect) => match reader.archive().salvage(suspect) {
-                Ok(patch) => (Input::EventsSalvaged(patch.map(Box::new)), None),
+                Ok(patch) => {
+                    DiskTaskResult::without_write(Input::EventsSalvaged(patch.map(Box::new)))
+                }
                 Err(error) => {
                     tracing::warn!(%error, "cannot begin a repair; trying again");
-                    (Input::ArchiveRepairFailed, None)
+                    DiskTaskResult::without_write(Input::ArchiveRepairFailed)
                 }
             },
             Self::MendArchive { patch, erasures } => {
@@ -99,13 +126,16 @@ impl DiskTask {
                 let input = mended
                     .as_ref()
                     .map_or(Input::ArchiveRepairFailed, |it| Input::ArchiveMended(*it));
-                (input, Some(Written::Archive(outcome(mended))))
+                DiskTaskResult::with_write(input, Written::Archive(outcome(mended)))
             }
-            Self::RebuildIndex { segment } => {
-                (Input::IndexRebuilt(reader.rebuild_index::<EarlierState>(segment)), None)
-            }
+            Self::RebuildIndex { segment } => DiskTaskResult::without_write(Input::IndexRebuilt(
+                reader.rebuild_index::<EarlierState>(segment),
+            )),
             Self::AnswerRepair { to, request } => {
-                (Input::RepairAnswered { to, reply: request.answer(reader, store) }, None)
+                DiskTaskResult::without_write(Input::RepairAnswered {
+                    to,
+                    reply: request.answer(reader, store),
+                })
             }
             Self::RepairStore { used: Some(used), .. } => {
                 store_repaired(store.repair_without_copy(&used))
@@ -113,42 +143,45 @@ impl DiskTask {
             Self::RepairStore { page, used: None } => store_repaired(store.repair(page)),
             Self::Wipe(task) => wipe(task, reader, store),
             Self::ImportRows { needed, page } => match store.import(needed, page.as_ref()) {
-                Ok(next) => (Input::RowsImported { needed, next }, Some(Written::Store(Ok(())))),
-                Err(error) => (Input::ImportFailed, Some(Written::Store(Err(error)))),
+                Ok(next) => DiskTaskResult::with_write(
+                    Input::RowsImported { needed, next },
+                    Written::Store(Ok(())),
+                ),
+                Err(error) => {
+                    DiskTaskResult::with_write(Input::ImportFailed, Written::Store(Err(error)))
+                }
             },
         }
     }
 }
 
-fn compact(
-    mut compactor: Box<Compactor>,
-    horizons: &Horizons,
-    reader: &Reader,
-) -> (Input, Option<Written>) {
+fn compact(mut compactor: Box<Compactor>, horizons: &Horizons, reader: &Reader) -> DiskTaskResult {
     let result = compactor.step(&reader.archive(), horizons);
     let has_worked = result.as_ref().ok().copied();
     // A step without work must not hide the error of another write.
     let written = (has_worked != Some(false)).then(|| Written::Archive(outcome(result)));
-    (Input::Compacted { compactor, has_worked }, written)
+    DiskTaskResult { input: Input::Compacted { compactor, has_worked }, written }
 }
 
-fn store_repaired(stepped: Result<RepairStep, StoreError>) -> (Input, Option<Written>) {
+fn store_repaired(stepped: Result<RepairStep, StoreError>) -> DiskTaskResult {
     match stepped {
         // Only the last step says that the store can be written again.
         Ok(step) => {
             let written = (step == RepairStep::Replaced).then_some(Written::Store(Ok(())));
-            (Input::StoreRepairStepped(Some(step)), written)
+            DiskTaskResult { input: Input::StoreRepairStepped(Some(step)), written }
         }
-        Err(error) => (Input::StoreRepairStepped(None), Some(Written::Store(Err(error)))),
+        Err(error) => {
+            DiskTaskResult::with_write(Input::StoreRepairStepped(None), Written::Store(Err(error)))
+        }
     }
 }
 
-fn wipe(task: WipeTask, reader: &Reader, store: &Store) -> (Input, Option<Written>) {
+fn wipe(task: WipeTask, reader: &Reader, store: &Store) -> DiskTaskResult {
     match task.run(reader, store) {
-        Ok(rest) => (Input::WipeTaskDone { rest }, Some(Written::Wipe(Ok(())))),
+        Ok(rest) => DiskTaskResult::with_write(Input::WipeTaskDone { rest }, Written::Wipe(Ok(()))),
         Err(error) => {
             tracing::warn!(%error, "cannot wipe erased data; trying again");
-            (Input::WipeTaskFailed, Some(Written::Wipe(Err(error))))
+            DiskTaskResult::with_write(Input::WipeTaskFailed, Written::Wipe(Err(error)))
         }
     }
 }

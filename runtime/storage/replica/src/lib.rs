@@ -130,7 +130,7 @@ mod support_test;
 
 pub use directory_check::check_directory;
 pub use disk_speed::DiskSpeed;
-pub use disk_task::Written;
+pub use disk_task::{DiskTaskResult, Written};
 pub use followers::MemberStatus;
 pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused};
 pub use membership::{MembershipChange, MembershipStep};

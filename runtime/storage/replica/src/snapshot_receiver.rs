@@ -86,7 +86,8 @@ impl SnapshotReceiver {
         if (bytes.len() as u64) < self.total {
             return Ok(());
         }
-        let (contents, checkpoint) = validate(self.position.index, &std::mem::take(bytes))?;
+        let ValidSnapshot { contents, checkpoint } =
+            validate(self.position.index, &std::mem::take(bytes))?;
         if checkpoint.term != self.position.term {
             return Err(OTHER_ENTRY.to_owned());
         }
@@ -155,11 +156,14 @@ impl SnapshotReceiver {
     }
 }
 
+/// A snapshot that has passed [`validate`].
+pub(crate) struct ValidSnapshot {
+    contents: SnapshotContents,
+    pub(crate) checkpoint: Checkpoint,
+}
+
 /// Refuses a snapshot that is damaged or belongs to another entry.
-pub(crate) fn validate(
-    index: LogIndex,
-    bytes: &[u8],
-) -> Result<(SnapshotContents, Checkpoint), String> {
+pub(crate) fn validate(index: LogIndex, bytes: &[u8]) -> Result<ValidSnapshot, String> {
     let sent = checkpoint::parse(bytes).ok_or("it is damaged")?;
     if sent.index != index {
         return Err(OTHER_ENTRY.to_owned());
@@ -176,5 +180,6 @@ pub(crate) fn validate(
         return Err("its membership is invalid".to_owned());
     }
     // The local part describes files of the sender.
-    Ok((SnapshotContents { state, consensus }, Checkpoint { local: Vec::new(), ..sent }))
+    let checkpoint = Checkpoint { local: Vec::new(), ..sent };
+    Ok(ValidSnapshot { contents: SnapshotContents { state, consensus }, checkpoint })
 }

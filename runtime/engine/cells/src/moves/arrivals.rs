@@ -152,10 +152,7 @@ impl Arrivals {
     }
 
     /// Splits records of the other cell into sections with their events, and the other records.
-    pub(super) fn split(
-        &self,
-        records: impl IntoIterator<Item = Record>,
-    ) -> (MovedEvents, Vec<Record>) {
+    pub(super) fn split(&self, records: impl IntoIterator<Item = Record>) -> SplitRecords {
         let mut sections = Sections::default();
         let mut others = Vec::new();
         for record in records.into_iter().filter_map(|it| self.record(it)) {
@@ -167,8 +164,15 @@ impl Arrivals {
                 other => others.push(other),
             }
         }
-        (sections.finish(), others)
+        SplitRecords { events: sections.finish(), others }
     }
+}
+
+/// Records of the other cell, with the ids of this cell.
+pub(super) struct SplitRecords {
+    pub(super) events: MovedEvents,
+    /// The records that are no events.
+    pub(super) others: Vec<Record>,
 }
 
 /// Collects events.

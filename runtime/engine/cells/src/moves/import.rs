@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use tracing::info;
 
 use crate::link::{Link, LinkError, RETRY_PAUSE};
-use crate::moves::arrivals::Arrivals;
+use crate::moves::arrivals::{Arrivals, SplitRecords};
 use crate::moves::common::{MoveError, Pages, call, post, run as run_command};
 use crate::receiving::{Reading, follow};
 use crate::status::Part;
@@ -274,8 +274,11 @@ impl Reception<'_> {
     ) -> Result<MoveReply, MoveError> {
         let Self { link, from, next_offset } = self;
         let current = current(link).await?;
-        let current = current.filter(|(it, _)| it.from == from && it.attempt == attempt);
-        let Some((incoming, arrivals)) = current else { return Ok(MoveReply::Lost) };
+        let current =
+            current.filter(|it| it.incoming.from == from && it.incoming.attempt == attempt);
+        let Some(CurrentImport { incoming, arrivals }) = current else {
+            return Ok(MoveReply::Lost);
+        };
         if number != incoming.next_part || incoming.phase >= IncomingPhase::Complete {
             return Ok(MoveReply::Stored { next: incoming.next_part });
         }
@@ -286,7 +289,7 @@ impl Reception<'_> {
                 ImportStep::Rows(measure(link, writes).await?)
             }
             MovePart::History(events) => {
-                ImportStep::History(arrivals.split(events.into_iter().map(Record::Event)).0)
+                ImportStep::History(arrivals.split(events.into_iter().map(Record::Event)).events)
             }
             MovePart::Prepare => ImportStep::Prepare,
             MovePart::Complete => ImportStep::Complete,
@@ -330,12 +333,18 @@ impl Reception<'_> {
     }
 }
 
-async fn current(link: &Link) -> Result<Option<(Arc<Incoming>, Arrivals)>, MoveError> {
+/// The move to this cell, and the translation of its records, as of the same moment.
+struct CurrentImport {
+    incoming: Arc<Incoming>,
+    arrivals: Arrivals,
+}
+
+async fn current(link: &Link) -> Result<Option<CurrentImport>, MoveError> {
     let cell = link.cell;
     let query = move |state: &StateMachine| {
         let incoming = state.moves().incoming.clone()?;
         let arrivals = Arrivals::new(state, cell, &incoming);
-        Some((incoming, arrivals))
+        Some(CurrentImport { incoming, arrivals })
     };
     Ok(link.read(query).await?)
 }
@@ -377,8 +386,8 @@ async fn unpack_all(link: &Link) {
 
 /// Applies the staged records of released partitions.
 async fn unpack(link: &Link) -> Result<(), MoveError> {
-    let current = current(link).await?.filter(|(it, _)| it.phase == IncomingPhase::Unpacking);
-    let Some((incoming, arrivals)) = current else { return Ok(()) };
+    let current = current(link).await?.filter(|it| it.incoming.phase == IncomingPhase::Unpacking);
+    let Some(CurrentImport { incoming, arrivals }) = current else { return Ok(()) };
     let attempt = incoming.attempt;
     let mut after = incoming.unpacked.clone();
     drop(incoming);
@@ -388,7 +397,8 @@ async fn unpack(link: &Link) -> Result<(), MoveError> {
         for batch in batches(rows, |(_, value)| value.len()) {
             let through = batch.last().map(|(key, _)| key.clone()).expect("no batch is empty");
             let records = batch.iter().map(|(_, value)| codec::decode::<Record>(value));
-            let (events, records) = arrivals.split(records.collect::<Result<Vec<_>, _>>()?);
+            let SplitRecords { events, others: records } =
+                arrivals.split(records.collect::<Result<Vec<_>, _>>()?);
             let command =
                 MoveCommand::Unpack { attempt, after, through: through.clone(), records, events };
             run_command(link, command).await?;

@@ -36,23 +36,32 @@ impl Sample {
     }
 }
 
+/// A measurement, which may be extrapolated from a sample.
+struct Measured<T> {
+    value: T,
+    is_estimate: bool,
+}
+
 pub(super) async fn measure(link: &Link, selection: Selection<'_>) -> Result<MoveLoad, HostError> {
     let mut load = MoveLoad::default();
     for (&id, group) in &selection.catalog.groups {
         let Some(view) = link.read(move |state| state.group_by_id(id)).await? else { continue };
         let n_keys = view.state.map_or(0, |totals| totals.n_keys);
-        let (state, is_partial) = measure_state(link, selection, id, n_keys).await?;
-        let (dead, are_partial) =
-            measure_dead_letters(link, selection, id, view.n_dead as u64).await?;
-        load.is_estimate |= is_partial || are_partial;
-        let service =
-            ServiceLoad { state, filters: view.filters, is_paused: view.is_paused, ..dead };
+        let state = measure_state(link, selection, id, n_keys).await?;
+        let dead = measure_dead_letters(link, selection, id, view.n_dead as u64).await?;
+        load.is_estimate |= state.is_estimate || dead.is_estimate;
+        let service = ServiceLoad {
+            state: state.value,
+            filters: view.filters,
+            is_paused: view.is_paused,
+            ..dead.value
+        };
         load.services.insert(group.name.clone(), service);
     }
     for (&id, name) in selection.catalog.topics.iter().filter(|(_, name)| !name.is_internal()) {
-        let (events, is_partial) = measure_events(link, selection, id).await?;
-        load.is_estimate |= is_partial;
-        load.topics.insert(name.clone(), events);
+        let events = measure_events(link, selection, id).await?;
+        load.is_estimate |= events.is_estimate;
+        load.topics.insert(name.clone(), events.value);
     }
     Ok(load)
 }
@@ -63,7 +72,7 @@ async fn measure_state(
     selection: Selection<'_>,
     group: GroupId,
     n_keys: u64,
-) -> Result<(RowTotals, bool), HostError> {
+) -> Result<Measured<RowTotals>, HostError> {
     let mut totals = RowTotals::default();
     let mut sample = Sample { n_seen: 0, n_all: n_keys };
     let mut pages = Pages::new(Table::State(group), KeyRange::ALL);
@@ -81,7 +90,7 @@ async fn measure_state(
         n_bytes: sample.scale(totals.n_bytes),
         n_timers: sample.scale(totals.n_timers),
     };
-    Ok((totals, sample.is_partial()))
+    Ok(Measured { value: totals, is_estimate: sample.is_partial() })
 }
 
 async fn measure_dead_letters(
@@ -89,7 +98,7 @@ async fn measure_dead_letters(
     selection: Selection<'_>,
     group: GroupId,
     n_rows: u64,
-) -> Result<(ServiceLoad, bool), HostError> {
+) -> Result<Measured<ServiceLoad>, HostError> {
     let mut load = ServiceLoad::default();
     let mut sample = Sample { n_seen: 0, n_all: n_rows };
     let mut pages = Pages::new(Table::DeadLetters(group), KeyRange::ALL);
@@ -108,17 +117,17 @@ async fn measure_dead_letters(
     }
     load.n_dead_letters = sample.scale(load.n_dead_letters);
     load.dead_letter_bytes = sample.scale(load.dead_letter_bytes);
-    Ok((load, sample.is_partial()))
+    Ok(Measured { value: load, is_estimate: sample.is_partial() })
 }
 
 async fn measure_events(
     link: &Link,
     selection: Selection<'_>,
     topic: TopicId,
-) -> Result<(TopicLoad, bool), HostError> {
+) -> Result<Measured<TopicLoad>, HostError> {
     let mut load = TopicLoad::default();
     let Some(view) = link.read(move |state| state.topic(topic)).await? else {
-        return Ok((load, false));
+        return Ok(Measured { value: load, is_estimate: false });
     };
     let ownership = Arc::clone(&link.layout.borrow().ownership);
     let mut sample = Sample { n_seen: 0, n_all: view.end.since(view.start) };
@@ -151,5 +160,5 @@ async fn measure_events(
         n_bytes: sample.scale(load.n_bytes),
         retention: view.retention,
     };
-    Ok((load, sample.is_partial()))
+    Ok(Measured { value: load, is_estimate: sample.is_partial() })
 }

@@ -7,7 +7,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use tidings_admin::StateQuery;
+use tidings_admin::{AwaitedEvent, StateQuery};
 use tidings_api::error_codes;
 use tidings_api::routes::{
     ListStates, ListTimers, RemoveState, ResetState, SetState, ShowState, WaitUntilSettled,
@@ -30,7 +30,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateI
     let clearance = call.request.identity().clear_group(&name)?;
     let ReadStateQuery { key, after, cluster, with_asks } = call.query;
     let after = after.as_deref().map(|text| event("after", text)).transpose()?;
-    if let Some((topic, offset)) = &after
+    if let Some(AwaitedEvent { topic, offset }) = &after
         && cluster.is_some()
     {
         api.admin().check_seen(topic, offset.checked_plus(1).unwrap_or(*offset), cluster).await?;
@@ -40,19 +40,20 @@ pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateI
 
 pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Empty> {
     let name = group(call.path.group)?;
-    let (topic, offset) = event("event", &call.query.event)?;
+    let awaited = event("event", &call.query.event)?;
     let caller = call.request.caller();
     let shares = api.handle().shares();
     let reserve = |name| shares.reservation(name, Share::WaitingRequests, WAITING_REQUESTS_MAX);
     let mut share = caller.credential().map(reserve);
     share.iter_mut().try_for_each(|share| share.grow(1))?;
-    api.admin().wait_for_event(&name, topic, offset).await?;
+    api.admin().wait_for_event(&name, awaited).await?;
     ok(&Empty {})
 }
 
-fn event(parameter: &str, text: &str) -> Result<(TopicName, Offset), Problem> {
+fn event(parameter: &str, text: &str) -> Result<AwaitedEvent, Problem> {
     let parsed = text.split_once('@').and_then(|(topic, offset)| {
-        Some((TopicName::new(topic).ok()?, Offset::new(offset.parse().ok()?)))
+        let topic = TopicName::new(topic).ok()?;
+        Some(AwaitedEvent { topic, offset: Offset::new(offset.parse().ok()?) })
     });
     parsed.ok_or_else(|| bad_query(format!("`{parameter}` must be TOPIC@OFFSET")))
 }

@@ -668,8 +668,8 @@ impl World {
             SimEvent::RunTask(idx, start) if self.is_current(idx, start) => {
                 let task = self.nodes[idx].running.as_mut().unwrap().tasks.remove(0);
                 let replica = self.replica(idx);
-                let (input, _) =
-                    task.run(&self.nodes[idx].disk, &replica.reader(), replica.store());
+                let input =
+                    task.run(&self.nodes[idx].disk, &replica.reader(), replica.store()).input;
                 self.step(idx, input);
             }
             SimEvent::Installed(idx, start, index, digest) if self.is_current(idx, start) => {

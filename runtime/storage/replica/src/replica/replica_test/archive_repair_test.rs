@@ -209,7 +209,7 @@ fn patch_starts_again_when_an_erasure_is_forgotten() {
     };
     let mut repair = ArchiveRepair::new(replica.reader(), 1);
     let Some(Output::Run(task)) = advance(&mut repair, replica.state()) else { panic!() };
-    let (input, _) = task.run(&world.nodes[0].disk, &replica.reader(), replica.store());
+    let input = task.run(&world.nodes[0].disk, &replica.reader(), replica.store()).input;
     let Input::EventsSalvaged(patch) = input else { panic!() };
     repair.salvaged(patch);
     assert!(matches!(advance(&mut repair, replica.state()), Some(Output::Send { .. })));
