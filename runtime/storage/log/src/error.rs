@@ -20,9 +20,10 @@ use crate::archive_name::ArchiveName;
 const REPLACE: &str = "replace this node with one that has a new id. A lone node \
                        needs a backup: `tidings backup restore`";
 
-/// The advice for a log with holes.
-const REPAIR: &str = "a node of a cluster repairs that from its peers when it starts. A lone node \
-                      needs a backup: `tidings backup restore`";
+/// The advice for a log with holes. It must suit a check of a stopped node, a failed start, and the log line of the
+/// repair itself.
+const REPAIR: &str = "the repair takes copies from the other nodes of the cluster, and is a part \
+                      of the node's start. A lone node needs a backup: `tidings backup restore`";
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, Error)]
@@ -71,8 +72,7 @@ pub enum OpenError {
     #[error("the log ends at index {last}, but {what} refers to index {index}; {REPAIR}")]
     LogTooShort { last: LogIndex, what: &'static str, index: LogIndex },
     #[error(
-        "entries up to index {purged} were purged, but no intact checkpoint covers them. A start \
-         fetches one from other nodes. A lone node needs a backup: `tidings backup restore`"
+        "entries up to index {purged} were purged, but no intact checkpoint covers them; {REPAIR}"
     )]
     MissingCheckpoint { purged: LogIndex },
     #[error("{file} is damaged: {why}; {REPLACE}")]
