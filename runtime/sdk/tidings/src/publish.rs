@@ -14,6 +14,7 @@ use tidings_actors::cluster::CancelScheduled;
 use tidings_actors::error::CommandError;
 use tidings_actors::process::ProcessHandle;
 use tidings_actors::publish;
+use tidings_actors::status::condition::Condition;
 use tidings_core::error::PublishError as NodeError;
 use tidings_core::stored::StoredEvent;
 use tidings_types::disk_share::Emission;
@@ -164,7 +165,8 @@ impl Publisher {
     /// - [`PublishError::Node`] if it exceeds 1 MiB, its key 1 KiB or its headers 16 KiB, or if the
     ///   cluster does not confirm it in time.
     ///
-    /// The event may still be stored if [`PublishError::retry`] returns `Unknown`.
+    /// The event may still be stored if [`PublishError::retry`] returns `Unknown`. If a node knows why the cluster
+    /// commits nothing, [`PublishError::Standstill`] wraps the error.
     pub async fn publish<E: Event>(&self, event: &E) -> Result<Published, PublishError> {
         self.submit(event).await?.await
     }
@@ -184,7 +186,7 @@ impl Publisher {
         let new = encoded.event::<E>(&id, time_ms);
         let receipt = self.node.submit(topic, &new, id.duplicate_check()).await?;
         encoded.put_back();
-        Ok(Receipt { receipt, id, topic: E::TOPIC })
+        Ok(Receipt { receipt, id, topic: E::TOPIC, condition: Arc::clone(self.handle.condition()) })
     }
 
     /// Submits an event, or returns an error instead of waiting if the node is busy.
@@ -200,7 +202,7 @@ impl Publisher {
         let new = encoded.event::<E>(&id, time_ms);
         let receipt = self.node.try_submit(topic, &new, id.duplicate_check())?;
         encoded.put_back();
-        Ok(Receipt { receipt, id, topic: E::TOPIC })
+        Ok(Receipt { receipt, id, topic: E::TOPIC, condition: Arc::clone(self.handle.condition()) })
     }
 
     /// Stores an event that is published at `time`, or at once if that has passed.
@@ -226,7 +228,8 @@ impl Publisher {
         let time_ms = wall_ms(time);
         let id = self.id_or_new(event.chosen_id(), time_ms.max(self.wall_ms()));
         let new = [encoded.event::<E>(&id, time_ms)];
-        let duplicate = self.node.schedule(topic, &new, &[id.duplicate_check()]).await?.pop();
+        let duplicates = self.node.schedule(topic, &new, &[id.duplicate_check()]).await;
+        let duplicate = duplicates.map_err(|error| self.explained(error))?.pop();
         encoded.put_back();
         let time_ms = duplicate.map_or(time_ms, |duplicate| duplicate.original);
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms);
@@ -246,7 +249,8 @@ impl Publisher {
     /// answers. The event may still be cancelled if [`PublishError::retry`] returns `Unknown`.
     pub async fn cancel<E: Event>(&self, id: &str) -> Result<bool, PublishError> {
         let topic = self.topic_of(&EventType::of::<E>()).await?;
-        if self.node.cancel_scheduled(topic, id).await? > 0 {
+        let n_cancelled = self.node.cancel_scheduled(topic, id).await;
+        if n_cancelled.map_err(|error| self.explained(error))? > 0 {
             return Ok(true);
         }
         let Ok(topic) = TopicName::new(E::TOPIC) else { return Ok(false) };
@@ -275,7 +279,8 @@ impl Publisher {
         let checks: Vec<_> = ids.iter().map(EventId::duplicate_check).collect();
         let pairs = encoded_events.iter().zip(&ids);
         let new: Vec<_> = pairs.map(|(encoded, id)| encoded.event::<E>(id, time_ms)).collect();
-        let stored = self.node.publish_all(topic, &new, &checks).await?;
+        let stored = self.node.publish_all(topic, &new, &checks).await;
+        let stored = stored.map_err(|error| self.explained(error))?;
         let published = |(id, stored)| published(id, E::TOPIC, stored);
         Ok(ids.into_iter().zip(stored).map(published).collect())
     }
@@ -316,7 +321,8 @@ impl Publisher {
         };
         event.check().map_err(tidings_core::error::PublishError::from)?;
         let topic = self.find_or_create(&name).await?;
-        let stored = self.node.publish(topic, &event, id.duplicate_check()).await?;
+        let stored = self.node.publish(topic, &event, id.duplicate_check()).await;
+        let stored = stored.map_err(|error| self.explained(error))?;
         Ok(published(id, name.to_string(), stored))
     }
 
@@ -369,7 +375,9 @@ impl Publisher {
             Ok(created) => created,
             Err(_) => Err(CommandError::NotProposed),
         };
-        let id = id.map_err(|source| PublishError::Topic { topic: name.to_string(), source })?;
+        let id = id.map_err(|source| {
+            self.explained(PublishError::Topic { topic: name.to_string(), source })
+        })?;
         self.node.add_publisher(id, &self.source);
         Ok(id)
     }
@@ -385,6 +393,10 @@ impl Publisher {
                 result => return result,
             }
         }
+    }
+
+    fn explained(&self, error: impl Into<PublishError>) -> PublishError {
+        PublishError::explained(error, self.handle.condition())
     }
 }
 
@@ -408,6 +420,7 @@ pub struct Receipt {
     receipt: publish::RawReceipt,
     id: EventId,
     topic: &'static str,
+    condition: Arc<Condition>,
 }
 
 impl Receipt {
@@ -422,7 +435,10 @@ impl Future for Receipt {
 
     fn poll(mut self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<Self::Output> {
         let result = Pin::new(&mut self.receipt).poll(ctx);
-        result.map(|stored| Ok(published(self.id.clone(), self.topic, stored?)))
+        result.map(|stored| match stored {
+            Ok(stored) => Ok(published(self.id.clone(), self.topic, stored)),
+            Err(error) => Err(PublishError::explained(error, &self.condition)),
+        })
     }
 }
 

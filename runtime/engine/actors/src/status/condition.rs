@@ -1,5 +1,6 @@
 //! The condition of a process as a whole: whether it has a leader, is stopping, or has failed.
 
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -14,6 +15,10 @@ use crate::status::blockage::Blockage;
 use crate::status::failure::ServiceFailure;
 use crate::time::clock_agreement::ClockStatus;
 
+/// How long the explanation of a standstill counts. Nodes repeat it several times in each second, so it ends by itself
+/// when the cluster commits again, or when its node is gone.
+const STANDSTILL_KEPT: Duration = Duration::from_secs(2);
+
 /// The latest failed attempt, crash of a worker, or refusal by the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastError {
@@ -22,10 +27,18 @@ pub struct LastError {
     pub message: String,
 }
 
+/// Why a node gets nothing committed, and the way out.
+struct StandstillReport {
+    explanation: String,
+    /// The monotonic time at which it has arrived.
+    at: Duration,
+}
+
 /// The facts about a process that change while it runs. They can be read while its actors are stuck.
 pub struct Condition {
     clock: Arc<dyn Clock>,
     leader: Mutex<Leader>,
+    standstill: Mutex<Option<StandstillReport>>,
     clock_status: Mutex<ClockStatus>,
     /// The result of the last check for blocked handlers.
     blockage: Mutex<Blockage>,
@@ -47,6 +60,7 @@ impl Condition {
         Self {
             clock,
             leader: Mutex::new(Leader::Unknown),
+            standstill: Mutex::default(),
             clock_status: Mutex::default(),
             blockage: Mutex::default(),
             is_draining: watch::Sender::new(false),
@@ -67,6 +81,17 @@ impl Condition {
 
     pub(crate) fn set_leader(&self, leader: Leader) {
         *lock(&self.leader) = leader;
+    }
+
+    /// Why nothing is committed, and the way out, if a node has just reported that. The text has full sentences.
+    pub fn standstill(&self) -> Option<String> {
+        let report = lock(&self.standstill);
+        let current = report.as_ref().filter(|it| self.clock.now() < it.at + STANDSTILL_KEPT);
+        current.map(|it| it.explanation.clone())
+    }
+
+    pub fn note_standstill(&self, explanation: String) {
+        *lock(&self.standstill) = Some(StandstillReport { explanation, at: self.clock.now() });
     }
 
     pub fn clock_status(&self) -> ClockStatus {
@@ -184,6 +209,12 @@ pub(crate) async fn wait_for_value<T: Clone>(cell: &watch::Sender<Option<T>>) ->
     let mut changes = cell.subscribe();
     let value = changes.wait_for(Option::is_some).await.expect("the sender is borrowed");
     value.clone().expect("it was waited for")
+}
+
+impl fmt::Debug for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Condition").finish_non_exhaustive()
+    }
 }
 
 fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -16,6 +16,7 @@ use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_core::{Input, Leader};
 use tidings_link::instances::End;
 use tidings_node_core::{NodeInput, NodeProcess};
+use tidings_replica::{Replica, Standstill};
 use tidings_state_machine::StateMachine;
 use tidings_types::codec::{decode, decode_shared, encode};
 use tidings_types::id::{NodeId, ProcessId};
@@ -174,17 +175,25 @@ impl Gate {
         self.link_event(&link, event, cx);
     }
 
-    /// Closes the links of instances that are closed, or whose secret is no longer valid, if that is due.
-    pub(crate) fn check_links(&mut self, now: Duration, state: &StateMachine) {
+    /// Closes the links of instances that are closed, or whose secret is no longer valid, if that is due. It also
+    /// reports a standstill to the publishers of this process and of the instances.
+    pub(crate) fn check_links(&mut self, now: Duration, replica: &Replica) {
         if now < self.check_at {
             return;
         }
         self.check_at = now + CHECK_INTERVAL;
         self.instances.relay.follow(self.process.condition().leader());
+        let state = replica.state();
+        let standstill = replica.standstill().map(Standstill::explanation);
         for link in self.instances.links.sweep(state) {
             if let Err(reason) = link.check(state, self.process.wall_ms()) {
                 link.sender.close(reason);
+            } else if let Some(explanation) = standstill.clone() {
+                self.transport.send_message(link.instance, PeerMessage::Standstill { explanation });
             }
+        }
+        if let Some(explanation) = standstill {
+            self.process.condition().note_standstill(explanation);
         }
     }
 

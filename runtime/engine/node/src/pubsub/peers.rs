@@ -101,6 +101,8 @@ impl NodeRole {
                 relay.pass_to_instance(link, event);
             }
             PeerMessage::RelayReceived { n_bytes } => relay.confirmed(from, n_bytes),
+            // Only instances need it. A node finds the cause itself.
+            PeerMessage::Standstill { .. } => {}
         }
     }
 

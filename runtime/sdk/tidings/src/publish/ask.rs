@@ -243,7 +243,7 @@ impl Publisher {
         if matches!(stored, Err(NodeError::Refused(Refused::TooManyOpenRequests))) {
             return Err(AskError::TooManyOpenRequests { group });
         }
-        let offset = stored.map_err(PublishError::from)?.position.offset;
+        let offset = stored.map_err(|error| self.explained(error))?.position.offset;
         let request = StoredRequest { group: asked, topic, offset, id: id.as_str() };
         self.reply_to(request, group, id.clone(), timeout).await
     }
@@ -317,7 +317,7 @@ impl Publisher {
         let began = self.handle.now();
         while self.handle.condition().leader() == Leader::Unknown {
             if self.handle.now() - began >= PUBLISH_TIMEOUT {
-                return Err(NodeError::Unavailable.into());
+                return Err(self.explained(NodeError::Unavailable));
             }
             sleep(SUBSCRIBE_CHECK_INTERVAL).await;
         }
@@ -338,7 +338,7 @@ impl Publisher {
                 Ok(true) => return Ok(Some(group)),
                 Ok(false) if self.handle.now() - began >= SUBSCRIBE_WAIT_MAX => return Ok(None),
                 Err(_) if self.handle.now() - began >= PUBLISH_TIMEOUT => {
-                    return Err(NodeError::Unavailable.into());
+                    return Err(self.explained(NodeError::Unavailable));
                 }
                 _ => sleep(SUBSCRIBE_CHECK_INTERVAL).await,
             }

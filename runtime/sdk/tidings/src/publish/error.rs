@@ -2,6 +2,8 @@
 
 use thiserror::Error;
 use tidings_actors::error::CommandError;
+use tidings_actors::status::condition::Condition;
+use tidings_core::error::PublishError as NodeError;
 use tidings_types::effect::Refused;
 use tidings_types::name::BadName;
 use tidings_types::retry::RetryClass;
@@ -41,7 +43,15 @@ pub enum PublishError {
     },
     /// The node did not confirm the event.
     #[error(transparent)]
-    Node(#[from] tidings_core::error::PublishError),
+    Node(#[from] NodeError),
+    /// The publish has waited in vain, and a node knows why the cluster commits nothing.
+    #[error("{error}. {explanation}")]
+    Standstill {
+        /// What has happened to the event.
+        error: Box<PublishError>,
+        /// The cause and the way out, in full sentences for an operator.
+        explanation: String,
+    },
 }
 
 impl PublishError {
@@ -61,6 +71,21 @@ impl PublishError {
             // idempotent.
             Self::Topic { .. } => RetryClass::SameRequest,
             Self::Node(error) => error.retry(),
+            Self::Standstill { error, .. } => error.retry(),
+        }
+    }
+
+    /// Adds the cause to the error of a publish that has waited in vain, if this process knows of a standstill.
+    pub(crate) fn explained(error: impl Into<Self>, condition: &Condition) -> Self {
+        let error = error.into();
+        let has_waited = matches!(
+            error,
+            Self::Node(NodeError::Unavailable | NodeError::Unknown)
+                | Self::Topic { source: CommandError::NotProposed, .. }
+        );
+        match condition.standstill().filter(|_| has_waited) {
+            Some(explanation) => Self::Standstill { error: Box::new(error), explanation },
+            None => error,
         }
     }
 }

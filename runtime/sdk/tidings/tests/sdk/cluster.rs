@@ -316,3 +316,31 @@ mod slow {
         assert!(!is_window_shortened(&node).await);
     }
 }
+
+/// Without a majority, each way to publish must name the cause and the way out, on a node and in an instance.
+#[tokio::test(start_paused = true)]
+async fn publish_errors_name_the_cause_of_a_standstill() {
+    let mut cluster = start(&Journal::default()).await;
+    let order = || OrderPlaced { customer: 1, number: 1 };
+    let credential = cluster.create_credential("shop", &[], &["orders"]).await;
+    let instance = cluster.start_instance(&credential, TestNode::builder()).await.unwrap();
+    instance.publisher().publish(&order()).await.unwrap();
+    cluster.crash(2).await;
+    cluster.crash(3).await;
+
+    let survivor = cluster.running().next().unwrap();
+    for publisher in [survivor.publisher(), instance.publisher()] {
+        // The first attempt outlasts the time in which the node finds the cause.
+        publisher.publish(&order()).await.unwrap_err();
+        for error in [
+            publisher.publish(&order()).await.unwrap_err(),
+            publisher.publish_all(&[order()]).await.unwrap_err(),
+            publisher.cancel::<OrderPlaced>("later").await.unwrap_err(),
+        ] {
+            assert!(matches!(error, PublishError::Standstill { .. }), "{error}");
+            let text = error.to_string();
+            assert!(text.contains("no majority without n2 and n3"), "{text}");
+            assert!(text.contains("Start n2 and n3"), "{text}");
+        }
+    }
+}
