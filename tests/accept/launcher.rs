@@ -1,6 +1,8 @@
 //! Starts, kills and stops the nodes of a cluster as a user would, with real processes.
 
 use std::fs;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -153,15 +155,84 @@ fn certificates_are_renewed_and_get_a_new_authority() {
 fn token_of_a_later_start_is_kept() {
     let cluster = Cluster::new(&[RELAXED]);
     cluster.up("-n 1").text();
-    let protect =
-        || cluster.command("up").env("TIDINGS_HTTP__TOKEN", "0123456789abcdef").exits_with(0);
-    assert_contains(&protect().stderr, "do not use TIDINGS_HTTP__TOKEN yet");
     cluster.run("down");
-    protect();
+    cluster.command("up").env("TIDINGS_HTTP__TOKEN", "0123456789abcdef").exits_with(0);
     cluster.run("down");
 
     let up = cluster.run("up");
     let stranger = Servers(vec![up[0]["url"].as_str().unwrap().to_owned()]);
     assert_contains(&stranger.command("topic ls").error(), "T0212");
     cluster.run("topic ls");
+}
+
+/// A token that has leaked is replaced while a publisher goes on. It must then be useless: at each node, on the
+/// connections that it has opened, and after later restarts.
+#[test]
+#[ignore = "acceptance"]
+fn token_is_replaced_without_downtime() {
+    const LEAKED: &str = "the-token-that-has-leaked";
+    const SECOND: &str = "the-second-token-of-the-nodes";
+    const THIRD: &str = "the-third-token-of-the-nodes";
+    let cluster = Cluster::new(&[RELAXED]);
+    cluster.up("-n 3").env("TIDINGS_HTTP__TOKEN", LEAKED).text();
+    cluster.run("topic create t");
+    let secret = cluster.printed("credential create shop --publish t");
+    let assert_replaced = |old: &str, new: &str| {
+        for node in NODES {
+            let mut list = cluster.at(&[node]).command("topic ls");
+            assert_contains(&list.env("TIDINGS_CLIENT__TOKEN", old).error(), "T0212");
+            list.env("TIDINGS_CLIENT__TOKEN", new).text();
+        }
+        // The commands in the folder of the cluster find the new token.
+        cluster.run("topic ls");
+    };
+    let mut connections = Vec::new();
+    for port in NODES.map(|node| cluster.port(node)) {
+        connections.push(open(port, "/v1/live", "", LEAKED, "200"));
+        connections.push(open(port, "/v1/socket", UPGRADE, LEAKED, "101"));
+    }
+
+    let publish = |(), is_working: &dyn Fn() -> bool| {
+        let mut n_published = 0;
+        while is_working() {
+            let words = format!("publish t 1 --type a.v1 --id event-{n_published}");
+            // A node that stops can leave the outcome open. The id makes the repeat harmless.
+            eventually(secs(30), || {
+                cluster.command(&words).env("TIDINGS_CLIENT__TOKEN", secret.trim()).try_text()
+            });
+            n_published += 1;
+        }
+        n_published
+    };
+    let replace = || drop(cluster.command("up").env("TIDINGS_HTTP__TOKEN", SECOND).text());
+    let [n_published] = meanwhile([()], publish, replace);
+    assert!(n_published > 1);
+    assert_eq!(cluster.events("t").len(), n_published);
+    assert_replaced(LEAKED, SECOND);
+    for mut connection in connections {
+        // The read of a connection that is still open ends with `WouldBlock`.
+        connection.set_nonblocking(true).unwrap();
+        let ended = connection.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert!(matches!(ended, Ok(_) | Err(io::ErrorKind::ConnectionReset)), "{ended:?}");
+    }
+
+    cluster.command("restart n1 n2 n3").env("TIDINGS_HTTP__TOKEN", THIRD).text();
+    cluster.run("restart n1");
+    assert_replaced(SECOND, THIRD);
+}
+
+/// The headers that ask for a socket.
+const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+                       sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\nsec-websocket-protocol: tidings.v1\r\n";
+
+/// Sends a request whose response does not end, and checks its status.
+fn open(port: u16, path: &str, headers: &str, token: &str, status: &str) -> TcpStream {
+    let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    connection.set_read_timeout(Some(secs(10))).unwrap();
+    let head = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n{headers}");
+    write!(connection, "{head}authorization: Bearer {token}\r\n\r\n").unwrap();
+    let mut start = [0; 12];
+    connection.read_exact(&mut start).unwrap();
+    assert_eq!(String::from_utf8_lossy(&start), format!("HTTP/1.1 {status}"));
+    connection
 }

@@ -20,6 +20,7 @@ use tidings_launcher::readiness::{is_draining, wait_until_noticed, wait_until_re
 use tokio::time::sleep;
 
 use crate::command::cluster_flags::{ProcessNames, project_of, tell_step};
+use crate::command::up::next_settings;
 
 const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const SUSPEND_POLLS_MAX: usize = 100;
@@ -120,7 +121,7 @@ async fn revive_nodes(
             rows.push(Done::new(&daemon, Some(pid), "resumed"));
             started.push(StartedNode { node, launch: daemon.resumed() });
         } else {
-            let settings = node.config()?;
+            let settings = next_settings(context, cluster, &node)?;
             let node = cluster.start(node, &settings)?;
             let pid = node.launch.pid().map(|pid| pid as i32);
             rows.push(Done { name: daemon.name, pid, done: "started" });

@@ -7,7 +7,7 @@ use std::slice;
 use tidings_command::context::{Context, NodeFlags, parse_n_nodes};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
-use tidings_config::config::{CellConfig, HTTP_PORT_DEFAULT, Secret};
+use tidings_config::config::{CellConfig, Config, HTTP_PORT_DEFAULT, Secret};
 use tidings_config::key::variable;
 use tidings_config::load::{Loaded, load};
 use tidings_config::origin::Origin;
@@ -218,12 +218,12 @@ async fn become_first_cell(
     let running = cluster.nodes().into_iter().filter(|node| node.process().is_some());
     for (idx, node) in running.collect::<Vec<_>>().into_iter().enumerate() {
         context.output.hint(&format!("restarting {} as a node of cell 1, with its data", node.id));
-        let restarted = restart_node(&cluster, node.clone()).await;
+        let restarted = restart_node(context, &cluster, node.clone()).await;
         // A program without the client of the broker exits at once, and the other nodes are still as they were.
         if restarted.is_err() && idx == 0 && node.process().is_none() {
             context.output.hint(&format!("{} cannot run as a cell, and starts as before", node.id));
             set_cell(&mut cluster, None, &CellConfig::default())?;
-            restart_node(&cluster, node).await?;
+            restart_node(context, &cluster, node).await?;
         }
         restarted?;
     }
@@ -268,13 +268,27 @@ fn load_settings(context: &Context, cell: Option<&CellFlags>) -> Result<Loaded, 
     Ok(load(options)?)
 }
 
-/// The token that nodes inherit from this process, which may be empty. It overrides their files, so it must be
-/// stored there for the commands that ask them. `--token-file` does not count, because it may name a credential.
-fn inherited_token(context: &Context, cluster: &Cluster) -> Secret {
+/// The settings with which an existing node starts again.
+pub(super) fn next_settings(
+    context: &Context,
+    cluster: &Cluster,
+    node: &ClusterNode,
+) -> Result<Config, CliError> {
+    let mut settings = node.config()?;
+    if let Some(token) = inherited_token(context, cluster) {
+        settings.http.token = token;
+    }
+    Ok(settings)
+}
+
+/// The token that nodes inherit from this process, if there is one. It overrides their files, so it must be
+/// stored there: for the commands that ask them, and so that a later start does not bring a replaced token back.
+/// `--token-file` does not count, because it may name a credential.
+fn inherited_token(context: &Context, cluster: &Cluster) -> Option<Secret> {
     // Existing nodes have their own files, so the settings of this process may be incomplete.
     let loaded = load_settings(context, cluster.cell()).ok();
     let inherited = loaded.filter(|it| matches!(it.origin("http.token"), Origin::Variable(_)));
-    inherited.map(|it| it.config.http.token).unwrap_or_default()
+    inherited.map(|it| it.config.http.token).filter(|it| !it.is_empty())
 }
 
 async fn start(
@@ -296,11 +310,8 @@ async fn start(
         run_hook(output, project.setup.as_ref()).await?;
     }
     start_nodes(context, &mut cluster, args).await?;
-    if project.is_none() {
-        restart_outdated_nodes(output, &cluster).await?;
-    }
+    restart_outdated_nodes(context, &cluster).await?;
     if let Some(project) = &project {
-        restart_outdated_nodes(output, &cluster).await?;
         Deployment { cluster: &cluster, project, on_step }.apply().await?;
     }
     Ok(cluster)
@@ -313,20 +324,32 @@ async fn run_hook(output: &Output, hook: Option<&Hook>) -> Result<(), CliError> 
 }
 
 /// One node restarts after the other, so that a majority keeps working.
-async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<(), CliError> {
-    for node in cluster.nodes().into_iter().filter(|node| cluster.is_outdated(node)) {
-        output.hint(&format!(
-            "restarting {}, because its bridges, outboxes, webhooks or shared topics have changed",
-            node.id
-        ));
-        restart_node(cluster, node).await?;
+async fn restart_outdated_nodes(context: &Context, cluster: &Cluster) -> Result<(), CliError> {
+    let token = inherited_token(context, cluster);
+    let has_other_token = |node: &ClusterNode| {
+        token.as_ref().is_some_and(|new| node.config().is_ok_and(|it| it.http.token != *new))
+    };
+    for node in cluster.nodes() {
+        let reason = if cluster.is_outdated(&node) {
+            "its bridges, outboxes, webhooks or shared topics have changed".to_owned()
+        } else if has_other_token(&node) {
+            format!("{} has a new token", variable("http.token"))
+        } else {
+            continue;
+        };
+        context.output.hint(&format!("restarting {}, because {reason}", node.id));
+        restart_node(context, cluster, node).await?;
     }
     Ok(())
 }
 
 /// Stops a node gracefully, starts it again, and waits until it is ready.
-pub(super) async fn restart_node(cluster: &Cluster, node: ClusterNode) -> Result<(), CliError> {
-    let settings = node.config()?;
+pub(super) async fn restart_node(
+    context: &Context,
+    cluster: &Cluster,
+    node: ClusterNode,
+) -> Result<(), CliError> {
+    let settings = next_settings(context, cluster, &node)?;
     node::stop(slice::from_ref(&node), drop).await?;
     wait_until_ready(cluster, &mut [cluster.start(node, &settings)?]).await?;
     Ok(())
@@ -344,13 +367,6 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
             output.hint(&format!("{names} still run the old program: `{down}`, then `{up}`"));
         }
     }
-    let token = inherited_token(context, cluster);
-    let mut tokens = running.iter().filter_map(|node| Some(node.config().ok()?.http.token));
-    if !token.is_empty() && tokens.any(|old| old != token) {
-        let [down, up] = ["tidings down", "tidings up"].map(|it| cluster.command(it));
-        let variable = variable("http.token");
-        output.hint(&format!("running nodes do not use {variable} yet: `{down}`, then `{up}`"));
-    }
     check_disk_space(context, &args.cluster, &stopped)?;
     let has_others = cluster.nodes().iter().any(|node| node.settings_file().exists());
     let mut started = Vec::new();
@@ -361,8 +377,8 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
             (false, false) => node.config()?,
             _ => load_settings(context, cluster.cell())?.config,
         };
-        if !token.is_empty() {
-            settings.http.token = token.clone();
+        if let Some(token) = inherited_token(context, cluster) {
+            settings.http.token = token;
         }
         started.push(cluster.start(node, &settings)?);
     }
