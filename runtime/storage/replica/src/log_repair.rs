@@ -16,6 +16,8 @@
 //! If a running peer has purged the entries and no cut is safe, its checkpoint becomes the base of this log. The entries
 //! after it stay, and the repair of the archive fetches the events before it. A gap that is too large for the memory is
 //! treated as if running peers had purged it.
+//!
+//! Peers that do not run yet may need the entries that this log gives up, so they get a head start.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -41,6 +43,9 @@ use crate::wire;
 
 /// The pause after all peers were asked in vain.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
+/// The time in which peers that do not run can fetch committed entries before this log gives them up. A peer that has to
+/// skip entries loses its rows too, and the store of the running peer may be the one that is damaged.
+const HEAD_START: Duration = Duration::from_secs(5);
 /// The runs of missing entries that the problem names.
 const NAMED_RUNS_MAX: usize = 8;
 /// The memory for fetched entries, beyond which a repair takes no more entries from running peers, and holds those of
@@ -62,6 +67,8 @@ pub(crate) struct LogRepair {
     helper: Option<NodeId>,
     round: Option<Round>,
     paused_until: Duration,
+    /// The end of the head start, which begins with the first round that fails.
+    head_start_end: Option<Duration>,
     /// The peers that were silent in the last round, if that round has failed.
     silent: Option<Vec<NodeId>>,
     next_base: Option<NextBase>,
@@ -132,6 +139,7 @@ impl LogRepair {
             helper: None,
             round: None,
             paused_until: Duration::ZERO,
+            head_start_end: None,
             silent: None,
             next_base: None,
             old_base: None,
@@ -327,7 +335,11 @@ impl LogRepair {
         self.awaits_cover &= !round.asked.values().flatten().any(|facts| reaches(facts, base));
         // A learner never leads, so entries that only it has kept would be lost.
         let voters = || round.asked.values().flatten().filter(|facts| !facts.is_learner);
-        let is_covered = voters().any(covers);
+        let is_running =
+            |facts: &Option<PeerFacts>| facts.is_some_and(|it| it.running_end.is_some());
+        let head_start_end = *self.head_start_end.get_or_insert(now + HEAD_START);
+        let may_give_up = now >= head_start_end || round.asked.values().all(is_running);
+        let is_covered = may_give_up && voters().any(covers);
         let is_complete = |facts: &Option<PeerFacts>| {
             facts.is_some_and(|facts| facts.coverage == Coverage::Complete)
         };
@@ -343,7 +355,9 @@ impl LogRepair {
             self.rewrite.last = last;
             self.gaps.clear();
         }
-        self.seek_base(round);
+        if may_give_up {
+            self.seek_base(round);
+        }
         let silent = round.asked.iter().filter(|(_, facts)| facts.is_none());
         self.silent = Some(silent.map(|(&peer, _)| peer).collect());
         self.paused_until = now + ROUND_PAUSE;

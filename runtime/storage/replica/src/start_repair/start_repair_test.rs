@@ -173,11 +173,15 @@ impl Node {
     }
 }
 
-/// Starts a node on each disk, and lets ten seconds pass. Further nodes up to `n_nodes` are down.
+/// Starts a node on each disk, and lets twenty seconds pass. Further nodes up to `n_nodes` are down.
 fn run(disks: &[MemoryDisk], n_nodes: usize) -> Vec<Node> {
+    run_for(disks, n_nodes, 20)
+}
+
+fn run_for(disks: &[MemoryDisk], n_nodes: usize, seconds: u64) -> Vec<Node> {
     let start = |idx: usize| Node::start(&disks[idx], idx, n_nodes == 1);
     let mut nodes: Vec<_> = (0..disks.len()).map(start).collect();
-    for now in (0..100).map(|tick| Duration::from_millis(100 * tick)) {
+    for now in (0..10 * seconds).map(|tick| Duration::from_millis(100 * tick)) {
         let tick = |idx| StartInput::Tick {
             peers: (0..n_nodes).filter(|&peer| peer != idx).map(node_id).collect(),
         };
@@ -394,6 +398,17 @@ fn purged_entries_are_cut_only_if_the_peer_is_up_to_date() {
         } else {
             assert!(nodes[0].problem().contains("entries 15 to 15"));
         }
+    }
+}
+
+#[test]
+fn log_is_cut_at_once_only_if_all_peers_run() {
+    for (n_nodes, is_cut) in [(2, true), (3, false)] {
+        let disks = [disk_with(0, &history()), disk_with(1, &history())];
+        purge_to_entry_18(&disks[1], 1);
+        flip(&disks[0], &place_of(&disks[0], 15, 2));
+        let nodes = run_for(&disks, n_nodes, 4);
+        assert_eq!(matches!(nodes[0], Node::Running(..)), is_cut, "{n_nodes} nodes");
     }
 }
 
