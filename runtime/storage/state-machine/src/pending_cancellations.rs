@@ -14,8 +14,6 @@ use tidings_types::layout::records::Event;
 use tidings_types::limits::PENDING_CANCELLATION_BYTES_MAX;
 use tidings_types::offset::LogIndex;
 
-use crate::state::StateMachine;
-
 /// The encoded size of a kept cancellation and its list besides their texts, rounded up.
 const FIXED_BYTES: usize = 160;
 
@@ -37,13 +35,6 @@ pub(crate) struct KeptCancellation {
     /// Wall time of that entry, in milliseconds since 1970.
     pub(crate) cancelled_ms: u64,
     pub(crate) cancellation: PendingCancellation,
-}
-
-impl StateMachine {
-    /// Whether cancellations wait for the rows of the outbox with this source.
-    pub fn has_pending_cancellations(&self, outbox: &str) -> bool {
-        self.pending_cancellations.of(outbox).is_some()
-    }
 }
 
 impl PendingCancellations {

@@ -158,6 +158,11 @@ impl StateMachine {
         self.sources.get(name).cloned().unwrap_or_default()
     }
 
+    /// Whether cancellations wait for the rows of the outbox with this source.
+    pub fn has_pending_cancellations(&self, outbox: &str) -> bool {
+        self.pending_cancellations.of(outbox).is_some()
+    }
+
     /// Whether this group exists, and these permissions do not cover it.
     pub fn is_foreign_group(&self, group: &GroupName, permissions: &Permissions) -> bool {
         !permissions.may_join(group) && self.group_ids.contains_key(group)
