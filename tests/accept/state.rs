@@ -158,9 +158,13 @@ fn the_dashboard_shows_a_key(browser: &mut Browser, url: &str) {
     browser.click("button", "Seek");
     browser.wait_for_text("--topic items --to 10m --keep-state");
     assert_eq!(browser.evaluate("document.querySelectorAll('dialog option').length"), 1);
+    browser.wait_for_text("handled before will emit nothing");
     browser.picture("state-seek");
+    browser.click("dialog label", "Emit again");
+    browser.wait_for_text("--keep-state --emit-again");
     browser.click("dialog button", "Reset the state instead");
     browser.wait_for_text("Deletes 4 keys and 0 dead letters");
+    browser.wait_for_text("--reset-state --emit-again");
     browser.picture("state-reset");
     assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
 }
@@ -206,7 +210,12 @@ fn seeks_need_a_decision(cluster: &Cluster) {
     let reset = "service seek carts --reset-state";
     assert_prints(cluster, &format!("{reset} --dry-run"), "items: 11 events would be delivered");
     assert_prints(cluster, "state get carts .", r#"{"items":3}"#);
-    cluster.printed(reset);
+    let loud = format!("{reset} --emit-again --dry-run");
+    assert_prints(cluster, &loud, "Handlers would emit again");
+    cluster.printed("service pause carts");
+    assert_prints(cluster, reset, "11 events handled before will emit nothing");
+    cluster.wait_for_text(SHOW, "items: replaying up to offset 11");
+    cluster.printed("service resume carts");
     cluster.wait_for_text(SHOW, "items 11 11 0");
     assert_prints(cluster, "state get carts .", r#"{"items":2}"#);
     assert_prints(cluster, "state get carts u1", r#"{"items":1}"#);

@@ -167,7 +167,7 @@ fn an_event_that_is_stored_twice_takes_effect_once(it: &Ledger) {
 fn a_seek_upstream_emits_the_same_ids(it: &Ledger) {
     it.publish("drafts", &with(entry("derived"), "type", "draft.v1"));
     it.assert_once("derived", 1, 1);
-    it.node.run("service seek upstream --topic drafts --to start");
+    it.node.run("service seek upstream --topic drafts --to start --emit-again");
     it.assert_once("derived", 1, 2);
 }
 

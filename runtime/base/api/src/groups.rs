@@ -268,6 +268,9 @@ pub struct SubscriptionInfo {
     pub retrying: u64,
     /// Events that retention, compaction or an erasure had removed before the group reached them.
     pub missing: u64,
+    /// During a replay, the offset below which events that were handled before emit nothing. Otherwise absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_until: Option<u64>,
 }
 
 /// Result of a seek: a group's new position on a topic and the effects of the move.
@@ -281,6 +284,8 @@ pub struct SeekInfo {
     pub to: u64,
     /// Settled events that are redelivered.
     pub redelivers: u64,
+    /// Events from `to` on that emit nothing, because they were handled before.
+    pub silent: u64,
     /// Unsettled events that are skipped.
     pub skips: u64,
     /// Events from `to` on that are not delivered, because they were compacted or erased.
@@ -314,6 +319,9 @@ pub struct SeekRequest {
     /// Lets a stateful group move backwards: events change its state a second time.
     #[serde(default, deserialize_with = "null_as_default")]
     pub keep_state: bool,
+    /// Lets events that were handled before emit again. Otherwise their emitted events are left out.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub emit_again: bool,
     /// Only checks, and changes nothing.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,

@@ -151,6 +151,8 @@ pub struct ResetInfo {
     pub discards_dead_letters: u64,
     /// The topics of the group, without its timer topic.
     pub topics: Vec<ResetTopicInfo>,
+    /// Fired timers that retention has deleted. If an event sets such a timer again, it fires and emits again.
+    pub missing_timers: u64,
     /// Only computed; nothing was changed.
     pub dry_run: bool,
     /// The one cell that it has covered. Absent if the cluster is no cell.
@@ -165,6 +167,8 @@ pub struct ResetTopicInfo {
     pub topic: String,
     /// Retained events, all of which are delivered.
     pub delivers: u64,
+    /// Those of them that emit nothing, because they were handled before.
+    pub silent: u64,
     /// Events that retention, compaction or an erasure has removed. The new state lacks their effects.
     pub missing: u64,
 }
@@ -237,10 +241,13 @@ pub struct KeyPageQuery {
 }
 
 /// The terms of a reset.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {
+    /// Lets events that were handled before emit and ask again, and their timers fire again.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub emit_again: bool,
     /// Only checks, and changes nothing.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,

@@ -249,6 +249,9 @@ pub const OUTCOMES_DELAY_MAX: Duration = Duration::from_millis(20);
 pub const GROUP_WORKERS_MAX: usize = 4_096;
 /// Events of one group that are at a member, or whose outcome is not committed.
 pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 16_384;
+/// The separate ranges of dead-lettered and cancelled events that a subscription remembers for replays. Each takes about
+/// three bytes in a checkpoint.
+pub const PASSED_RANGES_MAX: usize = 100_000;
 /// The quota of a group for its dead letters and redriven events.
 pub const GROUP_DEAD_LETTER_BYTES_DEFAULT: u64 = 4 << 30;
 /// The quota that a dead letter holds besides its event, enough for the longest error text.

@@ -31,8 +31,9 @@ impl FiredTimer {
         if self.name == RowTimer::EXPIRY { EXPIRY_TYPE } else { TIMER_TYPE }
     }
 
-    /// Whether this is the event of that timer.
+    /// Whether this is the event of that timer. The time does not count: after a reset, the same cause sets its timer
+    /// again with another time, and the event from the first time must fire it.
     pub fn is_of(&self, timer: &RowTimer) -> bool {
-        (self.due_ms, self.token, &self.name) == (timer.due_ms, timer.token, &timer.name)
+        self.token == timer.token && self.name == timer.name
     }
 }

@@ -12,7 +12,7 @@ use tidings_types::cell::moves::MoveRefused;
 use tidings_types::erasure::ERASURE_KEYS_MAX;
 use tidings_types::event::BadEvent;
 use tidings_types::id::NodeId;
-use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
+use tidings_types::limits::{KEY_BYTES_MAX, PASSED_RANGES_MAX, STATE_BYTES_MAX};
 use tidings_types::retry::RetryClass;
 
 /// A group, topic, event or dead letter cannot be found.
@@ -267,11 +267,24 @@ pub enum SeekError {
     AppliesTwice { group: String, n_events: u64 },
     /// A reset would emit events again that the group also finds in the log.
     #[error(
-        "service {group} handles events that it has emitted itself, so after a reset they would change its state \
-         twice: as they are in the log, and as they are emitted again; repair single keys instead: \
+        "service {group} handles events that it has emitted itself, so with --emit-again they would change its state \
+         twice: as they are in the log, and as they are emitted again; leave that flag out, or repair single keys: \
          `tidings state set --help`"
     )]
     HandlesOwnEvents { group: String },
+    /// A replay without emitted events would get no answers.
+    #[error(
+        "service {group} asks other services, and their earlier answers are not kept; with --emit-again it sends its \
+         requests and all its events a second time; otherwise repair single keys: `tidings state set --help`"
+    )]
+    Asks { group: String },
+    /// The group no longer knows which of the events must be silent.
+    #[error(
+        "service {group} has had more than {PASSED_RANGES_MAX} dead letters and cancellations, so it no longer knows \
+         which events it has handled before {topic}@{below}; move it to that offset or a later one, or let all \
+         events emit a second time with --emit-again"
+    )]
+    HandledEventsForgotten { group: String, topic: String, below: u64 },
     /// A timer fires once, so its event must not be skipped.
     #[error(
         "{topic} has the fired timers of service {group}, which a seek could lose; move its other topics"
@@ -293,6 +306,8 @@ impl SeekError {
             Self::HandlersRunning { .. } => RetryClass::SameRequest,
             Self::AppliesTwice { .. }
             | Self::HandlesOwnEvents { .. }
+            | Self::Asks { .. }
+            | Self::HandledEventsForgotten { .. }
             | Self::TimerTopic { .. }
             | Self::NotStateful { .. } => RetryClass::Never,
             Self::Find(find) => find.retry(),

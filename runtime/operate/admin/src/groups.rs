@@ -19,6 +19,7 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{GROUP_DEAD_LETTER_BYTES_DEFAULT, STATE_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName, service_of};
+use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
 use crate::admin::Admin;
@@ -374,6 +375,7 @@ impl Admin {
             lag: subscription.lag,
             retrying: subscription.n_failed as u64,
             missing: subscription.n_missing,
+            silent_until: subscription.silent_until.map(Offset::get),
         }
     }
 

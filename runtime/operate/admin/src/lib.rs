@@ -53,7 +53,7 @@ pub use events::chain::ChainOf;
 pub use events::search::EventFilter;
 pub use groups::GroupRemoval;
 pub use groups::retrying::RetrySelection;
-pub use groups::seek::SeekTo;
+pub use groups::seek::{SeekOptions, SeekTo};
 pub use keyed_state::{AwaitedEvent, StateQuery};
 pub use recorder::Recorder;
 

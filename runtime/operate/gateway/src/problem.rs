@@ -217,6 +217,8 @@ impl From<&SeekError> for Problem {
             SeekError::HandlersRunning { .. } => error_codes::NOT_PROPOSED,
             SeekError::AppliesTwice { .. }
             | SeekError::HandlesOwnEvents { .. }
+            | SeekError::Asks { .. }
+            | SeekError::HandledEventsForgotten { .. }
             | SeekError::TimerTopic { .. }
             | SeekError::NotStateful { .. } => error_codes::COMMAND_REFUSED,
             SeekError::Find(find) => return find.into(),

@@ -325,27 +325,47 @@ export function openForget(group, topic, type) {
   }));
 }
 
-function openReset(group) {
-  const send = (body) => request('POST', `/v1/groups/${group}/state/reset`, body);
+/** Says what other services get during a replay, of which `silent` events emit nothing. */
+function emitsText(silent, emitsAgain) {
+  if (emitsAgain) return ' Handlers emit again, so other services get those events a second time.';
+  return silent ? ` ${count(silent, 'event')} handled before will emit nothing.` : '';
+}
+
+const emitFlag = (emitsAgain) => (emitsAgain ? ' --emit-again' : '');
+
+function openReset(group, emitsAgain) {
+  const send = (body) =>
+    request('POST', `/v1/groups/${group}/state/reset`, { ...body, emit_again: emitsAgain });
+  const ofTimers = (missing) =>
+    missing && !emitsAgain
+      ? ` Retention has deleted ${count(missing, 'fired timer')}, which can fire and emit again.`
+      : '';
   const ofTopic = ({ topic, missing }) =>
     missing
       ? ` Retention has deleted ${count(missing, 'event')} of ${topic}, which the new state will lack.`
       : '';
-  countAndConfirm(send, {}, ({ deletes_keys: keys, discards_dead_letters: dead, topics }) => ({
-    title: `Reset the state of ${group}?`,
-    text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}. The state is built anew from ${count(
-      sum(topics, (it) => it.delivers),
-      'event',
-    )}, which can emit again.${topics.map(ofTopic).join('')} This cannot be undone.`,
-    line: `tidings service seek ${group} --reset-state`,
-    label: 'Reset',
-    isBad: true,
-    action: () =>
-      run(
-        () => send({}),
-        () => `${group} builds its state anew.`,
-      ),
-  }));
+  countAndConfirm(
+    send,
+    {},
+    ({ deletes_keys: keys, discards_dead_letters: dead, missing_timers: timers, topics }) => ({
+      title: `Reset the state of ${group}?`,
+      text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}. The state is built anew from ${count(
+        sum(topics, (it) => it.delivers),
+        'event',
+      )}.${emitsText(
+        sum(topics, (it) => it.silent),
+        emitsAgain,
+      )}${topics.map(ofTopic).join('')}${ofTimers(timers)} This cannot be undone.`,
+      line: `tidings service seek ${group} --reset-state${emitFlag(emitsAgain)}`,
+      label: 'Reset',
+      isBad: true,
+      action: () =>
+        run(
+          () => send({}),
+          () => `${group} builds its state anew.`,
+        ),
+    }),
+  );
 }
 
 /** Moves a group. The node previews the result. */
@@ -353,12 +373,13 @@ export function openSeek(group) {
   const topics = group.subscriptions
     .map((it) => it.topic)
     .filter((topic) => topic !== `tidings.timers.${group.name}`);
-  const form = { topic: topics[0], to: '10m', effect: null };
+  const form = { topic: topics[0], to: '10m', emitsAgain: false, effect: null };
   const appliesTwice = () => Boolean(group.keyed_state && form.effect?.redelivers);
   const path = `/v1/groups/${group.name}/seek`;
   const body = () => ({
     topic: form.topic,
     to: /^\d+$/.test(form.to) ? new JsonText(String(BigInt(form.to))) : form.to,
+    emit_again: form.emitsAgain,
   });
   const check = async () => {
     const asked = stringify(body());
@@ -376,10 +397,14 @@ export function openSeek(group) {
     form[name] = event.target.value;
     check();
   };
-  const effectText = ({ problem, redelivers, skips }) =>
+  const chooseEmits = (event) => {
+    form.emitsAgain = event.target.checked;
+    check();
+  };
+  const effectText = ({ problem, redelivers, silent, skips }) =>
     problem?.detail ??
     (redelivers
-      ? `Redelivers ${count(redelivers, 'event')}.`
+      ? `Redelivers ${count(redelivers, 'event')}.${emitsText(silent, form.emitsAgain)}`
       : skips
         ? `Skips ${count(skips, 'pending event')}.`
         : 'The service is there already.');
@@ -412,18 +437,23 @@ export function openSeek(group) {
         ),
       ),
       h(
+        'label.option',
+        h('input', { type: 'checkbox', onchange: chooseEmits }),
+        h('span', 'Emit again for events that were handled before'),
+      ),
+      h(
         'p',
         { class: form.effect?.problem || form.effect?.skips ? 'warn' : '' },
         form.effect ? effectText(form.effect) : 'Counting…',
       ),
       appliesTwice()
         ? [
-            h('p.warn', 'They change the state of their keys a second time, and emit again.'),
+            h('p.warn', 'They change the state of their keys a second time.'),
             h(
               'p',
               h(
                 'button.button',
-                { type: 'button', onclick: () => openReset(group.name) },
+                { type: 'button', onclick: () => openReset(group.name, form.emitsAgain) },
                 'Reset the state instead…',
               ),
             ),
@@ -432,7 +462,7 @@ export function openSeek(group) {
       h(
         'code.command',
         command(
-          `tidings service seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}${appliesTwice() ? ' --keep-state' : ''}`,
+          `tidings service seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}${appliesTwice() ? ' --keep-state' : ''}${emitFlag(form.emitsAgain)}`,
         ),
       ),
       buttons(appliesTwice() ? 'Keep the state and move' : 'Move', {

@@ -304,6 +304,12 @@ function subscriptionsView(service) {
           'Some events are missing: retention, compaction or an erasure had removed them before the service reached them.',
         )
       : null,
+    all.some((it) => it.silent_until)
+      ? h(
+          'p.soft.intro',
+          'The service is replaying. Events that it has handled before emit nothing.',
+        )
+      : null,
     h(
       'table',
       h(

@@ -278,7 +278,7 @@ mod tests {
             Command::SetPaused { group, is_paused: true },
             Command::LeaveGroup { group, node: NodeId::new(1), incarnation: Incarnation::new(1) },
             Command::RemoveGroup { group },
-            Command::ResetState { group },
+            Command::ResetState { group, emits_again: false },
             Command::DiscardDeadLetters { group, read_at, dead_letters: vec![] },
             Command::Purge { index: read_at },
         ] {

@@ -68,7 +68,7 @@ use tidings_types::layout::entry::{EntryData, SectionKind};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event, Records};
 use tidings_types::layout::reply::{Reply, answered_ticket};
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::retention::EventsSize;
 use tidings_types::version::{ClusterVersion, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -451,7 +451,9 @@ fn apply_transaction(
         effects.push(Effect::OutcomeRefused { group, topic, offset, why });
         return Ok(());
     }
-    accept_emitted(state, at, &emitted, group, effects);
+    if !state.groups.get(&group).is_some_and(|it| it.is_silent(TopicOffset { topic, offset })) {
+        accept_emitted(state, at, &emitted, group, effects);
+    }
     let found = group_mut(&mut state.groups, group).expect("just checked");
     found.settle(topic, offset..offset.next(), &mut state.quota);
     effects.push(settled(group, topic, offset, false));
@@ -544,9 +546,15 @@ fn apply_dead_letter(
 fn emit_reaction(
     state: &mut StateMachine,
     group: GroupId,
+    event: TopicOffset,
     emitted: Vec<Attachment>,
     effects: &mut Vec<Effect>,
 ) {
+    let found = group_mut(&mut state.groups, group).expect("it has just got the dead letter");
+    let subscription = found.subscriptions.get_mut(&event.topic);
+    if let Some(subscription) = subscription.filter(|_| !emitted.is_empty()) {
+        subscription.marks.note_reaction(event.offset);
+    }
     for Attachment { at, body } in emitted {
         let Ok(records) = Records::parse(body) else { continue };
         let is_for_reaction =

@@ -325,7 +325,10 @@ fn a_backlog_in_which_each_event_asks_finds_room_until_its_end() {
 
 #[test]
 fn a_reset_and_a_removal_delete_complete_asks() {
-    for end in [Command::ResetState { group: ORDERS }, Command::RemoveGroup { group: ORDERS }] {
+    for end in [
+        Command::ResetState { group: ORDERS, emits_again: true },
+        Command::RemoveGroup { group: ORDERS },
+    ] {
         let mut cluster = Cluster::with_ask(&[], &[]);
         cluster.deliver(None).unwrap();
         let outdated = cluster.discard_of("order");
@@ -368,8 +371,14 @@ fn a_restore_erases_the_asking_and_the_asked_keys_of_complete_asks() {
 fn a_request_that_its_group_will_never_handle_is_answered_at_once() {
     let dead_letters = DeadLetterCount::default();
     let to = Offset::new(1);
-    let seek =
-        Command::Seek { group: STOCK, topic: REQUESTS, to, dead_letters, keeps_state: false };
+    let seek = Command::Seek {
+        group: STOCK,
+        topic: REQUESTS,
+        to,
+        dead_letters,
+        keeps_state: false,
+        emits_again: true,
+    };
     for (command, expected) in [
         (seek, Answer::NoReply),
         (Command::Unsubscribe { group: STOCK, topic: REQUESTS }, Answer::Unavailable),
@@ -384,7 +393,7 @@ fn a_request_that_its_group_will_never_handle_is_answered_at_once() {
 #[test]
 fn a_reset_a_removal_and_an_erasure_of_the_asking_key_remove_its_asks() {
     let ends: [fn(&mut Cluster); 3] = [
-        |cluster| cluster.run(Command::ResetState { group: ORDERS }),
+        |cluster| cluster.run(Command::ResetState { group: ORDERS, emits_again: true }),
         |cluster| cluster.run(Command::RemoveGroup { group: ORDERS }),
         |cluster| cluster.erase("order"),
     ];

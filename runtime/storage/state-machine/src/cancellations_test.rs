@@ -152,6 +152,7 @@ fn records_end_with_their_limit_with_a_seek_and_with_an_erasure() {
         to: Offset::new(2),
         dead_letters: DeadLetterCount { read_at: state.applied(), totals: Default::default() },
         keeps_state: false,
+        emits_again: true,
     };
     command(&mut state, seek).unwrap();
     assert_eq!(remembered(&state), [0, 1]);

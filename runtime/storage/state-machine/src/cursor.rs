@@ -87,6 +87,21 @@ impl Cursor {
         self.n_acked_above
     }
 
+    /// The offset after the last settled event.
+    pub(crate) fn end(&self) -> Offset {
+        self.range_at(Offset::new(u64::MAX)).map_or(self.floor, |last| last.end)
+    }
+
+    /// Number of settled ranges above the ack floor.
+    pub(crate) const fn n_ranges(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// The end of the first settled range above the ack floor.
+    pub(crate) fn first_range_end(&self) -> Option<Offset> {
+        self.ranges.iter().next().map(|(_, &end)| end)
+    }
+
     /// Number of settled events in this range.
     pub(crate) fn n_acked_in(&self, events: Range<Offset>) -> u64 {
         let floor = self.floor.clamp(events.start, events.end.max(events.start));
@@ -120,7 +135,7 @@ impl Cursor {
 
     /// Validates a decoded cursor on a topic that ends at `end`.
     pub(crate) fn is_sound(&self, end: Offset) -> bool {
-        self.range_at(Offset::new(u64::MAX)).map_or(self.floor, |last| last.end) <= end
+        self.end() <= end
     }
 
     /// The last range that starts at or below the offset.

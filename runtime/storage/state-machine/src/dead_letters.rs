@@ -225,6 +225,15 @@ impl DeadLetters {
         self.redriven.range(TopicOffset::new(topic, from)..=last).count()
     }
 
+    /// The offsets of the redriven events in this range.
+    pub(crate) fn redriven_among(
+        &self,
+        topic: TopicId,
+        events: Range<Offset>,
+    ) -> impl Iterator<Item = Offset> {
+        self.redriven.range(TopicOffset::range(topic, events)).map(|(event, _)| event.offset)
+    }
+
     /// The payload of a redriven event that is not settled yet.
     pub(crate) fn redriven_records(&self, topic: TopicId, offset: Offset) -> Option<&Bytes> {
         self.redriven.get(&TopicOffset { topic, offset }).map(|redriving| &redriving.records)

@@ -159,7 +159,14 @@ fn a_row_leaves_once() {
             dead_letters: vec![(row.key(), row.n_bytes())],
         },
         edit(&state, row, 2),
-        Command::Seek { group, topic: TOPIC, to: row.offset, dead_letters, keeps_state: false },
+        Command::Seek {
+            group,
+            topic: TOPIC,
+            to: row.offset,
+            dead_letters,
+            keeps_state: false,
+            emits_again: true,
+        },
     ];
     for first in &commands {
         for second in &commands {

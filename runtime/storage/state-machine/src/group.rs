@@ -85,8 +85,8 @@ pub(crate) struct Group {
     /// The positions on topics that a pattern no longer reaches, or that a stateful group no longer reads. A new
     /// subscription continues there, so that no event is handled twice.
     pub(crate) left_topics: BTreeMap<TopicId, Cursor>,
-    /// Whether a stateful group has emitted an event that it handles itself. A reset would apply that event twice: as
-    /// it is in the log, and as it is emitted again.
+    /// Whether a stateful group has emitted an event that it handles itself. A reset that emits again would apply
+    /// that event twice: as it is in the log, and as it is emitted again.
     pub(crate) handles_own_events: bool,
     /// The steps of its unsettled and redriven events.
     pub(crate) steps: StepTable,
@@ -280,10 +280,35 @@ impl Group {
 
     /// Settles events of an existing subscription.
     pub(crate) fn settle(&mut self, topic: TopicId, events: Range<Offset>, quota: &mut Quota) {
-        self.dead_letters.settle(topic, events.clone(), quota);
         self.clear_poison_events(topic, events.clone(), quota);
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
+        for offset in self.dead_letters.redriven_among(topic, events.clone()) {
+            subscription.marks.note_redriven(offset);
+        }
+        self.dead_letters.settle(topic, events.clone(), quota);
         subscription.settle(events, quota);
+    }
+
+    /// Settles an event of an existing subscription although no handler has succeeded, so that it emits in a replay.
+    pub(crate) fn pass(&mut self, TopicOffset { topic, offset }: TopicOffset, quota: &mut Quota) {
+        self.drop_redriven(topic, offset, quota);
+        let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
+        subscription.marks.note_passed(offset);
+        subscription.settle(offset..offset.next(), quota);
+    }
+
+    /// Whether the events that a handler emits for this event are left out, because it has succeeded before a seek.
+    pub(crate) fn is_silent(&self, TopicOffset { topic, offset }: TopicOffset) -> bool {
+        self.subscriptions.get(&topic).is_some_and(|it| it.marks.is_silent(offset))
+    }
+
+    /// Whether the events of a reaction are left out if this event becomes a dead letter now. Each redrive that fails
+    /// has its own reaction.
+    pub(crate) fn is_reaction_silent(&self, event: TopicOffset) -> bool {
+        let TopicOffset { topic, offset } = event;
+        let has_reacted =
+            self.subscriptions.get(&topic).is_some_and(|it| it.marks.has_reacted(offset));
+        self.is_silent(event) || (has_reacted && !self.dead_letters.is_redriven(topic, offset))
     }
 
     /// Settles a redriven event, also if the group has left its topic.
@@ -465,7 +490,7 @@ impl Group {
         dead_letter.steps = self.steps.of(TopicOffset { topic, offset }).to_vec();
         let row =
             self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;
-        self.settle(topic, offset..offset.next(), quota);
+        self.pass(TopicOffset { topic, offset }, quota);
         Ok(row)
     }
 
@@ -477,6 +502,7 @@ impl Group {
     pub(crate) fn seek(
         &mut self,
         TopicOffset { topic, offset: to }: TopicOffset,
+        emits_again: bool,
         topics: &Topics,
         quota: &mut Quota,
     ) -> Result<(), Refused> {
@@ -488,6 +514,8 @@ impl Group {
         if to < start || to > end {
             return Err(Refused::NoSuchOffset { topic, to, start, end });
         }
+        subscription.marks =
+            subscription.marks.after_seek(subscription.cursor(), start, to, emits_again);
         subscription.seek(to, quota);
         if to == start {
             // The group reaches each gap again.

@@ -190,7 +190,7 @@ fn largest_states_are_known_until_they_shrink_or_are_deleted() {
     set(&mut state, "7", 0);
     assert_eq!(large(&state)[0].key, "6");
     assert_eq!(large(&state)[0].n_bytes, LARGE_STATE_BYTES as u64 + 6);
-    command(&mut state, Command::ResetState { group: GROUP }).unwrap();
+    command(&mut state, Command::ResetState { group: GROUP, emits_again: false }).unwrap();
     assert!(large(&state).is_empty());
 }
 
@@ -213,7 +213,7 @@ fn index_of_timers_gets_only_the_differences() {
 #[test]
 fn reset_refuses_the_transactions_that_were_validated_before() {
     let mut state = stateful();
-    command(&mut state, Command::ResetState { group: GROUP }).unwrap();
+    command(&mut state, Command::ResetState { group: GROUP, emits_again: false }).unwrap();
     let late = section(GroupEpoch::FIRST, vec![transaction("a", &[0], row(&[]), row(&["t"]))]);
     assert_eq!(apply(&mut state, SectionKind::KeyTransactions, &late), []);
 }
@@ -237,7 +237,14 @@ fn seek_needs_consent_to_repeat_an_event() {
         let dead_letters = Default::default();
         command(
             &mut state,
-            Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state },
+            Command::Seek {
+                group: GROUP,
+                topic: TOPIC,
+                to,
+                dead_letters,
+                keeps_state,
+                emits_again: false,
+            },
         )
         .err()
     };
@@ -259,12 +266,33 @@ fn topic_that_is_read_again_does_not_repeat_its_events() {
 }
 
 #[test]
-fn reset_is_refused_only_if_the_group_handles_its_own_events() {
-    let reset = |kind| {
-        command(&mut after_first_event(&[kind], row(&[])), Command::ResetState { group: GROUP })
-            .err()
+fn group_must_not_emit_its_own_events_again_and_cannot_ask_silently() {
+    let refusals = |kind| {
+        [false, true].map(|emits_again| {
+            let reset = Command::ResetState { group: GROUP, emits_again };
+            command(&mut after_first_event(&[kind], row(&[])), reset).err()
+        })
     };
-    assert_eq!([reset("t.v1"), reset("other.v1")], [Some(Refused::AppliesTwice), None]);
+    assert_eq!(refusals("other.v1"), [None, None]);
+    assert_eq!(refusals("t.v1"), [None, Some(Refused::AppliesTwice)]);
+    assert_eq!(refusals("tidings.answers.t.v1"), [Some(Refused::AppliesTwice), None]);
+}
+
+#[test]
+fn run_with_old_and_new_events_is_refused_and_only_the_new_event_emits() {
+    let mut state = after_first_event(&[], row(&[]));
+    command(&mut state, Command::ResetState { group: GROUP, emits_again: false }).unwrap();
+    let epoch = state.groups().next().unwrap().epoch;
+    let mut run = |offsets: &[u64]| {
+        let body = section(epoch, vec![transaction("a", offsets, Bytes::new(), row(&[]))]);
+        apply(&mut state, SectionKind::KeyTransactions, &body)
+    };
+    assert_eq!(run(&[0, 1]), []);
+    assert!(matches!(run(&[0])[..], [Effect::Write(_), Effect::Settled { .. }]));
+    assert!(matches!(
+        run(&[1])[..],
+        [Effect::Accepted(_), Effect::Write(_), Effect::Settled { .. }]
+    ));
 }
 
 #[test]

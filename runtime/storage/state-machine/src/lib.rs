@@ -31,6 +31,8 @@ mod cursor;
 
 mod quota;
 
+mod replay;
+
 mod subscription;
 
 mod step_table;
@@ -197,6 +199,9 @@ mod retention_test;
 mod keyed_state_test;
 
 #[cfg(test)]
+mod replay_test;
+
+#[cfg(test)]
 mod schemas_test;
 
 #[cfg(test)]
@@ -234,6 +239,7 @@ pub use notes::OutgoingNote;
 pub use objections::Objection;
 pub use pattern_scope::PatternScopeView;
 
+pub use replay::SilenceRefused;
 pub use request_table::CallerLoad;
 pub use requests::remote::request_name;
 pub use retention::{Expired, HeldBack};

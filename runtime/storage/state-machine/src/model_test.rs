@@ -679,6 +679,7 @@ fn command_after_read(op: Op, model: &Model) -> Command {
                 to: Offset::new(to),
                 dead_letters,
                 keeps_state: false,
+                emits_again: true,
             }
         }
         Op::Edit { group, lag, topic, offset, payload, is_other } => {

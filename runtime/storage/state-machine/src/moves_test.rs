@@ -422,7 +422,7 @@ fn nothing_but_the_move_changes_a_frozen_key() {
     let scope = ErasureScope { keys: [KeyDigest::of(b"a")].into(), topics: None };
     let cut = ErasureCut::default();
     let erase = Command::Erase { scope, through: LogIndex::ZERO, cut, is_urgent: false };
-    for command in [erase, Command::ResetState { group: GROUP }] {
+    for command in [erase, Command::ResetState { group: GROUP, emits_again: false }] {
         assert_eq!(old.run(command), Err(MoveRefused::Moving.into()));
     }
 

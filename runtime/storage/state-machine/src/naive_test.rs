@@ -1361,6 +1361,7 @@ impl Model {
                 n_failed: failures.len(),
                 n_paused: failures.iter().filter(|it| it.next == NextAttempt::Paused).count(),
                 n_missing: group.n_missing[&topic],
+                silent_until: None,
             }
         };
         GroupView {

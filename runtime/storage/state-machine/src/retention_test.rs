@@ -196,7 +196,14 @@ fn start_after(state: &mut StateMachine, seconds: u64) -> u64 {
 fn seek(to: u64) -> Command {
     let to = Offset::new(to);
     let dead_letters = Default::default();
-    Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state: false }
+    Command::Seek {
+        group: GROUP,
+        topic: TOPIC,
+        to,
+        dead_letters,
+        keeps_state: false,
+        emits_again: true,
+    }
 }
 
 /// Neither the rest before an event nor the wait of an older event may shorten its own wait.
@@ -473,7 +480,14 @@ fn events_that_are_given_up_are_a_loss_only_where_they_are_unsettled() {
     publish(&mut state, TOPIC, 9);
     let to = Offset::new(3);
     let dead_letters = Default::default();
-    let seek = Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state: false };
+    let seek = Command::Seek {
+        group: GROUP,
+        topic: TOPIC,
+        to,
+        dead_letters,
+        keeps_state: false,
+        emits_again: true,
+    };
     command(&mut state, seek).unwrap();
     let offsets = vec![Offset::new(1)..Offset::new(5), Offset::new(7)..Offset::new(8)];
     command(&mut state, Command::GiveUpEvents { topic: TOPIC, offsets: offsets.clone() }).unwrap();

@@ -170,7 +170,14 @@ fn a_seek_ends_only_the_steps_of_events_that_it_passes() {
     record(&mut state, 1, step("a", 1)).unwrap();
     let dead_letters = DeadLetterCount::default();
     let to = Offset::new(1);
-    let seek = Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state: false };
+    let seek = Command::Seek {
+        group: GROUP,
+        topic: TOPIC,
+        to,
+        dead_letters,
+        keeps_state: false,
+        emits_again: true,
+    };
     command(&mut state, seek).unwrap();
     assert_eq!([0, 1].map(|offset| state.steps_of(GROUP, at(offset)).len()), [0, 1]);
     assert_survives_a_checkpoint(&state);

@@ -14,6 +14,7 @@ use tidings_types::offset::Offset;
 use crate::chunked_map::ChunkedMap;
 use crate::cursor::Cursor;
 use crate::quota::Quota;
+use crate::replay::ReplayMarks;
 
 /// A group's cursor on one topic, with its failed attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +24,7 @@ pub(crate) struct Subscription {
     /// Number of failed events that wait for an operator.
     n_paused: usize,
     pub(crate) missing: MissingEvents,
+    pub(crate) marks: ReplayMarks,
 }
 
 /// The events of a topic that were removed before a group reached them.
@@ -56,7 +58,13 @@ impl FailedAttempts {
 impl Subscription {
     /// A subscription without failed attempts.
     pub(crate) fn new(cursor: Cursor) -> Self {
-        Self { cursor, failed: ChunkedMap::new(), n_paused: 0, missing: MissingEvents::default() }
+        Self {
+            marks: ReplayMarks::new(cursor.clone()),
+            cursor,
+            failed: ChunkedMap::new(),
+            n_paused: 0,
+            missing: MissingEvents::default(),
+        }
     }
 
     pub(crate) const fn cursor(&self) -> &Cursor {
@@ -92,7 +100,9 @@ impl Subscription {
     /// attempts.
     pub(crate) fn seek(&mut self, to: Offset, quota: &mut Quota) {
         self.failed.iter().for_each(|(_, failed)| quota.release_message(&failed.message));
-        *self = Self { missing: self.missing, ..Self::new(Cursor::new(to)) };
+        self.cursor = Cursor::new(to);
+        self.failed = ChunkedMap::new();
+        self.n_paused = 0;
     }
 
     /// Records a failed attempt on an unsettled event and returns all its failures.
@@ -181,6 +191,7 @@ impl Subscription {
         };
         self.cursor.floor() >= events.start
             && self.cursor.is_sound(events.end)
+            && self.marks.is_sound(events.end)
             && self.failed.iter().all(is_sound)
             && self.failed.iter().filter(|(_, failed)| failed.is_paused()).count() == self.n_paused
     }

@@ -92,6 +92,8 @@ pub struct SubscriptionView {
     pub n_paused: usize,
     /// Number of events that retention, compaction or an erasure had removed before the group reached them.
     pub n_missing: u64,
+    /// During a replay, the offset below which events that were handled before emit nothing.
+    pub silent_until: Option<Offset>,
 }
 
 /// An event with failed attempts that will be retried.
@@ -467,7 +469,18 @@ impl StateMachine {
         let n_failed = subscription.n_failed() + redriven().count();
         let n_paused = subscription.n_paused() + redriven().filter(|it| it.is_paused()).count();
         let n_missing = subscription.missing.n_deleted.saturating_add(subscription.missing.n_gaps);
-        SubscriptionView { topic, floor, end, lag, n_acked_above, n_failed, n_paused, n_missing }
+        let silent_until = Some(subscription.marks.silent_until()).filter(|&until| until > floor);
+        SubscriptionView {
+            topic,
+            floor,
+            end,
+            lag,
+            n_acked_above,
+            n_failed,
+            n_paused,
+            n_missing,
+            silent_until,
+        }
     }
 }
 

@@ -109,6 +109,8 @@ pub enum Command {
         dead_letters: DeadLetterCount,
         /// Whether a stateful group may get settled events again, which then change its state twice.
         keeps_state: bool,
+        /// Whether events that the group has handled before may emit again. Otherwise their emitted events are left out.
+        emits_again: bool,
     },
     /// Deletes a group without members, with its positions, dead letters, state and timers.
     RemoveGroup { group: GroupId },
@@ -204,8 +206,12 @@ pub enum Command {
         n_bytes: Option<u64>,
     },
     /// Deletes the state, the timers and the dead letters of a stateful group, and moves the group to the earliest
-    /// retained event of each topic, in one step. Timers that have fired are skipped.
-    ResetState { group: GroupId },
+    /// retained event of each topic, in one step.
+    ResetState {
+        group: GroupId,
+        /// As for a seek. If it is set, the timers that have fired are skipped, and otherwise they are replayed too.
+        emits_again: bool,
+    },
 
     // Scheduled events and cron
     /// Stores events that are appended to their topic later, each at its time.
@@ -726,10 +732,16 @@ mod tests {
         let pause = Command::SetPaused { group, is_paused: true };
         assert_eq!(pause.encode(), section(8, &[b"\x02\0\0\0\x01"]));
         let dead_letters = DeadLetterCount::default();
-        let seek =
-            Command::Seek { group, topic, to: Offset::new(4), dead_letters, keeps_state: false };
+        let seek = Command::Seek {
+            group,
+            topic,
+            to: Offset::new(4),
+            dead_letters,
+            keeps_state: false,
+            emits_again: false,
+        };
         let place = b"\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
-        assert_eq!(seek.encode(), section(9, &[place, &[0; 25]]));
+        assert_eq!(seek.encode(), section(9, &[place, &[0; 26]]));
         // Every release must recognize it, so its number never changes.
         let raise = Command::RaiseVersion(ClusterVersion::new(2)).encode();
         assert_eq!(raise, section(46, &[&[2, 0]]));

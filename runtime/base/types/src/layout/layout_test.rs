@@ -185,7 +185,7 @@ fn purges() -> impl Strategy<Value = Command> {
             offsets: Vec::from([Offset::new(first)..Offset::new(end)]),
         }),
         (group(), topic()).prop_map(|(group, topic)| Command::Unsubscribe { group, topic }),
-        group().prop_map(|group| Command::ResetState { group }),
+        group().prop_map(|group| Command::ResetState { group, emits_again: true }),
     ]
 }
 
@@ -285,7 +285,7 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
             }
         ),
         (group(), topic(), offset(), count).prop_map(|(group, topic, to, dead_letters)| {
-            Command::Seek { group, topic, to, dead_letters, keeps_state: true }
+            Command::Seek { group, topic, to, dead_letters, keeps_state: true, emits_again: false }
         }),
         (group(), any::<u64>())
             .prop_map(|(group, n_bytes)| Command::SetDeadLetterQuota { group, n_bytes }),

@@ -69,8 +69,8 @@ pub struct MapTotals {
 pub struct RowTimer {
     /// Wall time in milliseconds since 1970.
     pub due_ms: u64,
-    /// A hash of the event whose handler has set it. It tells this timer from an earlier timer with the same name
-    /// and time, and gives its event an id. Its highest bit is [`RowTimer::HEX_KEY_BIT`].
+    /// A hash of the event whose handler has set it. It tells this timer from an earlier timer with the same
+    /// name, and gives its event an id. Its highest bit is [`RowTimer::HEX_KEY_BIT`].
     pub token: u64,
     /// [`RowTimer::EXPIRY`], or a name of the author.
     pub name: String,

@@ -258,6 +258,7 @@ fn an_instance_runs_only_its_own_commands() {
             to: Offset::ZERO,
             dead_letters: Default::default(),
             keeps_state: false,
+            emits_again: true,
         },
         Command::SetPaused { group: OWN, is_paused: true },
         Command::CreateAuditTopic,

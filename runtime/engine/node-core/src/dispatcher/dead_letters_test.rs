@@ -60,6 +60,13 @@ impl World {
         let rows = self.dead_letters(group).filter(|row| row.topic == topic && to <= row.offset);
         let totals = rows.map(|row| DeadLetterTotals::one(row.n_bytes())).sum();
         let dead_letters = DeadLetterCount { read_at: self.state.applied(), totals };
-        self.command(Command::Seek { group, topic, to, dead_letters, keeps_state: false });
+        self.command(Command::Seek {
+            group,
+            topic,
+            to,
+            dead_letters,
+            keeps_state: false,
+            emits_again: true,
+        });
     }
 }

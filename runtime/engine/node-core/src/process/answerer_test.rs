@@ -411,7 +411,14 @@ fn asks_go_behind_a_stuck_event_and_after_a_failover_and_a_seek() {
 
     let dead_letters = DeadLetterCount::default();
     let to = Offset::new(200);
-    leader.run(Command::Seek { group: ORDERS, topic: TIMERS, to, dead_letters, keeps_state: true });
+    leader.run(Command::Seek {
+        group: ORDERS,
+        topic: TIMERS,
+        to,
+        dead_letters,
+        keeps_state: true,
+        emits_again: true,
+    });
     assert_eq!(leader.sweep(), 0);
 }
 

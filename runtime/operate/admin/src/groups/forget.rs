@@ -89,6 +89,7 @@ impl Admin {
             lag,
             retrying: 0,
             missing: 0,
+            silent_until: None,
         })
     }
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{ResetInfo, ResetTopicInfo, SeekInfo};
+use tidings_api::{ResetInfo, ResetRequest, ResetTopicInfo, SeekInfo};
 use tidings_node::handle::control::DeliveryHold;
-use tidings_state_machine::StateMachine;
+use tidings_state_machine::{SilenceRefused, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::DeadLetterCount;
@@ -36,6 +36,17 @@ pub enum SeekTo {
     Time(u64),
 }
 
+/// What an operator allows a seek to do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SeekOptions {
+    /// Whether a stateful group may move backwards. The redelivered events change the state a second time.
+    pub keeps_state: bool,
+    /// Whether events that were handled before emit again.
+    pub emits_again: bool,
+    /// Whether the effect is only computed.
+    pub dry_run: bool,
+}
+
 /// The group's subscription and the topic's offsets, as read before a seek.
 #[derive(Clone, Copy, Debug)]
 struct SeekContext {
@@ -54,6 +65,14 @@ struct Seek {
     topic: TopicName,
     to: SeekTo,
     keeps_state: bool,
+    emits_again: bool,
+}
+
+/// The part of a [`ResetInfo`] that describes events.
+#[derive(Debug, Default)]
+struct ResetEvents {
+    topics: Vec<ResetTopicInfo>,
+    missing_timers: u64,
 }
 
 /// The compacted and erased events from the target of a seek on.
@@ -68,6 +87,7 @@ impl GapsAhead {
     fn add_to(self, seek: SeekInfo) -> SeekInfo {
         SeekInfo {
             redelivers: seek.redelivers.saturating_sub(self.n_settled),
+            silent: seek.silent.saturating_sub(self.n_settled),
             missing: self.n_settled + self.n_unsettled,
             ..seek
         }
@@ -76,7 +96,7 @@ impl GapsAhead {
 
 impl Admin {
     /// Moves a group's position on a topic. Earlier events are marked settled, later events are
-    /// redelivered.
+    /// redelivered. Those that the group has handled before emit nothing.
     ///
     /// Attempts of the redelivered events are reset, and their dead letters are discarded. Delivery
     /// to the group is on hold until no event is in flight; then the position is changed. A
@@ -87,7 +107,7 @@ impl Admin {
     /// # Errors
     /// If the group, topic or offset does not exist, handlers are still running after 5 s, or the
     /// command fails. In a stateful group, also if an event would be redelivered, or the topic is its timer
-    /// topic. The position is then unchanged.
+    /// topic. Also if the emitted events cannot be left out. The position is then unchanged.
     pub async fn seek(
         self: &Arc<Self>,
         group: &GroupName,
@@ -95,55 +115,51 @@ impl Admin {
         to: SeekTo,
         dry_run: bool,
     ) -> Result<SeekInfo, SeekError> {
-        let seek = Seek { group: group.clone(), topic: topic.clone(), to, keeps_state: false };
-        self.run_seek(seek, dry_run).await
-    }
-
-    /// As [`Self::seek`], but it also moves a stateful group backwards. The redelivered events change the state a
-    /// second time.
-    ///
-    /// # Errors
-    /// The other errors of [`Self::seek`].
-    pub async fn seek_keeping_state(
-        self: &Arc<Self>,
-        group: &GroupName,
-        topic: &TopicName,
-        to: SeekTo,
-        dry_run: bool,
-    ) -> Result<SeekInfo, SeekError> {
-        let seek = Seek { group: group.clone(), topic: topic.clone(), to, keeps_state: true };
-        self.run_seek(seek, dry_run).await
+        self.seek_with(group, topic, to, SeekOptions { dry_run, ..SeekOptions::default() }).await
     }
 
     /// Deletes the state, the timers and the dead letters of a stateful group, and delivers all retained events of
-    /// its topics again. It waits for handlers and is cancel safe, as [`Self::seek`].
+    /// its topics again. It waits for handlers, leaves out emitted events and is cancel safe, as [`Self::seek`].
     ///
     /// # Errors
-    /// If the group does not exist, is not stateful or handles events that it has emitted, handlers are still
-    /// running after 5 s, or the command fails.
+    /// If the group does not exist or is not stateful, handlers are still running after 5 s, or the command fails. Also
+    /// if the group would emit events again that it handles itself, or cannot leave out its emitted events.
     pub async fn reset_state(
         self: &Arc<Self>,
         name: &GroupName,
-        dry_run: bool,
+        ResetRequest { emit_again: emits_again, dry_run }: ResetRequest,
     ) -> Result<ResetInfo, SeekError> {
-        let (group, preview) = self.preview_reset(name).await?;
+        let (group, preview) = self.preview_reset(name, emits_again).await?;
         // Counting can read many events, so it comes before delivery is on hold.
-        let topics = self.reset_topics(name).await?;
+        let ResetEvents { topics, missing_timers } = self.reset_events(name, emits_again).await?;
         if dry_run {
-            return Ok(ResetInfo { topics, dry_run, ..preview });
+            return Ok(ResetInfo { topics, missing_timers, dry_run, ..preview });
         }
         let admin = Arc::clone(self);
         let name = name.clone();
         self.run_to_end(async move {
             let _hold = admin.hold_delivery(group, &name).await?;
-            let (_, done) = admin.preview_reset(&name).await?;
-            admin.node.run(Command::ResetState { group }).await.map_err(FindError::from)?;
-            Ok(ResetInfo { topics, ..done })
+            let (_, done) = admin.preview_reset(&name, emits_again).await?;
+            let command = Command::ResetState { group, emits_again };
+            admin.node.run(command).await.map_err(FindError::from)?;
+            Ok(ResetInfo { topics, missing_timers, ..done })
         })
         .await
     }
 
-    async fn run_seek(self: &Arc<Self>, seek: Seek, dry_run: bool) -> Result<SeekInfo, SeekError> {
+    /// As [`Self::seek`], with the consent of the operator to effects that happen a second time.
+    ///
+    /// # Errors
+    /// The errors of [`Self::seek`] that the options do not allow.
+    pub async fn seek_with(
+        self: &Arc<Self>,
+        group: &GroupName,
+        topic: &TopicName,
+        to: SeekTo,
+        SeekOptions { keeps_state, emits_again, dry_run }: SeekOptions,
+    ) -> Result<SeekInfo, SeekError> {
+        let seek =
+            Seek { group: group.clone(), topic: topic.clone(), to, keeps_state, emits_again };
         let context = self.context(&seek).await?;
         let to = self.offset_of(context, &seek.topic, seek.to).await?;
         // Counting can read many events, so it comes before delivery is on hold.
@@ -184,9 +200,15 @@ impl Admin {
         for _ in 0..CONFLICTS_MAX {
             let (preview, dead_letters) = self.preview(context, seek, to).await?;
             let topic = context.topic;
-            let keeps_state = seek.keeps_state;
-            let command =
-                Command::Seek { group: context.group, topic, to, dead_letters, keeps_state };
+            let &Seek { keeps_state, emits_again, .. } = seek;
+            let command = Command::Seek {
+                group: context.group,
+                topic,
+                to,
+                dead_letters,
+                keeps_state,
+                emits_again,
+            };
             if self.run_unless_changed(command).await?.is_some() {
                 return Ok(preview);
             }
@@ -272,6 +294,11 @@ impl Admin {
             let group = seek.group.to_string();
             return Err(SeekError::AppliesTwice { group, n_events: redelivers });
         }
+        let silent = if seek.emits_again {
+            0
+        } else {
+            self.count_silent(group, &seek.group, &seek.topic, TopicOffset::new(topic, to)).await?
+        };
         let topic = seek.topic.to_string();
         let from = ack_floor.get();
         let to = to.get();
@@ -281,6 +308,7 @@ impl Admin {
             from,
             to,
             redelivers,
+            silent,
             skips,
             missing: 0,
             discards_dead_letters,
@@ -289,13 +317,17 @@ impl Admin {
         Ok((info, count))
     }
 
-    async fn preview_reset(&self, name: &GroupName) -> Result<(GroupId, ResetInfo), SeekError> {
+    async fn preview_reset(
+        &self,
+        name: &GroupName,
+        emits_again: bool,
+    ) -> Result<(GroupId, ResetInfo), SeekError> {
         let group = self.find_group(name).await?;
         let totals =
             group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
         let id = group.id;
         let query = move |state: &StateMachine| state.handles_own_events(id);
-        if self.node.read_state(query).await.map_err(FindError::from)? {
+        if emits_again && self.node.read_state(query).await.map_err(FindError::from)? {
             return Err(SeekError::HandlesOwnEvents { group: name.to_string() });
         }
         let info = ResetInfo {
@@ -303,31 +335,65 @@ impl Admin {
             deletes_keys: totals.n_keys,
             discards_dead_letters: (group.n_dead + group.n_redriven) as u64,
             topics: Vec::new(),
+            missing_timers: 0,
             dry_run: false,
         };
         Ok((group.id, info))
     }
 
     /// The events from which a reset would build the state, and the events that it would lack.
-    async fn reset_topics(&self, name: &GroupName) -> Result<Vec<ResetTopicInfo>, FindError> {
+    async fn reset_events(
+        &self,
+        name: &GroupName,
+        emits_again: bool,
+    ) -> Result<ResetEvents, SeekError> {
         let group = self.find_group(name).await?;
         let ids: Vec<_> = group.subscriptions.iter().map(|it| it.topic).collect();
         let query = move |state: &StateMachine| {
             ids.into_iter().filter_map(|id| state.topic(id)).collect::<Vec<_>>()
         };
-        let mut infos = Vec::new();
-        for topic in self.node.read_state(query).await? {
+        let mut events = ResetEvents::default();
+        for topic in self.node.read_state(query).await.map_err(FindError::from)? {
+            let start = TopicOffset::new(topic.id, topic.start);
+            let n_silent = if emits_again {
+                0
+            } else {
+                self.count_silent(group.id, name, &topic.name, start).await?
+            };
             if group.name.is_timer_topic(&topic.name) {
+                events.missing_timers = topic.start.get();
                 continue;
             }
-            let n_gaps = self.reader.count_gaps(topic.id, topic.start..topic.end).await?;
-            infos.push(ResetTopicInfo {
+            let n_gaps = self.reader.count_gaps(topic.id, topic.start..topic.end).await;
+            let n_gaps = n_gaps.map_err(FindError::from)?;
+            events.topics.push(ResetTopicInfo {
                 topic: topic.name.to_string(),
                 delivers: topic.end.since(topic.start).saturating_sub(n_gaps),
+                silent: n_silent.saturating_sub(n_gaps),
                 missing: topic.start.get() + n_gaps,
             });
         }
-        Ok(infos)
+        Ok(events)
+    }
+
+    /// The offsets from `to` on whose events would emit nothing after a seek there.
+    async fn count_silent(
+        &self,
+        group: GroupId,
+        name: &GroupName,
+        topic: &TopicName,
+        to: TopicOffset,
+    ) -> Result<u64, SeekError> {
+        let query = move |state: &StateMachine| state.n_silent_after_seek(group, to);
+        let counted = self.node.read_state(query).await.map_err(FindError::from)?;
+        counted.map_err(|refused| match refused {
+            SilenceRefused::Asks => SeekError::Asks { group: name.to_string() },
+            SilenceRefused::Forgotten { below } => SeekError::HandledEventsForgotten {
+                group: name.to_string(),
+                topic: topic.to_string(),
+                below: below.get(),
+            },
+        })
     }
 
     /// Puts delivery to a group on hold, and waits until none of its events is in flight. A successful seek resumes

@@ -110,8 +110,8 @@ pub(crate) async fn timers(api: Api, call: Call<ListTimers>) -> ApiResult<TimerP
 
 pub(crate) async fn reset(api: Api, call: Call<ResetState>) -> ApiResult<ResetInfo> {
     let name = group(call.path.group)?;
-    let ResetRequest { dry_run } = api.read_json(call.request).await?;
-    ok(&api.admin().reset_state(&name, dry_run).await?)
+    let request: ResetRequest = api.read_json(call.request).await?;
+    ok(&api.admin().reset_state(&name, request).await?)
 }
 
 fn bad_query(detail: impl Into<String>) -> Problem {

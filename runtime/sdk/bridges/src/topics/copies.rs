@@ -43,6 +43,7 @@ impl Copies {
                     to,
                     dead_letters,
                     keeps_state: false,
+                    emits_again: true,
                 })
                 .await?;
             }

@@ -7,6 +7,7 @@ mod keys;
 mod maps;
 mod outages;
 mod passes;
+mod rebuilding;
 mod rules;
 mod timers;
 mod versions;

@@ -140,12 +140,12 @@ fn execute(
             effects.push(Effect::Paused { group, is_paused });
             Ok(CommandReply::Done)
         }
-        Command::Seek { group, topic, to, dead_letters, keeps_state } => {
+        Command::Seek { group, topic, to, dead_letters, keeps_state, emits_again } => {
+            let to = TopicOffset::new(topic, to);
             if !keeps_state {
-                keyed_state::check_seek(state, group, TopicOffset::new(topic, to))?;
+                keyed_state::check_seek(state, group, to)?;
             }
-            seek(state, group, TopicOffset::new(topic, to), dead_letters, effects)
-                .map(|()| CommandReply::Done)
+            seek(state, group, to, dead_letters, emits_again, effects).map(|()| CommandReply::Done)
         }
         Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
         Command::JoinGroup { group, node, incarnation, n_removals } => {
@@ -163,10 +163,14 @@ fn execute(
         Command::EndHandOver { group, events } => state.end_hand_over(group, &events, effects),
         Command::AddDeadLetter { dead_letter, wall_ms, is_forced, emitted } => {
             let group = dead_letter.group;
+            let event = TopicOffset::new(dead_letter.topic, dead_letter.offset);
+            let is_silent = state.groups.get(&group).is_some_and(|it| it.is_reaction_silent(event));
             let n_before = effects.len();
             let reply = apply_dead_letter(state, dead_letter, wall_ms, is_forced, effects)?;
-            if matches!(effects.get(n_before), Some(Effect::Settled { dead: true, .. })) {
-                emit_reaction(state, group, emitted, effects);
+            if !is_silent
+                && matches!(effects.get(n_before), Some(Effect::Settled { dead: true, .. }))
+            {
+                emit_reaction(state, group, event, emitted, effects);
             }
             Ok(reply)
         }
@@ -194,7 +198,9 @@ fn execute(
             found.state_bytes_max = n_bytes;
             Ok(CommandReply::Done)
         }
-        Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
+        Command::ResetState { group, emits_again } => {
+            keyed_state::reset_state(state, group, emits_again, effects)
+        }
         Command::Schedule { records } => scheduled::add(state, records.body, effects),
         Command::RemoveScheduled { read_at, events, released } => {
             scheduled::remove(state, read_at, &events, released, effects)
@@ -470,7 +476,7 @@ fn subscribe(
             missed.push(Effect::Missed { group, topic, n_events });
         }
         if start == GroupStart::Replay && (was_left || !is_new) {
-            found.seek(TopicOffset::new(topic, floor), &state.topics, &mut state.quota)?;
+            found.seek(TopicOffset::new(topic, floor), true, &state.topics, &mut state.quota)?;
             // The proposer has not counted the dead letters, so only all of them can be deleted.
             let rows = &mut found.dead_letters;
             effects.extend(dead_letters::forget_topic(group, rows, topic, state.applied));
@@ -664,12 +670,16 @@ fn seek(
     group: GroupId,
     to: TopicOffset,
     count: DeadLetterCount,
+    emits_again: bool,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
+    if !emits_again {
+        state.n_silent_after_seek(group, to).map_err(|_| Refused::AppliesTwice)?;
+    }
     let StateMachine { groups, topics, quota, applied, ts_ms, .. } = state;
     let found = group_mut(groups, group)?;
     let totals = found.dead_letters.check_count(to, count)?;
-    found.seek(to, topics, quota)?;
+    found.seek(to, emits_again, topics, quota)?;
     found.idle_since_ms = *ts_ms;
     let rows = &mut found.dead_letters;
     effects.extend(dead_letters::forget_from(group, rows, to, totals, *applied));

@@ -23,7 +23,7 @@ use super::asks::TransactionAsks;
 use super::dead_letters::forget_topic;
 use super::entries::write_entries;
 use super::{append_records, check_emitted, check_records, emit_records};
-use crate::group::group_mut;
+use crate::group::{Group, group_mut};
 use crate::large_states::LargeStates;
 use crate::state::StateMachine;
 use crate::totals::StateTotals;
@@ -109,8 +109,28 @@ fn check(
     let timers = transaction.write.as_ref().map(|write| Row::timers_in(write.row.clone()));
     let emitted = transaction.emitted.iter().cloned().map(Records::parse);
     let emitted = emitted.collect::<Result<Vec<_>, _>>().ok()?;
+    let emitted = without_repeats(found, &transaction.events, emitted)?;
     check_emitted(state, &emitted).ok()?;
     Some((timers.transpose().ok()?.unwrap_or_default(), emitted))
+}
+
+/// The sections that count of those which the handlers of these events have emitted: none if the events are silent.
+///
+/// A transaction does not say which event has emitted a section. So it is refused with `None` if its events differ, and
+/// the leader then delivers each of them alone. A call that asks is never silent, because its key waits for the answers.
+fn without_repeats(
+    found: &Group,
+    events: &[TopicOffset],
+    emitted: Vec<Records>,
+) -> Option<Vec<Records>> {
+    let is_silent = |&event: &TopicOffset| found.is_silent(event);
+    if emitted.is_empty() || !events.iter().any(is_silent) {
+        return Some(emitted);
+    }
+    if events.iter().all(is_silent) && !emitted.iter().any(Records::is_ask) {
+        return Some(Vec::new());
+    }
+    (events.len() == 1).then_some(emitted)
 }
 
 /// Whether the group will get one of these events, and has a handler for it.
@@ -194,19 +214,21 @@ pub(super) fn check_seek(
 
 /// Lets a group build its state again from the retained events.
 ///
+/// A silent reset also replays the timers that have fired. Each of them takes its timer out of the new row at the same
+/// place among the events of its key as before, so that this timer does not fire and emit a second time.
+///
 /// # Errors
-/// If the group is not stateful, or handles events that it has emitted.
+/// If the group is not stateful, or [cannot be reset](check_reset) in this way.
 pub(super) fn reset_state(
     state: &mut StateMachine,
     group: GroupId,
+    emits_again: bool,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
+    check_reset(state, group, emits_again)?;
     let StateMachine { groups, topics, quota, applied, .. } = state;
     let found = group_mut(groups, group)?;
     let timer_topic = found.timer_topic(topics).ok_or(Refused::NotStateful)?;
-    if found.handles_own_events {
-        return Err(Refused::AppliesTwice);
-    }
     for topic in std::mem::take(&mut found.left_topics).into_keys() {
         effects.extend(forget_topic(group, &mut found.dead_letters, topic, *applied));
     }
@@ -214,8 +236,10 @@ pub(super) fn reset_state(
         let retained = topics.get(topic).expect("a topic that is read cannot be removed");
         found.drop_steps(topic, quota, |_, _| true);
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
-        let to = if topic == timer_topic { retained.end } else { retained.start };
-        found.seek(TopicOffset::new(topic, to), topics, quota).expect("the offset exists");
+        let to = if topic == timer_topic && emits_again { retained.end } else { retained.start };
+        found
+            .seek(TopicOffset::new(topic, to), emits_again, topics, quota)
+            .expect("the offset exists");
         if topic != timer_topic && to > Offset::ZERO {
             found.missing_mut(topic).n_deleted = to.get();
             effects.push(Effect::Missed { group, topic, n_events: to.get() });
@@ -228,6 +252,21 @@ pub(super) fn reset_state(
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
     state.remove_asks_of(group, effects);
     Ok(CommandReply::Done)
+}
+
+/// Checks that a reset which emits again does not feed the group itself, and that any other reset can be silent.
+fn check_reset(state: &StateMachine, group: GroupId, emits_again: bool) -> Result<(), Refused> {
+    let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
+    let can_be_silent = |&topic: &TopicId| {
+        let start = state.topics.get(topic).map_or(Offset::ZERO, |it| it.start);
+        state.n_silent_after_seek(group, TopicOffset::new(topic, start)).is_ok()
+    };
+    let is_sound = if emits_again {
+        !found.handles_own_events
+    } else {
+        found.subscriptions.keys().all(can_be_silent)
+    };
+    if is_sound { Ok(()) } else { Err(Refused::AppliesTwice) }
 }
 
 /// Deletes all rows, entries and timers of a group.

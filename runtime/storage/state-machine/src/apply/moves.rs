@@ -141,7 +141,7 @@ pub(super) fn check_command(state: &StateMachine, command: &Command) -> Result<(
     };
     match command {
         Command::Erase { .. } => Ok(state.check_no_move()?),
-        &Command::Seek { group, .. } | &Command::ResetState { group }
+        &Command::Seek { group, .. } | &Command::ResetState { group, .. }
             if state.moves_along(group) =>
         {
             Ok(state.check_no_move()?)

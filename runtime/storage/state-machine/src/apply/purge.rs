@@ -143,7 +143,7 @@ pub(super) fn unsubscribe(
         return Err(Refused::HasDeadLetters);
     }
     let end = TopicOffset::new(topic, state.topics.end(topic));
-    found.seek(end, &state.topics, &mut state.quota)?;
+    found.seek(end, false, &state.topics, &mut state.quota)?;
     found.leave_topic(topic, &mut state.quota);
     state.readers.remove(topic, group);
     if found.state.is_none() {

@@ -273,7 +273,12 @@ fn show(group: &GroupInfo) -> String {
         "\n\n{}",
         table(&SUBSCRIPTION_HEADER, group.subscriptions.iter().map(subscription))
     ));
-    for SubscriptionInfo { topic, missing, .. } in &group.subscriptions {
+    for SubscriptionInfo { topic, missing, silent_until, .. } in &group.subscriptions {
+        if let Some(offset) = silent_until {
+            text.push_str(&format!(
+                "\n{topic}: replaying up to offset {offset}; events that were handled before emit nothing"
+            ));
+        }
         if *missing > 0 {
             let events = count_noun(*missing, "event");
             text.push_str(&format!(

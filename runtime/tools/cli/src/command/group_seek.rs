@@ -18,35 +18,39 @@ pub(crate) struct Args {
     /// when events were stored
     #[arg(long, required_unless_present = "reset_state")]
     to: Option<String>,
-    /// Move a stateful service backwards with its state: events change it a second time, and emit again
+    /// Move a stateful service backwards with its state: events change it a second time
     #[arg(long)]
     keep_state: bool,
     /// Delete all state, timers and dead letters of a stateful service, and deliver all retained events of all
     /// its topics again
     #[arg(long, conflicts_with_all = ["topic", "to", "keep_state"])]
     reset_state: bool,
+    /// Let events that were handled before emit again; other services then get those events a second time
+    #[arg(long)]
+    emit_again: bool,
     /// Only show how many events would be redelivered or skipped
     #[arg(long)]
     dry_run: bool,
 }
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
-    let Args { group, topic, to, keep_state, reset_state, dry_run } = args;
+    let Args { group, topic, to, keep_state, reset_state, emit_again, dry_run } = args;
     if reset_state {
-        let reset = client.call(ResetState::request(&group, &ResetRequest { dry_run })).await?;
-        output.one(&reset, |reset| describe_reset(&group, reset))?;
+        let body = ResetRequest { emit_again, dry_run };
+        let reset = client.call(ResetState::request(&group, &body)).await?;
+        output.one(&reset, |reset| describe_reset(&group, reset, emit_again))?;
     } else {
         let (topic, to) = topic.zip(to).expect("both are required without --reset-state");
         let to = to.parse().map_or(SeekPosition::Word(to), SeekPosition::Offset);
-        let body = SeekRequest { topic, to, keep_state, dry_run };
+        let body = SeekRequest { topic, to, keep_state, emit_again, dry_run };
         let sought = client.call(Seek::request(&group, &body)).await?;
-        output.one(&sought, |sought| describe_seek(&group, sought))?;
+        output.one(&sought, |sought| describe_seek(&group, sought, emit_again))?;
     }
     output.next(&[&format!("tidings service show {group}")]);
     Ok(())
 }
 
-fn describe_reset(group: &str, reset: &ResetInfo) -> String {
+fn describe_reset(group: &str, reset: &ResetInfo, emits_again: bool) -> String {
     let will = if reset.dry_run { "would" } else { "will" };
     let mut text = format!(
         "{group} {will} start with an empty state: {} and {} {} deleted",
@@ -54,9 +58,9 @@ fn describe_reset(group: &str, reset: &ResetInfo) -> String {
         count_noun(reset.discards_dead_letters, "dead letter"),
         if reset.dry_run { "would be" } else { "are" },
     );
-    for ResetTopicInfo { topic, delivers, missing } in &reset.topics {
+    for ResetTopicInfo { topic, delivers, missing, .. } in &reset.topics {
         let events = count_noun(*delivers, "event");
-        text.push_str(&format!("\n{topic}: {events} {will} be delivered, and can emit again"));
+        text.push_str(&format!("\n{topic}: {events} {will} be delivered"));
         if *missing > 0 {
             let events = count_noun(*missing, "event");
             text.push_str(&format!(
@@ -64,11 +68,33 @@ fn describe_reset(group: &str, reset: &ResetInfo) -> String {
             ));
         }
     }
-    text.push_str(
-        "\nAn event that is emitted again has a new id, so other services repeat its effects",
-    );
+    let n_silent = reset.topics.iter().map(|topic| topic.silent).sum();
+    text.push_str(&describe_emits(n_silent, emits_again, will));
+    if reset.missing_timers > 0 && !emits_again {
+        let timers = count_noun(reset.missing_timers, "fired timer");
+        text.push_str(&format!(
+            "\nRetention has deleted {timers}; if an event sets such a timer again, it {will} fire and emit again"
+        ));
+    }
     text.extend(reset.cell.map(only_in));
     text
+}
+
+/// The line that says what other services get; empty if no event was handled before.
+fn describe_emits(n_silent: u64, emits_again: bool, will: &str) -> String {
+    if emits_again {
+        return format!(
+            "\nHandlers {will} emit again, with the same ids; only a service with an inbox leaves such events out"
+        );
+    }
+    if n_silent == 0 {
+        return String::new();
+    }
+    let events = count_noun(n_silent, "event");
+    format!(
+        "\n{events} handled before {will} emit nothing, even if the handler has changed or is new; \
+         --emit-again lets them emit"
+    )
 }
 
 fn only_in(cell: u16) -> String {
@@ -77,12 +103,13 @@ fn only_in(cell: u16) -> String {
     )
 }
 
-fn describe_seek(group: &str, seek: &SeekInfo) -> String {
+fn describe_seek(group: &str, seek: &SeekInfo, emits_again: bool) -> String {
     let SeekInfo {
         topic,
         from,
         to,
         redelivers,
+        silent,
         skips,
         missing,
         discards_dead_letters,
@@ -94,6 +121,7 @@ fn describe_seek(group: &str, seek: &SeekInfo) -> String {
     let left_out = count_noun(*skips, "event");
     let mut text = format!("{group} {moves} from {topic}@{from} to {topic}@{to}");
     text.push_str(&format!("\n{again} {will} be redelivered, {left_out} {will} be skipped"));
+    text.push_str(&describe_emits(*silent, emits_again, will));
     if *missing > 0 {
         let events = count_noun(*missing, "event");
         text.push_str(&format!("\n{events} {will} be missing, because of compaction or erasure"));

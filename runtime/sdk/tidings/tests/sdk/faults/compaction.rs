@@ -1,6 +1,6 @@
 //! A compacted topic on a whole node: its size, its readers, and the groups that replay it.
 
-use tidings::api::ProblemKind;
+use tidings::api::{ProblemKind, ResetRequest};
 use tidings_admin::SeekTo;
 use tidings_types::name::GroupName;
 
@@ -76,7 +76,8 @@ async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
     };
     assert_eq!((n_missing(&lister).await, n_missing(&broken).await), (198, 198));
     for dry_run in [true, false] {
-        let reset = node.admin().reset_state(&lister, dry_run).await.unwrap();
+        let request = ResetRequest { emit_again: false, dry_run };
+        let reset = node.admin().reset_state(&lister, request).await.unwrap();
         assert_eq!((reset.topics[0].delivers, reset.topics[0].missing), (2, 198));
         let to = SeekTo::Offset(Offset::new(150));
         let seek = node.admin().seek(&broken, &topic, to, dry_run).await.unwrap();

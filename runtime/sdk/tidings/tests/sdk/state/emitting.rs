@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidings::api::{ProblemInfo, ProblemKind};
+use tidings::api::{ProblemInfo, ProblemKind, ResetRequest};
 use tidings_admin::ChainOf;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
@@ -92,11 +92,12 @@ async fn another_history_emits_the_same_ids_also_from_timers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replay_is_stored_again_with_the_same_id() {
+async fn a_replay_that_emits_again_has_the_same_id() {
     let node = TestNode::start(|| Player).await;
     let cause = node.publish(ping("once")).await;
     node.wait_until_settled("player").await;
-    node.admin().reset_state(&GroupName::new("player").unwrap(), false).await.unwrap();
+    let request = ResetRequest { emit_again: true, dry_run: false };
+    node.admin().reset_state(&GroupName::new("player").unwrap(), request).await.unwrap();
     node.wait_until_settled("player").await;
     let [first, second] = ids_of_pongs(&node, 9).await.try_into().unwrap();
     assert_eq!(first, second);

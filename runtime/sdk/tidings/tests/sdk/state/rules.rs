@@ -131,9 +131,9 @@ async fn reset_replays_into_an_empty_state() {
     node.publish(told("ann", [Step::Sleep(10.secs()), note("b")])).await;
     sleep(1.secs()).await;
     edit(&node, "bob", Some((1, "[]"))).await;
-    let reset = node
-        .handle()
-        .read_state(|state| Some(Command::ResetState { group: state.group(&group())?.id }));
+    let reset = node.handle().read_state(|state| {
+        Some(Command::ResetState { group: state.group(&group())?.id, emits_again: false })
+    });
     node.handle().run(reset.await.unwrap().unwrap()).await.unwrap();
     node.wait_until_settled("accounts").await;
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["a", "b"]));

@@ -299,7 +299,7 @@ fn append(
     }
 }
 
-/// Lets the log refuse the reset of a stateful group that has handled its own events in the old cell.
+/// Lets the log refuse a reset that emits again, if a stateful group has handled its own events in the old cell.
 fn note_own_events(state: &mut StateMachine, group: GroupId, records: &Records) {
     let found = state.groups.get(&group).filter(|it| it.state.is_some() && !it.handles_own_events);
     let Some(found) = found.filter(|_| state.is_shared(records.topic)) else { return };
@@ -400,6 +400,9 @@ fn add_dead_letter(
     let added = found.dead_letters.add(row, &mut state.quota);
     found.dead_letters.bytes_max = bytes_max;
     let Some(row) = added else { return };
+    if let Some(subscription) = found.subscriptions.get_mut(&position.topic) {
+        subscription.marks.note_passed(position.offset);
+    }
     effects.push(dead_letters::put(group, &row));
     if is_redriven {
         // Without room, it stays a dead letter.

@@ -1,0 +1,242 @@
+//! Replays: which events a group has handled before a seek, so that their handlers do not emit a second time.
+//!
+//! ```text
+//!   offset              0 1 2 3 4 5 6 7 8 9
+//!   settled             x x x x x x . x . .     the cursor at the time of the seek
+//!   passed              x x . . x . . . . .     before the group's start, skipped by a seek, dead-lettered or cancelled
+//!   handled, so silent  . . x x . x . x . .
+//! ```
+//!
+//! An ack costs nothing here: only the rare events that are settled without a success are noted, and a seek subtracts
+//! them from the cursor. No set ever loses an event, and `handled` outweighs `passed`.
+//!
+//! Invariant: an event is silent only if it is known to be handled. A lost event is worse than a repeated one.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::ask::is_answers_type;
+use tidings_types::id::GroupId;
+use tidings_types::layout::acks::AckRange;
+use tidings_types::limits::PASSED_RANGES_MAX;
+use tidings_types::offset::{Offset, TopicOffset};
+
+use crate::cursor::Cursor;
+use crate::state::StateMachine;
+
+/// Why a group cannot get events again without emitting again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SilenceRefused {
+    /// Its handlers would wait for the answers to their asks, and the earlier answers are not kept.
+    Asks,
+    /// It no longer knows which events it has handled below this offset.
+    Forgotten { below: Offset },
+}
+
+/// What a subscription remembers for replays. Each cursor serves as a set of offsets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplayMarks {
+    /// The events that have succeeded before the latest seek, or in a redrive.
+    handled: Cursor,
+    /// The events that were settled without a success, by the latest seek or since then.
+    passed: Cursor,
+    /// The events whose dead letters have had a reaction that emitted events.
+    reacted: Cursor,
+    /// The sets mean nothing below this offset.
+    known_from: Offset,
+    /// The end of the events that the latest seek has made silent; zero if it lets them emit again.
+    silent_until: Offset,
+}
+
+impl ReplayMarks {
+    /// The marks of a subscription that starts with these settled events.
+    pub(crate) const fn new(settled: Cursor) -> Self {
+        Self {
+            handled: Cursor::new(Offset::ZERO),
+            passed: settled,
+            reacted: Cursor::new(Offset::ZERO),
+            known_from: Offset::ZERO,
+            silent_until: Offset::ZERO,
+        }
+    }
+
+    pub(crate) const fn silent_until(&self) -> Offset {
+        self.silent_until
+    }
+
+    /// Whether all that a handler emits for this event is left out.
+    pub(crate) fn is_silent(&self, offset: Offset) -> bool {
+        self.is_replayed(offset) && self.handled.is_acked(offset)
+    }
+
+    /// Whether a reaction to a dead letter of this event has emitted before, and the latest seek wants no repeat.
+    pub(crate) fn has_reacted(&self, offset: Offset) -> bool {
+        self.is_replayed(offset) && self.reacted.is_acked(offset)
+    }
+
+    /// Notes an event that is settled without a success.
+    pub(crate) fn note_passed(&mut self, offset: Offset) {
+        if !self.handled.is_acked(offset) {
+            self.passed.ack(offset..offset.next());
+            self.limit();
+        }
+    }
+
+    /// Notes that the reaction to a dead letter has emitted events.
+    pub(crate) fn note_reaction(&mut self, offset: Offset) {
+        self.reacted.ack(offset..offset.next());
+        self.limit();
+    }
+
+    /// Notes the success of a redriven event.
+    pub(crate) fn note_redriven(&mut self, offset: Offset) {
+        self.handled.ack(offset..offset.next());
+    }
+
+    /// The marks after a seek to `to` from the position `settled`, on a topic that retains the events from `start` on.
+    pub(crate) fn after_seek(
+        &self,
+        settled: &Cursor,
+        start: Offset,
+        to: Offset,
+        emits_again: bool,
+    ) -> Self {
+        let end = settled.end();
+        let mut unhandled = self.passed.clone();
+        for unsettled in settled.gaps(end) {
+            unhandled.ack(offsets(unsettled));
+        }
+        let mut marks = Self { passed: Cursor::new(to), ..self.clone() };
+        for handled in unhandled.gaps(end) {
+            marks.handled.ack(offsets(handled));
+        }
+        marks.forget_below(start);
+        marks.silent_until =
+            if emits_again { Offset::ZERO } else { marks.handled.end().max(marks.reacted.end()) };
+        marks
+    }
+
+    /// Validates decoded marks on a topic that ends at `end`.
+    pub(crate) fn is_sound(&self, end: Offset) -> bool {
+        [&self.handled, &self.passed, &self.reacted].into_iter().all(|set| set.is_sound(end))
+            && self.known_from <= end
+            && self.silent_until <= end
+    }
+
+    fn is_replayed(&self, offset: Offset) -> bool {
+        (self.known_from..self.silent_until).contains(&offset)
+    }
+
+    /// Forgets the oldest range of a set that has one too many.
+    fn limit(&mut self) {
+        let sets = [&self.passed, &self.reacted].into_iter();
+        let full = sets.filter(|set| set.n_ranges() > PASSED_RANGES_MAX);
+        if let Some(end) = full.filter_map(Cursor::first_range_end).max() {
+            self.forget_below(end);
+        }
+    }
+
+    fn forget_below(&mut self, end: Offset) {
+        self.known_from = self.known_from.max(end);
+        for set in [&mut self.handled, &mut self.passed, &mut self.reacted] {
+            set.ack(Offset::ZERO..end);
+        }
+    }
+}
+
+impl StateMachine {
+    /// The number of offsets from `to` on whose events would be silent after a seek there.
+    ///
+    /// # Errors
+    /// If that seek is possible only for an operator who lets the handlers emit again.
+    pub fn n_silent_after_seek(
+        &self,
+        group: GroupId,
+        TopicOffset { topic, offset: to }: TopicOffset,
+    ) -> Result<u64, SilenceRefused> {
+        let Some(found) = self.groups.get(&group) else { return Ok(0) };
+        let Some(subscription) = found.subscriptions.get(&topic) else { return Ok(0) };
+        // The seek itself refuses an offset that the topic does not have.
+        let retained = self.topics.get(topic).filter(|it| (it.start..=it.end).contains(&to));
+        let Some(retained) = retained else { return Ok(0) };
+        let marks = subscription.marks.after_seek(subscription.cursor(), retained.start, to, false);
+        if to < marks.known_from {
+            return Err(SilenceRefused::Forgotten { below: marks.known_from });
+        }
+        let n_silent = marks.handled.n_acked_in(to..retained.end);
+        if n_silent > 0 && found.filters.iter().any(|filter| is_answers_type(filter.kind())) {
+            return Err(SilenceRefused::Asks);
+        }
+        Ok(n_silent)
+    }
+}
+
+fn offsets(AckRange { start, len }: AckRange) -> Range<Offset> {
+    start..start.plus(len.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const N_EVENTS: u64 = 12;
+
+    #[derive(Clone, Copy, Debug)]
+    enum Op {
+        Succeed(u64),
+        DeadLetter(u64),
+        Seek { to: u64, emits_again: bool },
+    }
+
+    fn op() -> impl Strategy<Value = Op> {
+        prop_oneof![
+            6 => (0..N_EVENTS).prop_map(Op::Succeed),
+            2 => (0..N_EVENTS).prop_map(Op::DeadLetter),
+            1 => (0..=N_EVENTS, any::<bool>()).prop_map(|(to, emits_again)| Op::Seek { to, emits_again }),
+        ]
+    }
+
+    proptest! {
+        /// After any history, an unsettled event must be silent exactly if it has ever succeeded, unless the latest seek
+        /// lets it emit again. A settled event succeeds only as the redrive of its dead letter.
+        #[test]
+        fn silent_events_are_those_that_have_succeeded(ops in prop::collection::vec(op(), 0..60)) {
+            let mut cursor = Cursor::new(Offset::new(2));
+            let mut marks = ReplayMarks::new(cursor.clone());
+            let mut succeeded = BTreeSet::new();
+            let mut wants_silence = true;
+            for op in ops {
+                match op {
+                    Op::Succeed(number) => {
+                        let offset = Offset::new(number);
+                        if cursor.is_acked(offset) {
+                            marks.note_redriven(offset);
+                        }
+                        cursor.ack(offset..offset.next());
+                        succeeded.insert(offset);
+                    }
+                    Op::DeadLetter(number) => {
+                        let offset = Offset::new(number);
+                        if !cursor.is_acked(offset) {
+                            marks.note_passed(offset);
+                            cursor.ack(offset..offset.next());
+                        }
+                    }
+                    Op::Seek { to, emits_again } => {
+                        marks = marks.after_seek(&cursor, Offset::ZERO, Offset::new(to), emits_again);
+                        cursor = Cursor::new(Offset::new(to));
+                        wants_silence = !emits_again;
+                    }
+                }
+                for offset in (0..N_EVENTS).map(Offset::new).filter(|&it| !cursor.is_acked(it)) {
+                    prop_assert_eq!(marks.is_silent(offset), wants_silence && succeeded.contains(&offset));
+                }
+                prop_assert!(marks.is_sound(Offset::new(N_EVENTS)));
+            }
+        }
+    }
+}

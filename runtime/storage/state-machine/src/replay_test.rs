@@ -1,0 +1,183 @@
+//! After a seek, each event must have emitted exactly once, whatever had become of it before.
+
+use bytes::Bytes;
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::id::{ProducerId, Sequence};
+use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
+use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
+use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::transaction::Transaction;
+use tidings_types::limits::PASSED_RANGES_MAX;
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+
+use crate::group::group_mut;
+use crate::naive_test::records;
+use crate::replay::SilenceRefused;
+use crate::state::StateMachine;
+use crate::support_test::{
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, event_state, redrive, with_events,
+};
+use crate::view::EventState;
+
+fn one_event() -> Bytes {
+    records(TOPIC, 1, ProducerId::NONE, Sequence::new(0))
+}
+
+fn at(offset: u64) -> TopicOffset {
+    TopicOffset::new(TOPIC, Offset::new(offset))
+}
+
+fn epoch(state: &StateMachine) -> GroupEpoch {
+    state.groups().next().unwrap().epoch
+}
+
+fn has_emitted(effects: &[Effect]) -> bool {
+    effects.iter().any(|effect| matches!(effect, Effect::Accepted(_)))
+}
+
+/// Lets the handler of an event succeed and emit. Returns whether the emitted event is stored.
+fn handle(state: &mut StateMachine, offset: u64) -> bool {
+    let transaction = Transaction {
+        group: GROUP,
+        topic: TOPIC,
+        offset: Offset::new(offset),
+        epoch: epoch(state),
+        emitted: vec![one_event()],
+    };
+    let effects = apply(state, SectionKind::Transaction, &transaction.encode());
+    assert_eq!(event_state(state, offset), EventState::Settled);
+    has_emitted(&effects)
+}
+
+/// Makes an event a dead letter with a reaction. Returns whether the event of that reaction is stored.
+fn give_up(state: &mut StateMachine, offset: u64) -> bool {
+    let dead_letter = DeadLetter {
+        group: GROUP,
+        topic: TOPIC,
+        offset: Offset::new(offset),
+        epoch: epoch(state),
+        reason: DeadReason::Fatal,
+        message: "failed".to_owned(),
+        attempts: 1,
+        records: one_event().to_vec(),
+        trace: None,
+    };
+    let emitted = vec![one_event().into()];
+    let add = Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted };
+    let effects = apply(state, SectionKind::Command, &add.encode());
+    assert_eq!(event_state(state, offset), EventState::Settled);
+    has_emitted(&effects)
+}
+
+/// Moves the group to an offset that is not above any of its dead letters.
+fn seek(state: &mut StateMachine, to: u64, emits_again: bool) -> Result<CommandReply, Refused> {
+    let totals = state.groups[&GROUP].dead_letters.stored();
+    let dead_letters = DeadLetterCount { read_at: state.applied(), totals };
+    let to = Offset::new(to);
+    command(
+        state,
+        Command::Seek {
+            group: GROUP,
+            topic: TOPIC,
+            to,
+            dead_letters,
+            keeps_state: false,
+            emits_again,
+        },
+    )
+}
+
+fn dead_letter(state: &mut StateMachine, offset: u64) -> DeadLetterRow {
+    add_dead_letter(state, offset, &one_event()).unwrap()
+}
+
+fn cancel(state: &mut StateMachine, offset: u64) {
+    let events = CancelEvents {
+        group: GROUP,
+        by: None,
+        key_hash: 0,
+        timer_key: Bytes::new(),
+        events: vec![CancelledEvent { event: at(offset), is_running: false, timer: None }],
+    };
+    command(state, Command::Cancel(events)).unwrap();
+}
+
+#[test]
+fn only_events_that_have_succeeded_are_silent() {
+    let mut state = with_events(7);
+    assert!(handle(&mut state, 0));
+    dead_letter(&mut state, 1);
+    cancel(&mut state, 2);
+    let rows = [dead_letter(&mut state, 3), dead_letter(&mut state, 4)];
+    redrive(&mut state, GROUP, &rows).unwrap();
+    assert!(handle(&mut state, 3));
+    cancel(&mut state, 4);
+    // The event at offset 5 stays unsettled.
+    assert!(handle(&mut state, 6));
+
+    assert_eq!(state.n_silent_after_seek(GROUP, at(0)), Ok(3));
+    seek(&mut state, 0, false).unwrap();
+    let mut state = StateMachine::decode(&state.encode()).unwrap();
+    let emits = [0, 1, 2, 3, 4, 5, 6].map(|offset| handle(&mut state, offset));
+    assert_eq!(emits, [false, true, true, false, true, true, false]);
+}
+
+#[test]
+fn events_that_a_seek_has_skipped_emit_later() {
+    let mut state = with_events(3);
+    assert!(handle(&mut state, 0));
+    seek(&mut state, 2, false).unwrap();
+    assert!(handle(&mut state, 2));
+    seek(&mut state, 0, false).unwrap();
+    assert_eq!([0, 1, 2].map(|offset| handle(&mut state, offset)), [false, true, false]);
+}
+
+#[test]
+fn latest_seek_decides_whether_events_emit_again() {
+    let silent_until =
+        |state: &StateMachine| state.groups().next().unwrap().subscriptions[0].silent_until;
+    let mut state = with_events(2);
+    ack(&mut state, 0, 2);
+    seek(&mut state, 0, true).unwrap();
+    assert_eq!(silent_until(&state), None);
+    assert!(handle(&mut state, 0));
+
+    seek(&mut state, 0, false).unwrap();
+    assert_eq!(silent_until(&state), Some(Offset::new(2)));
+    assert_eq!([0, 1].map(|offset| handle(&mut state, offset)), [false, false]);
+    assert_eq!(silent_until(&state), None);
+}
+
+#[test]
+fn replay_repeats_no_reaction_to_a_dead_letter() {
+    let mut state = with_events(3);
+    assert!(handle(&mut state, 0));
+    assert!(give_up(&mut state, 2));
+    seek(&mut state, 0, false).unwrap();
+    assert_eq!([0, 1, 2].map(|offset| give_up(&mut state, offset)), [false, true, false]);
+    seek(&mut state, 0, true).unwrap();
+    assert!(give_up(&mut state, 2));
+}
+
+#[test]
+fn silent_seek_is_refused_where_the_marks_are_forgotten() {
+    let n_ranges = PASSED_RANGES_MAX as u64 + 1;
+    let n_events = 2 * n_ranges;
+    let mut state = with_events(1_000);
+    while state.topics.end(TOPIC).get() < n_events {
+        let section = records(TOPIC, 1_000, ProducerId::NONE, Sequence::new(0));
+        apply(&mut state, SectionKind::Records, &section);
+    }
+    let found = group_mut(&mut state.groups, GROUP).unwrap();
+    for number in 0..n_ranges {
+        found.pass(at(2 * number + 1), &mut state.quota);
+    }
+    ack(&mut state, 0, n_events as u32);
+
+    let forgotten = SilenceRefused::Forgotten { below: Offset::new(2) };
+    assert_eq!(state.n_silent_after_seek(GROUP, at(0)), Err(forgotten));
+    assert_eq!(state.n_silent_after_seek(GROUP, at(2)), Ok(n_ranges - 1));
+    assert_eq!(seek(&mut state, 0, false), Err(Refused::AppliesTwice));
+    seek(&mut state, 0, true).unwrap();
+}
