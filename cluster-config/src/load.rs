@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use crate::config::{Config, http_port};
+use crate::config::{Config, Secret, http_port};
 use crate::error::{ConfigError, ConfigProblem};
 use crate::file::entries_of;
 use crate::key::{default_of, is_secret, is_setting, variable};
@@ -142,6 +142,19 @@ pub fn load_from(
     };
     let problems: Vec<_> = wrong.chain(validate_bridges(&loaded.config)).map(problem).collect();
     if problems.is_empty() { Ok(loaded) } else { Err(ConfigError { problems }) }
+}
+
+/// The token in the environment variable of `http.token`, whatever the other settings are. `None` if the variable is
+/// missing or empty.
+///
+/// # Errors
+/// If its value is not a valid token.
+pub fn token_from_variable() -> Result<Option<Secret>, ConfigError> {
+    let name = variable("http.token");
+    let Some(value) = std::env::var_os(&name) else { return Ok(None) };
+    let loaded = load_from(&Options::default().for_client(), &[(name.into(), value)])?;
+    let token = loaded.config.http.token;
+    Ok((!token.is_empty()).then_some(token))
 }
 
 /// Loads some tables of a file that also has other content, such as a project file. Returns their settings, and the

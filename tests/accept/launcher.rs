@@ -165,6 +165,23 @@ fn token_of_a_later_start_is_kept() {
     cluster.run("topic ls");
 }
 
+/// An operator must not believe that a token is replaced while it still works, and an empty variable must not open a
+/// node to everybody.
+#[test]
+#[ignore = "acceptance"]
+fn unusable_token_changes_nothing() {
+    let cluster = Cluster::new(&[RELAXED]);
+    cluster.up("-n 1").env("TIDINGS_HTTP__TOKEN", "0123456789abcdef").text();
+    for words in ["up", "restart n1"] {
+        let error = cluster.command(words).env("TIDINGS_HTTP__TOKEN", "short").error();
+        assert_contains(&error, "needs at least 16");
+        cluster.run("topic ls");
+    }
+
+    cluster.command("restart n1").env("TIDINGS_HTTP__TOKEN", "").text();
+    assert_contains(&cluster.at(&[NODES[0]]).command("topic ls").error(), "T0212");
+}
+
 /// A token that has leaked is replaced while a publisher goes on. It must then be useless: at each node, on the
 /// connections that it has opened, and after later restarts.
 #[test]

@@ -37,14 +37,16 @@ const SETTINGS_HEAD: &str =
 /// The file in the directory of a node that records the settings that the project and the cell gave to its last start.
 const VARIABLES: &str = "project.env";
 const CREDENTIALS: &str = "credentials";
-/// Settings that differ between the nodes or are meant for instances, so variables must not set them.
-const OWN_KEYS: [&str; 11] = [
+/// Settings that variables must not set: they differ between the nodes, commands read them from the files of the nodes,
+/// or they are meant for instances.
+const OWN_KEYS: [&str; 12] = [
     "node.id",
     "node.data_dir",
     "cluster.nodes",
     "cluster.address",
     "cluster.certs",
     "http.port",
+    "http.token",
     "instances.listen",
     "client.server",
     "connect",

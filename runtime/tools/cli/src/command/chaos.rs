@@ -121,7 +121,7 @@ async fn revive_nodes(
             rows.push(Done::new(&daemon, Some(pid), "resumed"));
             started.push(StartedNode { node, launch: daemon.resumed() });
         } else {
-            let settings = next_settings(context, cluster, &node)?;
+            let settings = next_settings(&node)?;
             let node = cluster.start(node, &settings)?;
             let pid = node.launch.pid().map(|pid| pid as i32);
             rows.push(Done { name: daemon.name, pid, done: "started" });

@@ -83,7 +83,7 @@ pub(crate) async fn restart(context: &Context, args: RestartArgs) -> Result<(), 
     let cluster = &args.cluster.open(context)?;
     let output = &context.output;
     if let Some(nodes) = find_nodes(cluster, &args.names) {
-        return restart_nodes(context, cluster, &nodes).await;
+        return restart_nodes(output, cluster, &nodes).await;
     }
     let project = &project_of(cluster)?;
     let instances = find_instances(cluster, &args.names)?;
@@ -107,14 +107,13 @@ fn find_nodes(cluster: &Cluster, names: &[String]) -> Option<Vec<ClusterNode>> {
 }
 
 async fn restart_nodes(
-    context: &Context,
+    output: &Output,
     cluster: &Cluster,
     nodes: &[ClusterNode],
 ) -> Result<(), CliError> {
-    let output = &context.output;
     for node in nodes {
         output.hint(&format!("restarting {}", node.id));
-        restart_node(context, cluster, node.clone()).await?;
+        restart_node(cluster, node.clone()).await?;
     }
     let mut reports = Vec::new();
     for node in nodes {

@@ -7,10 +7,9 @@ use std::slice;
 use tidings_command::context::{Context, NodeFlags, parse_n_nodes};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
-use tidings_config::config::{CellConfig, Config, HTTP_PORT_DEFAULT, Secret};
+use tidings_config::config::{CellConfig, Config, HTTP_PORT_DEFAULT};
 use tidings_config::key::variable;
-use tidings_config::load::{Loaded, load};
-use tidings_config::origin::Origin;
+use tidings_config::load::{Loaded, load, token_from_variable};
 use tidings_launcher::cell::{CellFlags, CellSetting, cell_dir};
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for_all};
 use tidings_launcher::deployment::{Deployment, Step};
@@ -218,12 +217,12 @@ async fn become_first_cell(
     let running = cluster.nodes().into_iter().filter(|node| node.process().is_some());
     for (idx, node) in running.collect::<Vec<_>>().into_iter().enumerate() {
         context.output.hint(&format!("restarting {} as a node of cell 1, with its data", node.id));
-        let restarted = restart_node(context, &cluster, node.clone()).await;
+        let restarted = restart_node(&cluster, node.clone()).await;
         // A program without the client of the broker exits at once, and the other nodes are still as they were.
         if restarted.is_err() && idx == 0 && node.process().is_none() {
             context.output.hint(&format!("{} cannot run as a cell, and starts as before", node.id));
             set_cell(&mut cluster, None, &CellConfig::default())?;
-            restart_node(context, &cluster, node).await?;
+            restart_node(&cluster, node).await?;
         }
         restarted?;
     }
@@ -268,27 +267,14 @@ fn load_settings(context: &Context, cell: Option<&CellFlags>) -> Result<Loaded, 
     Ok(load(options)?)
 }
 
-/// The settings with which an existing node starts again.
-pub(super) fn next_settings(
-    context: &Context,
-    cluster: &Cluster,
-    node: &ClusterNode,
-) -> Result<Config, CliError> {
+/// The settings with which an existing node starts again. A token from the environment replaces the token in its file,
+/// where commands and later starts find it. `--token-file` does not count, because it may name a credential.
+pub(super) fn next_settings(node: &ClusterNode) -> Result<Config, CliError> {
     let mut settings = node.config()?;
-    if let Some(token) = inherited_token(context, cluster) {
+    if let Some(token) = token_from_variable()? {
         settings.http.token = token;
     }
     Ok(settings)
-}
-
-/// The token that nodes inherit from this process, if there is one. It overrides their files, so it must be
-/// stored there: for the commands that ask them, and so that a later start does not bring a replaced token back.
-/// `--token-file` does not count, because it may name a credential.
-fn inherited_token(context: &Context, cluster: &Cluster) -> Option<Secret> {
-    // Existing nodes have their own files, so the settings of this process may be incomplete.
-    let loaded = load_settings(context, cluster.cell()).ok();
-    let inherited = loaded.filter(|it| matches!(it.origin("http.token"), Origin::Variable(_)));
-    inherited.map(|it| it.config.http.token).filter(|it| !it.is_empty())
 }
 
 async fn start(
@@ -310,7 +296,7 @@ async fn start(
         run_hook(output, project.setup.as_ref()).await?;
     }
     start_nodes(context, &mut cluster, args).await?;
-    restart_outdated_nodes(context, &cluster).await?;
+    restart_outdated_nodes(output, &cluster).await?;
     if let Some(project) = &project {
         Deployment { cluster: &cluster, project, on_step }.apply().await?;
     }
@@ -324,8 +310,8 @@ async fn run_hook(output: &Output, hook: Option<&Hook>) -> Result<(), CliError> 
 }
 
 /// One node restarts after the other, so that a majority keeps working.
-async fn restart_outdated_nodes(context: &Context, cluster: &Cluster) -> Result<(), CliError> {
-    let token = inherited_token(context, cluster);
+async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<(), CliError> {
+    let token = token_from_variable()?;
     let has_other_token = |node: &ClusterNode| {
         token.as_ref().is_some_and(|new| node.config().is_ok_and(|it| it.http.token != *new))
     };
@@ -337,19 +323,15 @@ async fn restart_outdated_nodes(context: &Context, cluster: &Cluster) -> Result<
         } else {
             continue;
         };
-        context.output.hint(&format!("restarting {}, because {reason}", node.id));
-        restart_node(context, cluster, node).await?;
+        output.hint(&format!("restarting {}, because {reason}", node.id));
+        restart_node(cluster, node).await?;
     }
     Ok(())
 }
 
 /// Stops a node gracefully, starts it again, and waits until it is ready.
-pub(super) async fn restart_node(
-    context: &Context,
-    cluster: &Cluster,
-    node: ClusterNode,
-) -> Result<(), CliError> {
-    let settings = next_settings(context, cluster, &node)?;
+pub(super) async fn restart_node(cluster: &Cluster, node: ClusterNode) -> Result<(), CliError> {
+    let settings = next_settings(&node)?;
     node::stop(slice::from_ref(&node), drop).await?;
     wait_until_ready(cluster, &mut [cluster.start(node, &settings)?]).await?;
     Ok(())
@@ -377,7 +359,7 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
             (false, false) => node.config()?,
             _ => load_settings(context, cluster.cell())?.config,
         };
-        if let Some(token) = inherited_token(context, cluster) {
+        if let Some(token) = token_from_variable()? {
             settings.http.token = token;
         }
         started.push(cluster.start(node, &settings)?);
