@@ -31,7 +31,7 @@ pub(crate) enum Answer {
     Later(Wait),
     /// It is the result of this cancellation.
     Cancel(Box<CancelRequest>),
-    /// It is the result of this cancellation in the other cells.
+    /// It is the result of this cancellation in the outboxes and in the other cells.
     CancelScheduled(CancelScheduled),
 }
 

@@ -107,10 +107,11 @@ impl ServerParts {
         let topics: Vec<_> = scope.topics.iter().filter(may_cancel).collect();
         // The event of a shared topic can leave for another cell as soon as it is stored.
         let is_shared = topics.iter().any(|topic| topic.cell_filter.is_some());
-        if !is_relayed_here && is_shared {
+        let can_wait = is_relayed_here && topics.iter().any(|topic| topic.cell_filter.is_none());
+        if !can_wait && is_shared {
             return Ok(UnpublishedRows::OutOfReach);
         }
-        if !is_relayed_here || topics.is_empty() {
+        if !can_wait {
             return Ok(UnpublishedRows::Absent);
         }
         let cancellation = PendingCancellation {
