@@ -4,9 +4,11 @@
 use std::future::pending;
 use std::sync::{Arc, Mutex};
 
+use tidings::api::ResetRequest;
 use tidings::prelude::*;
 use tidings::testkit::{TestNode, TestNodeBuilder};
 use tidings_admin::NodeInternals;
+use tidings_types::name::GroupName;
 use tokio::join;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -228,6 +230,28 @@ async fn a_cancelled_timer_leaves_its_row() {
     let calls = Calls::default();
     let node = calls.service().start().await;
     node.publish(job(1, Script::SetTimer)).await;
+    calls.wait_for(0).await;
+    assert!(node.cancel_key(JOBS, "ann").await.was_running);
+    node.publish(job(2, Script::Finish)).await;
+    node.wait_until_settled(JOBS).await;
+    assert_eq!(calls.all(), [1, 0, 2]);
+    let totals = node.handle().read_state(|state| state.groups().find_map(|it| it.state)).await;
+    assert_eq!(totals.unwrap().unwrap().n_timers, 0);
+}
+
+/// The new row has the timer with a later time than the replayed event has.
+#[tokio::test]
+async fn a_timer_that_is_cancelled_in_a_replay_leaves_its_row() {
+    let calls = Calls::default();
+    let node = calls.service().start().await;
+    node.publish(job(1, Script::SetTimer)).await;
+    calls.wait_for(0).await;
+    node.cancel_key(JOBS, "ann").await;
+    node.wait_until_settled(JOBS).await;
+
+    calls.0.lock().unwrap().clear();
+    let group = GroupName::new(JOBS).unwrap();
+    node.admin().reset_state(&group, ResetRequest::default()).await.unwrap();
     calls.wait_for(0).await;
     assert!(node.cancel_key(JOBS, "ann").await.was_running);
     node.publish(job(2, Script::Finish)).await;
