@@ -36,6 +36,7 @@ use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
 
+use crate::group::group_mut;
 use crate::link::MIRROR_CURSORS_MAX;
 use crate::state::StateMachine;
 use crate::support_test::{GROUP, TOPIC, apply, create_group, event_state, filters};
@@ -338,6 +339,19 @@ fn an_open_event_goes_on_in_the_new_cell_only() {
 
     old.commit(MOVING, vec![at(1)], vec![]);
     assert_eq!(old.table(Table::State(GROUP)), [], "a late outcome does not count");
+}
+
+#[test]
+fn an_event_that_has_never_succeeded_emits_in_a_replay_in_the_new_cell() {
+    let mut old = TestCell::new(1);
+    old.publish(&event(MOVING, "handled"));
+    old.publish(&event(MOVING, "cancelled"));
+    old.ack(0);
+    group_mut(&mut old.state.groups, GROUP).unwrap().pass(at(1), &mut old.state.quota);
+
+    let new = move_with(&mut old, &[1, 0]);
+    let n_silent = [0, 1].map(|offset| new.state.n_silent_after_seek(GROUP, at(offset)));
+    assert_eq!(n_silent, [Ok(1), Ok(0)]);
 }
 
 #[test]

@@ -74,6 +74,11 @@ impl ReplayMarks {
         self.is_replayed(offset) && self.reacted.is_acked(offset)
     }
 
+    /// Whether no success of this settled event is known.
+    pub(crate) fn is_passed(&self, offset: Offset) -> bool {
+        offset < self.known_from || (self.passed.is_acked(offset) && !self.handled.is_acked(offset))
+    }
+
     /// Notes an event that is settled without a success.
     pub(crate) fn note_passed(&mut self, offset: Offset) {
         if !self.handled.is_acked(offset) {

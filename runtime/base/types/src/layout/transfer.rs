@@ -202,11 +202,13 @@ pub struct MovedEvent {
     pub fate: Fate,
 }
 
-/// What has become of an event. The default is an event that all groups have settled.
+/// What has become of an event. The default is an event that all groups have handled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fate {
     /// The groups that have yet to settle it.
     pub open: Vec<OpenDelivery>,
+    /// The groups that have settled it without a success, so that it emits in a replay.
+    pub passed: Vec<GroupId>,
     /// Whether it is a request for whose answer the old cell waits.
     pub is_awaited: bool,
     /// The answer for a caller who repeats it.

@@ -14,7 +14,7 @@ use tidings_types::cell::moves::Catalog;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
-use tidings_types::layout::transfer::{BATCH_BYTES, Fate, KeptAnswer, MovedEvent, TakenEvent};
+use tidings_types::layout::transfer::{BATCH_BYTES, Fate, MovedEvent, TakenEvent};
 use tidings_types::limits::DUPLICATE_WINDOW;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
@@ -50,8 +50,7 @@ impl Spot {
 /// What the groups have done with an event.
 enum Status {
     Open,
-    /// With the answer to a request.
-    Settled(Option<KeptAnswer>),
+    Settled(Fate),
 }
 
 /// The events that wait, in the order of the log.
@@ -67,9 +66,7 @@ impl Waiting {
     fn sort(&mut self, spot: Spot, status: Status, is_shared: bool) -> Option<Fate> {
         match status {
             Status::Settled(_) if !is_shared => return None,
-            Status::Settled(answer) if !self.keys.contains(&spot.key_hash) => {
-                return Some(Fate { answer, ..Fate::default() });
-            }
+            Status::Settled(fate) if !self.keys.contains(&spot.key_hash) => return Some(fate),
             Status::Open | Status::Settled(_) => {}
         }
         self.keys.extend(is_shared.then_some(spot.key_hash));
@@ -257,7 +254,7 @@ fn statuses(state: &StateMachine, positions: &[TopicOffset]) -> Vec<Status> {
         if state.is_open_anywhere(position) {
             Status::Open
         } else {
-            Status::Settled(state.kept_answer(position))
+            Status::Settled(state.settled_fate(position))
         }
     };
     positions.iter().map(status).collect()
@@ -322,19 +319,23 @@ mod tests {
         Spot { place: LogPlace::default(), position, key_hash, n_bytes: 1 }
     }
 
+    fn settled() -> Status {
+        Status::Settled(Fate::default())
+    }
+
     #[test]
     fn a_settled_event_waits_behind_an_open_event_of_its_key() {
         let mut waiting = Waiting::default();
         assert_eq!(waiting.sort(spot(1), Status::Open, true), None);
-        assert_eq!(waiting.sort(spot(1), Status::Settled(None), true), None);
-        assert_eq!(waiting.sort(spot(2), Status::Settled(None), true), Some(Fate::default()));
+        assert_eq!(waiting.sort(spot(1), settled(), true), None);
+        assert_eq!(waiting.sort(spot(2), settled(), true), Some(Fate::default()));
         assert_eq!(waiting.spots.len(), 2);
     }
 
     #[test]
     fn a_timer_moves_only_while_it_is_open() {
         let mut waiting = Waiting::default();
-        assert_eq!(waiting.sort(spot(1), Status::Settled(None), false), None);
+        assert_eq!(waiting.sort(spot(1), settled(), false), None);
         assert_eq!(waiting.sort(spot(1), Status::Open, false), None);
         assert_eq!(waiting.spots.len(), 1);
     }

@@ -14,8 +14,8 @@ use tidings_types::layout::acks::{AckRange, ack_ranges};
 use tidings_types::layout::ask_rows::rows_of;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::layout::transfer::{
-    ExportStep, Fate, MovedAsk, MovedEvent, MovedItem, OpenDelivery, Rank, Record, Selection,
-    TakenEvent, batches,
+    ExportStep, MovedAsk, MovedEvent, MovedItem, OpenDelivery, Rank, Record, Selection, TakenEvent,
+    batches,
 };
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::Role;
@@ -219,7 +219,7 @@ fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Eff
                 last,
             ])
         };
-        let mut fate = Fate { answer: state.kept_answer(position), ..Fate::default() };
+        let mut fate = state.settled_fate(position);
         for group in open_in(state, position) {
             let found = group_mut(&mut state.groups, group).expect("it has the event");
             let failed = found.failed(position.topic, position.offset);

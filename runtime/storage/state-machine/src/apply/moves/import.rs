@@ -325,8 +325,14 @@ fn resume(
     if let Some(ask) = state.is_timer_topic(position.topic).then(|| fate.ask_of(event)).flatten() {
         incoming_mut(state).ask_events.entry(ask).or_default().push(position.offset);
     }
-    let Fate { open, is_awaited, answer, dead_letter } = fate;
+    let Fate { open, passed, is_awaited, answer, dead_letter } = fate;
     let TopicOffset { topic, offset } = position;
+    for group in passed {
+        let Ok(found) = group_mut(&mut state.groups, group) else { continue };
+        if let Some(subscription) = found.subscriptions.get_mut(&topic) {
+            subscription.marks.note_passed(offset);
+        }
+    }
     for OpenDelivery { group, failures, message } in open {
         let steps = incoming_mut(state).steps.remove(&(group, source)).unwrap_or_default();
         let Ok(found) = group_mut(&mut state.groups, group) else { continue };
