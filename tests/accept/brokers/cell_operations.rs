@@ -17,7 +17,7 @@ fn listed(cell: &Node) -> Value {
 
 #[test]
 #[ignore = "broker"]
-fn a_pause_and_a_schema_cover_all_cells_and_a_seek_names_its_cell() {
+fn a_pause_and_a_schema_cover_all_cells() {
     let (broker, [one, mut two]) = two_cells(Kind::chosen_with_log());
     publish(&one, 0..1);
     assert_both_have(&broker, [&one, &two], 0..1);
@@ -35,20 +35,40 @@ fn a_pause_and_a_schema_cover_all_cells_and_a_seek_names_its_cell() {
     wait_until(PATIENCE, || two.post_events("marks", [&wrong]).is_err());
     assert_eq!(two.run("schema rm marks text.v1")["removed"], 2);
 
-    assert_contains(
-        &two.printed("service seek marks --topic marks --to end"),
-        "only the keys of cell 2",
-    );
-    assert_contains(
-        &two.printed("service seek marks --reset-state --dry-run"),
-        "only the keys of cell 2",
-    );
-
     two.kill();
     assert_contains(&one.command("service pause marks").error(), "cell 2 does not answer");
     assert_eq!(one.run("service show marks")["state"], "paused");
     // A service must be able to start meanwhile.
     one.run(&format!("schema put marks text.v1 {} --this-cell", schema.display()));
+}
+
+/// The state of a key lists the numbers that it has handled, so it shows where a seek has delivered events again.
+#[test]
+#[ignore = "broker"]
+fn a_seek_covers_all_cells_or_none() {
+    let (broker, [one, mut two]) = two_cells(Kind::chosen_with_log());
+    publish(&one, 0..1);
+    assert_both_have(&broker, [&one, &two], 0..1);
+    let seek = "service seek marks --topic marks --keep-state --to";
+    let count = |cell: &Node, flag: &str| {
+        number(&cell.run(&format!("{seek} start --dry-run {flag}"))["redelivers"])
+    };
+    assert_eq!(count(&one, ""), count(&one, "--this-cell") + count(&two, "--this-cell"));
+    assert_eq!(one.run(&format!("{seek} start"))["cells"], json!([1, 2]));
+    assert_has(&one, &broker.keys_of(1), [0, 0]);
+    assert_has(&two, &broker.keys_of(2), [0, 0]);
+
+    for words in [format!("{seek} end --this-cell"), format!("{seek} 0 --dry-run")] {
+        assert_contains(&two.printed(&words), "only the keys of cell 2");
+    }
+    let reset = two.printed("service seek marks --reset-state --dry-run");
+    assert_contains(&reset, "only the keys of cell 2");
+
+    // The operator will repeat this command, which must not change a state once more.
+    two.kill();
+    assert_contains(&one.command(&format!("{seek} 1h")).error(), "was moved in no cell");
+    publish(&one, 1..2);
+    assert_has(&one, &broker.keys_of(1), [0, 0, 1]);
 }
 
 /// The third cell begins after the retirement, and still finds the channel of the second one at the broker.

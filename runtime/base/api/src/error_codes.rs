@@ -203,6 +203,9 @@ codes! {
         "the other cells have erased the keys; repeat the erasure when `tidings cell ls` shows all cells running";
     CELLS_NOT_CHANGED = "T0363" 409 SameRequest "change has not covered all cells"
         "the other cells have made the change; repeat it when `tidings cell ls` shows all cells running";
+    CELLS_NOT_MOVED = "T0364" 409 Never "seek has not covered all cells"
+        "the other cells have moved the service, and would do so again; look at it in each named cell, and \
+         repeat the seek only there, with --this-cell";
 }
 
 #[cfg(test)]

@@ -294,9 +294,13 @@ pub struct SeekInfo {
     pub discards_dead_letters: u64,
     /// Only computed; nothing was changed.
     pub dry_run: bool,
-    /// The one cell that it has covered. Absent if the cluster is no cell.
+    /// The asked cell, to which `from` and `to` belong. Absent if the cluster is no cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<u16>,
+    /// The cells that it has covered. The numbers of events and dead letters are their sums. Absent if it was meant
+    /// only for the asked cell.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cells: Vec<u16>,
 }
 
 /// Where a group is paused or resumed.
@@ -322,6 +326,9 @@ pub struct SeekRequest {
     /// Lets events that were handled before emit again. Otherwise their emitted events are left out.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
+    /// Only in the asked cell. A seek to an offset never covers other cells.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub this_cell: bool,
     /// Only checks, and changes nothing.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,

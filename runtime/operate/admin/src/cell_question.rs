@@ -15,10 +15,13 @@ use tidings_types::retry::RetryClass;
 use tidings_types::schema::RegisteredSchema;
 
 use crate::admin::Admin;
-use crate::error::{FindError, StateError};
+use crate::error::{FindError, SeekError, StateError};
+use crate::seek_terms::CellSeek;
 
 /// The time for the check of a move, which measures its data and asks a further cell.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(7);
+/// The time for a seek, which waits for running handlers.
+const SEEK_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A question for the leader of a cell. The answer is the result of the method with a similar name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -63,6 +66,11 @@ pub(crate) enum CellQuestion {
     CheckRetirement,
     /// Tells a cell that the cell with this number is retired.
     Retire(u16),
+    Seek {
+        seek: CellSeek,
+        /// As for a change.
+        credential: Option<CredentialName>,
+    },
 }
 
 /// A change that an operator makes in all cells.
@@ -169,6 +177,19 @@ impl KeyError for StateError {
     }
 }
 
+impl KeyError for SeekError {
+    fn cause(&self) -> Option<&FindError> {
+        match self {
+            Self::Find(find) => Some(find),
+            _ => None,
+        }
+    }
+
+    fn retry_class(&self) -> RetryClass {
+        self.retry()
+    }
+}
+
 impl CellQuestion {
     pub(crate) const fn with(self, audit: Option<AuditRecord>) -> ToAdmin {
         ToAdmin::Cell(FromCell { question: self, audit })
@@ -182,6 +203,8 @@ impl CellQuestion {
             }
             // A late repeat would undo the next change.
             Self::Change { .. } => CellCall::once(channel),
+            // A repeat would deliver the events once more.
+            Self::Seek { .. } => CellCall { within: SEEK_TIMEOUT, ..CellCall::once(channel) },
             Self::Move(MoveOrder::Plan { .. }) => {
                 CellCall { within: MOVE_TIMEOUT, ..CellCall::repeatable(channel) }
             }

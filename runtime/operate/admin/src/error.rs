@@ -238,7 +238,7 @@ impl EditError {
 }
 
 /// A group was not moved.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum SeekError {
     /// The topic has no event at this offset, and it is not the end of the topic.
     #[error("topic {topic} has no offset {to}; choose one from {start} to {end}")]
@@ -290,6 +290,14 @@ pub enum SeekError {
         "{topic} has the fired timers of service {group}, which a seek could lose; move its other topics"
     )]
     TimerTopic { group: String, topic: String },
+    /// The dry run before a seek in all cells has failed. `failures` names the cells.
+    #[error(
+        "service {group} was moved in no cell: {failures}; --this-cell leaves the other cells out"
+    )]
+    CellsRefuse { group: String, failures: String },
+    /// `failures` names the cells. The other cells have moved the group.
+    #[error("service {group} may not have been moved in all cells: {failures}")]
+    CellsNotMoved { group: String, failures: String },
     /// Only a stateful group can be reset.
     #[error("service {group} keeps no state per key; move it with --topic and --to")]
     NotStateful { group: String },
@@ -309,6 +317,8 @@ impl SeekError {
             | Self::Asks { .. }
             | Self::HandledEventsForgotten { .. }
             | Self::TimerTopic { .. }
+            | Self::CellsRefuse { .. }
+            | Self::CellsNotMoved { .. }
             | Self::NotStateful { .. } => RetryClass::Never,
             Self::Find(find) => find.retry(),
         }

@@ -41,6 +41,7 @@ mod metrics;
 mod problems;
 mod question;
 mod recorder;
+mod seek_terms;
 mod view;
 
 pub use admin::{Admin, NodeInternals};
@@ -53,9 +54,9 @@ pub use events::chain::ChainOf;
 pub use events::search::EventFilter;
 pub use groups::GroupRemoval;
 pub use groups::retrying::RetrySelection;
-pub use groups::seek::{SeekOptions, SeekTo};
 pub use keyed_state::{AwaitedEvent, StateQuery};
 pub use recorder::Recorder;
+pub use seek_terms::{CellSeek, SeekOptions, SeekTo};
 
 #[cfg(test)]
 mod blocked_test;

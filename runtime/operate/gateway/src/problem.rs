@@ -220,7 +220,9 @@ impl From<&SeekError> for Problem {
             | SeekError::Asks { .. }
             | SeekError::HandledEventsForgotten { .. }
             | SeekError::TimerTopic { .. }
+            | SeekError::CellsRefuse { .. }
             | SeekError::NotStateful { .. } => error_codes::COMMAND_REFUSED,
+            SeekError::CellsNotMoved { .. } => error_codes::CELLS_NOT_MOVED,
             SeekError::Find(find) => return find.into(),
         };
         Self::new(code, error.to_string())

@@ -51,7 +51,10 @@ impl Admin {
             CellQuestion::Flush => json(&self.flush_link().await),
             CellQuestion::FlushTicketAnswers => json(&self.flush_ticket_answers().await),
             CellQuestion::Change { change, credential } => {
-                self.as_owner(audit, self.change_here(change, credential)).await
+                self.as_owner(audit, Box::pin(self.change_here(change, credential))).await
+            }
+            CellQuestion::Seek { seek, credential } => {
+                self.as_owner(audit, Box::pin(self.seek_here(seek, credential))).await
             }
             CellQuestion::CheckRetirement => json(&self.check_own_retirement().await),
             CellQuestion::Retire(cell) => {

@@ -1,13 +1,16 @@
-//! The changes that cover all cells: pauses and schemas.
+//! The changes that cover all cells: pauses, seeks and schemas.
 //!
 //! This cell makes a change first, so a wrong request changes nothing. A cell that fails keeps no other cell from making
-//! it, and the operator repeats it.
+//! it, and the operator repeats it. A seek must not be repeated where it has worked, so all cells check it first.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
 
 use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
 use tidings_actors::status::bridge::bridge_name;
-use tidings_api::{AuditRecord, GroupInfo, RemovedSchemasInfo};
+use tidings_api::{AuditRecord, GroupInfo, RemovedSchemasInfo, SeekInfo};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
 use tidings_types::credential::Role;
@@ -16,7 +19,8 @@ use tidings_types::schema::RegisteredSchema;
 
 use crate::admin::Admin;
 use crate::cell_question::{CellQuestion, Change};
-use crate::error::FindError;
+use crate::error::{FindError, SeekError};
+use crate::seek_terms::{CellSeek, SeekTo};
 
 /// The cells that a change covers. It makes no difference in a cluster that is no cell.
 #[derive(Clone, Debug)]
@@ -30,12 +34,48 @@ pub enum CellScope {
     },
 }
 
+impl CellScope {
+    /// The scope of a change to this group. A bridge and the group of a broadcast service belong to their cell.
+    fn for_group(self, group: &GroupName) -> Self {
+        let is_local = bridge_name(group.as_str()).is_some() || group.owner().is_some();
+        if is_local { Self::ThisCell } else { self }
+    }
+
+    /// The scope of a dry run, which leaves no record.
+    fn without_audit(&self) -> Self {
+        match self {
+            Self::ThisCell => Self::ThisCell,
+            Self::AllCells { credential, .. } => {
+                Self::AllCells { audit: None, credential: credential.clone() }
+            }
+        }
+    }
+}
+
+/// What a credential must be allowed to operate.
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    Service(&'a GroupName),
+    Topic(&'a TopicName),
+    /// The state machine checks the commands that run on behalf of a credential.
+    OwnSchema,
+}
+
+impl<'a> Subject<'a> {
+    const fn of(change: &'a Change) -> Self {
+        match change {
+            Change::SetPaused { group, .. } => Self::Service(group),
+            Change::RegisterSchema { .. } => Self::OwnSchema,
+            Change::RemoveSchemas { topic, .. } => Self::Topic(topic),
+        }
+    }
+}
+
 /// The number of things that a change has found in a cell. `None` if the cell lacks its group or its topic.
 pub(super) type Changed = Option<u32>;
 
 impl Admin {
-    /// [Pauses](Self::pause) or [resumes](Self::resume) a group in the cells that have it. A bridge and the group of a
-    /// broadcast service belong to their cell.
+    /// [Pauses](Self::pause) or [resumes](Self::resume) a group in the cells that have it.
     ///
     /// # Errors
     /// If this cell lacks the group, or a cell has not made the change.
@@ -46,11 +86,51 @@ impl Admin {
         is_paused: bool,
     ) -> Result<GroupInfo, FindError> {
         let info = self.set_paused(group, is_paused).await?;
-        let is_local = bridge_name(&info.name).is_some() || info.node.is_some();
-        let scope = if is_local { CellScope::ThisCell } else { scope };
         let change = Change::SetPaused { group: group.clone(), is_paused };
-        let others = self.change_other_cells(scope, change).await?;
+        let others = self.change_other_cells(scope.for_group(group), change).await?;
         Ok(GroupInfo { cells: self.with_own_cell(others), ..info })
+    }
+
+    /// [Moves](Self::seek_with) a group in the cells where it reads the topic. An offset belongs to its cell, so a seek
+    /// to an offset covers no other cell.
+    ///
+    /// Cancel safe: once this cell begins to move the group, all cells are asked to.
+    ///
+    /// # Errors
+    /// If the seek fails in this cell, or its dry run in any cell; no cell has then moved the group. Also if another
+    /// cell fails after that.
+    pub async fn seek_in(
+        self: &Arc<Self>,
+        scope: CellScope,
+        seek: CellSeek,
+    ) -> Result<SeekInfo, SeekError> {
+        let scope = scope.for_group(&seek.group);
+        if self.number_if_cell().is_none()
+            || matches!(scope, CellScope::ThisCell)
+            || matches!(seek.to, SeekTo::Offset(_))
+        {
+            return self.seek_own(&seek).await;
+        }
+        let group = seek.group.to_string();
+        let mut preview = seek.clone();
+        preview.options.dry_run = true;
+        let own = self.seek_own(&preview).await?;
+        let others = match self.seek_other_cells(scope.without_audit(), preview).await {
+            Ok(others) => others,
+            Err(failures) => return Err(SeekError::CellsRefuse { group, failures }),
+        };
+        if seek.options.dry_run {
+            return Ok(self.sum_of_seeks(own, others));
+        }
+        let admin = Arc::clone(self);
+        self.run_to_end(Box::pin(async move {
+            let own = admin.seek_own(&seek).await?;
+            match admin.seek_other_cells(scope, seek).await {
+                Ok(others) => Ok(admin.sum_of_seeks(own, others)),
+                Err(failures) => Err(SeekError::CellsNotMoved { group, failures }),
+            }
+        }))
+        .await
     }
 
     /// [Registers](Self::register_schema) a schema, and returns the cells that have it now.
@@ -95,7 +175,7 @@ impl Admin {
         credential: Option<CredentialName>,
     ) -> Result<Changed, FindError> {
         if let Some(name) = &credential {
-            self.check_permission(name, &change).await?;
+            self.check_permission(name, Subject::of(&change)).await?;
         }
         let changed = match change {
             Change::SetPaused { group, is_paused } => {
@@ -116,11 +196,30 @@ impl Admin {
         }
     }
 
-    /// Checks that the credential of this name could ask this cell for the change.
+    /// Makes the seek of another cell. `None` if this cell lacks the group, or the group does not read the topic here.
+    pub(super) async fn seek_here(
+        self: &Arc<Self>,
+        seek: CellSeek,
+        credential: Option<CredentialName>,
+    ) -> Result<Option<SeekInfo>, SeekError> {
+        if let Some(name) = &credential {
+            self.check_permission(name, Subject::Service(&seek.group)).await?;
+        }
+        match self.seek_own(&seek).await {
+            Err(SeekError::Find(FindError::NotFound { .. })) => Ok(None),
+            moved => moved.map(Some),
+        }
+    }
+
+    async fn seek_own(self: &Arc<Self>, seek: &CellSeek) -> Result<SeekInfo, SeekError> {
+        Box::pin(self.seek_with(&seek.group, &seek.topic, seek.to, seek.options)).await
+    }
+
+    /// Checks that the credential of this name could ask this cell for a change of the subject.
     async fn check_permission(
         &self,
         name: &CredentialName,
-        change: &Change,
+        subject: Subject<'_>,
     ) -> Result<(), FindError> {
         let wanted = name.clone();
         let find = move |state: &StateMachine| state.credential(&wanted).cloned();
@@ -129,19 +228,18 @@ impl Admin {
         };
         let permissions = &credential.permissions;
         let is_team = permissions.role == Role::Team;
-        let reason = match change {
+        let reason = match subject {
             _ if credential.is_expired(self.node.wall_ms()) => Some("has expired".to_owned()),
             _ if permissions.role == Role::Admin => None,
-            Change::SetPaused { group, .. } => {
+            Subject::Service(group) => {
                 let topics = self.node.topics_of_group(group).await?;
                 let may_consume = topics.iter().all(|topic| permissions.may_consume(group, topic));
                 let is_allowed = is_team && permissions.may_join(group) && may_consume;
                 (!is_allowed)
                     .then(|| format!("is no team that has the service {group} and its topics"))
             }
-            // The state machine checks the commands that run on behalf of a credential.
-            Change::RegisterSchema { .. } => None,
-            Change::RemoveSchemas { topic, .. } => {
+            Subject::OwnSchema => None,
+            Subject::Topic(topic) => {
                 let is_allowed = is_team && permissions.owns(topic);
                 (!is_allowed).then(|| format!("is no team that owns the topic {topic}"))
             }
@@ -158,20 +256,38 @@ impl Admin {
         scope: CellScope,
         change: Change,
     ) -> Result<BTreeMap<u16, u32>, FindError> {
+        let question = |credential| CellQuestion::Change { change, credential };
+        let changed = self.ask_other_cells::<u32, FindError>(scope, question).await;
+        changed.map_err(|failures| FindError::Cells { failures })
+    }
+
+    async fn seek_other_cells(
+        &self,
+        scope: CellScope,
+        seek: CellSeek,
+    ) -> Result<BTreeMap<u16, SeekInfo>, String> {
+        let question = |credential| CellQuestion::Seek { seek, credential };
+        self.ask_other_cells::<SeekInfo, SeekError>(scope, question).await
+    }
+
+    /// The answers of the other cells that have the subject of a question. The error names the cells that have failed.
+    async fn ask_other_cells<T: DeserializeOwned, E: DeserializeOwned + Display>(
+        &self,
+        scope: CellScope,
+        question: impl FnOnce(Option<CredentialName>) -> CellQuestion,
+    ) -> Result<BTreeMap<u16, T>, String> {
         let mut changed = BTreeMap::new();
         let CellScope::AllCells { audit, credential } = scope else { return Ok(changed) };
         if self.number_if_cell().is_none() {
             return Ok(changed);
         }
         let audit = audit.map(|it| *it);
-        let cells = self.node.other_cells().await;
-        let cells = cells.map_err(|error| FindError::Cells { failures: error.to_string() })?;
+        let question = question(credential);
+        let cells = self.node.other_cells().await.map_err(|error| error.to_string())?;
         let ask = |&cell: &u16| {
-            let question =
-                CellQuestion::Change { change: change.clone(), credential: credential.clone() };
-            self.ask_cell::<Result<Changed, FindError>>(
+            self.ask_cell::<Result<Option<T>, E>>(
                 Channel::Cell(cell),
-                question,
+                question.clone(),
                 audit.clone(),
             )
         };
@@ -179,19 +295,26 @@ impl Admin {
         let mut failures = Vec::new();
         for (cell, answer) in cells.into_iter().zip(answers) {
             match answer {
-                Ok(Ok(n_found)) => changed.extend(n_found.map(|n_found| (cell, n_found))),
+                Ok(Ok(found)) => changed.extend(found.map(|found| (cell, found))),
                 Ok(Err(error)) => failures.push(format!("cell {cell}: {error}")),
                 Err(error) => failures.push(error.to_string()),
             }
         }
-        if failures.is_empty() {
-            Ok(changed)
-        } else {
-            Err(FindError::Cells { failures: failures.join("; ") })
-        }
+        if failures.is_empty() { Ok(changed) } else { Err(failures.join("; ")) }
     }
 
-    fn with_own_cell(&self, others: BTreeMap<u16, u32>) -> Vec<u16> {
+    fn sum_of_seeks(&self, mut sum: SeekInfo, others: BTreeMap<u16, SeekInfo>) -> SeekInfo {
+        for other in others.values() {
+            sum.redelivers += other.redelivers;
+            sum.silent += other.silent;
+            sum.skips += other.skips;
+            sum.missing += other.missing;
+            sum.discards_dead_letters += other.discards_dead_letters;
+        }
+        SeekInfo { cells: self.with_own_cell(others), ..sum }
+    }
+
+    fn with_own_cell<T>(&self, others: BTreeMap<u16, T>) -> Vec<u16> {
         let mut cells: Vec<_> = others.into_keys().chain(self.number_if_cell()).collect();
         cells.sort_unstable();
         cells

@@ -17,35 +17,11 @@ use tokio::time::sleep;
 use crate::admin::Admin;
 use crate::dead_letters::rows::{CONFLICTS_MAX, too_many_conflicts};
 use crate::error::{FindError, SeekError};
+use crate::seek_terms::{SeekOptions, SeekTo};
 
 /// How long a seek waits until no event of the group is in flight.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// New position of a group on a topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SeekTo {
-    /// The first retained event.
-    Start,
-    /// After the newest event.
-    End,
-    /// The event at this offset.
-    Offset(Offset),
-    /// The first event that the log stored at this wall time or later, in milliseconds since 1970.
-    /// The `time` that its publisher gave it does not count.
-    Time(u64),
-}
-
-/// What an operator allows a seek to do.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SeekOptions {
-    /// Whether a stateful group may move backwards. The redelivered events change the state a second time.
-    pub keeps_state: bool,
-    /// Whether events that were handled before emit again.
-    pub emits_again: bool,
-    /// Whether the effect is only computed.
-    pub dry_run: bool,
-}
 
 /// The group's subscription and the topic's offsets, as read before a seek.
 #[derive(Clone, Copy, Debug)]
@@ -184,8 +160,8 @@ impl Admin {
         })
     }
 
-    /// Runs a task, so that delivery stays on hold until its command is applied.
-    async fn run_to_end<T: Send + 'static>(
+    /// Runs a task that goes on without its caller, so that delivery stays on hold until its command is applied.
+    pub(crate) async fn run_to_end<T: Send + 'static>(
         &self,
         task: impl Future<Output = Result<T, SeekError>> + Send + 'static,
     ) -> Result<T, SeekError> {
@@ -304,6 +280,7 @@ impl Admin {
         let to = to.get();
         let info = SeekInfo {
             cell: self.number_if_cell(),
+            cells: Vec::new(),
             topic,
             from,
             to,

@@ -1,6 +1,6 @@
 //! `/v1/groups`: list, show, pause, resume and seek groups, and retry or give up their events.
 
-use tidings_admin::{CellScope, GroupRemoval, RetrySelection, SeekOptions, SeekTo};
+use tidings_admin::{CellScope, CellSeek, GroupRemoval, RetrySelection, SeekOptions, SeekTo};
 use tidings_api::error_codes;
 use tidings_api::routes::{
     AddDeadLetter, ChangeGroup, ForgetType, ListGroups, ListRetrying, PauseGroup, RemoveGroup,
@@ -89,12 +89,14 @@ pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<Forget
 
 pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {
     let name = group(call.path.group)?;
-    let SeekRequest { topic, to: position, keep_state, emit_again, dry_run } =
+    let all_cells = call.request.all_cells();
+    let SeekRequest { topic, to: position, keep_state, emit_again, this_cell, dry_run } =
         api.read_json(call.request).await?;
     let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
     let to = seek_target(position, api.handle().wall_ms())?;
     let options = SeekOptions { keeps_state: keep_state, emits_again: emit_again, dry_run };
-    ok(&api.admin().seek_with(&name, &topic, to, options).await?)
+    let scope = if this_cell { CellScope::ThisCell } else { all_cells };
+    ok(&api.admin().seek_in(scope, CellSeek { group: name, topic, to, options }).await?)
 }
 
 fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {

@@ -114,6 +114,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Pause(args) | Command::Resume(args) if !args.this_cell => {
             context.client_of_any_cell()?
         }
+        Command::Seek(args) if args.covers_all_cells() => context.client_of_any_cell()?,
         _ => context.client()?,
     };
     let output = &context.output;

@@ -1,7 +1,9 @@
 //! `tidings service seek`: moves a group on one topic, or lets a stateful group start again.
 
 use tidings::api::routes::{ResetState, Seek};
-use tidings::api::{ResetInfo, ResetRequest, ResetTopicInfo, SeekInfo, SeekPosition, SeekRequest};
+use tidings::api::{
+    ResetInfo, ResetRequest, ResetTopicInfo, SeekInfo, SeekPosition, SeekRequest, ranges_text,
+};
 use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
@@ -28,13 +30,23 @@ pub(crate) struct Args {
     /// Let events that were handled before emit again; other services then get those events a second time
     #[arg(long)]
     emit_again: bool,
+    /// Only in the asked cell, and not in all cells; an offset and --reset-state imply it
+    #[arg(long)]
+    this_cell: bool,
     /// Only show how many events would be redelivered or skipped
     #[arg(long)]
     dry_run: bool,
 }
 
+impl Args {
+    /// Whether the seek has the same effect in whichever cell is asked.
+    pub(super) fn covers_all_cells(&self) -> bool {
+        !self.this_cell && self.to.as_ref().is_some_and(|to| to.parse::<u64>().is_err())
+    }
+}
+
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
-    let Args { group, topic, to, keep_state, reset_state, emit_again, dry_run } = args;
+    let Args { group, topic, to, keep_state, reset_state, emit_again, this_cell, dry_run } = args;
     if reset_state {
         let body = ResetRequest { emit_again, dry_run };
         let reset = client.call(ResetState::request(&group, &body)).await?;
@@ -42,7 +54,7 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
     } else {
         let (topic, to) = topic.zip(to).expect("both are required without --reset-state");
         let to = to.parse().map_or(SeekPosition::Word(to), SeekPosition::Offset);
-        let body = SeekRequest { topic, to, keep_state, emit_again, dry_run };
+        let body = SeekRequest { topic, to, keep_state, emit_again, this_cell, dry_run };
         let sought = client.call(Seek::request(&group, &body)).await?;
         output.one(&sought, |sought| describe_seek(&group, sought, emit_again))?;
     }
@@ -115,6 +127,7 @@ fn describe_seek(group: &str, seek: &SeekInfo, emits_again: bool) -> String {
         discards_dead_letters,
         dry_run,
         cell,
+        cells,
     } = seek;
     let (moves, will) = if *dry_run { ("would move", "would") } else { ("moves", "will") };
     let again = count_noun(*redelivers, "settled event");
@@ -132,6 +145,15 @@ fn describe_seek(group: &str, seek: &SeekInfo, emits_again: bool) -> String {
             "\n{dead_letters} {will} be deleted, because their events are redelivered"
         ));
     }
-    text.extend(cell.map(only_in));
+    match cell {
+        Some(cell) if cells.is_empty() => text.push_str(&only_in(*cell)),
+        Some(cell) if cells.len() > 1 => {
+            let cells = ranges_text(cells);
+            text.push_str(&format!(
+                "\nThis covers the cells {cells}; the offsets are those of cell {cell}"
+            ));
+        }
+        _ => {}
+    }
     text
 }
