@@ -45,7 +45,7 @@ impl Reader {
 
     fn write_index_again<S: Reapply>(&self, segment: Segment) -> Result<(), ReadError> {
         let failed = |why| ReadError::DamagedIndex { segment: segment.number, why };
-        // The scan ends at a damaged frame, so all frames must be known to be intact.
+        // The scan only guesses what a damaged frame hides, so all frames must be known to be intact.
         let end = self.end_of_frames(&segment)?;
         let entries = self.scanned(&segment, Clone::clone)?;
         if !self.shared.scans().iter().any(|it| it.number == segment.number && it.end == end) {

@@ -152,8 +152,9 @@ impl Replica {
 
 /// How many of the bytes of log since the last checkpoint count towards the next one.
 fn bytes_towards_checkpoint(log_bytes: u64, id_bytes: u64, spare_bytes: u64) -> u64 {
-    // A purge needs a checkpoint, and room for the events that it copies from the entries before it.
-    if log_bytes >= FULL_DISK_CHECKPOINT_BYTES.max(spare_bytes / 4) {
+    // A purge needs a checkpoint, and room for the events that it copies from the entries before it. But each
+    // checkpoint stays until then, so one that is larger than its entries would take more space than the purge frees.
+    if log_bytes >= FULL_DISK_CHECKPOINT_BYTES.max(spare_bytes / 4).max(id_bytes) {
         return u64::MAX;
     }
     log_bytes.saturating_sub(LOG_BYTES_PER_ID_BYTE * id_bytes)
@@ -165,15 +166,25 @@ mod tests {
 
     use super::*;
 
+    fn is_due(log_mib: u64, id_mib: u64, spare_mib: u64) -> bool {
+        bytes_towards_checkpoint(log_mib << 20, id_mib << 20, spare_mib << 20)
+            >= CHECKPOINT_EVERY_BYTES
+    }
+
     #[test]
     fn remembered_ids_postpone_a_checkpoint_unless_the_disk_is_low() {
-        let is_due = |log_mib: u64, id_mib: u64, spare_mib: u64| {
-            bytes_towards_checkpoint(log_mib << 20, id_mib << 20, spare_mib << 20)
-                >= CHECKPOINT_EVERY_BYTES
-        };
         assert!(is_due(128, 0, 10_000));
         assert!(!is_due(427, 100, 10_000));
         assert!(is_due(428, 100, 10_000));
         assert!(is_due(128, 100, 512));
+    }
+
+    /// The reserve has room for one checkpoint, and a purge needs the rest of it.
+    #[test]
+    fn a_full_disk_gets_no_checkpoint_that_is_larger_than_its_entries() {
+        assert!(is_due(4, 0, 0));
+        assert!(!is_due(4, 100, 0));
+        assert!(!is_due(99, 100, 200));
+        assert!(is_due(100, 100, 0));
     }
 }
