@@ -50,19 +50,26 @@ impl Reader {
         first: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Entry>, ReadError> {
-        let entries = self.find_entries(first, max_bytes)?;
-        if !entries.is_empty() || first <= self.shared.purged() {
-            return Ok(entries);
-        }
+        let mut entries = self.find_entries(first, max_bytes)?;
+        let Some(damage) = self.damage_in_scans() else { return Ok(entries) };
+        // The damage may hide the frames that have replaced these entries.
+        let n_current = entries.iter().take_while(|it| self.shared.has_entry(it.id())).count();
+        entries.truncate(n_current);
         // A scan knows nothing of damaged entries at the start or at the end of its segment.
+        if entries.is_empty() && first > self.shared.purged() { Err(damage) } else { Ok(entries) }
+    }
+
+    /// A damaged frame that a scan has met in a segment of the log.
+    fn damage_in_scans(&self) -> Option<ReadError> {
         let segments: Vec<Segment> = self.shared.events().index.segments().collect();
         let is_kept = |number| segments.iter().any(|segment| segment.number == number);
-        match self.shared.scans().iter().find(|scan| scan.is_damaged && is_kept(scan.number)) {
-            Some(&SegmentScan { number: segment, end: position, .. }) => {
-                Err(ReadError::Damaged { segment, position, why: "invalid frame" })
-            }
-            None => Ok(entries),
-        }
+        self.shared.scans().iter().find(|scan| scan.is_damaged && is_kept(scan.number)).map(
+            |scan| ReadError::Damaged {
+                segment: scan.number,
+                position: scan.end,
+                why: "invalid frame",
+            },
+        )
     }
 
     fn find_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
@@ -290,6 +297,22 @@ mod tests {
         assert_eq!(reader.damaged_segment(), Some(path));
         let is_readable = |number: &u64| reader.read_entries(index(*number), 0).is_ok();
         assert_eq!((1..=9).filter(is_readable).collect::<Vec<_>>(), [1, 2, 4, 5, 8, 9]);
+    }
+
+    /// A backup does not know the terms, and would apply the old entry.
+    #[test]
+    fn a_damaged_frame_does_not_bring_back_the_entry_that_it_has_replaced() {
+        let disk = MemoryDisk::new();
+        let mut opened = start(&disk).unwrap();
+        for (number, term) in [(1, 1), (2, 1), (3, 1), (2, 2), (3, 2)] {
+            let entry = plain(number, term, 1_000);
+            write(&mut opened.log, &mut opened.writer, vec![entry], None).unwrap();
+        }
+        assert!(disk.flip(&segment::path(0), 8 * (SEGMENT_HEADER_BYTES + 1_050 * 4 - 300)));
+        let reader = opened.log.reader();
+        assert_eq!(reader.read_entries(index(1), 10_000).unwrap(), [plain(1, 1, 1_000)]);
+        reader.read_entries(index(2), 10_000).unwrap_err();
+        assert_eq!(reader.read_entries(index(3), 10_000).unwrap(), [plain(3, 2, 1_000)]);
     }
 
     /// Entries must be read in their current version, whether their segment has an index file, is

@@ -120,6 +120,7 @@ impl Log {
             tail_cut: start.tail_cut,
         };
         log.shared.set_purged(log.purged().index);
+        log.shared.set_terms(&log.terms);
         log.queue_index_files();
         log
     }
@@ -143,6 +144,7 @@ impl Log {
                 self.marks.push_back((entry.index, self.appended_bytes));
             }
         }
+        self.shared.set_terms(&self.terms);
         let mut job = self.next_job();
         job.entries = entries;
         job.hard_state = hard_state;
@@ -212,6 +214,7 @@ impl Log {
         self.shared.events().tail.evict(LogIndex::new(u64::MAX));
         self.terms = Terms::new(last);
         self.shared.set_purged(last.index);
+        self.shared.set_terms(&self.terms);
         self.applied = last.index;
         let mut job = self.next_job();
         job.reset = Some(Reset { last, digest });
@@ -253,6 +256,7 @@ impl Log {
             let purged = EntryId { index, term };
             self.terms.purge(purged);
             self.shared.set_purged(index);
+            self.shared.set_terms(&self.terms);
             job.purge = Some(purged);
         }
         self.check_invariants();

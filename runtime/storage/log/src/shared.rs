@@ -25,6 +25,7 @@ use crate::options::LogOptions;
 use crate::repair_record::RepairRecord;
 use crate::segment_entries::{ClosedSegment, SegmentScan};
 use crate::spare_space::SpareSpace;
+use crate::terms::Terms;
 
 /// Finds events by topic and offset.
 #[derive(Default)]
@@ -82,6 +83,8 @@ pub(crate) struct Shared {
     durable: AtomicU64,
     /// The last entry before that position.
     last_durable: Mutex<EntryId>,
+    /// A copy of the log's terms, which includes entries that are not durable yet.
+    terms: Mutex<Terms>,
     /// Index of the last purged entry.
     purged: AtomicU64,
     log_bytes: AtomicU64,
@@ -114,6 +117,7 @@ impl Shared {
             filter_generation: AtomicU64::new(0),
             durable: AtomicU64::new(0),
             last_durable: Mutex::default(),
+            terms: Mutex::default(),
             purged: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
             space: AtomicU8::new(DiskSpace::Available as u8),
@@ -169,6 +173,15 @@ impl Shared {
 
     pub(crate) fn last_durable(&self) -> MutexGuard<'_, EntryId> {
         lock(&self.last_durable)
+    }
+
+    pub(crate) fn set_terms(&self, terms: &Terms) {
+        lock(&self.terms).clone_from(terms);
+    }
+
+    /// Whether the log has this entry, and has not replaced it.
+    pub(crate) fn has_entry(&self, id: EntryId) -> bool {
+        lock(&self.terms).term(id.index) == Some(id.term)
     }
 
     pub(crate) fn purged(&self) -> LogIndex {
