@@ -390,7 +390,7 @@ async function cancel(client: Client): Promise<void> {
   for (const id of ["reminder/kept", "reminder/unwanted"])
     await client.schedule(Done, { key: "reminder", text: "later" }, { id, delay: "2h" });
   for (const id of ["reminder/unwanted", "reminder/unwanted", "reminder/foreign"])
-    note("canceller", (await client.cancel(id)) ? "cancelled" : "not found");
+    note("canceller", (await client.cancel(id)).count > 0 ? "cancelled" : "not found");
 }
 
 async function call(client: Client): Promise<void> {

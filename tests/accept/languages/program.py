@@ -500,7 +500,7 @@ def cancel(client: tidings.Client) -> None:
     for id in ["reminder/kept", "reminder/unwanted"]:
         client.schedule(Done(key="reminder", text="later"), timedelta(hours=2), id=id)
     for id in ["reminder/unwanted", "reminder/unwanted", "reminder/foreign"]:
-        note("canceller", "cancelled" if client.cancel(id) else "not found")
+        note("canceller", "cancelled" if client.cancel(id).count > 0 else "not found")
 
 
 def call(client: tidings.Client) -> None:

@@ -786,7 +786,7 @@ async fn cancel(context: ServiceContext) -> Handled {
         context.publisher().publish_at(context.now() + 2.hours(), &reminder).await?;
     }
     for id in ["reminder/unwanted", "reminder/unwanted", "reminder/foreign"] {
-        let was_waiting = context.publisher().cancel::<Done>(id).await?;
+        let was_waiting = context.publisher().cancel::<Done>(id).await?.count > 0;
         note("canceller", if was_waiting { "cancelled" } else { "not found" });
     }
     Ok(())

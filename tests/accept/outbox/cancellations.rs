@@ -65,17 +65,25 @@ fn a_job_that_is_cancelled_in_a_paused_outbox_never_starts() {
     };
     let lease = json!({"plan": {"handlers": [{"topic": "t"}]}, "max_events": 10, "wait_ms": 100});
     post(shop.node.port, "lease", &lease);
+    shop.sql(&insert_reminder("stored"));
+    becomes(PATIENCE, json!("stored"), || {
+        shop.node.json("/v1/scheduled")["events"][0]["id"].clone()
+    });
     shop.node.run("bridge pause shop");
     becomes(PATIENCE, json!("paused"), || shop.bridge()["state"].take());
 
     shop.sql(&(insert_job("by-id", "bob") + &insert_job("by-key", "ann")));
-    shop.sql(&(insert_reminder("cancelled") + &insert_reminder("kept")));
+    shop.sql(
+        &(insert_reminder("cancelled") + &insert_reminder("kept") + &insert_reminder("stored")),
+    );
     let pending = json!({"outcome": "pending", "cancelled": 0, "was_running": false, "refused": 0});
     for target in [json!({"topic": "t", "id": "by-id"}), json!({"key": "ann"})] {
         assert_eq!(post(shop.node.port, "cancellations", &target), pending);
     }
     shop.sql(&insert_job("again", "ann"));
-    assert_contains(&shop.node.command("event cancel cancelled").error(), "does not exist");
+    assert_contains(&shop.node.command("event cancel kept").error(), "name its topic");
+    assert_eq!(shop.node.run("event cancel cancelled --topic reminders")["outcome"], "pending");
+    shop.node.run("event cancel stored");
     shop.restart_node();
     post(shop.node.port, "lease", &lease);
     shop.node.run("bridge resume shop");

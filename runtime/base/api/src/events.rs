@@ -12,6 +12,7 @@ use tidings_types::layout::records::Event;
 use tidings_types::offset::EventPosition;
 
 use crate::backlog::WaitInfo;
+use crate::cancellations::CancellationOutcome;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
 use crate::payload::{TOMBSTONE, json_text};
@@ -229,8 +230,13 @@ pub struct CancelQuery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CancelInfo {
-    /// Number of events.
-    pub cancelled: u32,
+    /// `cancelled`, or `pending` if no stored event was cancelled, and the cancellation waits for the rows of an outbox.
+    pub outcome: CancellationOutcome,
+    /// Number of stored events.
+    pub cancelled: u64,
+    /// Whether an outbox may have a further row with this id, for which the cancellation cannot wait.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outbox_behind: bool,
 }
 
 /// A failed event with another attempt to come. It blocks later events of its key.

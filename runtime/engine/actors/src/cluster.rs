@@ -74,12 +74,12 @@ pub trait Cluster: Any + Send + Sync {
     /// operator, whatever the request says.
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>>;
 
-    /// Deletes the scheduled events that wait in an outbox or in another cell, and returns their number. The rows of an
-    /// outbox that is behind are deleted later, and do not count. An instance acts with its own credential.
+    /// Deletes the scheduled events that wait in an outbox or in another cell. The rows of an outbox that is behind are
+    /// deleted as they arrive, and do not count. An instance acts with its own credential.
     fn cancel_scheduled_elsewhere(
         &self,
         request: CancelScheduled,
-    ) -> BoxFuture<'_, Result<u32, CancelError>>;
+    ) -> BoxFuture<'_, Result<Cancelled, CancelError>>;
 
     /// The position of a group as the leader has it. It is `None` without a leader, if the group does not exist, and
     /// while the cell is still reading the backlog of one of its topics from the broker.

@@ -236,9 +236,9 @@ impl Publisher {
         Ok(Scheduled { id, time, is_duplicate: duplicate.is_some() })
     }
 
-    /// Deletes the scheduled event with this id from the topic of `E`, so that it is never published. Returns `false`
-    /// if no such event waits, for example because it was due. The result is also `false` for the row of an outbox that
-    /// is behind, which is deleted when it arrives.
+    /// Deletes the scheduled event with this id from the topic of `E`, so that it is never published. The outcome is
+    /// [`CancelOutcome::TooLate`] if no such event waits, for example because it was due. It is
+    /// [`CancelOutcome::Pending`] if only an outbox that is behind may have it. Its row is then dropped as it arrives.
     ///
     /// In an instance, it finds only the events that its credential has scheduled, and those that its services have
     /// emitted for later. A program that is a node has no credential, and finds the events of all publishers. If
@@ -247,16 +247,27 @@ impl Publisher {
     /// # Errors
     /// [`PublishError::Topic`] if the credential may not publish to the topic, and [`PublishError::Node`] if no leader
     /// answers. The event may still be cancelled if [`PublishError::retry`] returns `Unknown`.
-    pub async fn cancel<E: Event>(&self, id: &str) -> Result<bool, PublishError> {
+    /// [`PublishError::Cancel`] if too many cancellations wait for an outbox.
+    pub async fn cancel<E: Event>(&self, id: &str) -> Result<Cancelled, PublishError> {
         let topic = self.topic_of(&EventType::of::<E>()).await?;
-        let n_cancelled = self.node.cancel_scheduled(topic, id).await;
-        if n_cancelled.map_err(|error| self.explained(error))? > 0 {
-            return Ok(true);
-        }
-        let Ok(topic) = TopicName::new(E::TOPIC) else { return Ok(false) };
+        let n_stored = self.node.cancel_scheduled(topic, id).await;
+        let stored = Cancelled::of_scheduled(n_stored.map_err(|error| self.explained(error))?);
+        let Ok(topic) = TopicName::new(E::TOPIC) else { return Ok(stored) };
         let request = CancelScheduled { topic, id: id.to_owned(), by: None };
-        let elsewhere = self.handle.cluster().cancel_scheduled_elsewhere(request).await;
-        Ok(elsewhere.map_err(|_| NodeError::Unknown)? > 0)
+        match self.handle.cluster().cancel_scheduled_elsewhere(request).await {
+            Ok(elsewhere) => Cancelled::combine([Ok(stored), Ok(elsewhere)]),
+            Err(error @ CancelError::TooManyPending { .. }) if stored.count == 0 => {
+                Err(PublishError::Cancel(error))
+            }
+            Err(CancelError::TooManyPending { .. }) => {
+                let mut result = stored;
+                result.is_outbox_behind = true;
+                Ok(result)
+            }
+            // Only another cell has not answered, and the event was in this one.
+            Err(_) if stored.count > 0 && self.handle.is_shared_topic(E::TOPIC) => Ok(stored),
+            Err(_) => Err(NodeError::Unknown.into()),
+        }
     }
 
     /// Publishes all events or none, in order and with consecutive offsets. Duplicates are left out.

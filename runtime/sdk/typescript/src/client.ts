@@ -247,24 +247,35 @@ export class Client {
   }
 
   /**
-   * Deletes a scheduled event, so that it is never published. Returns `false` if no such event waits, for example
-   * because it was due. With a credential, it finds only the events that this credential has scheduled, and those
-   * that its services have emitted for later. The result is also `false` for the row of an outbox that is behind, which
-   * is deleted when it arrives.
+   * Deletes a scheduled event, so that it is never published. The outcome is `too_late` if no such event waits, for
+   * example because it was due. It is `pending` if only an outbox that is behind may have it, whose row is dropped as it
+   * arrives. With a credential, it finds only the events that this credential has scheduled, and those that its services
+   * have emitted for later.
    *
-   * @throws {RequestError} if several topics have the id and `topic` names none. If its `retry` is `unknown`, the
-   * event may be cancelled.
+   * @throws {RequestError} if several topics have the id, or only such an outbox may have it, and `topic` names none. If
+   * its `retry` is `unknown`, the event may be cancelled.
    */
-  async cancel(id: string, options: CallOptions & { topic?: string } = {}): Promise<boolean> {
+  async cancel(id: string, options: CallOptions & { topic?: string } = {}): Promise<Cancelled> {
     const { topic, signal } = options;
+    const none: Cancelled = {
+      outcome: "too_late",
+      count: 0,
+      wasRunning: false,
+      refused: 0,
+      isOutboxBehind: false,
+    };
     const path = route`/v1/scheduled/${id}` + (topic ? route`?topic=${topic}` : "");
     try {
-      await this.#send({ method: "DELETE", path, signal }, this.#deadline(options));
-      return true;
+      const response = await this.#send<CancelResponse>(
+        { method: "DELETE", path, signal },
+        this.#deadline(options),
+      );
+      const isOutboxBehind = response.is_outbox_behind ?? false;
+      return { ...none, outcome: response.outcome, count: response.cancelled, isOutboxBehind };
     } catch (error) {
       // After an attempt without an answer, the event may be missing because that attempt has cancelled it.
       const isCertain = error instanceof RequestError && error.retry !== "unknown";
-      if (isCertain && hasCode(error, NOT_FOUND)) return false;
+      if (isCertain && hasCode(error, NOT_FOUND)) return none;
       throw error;
     }
   }

@@ -19,7 +19,7 @@ export async function main(server: string[], ticket: string): Promise<string> {
     state: await client.state(counter, "a", { after }),
     reply: await client.ask(counter, Add, { key: "a", by: 4 }),
     entry: await client.map(counter, "a", Seen).get("é"),
-    isCancelled: await client.cancel(id),
+    isCancelled: (await client.cancel(id)).outcome === "cancelled",
     isTicket: isTicket(ticket),
     wider: await failure(() => client.publish(Add, { key: "a", by: 1, more: 1 } as never)),
     started: await failure(() => start(counter)),

@@ -9,10 +9,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::Refused;
 use tidings_types::erasure::KeyDigest;
-use tidings_types::layout::cancellation::{PendingCancellation, RowSelector};
+use tidings_types::layout::cancellation::{PendingAction, PendingCancellation, RowSelector};
 use tidings_types::layout::records::Event;
 use tidings_types::limits::PENDING_CANCELLATION_BYTES_MAX;
+use tidings_types::name::CredentialName;
 use tidings_types::offset::LogIndex;
+use tidings_types::share::{Share, Usage};
 
 /// The encoded size of a kept cancellation and its list besides their texts, rounded up.
 const FIXED_BYTES: usize = 160;
@@ -26,6 +28,8 @@ pub(crate) struct PendingCancellations(BTreeMap<String, Arc<OutboxCancellations>
 pub(crate) struct OutboxCancellations {
     by_rows: BTreeMap<RowSelector, Vec<KeptCancellation>>,
     n_bytes: usize,
+    /// The part of `n_bytes` that each credential holds.
+    credential_bytes: BTreeMap<CredentialName, usize>,
 }
 
 /// A pending cancellation with the entry that has added it.
@@ -42,11 +46,15 @@ impl PendingCancellations {
         self.0.get(outbox)
     }
 
+    pub(crate) fn outboxes(&self) -> impl Iterator<Item = &String> {
+        self.0.keys()
+    }
+
     /// Adds a cancellation to the list of each outbox. No relay ends the list of an outbox that was removed from the
     /// settings, so the lists of other outboxes are dropped if their room is needed.
     ///
     /// # Errors
-    /// If there is no room. Nothing is changed.
+    /// If there is no room, or the credential has used up its share. Nothing is changed.
     pub(crate) fn add(
         &mut self,
         outboxes: &[String],
@@ -58,6 +66,16 @@ impl PendingCancellations {
         let all_bytes: usize = self.0.keys().map(list_bytes).sum();
         if named_bytes + added_bytes > PENDING_CANCELLATION_BYTES_MAX {
             return Err(Refused::TooManyPendingCancellations);
+        }
+        if let Some(name) = &kept.cancellation.by {
+            let lists = outboxes.iter().filter_map(|outbox| self.of(outbox));
+            let n_own: usize = lists.filter_map(|list| list.credential_bytes.get(name)).sum();
+            let usage = Usage { n_own, n_others: named_bytes - n_own };
+            Share::PendingCancellationBytes.check(
+                PENDING_CANCELLATION_BYTES_MAX,
+                usage,
+                added_bytes,
+            )?;
         }
         if all_bytes + added_bytes > PENDING_CANCELLATION_BYTES_MAX {
             self.0.retain(|outbox, _| outboxes.contains(outbox));
@@ -73,27 +91,60 @@ impl PendingCancellations {
                 earlier.cancelled_ms = earlier.cancelled_ms.max(kept.cancelled_ms);
             } else {
                 of_rows.push(kept.clone());
-                list.n_bytes += kept.n_bytes(outbox);
+                list.count(outbox, kept);
             }
         }
         Ok(())
     }
 
-    /// Drops the cancellations of an outbox up to this entry.
-    pub(crate) fn end(&mut self, outbox: &str, through: LogIndex) {
+    /// Limits a cancellation of scheduled rows to one source.
+    pub(crate) fn bind_source(
+        &mut self,
+        outbox: &str,
+        cancellation: &PendingCancellation,
+        source: KeyDigest,
+    ) {
         let Some(list) = self.0.get_mut(outbox).map(Arc::make_mut) else { return };
-        list.by_rows.retain(|_, of_rows| {
-            of_rows.retain(|it| it.index > through);
-            !of_rows.is_empty()
-        });
-        list.n_bytes = list.by_rows.values().flatten().map(|it| it.n_bytes(outbox)).sum();
-        if list.by_rows.is_empty() {
-            self.0.remove(outbox);
+        let of_rows = list.by_rows.get_mut(&cancellation.rows).into_iter().flatten();
+        for kept in of_rows.filter(|it| it.cancellation == *cancellation) {
+            kept.cancellation.action = PendingAction::DropScheduled { source: Some(source) };
+        }
+    }
+
+    /// Drops the cancellations of an outbox up to this entry, except those that are still needed.
+    pub(crate) fn end(
+        &mut self,
+        outbox: &str,
+        through: LogIndex,
+        is_needed: impl Fn(&PendingCancellation) -> bool,
+    ) {
+        let Some(list) = self.0.remove(outbox) else { return };
+        let mut rest = OutboxCancellations::default();
+        for kept in list.by_rows.values().flatten() {
+            if kept.index > through || is_needed(&kept.cancellation) {
+                rest.by_rows.entry(kept.cancellation.rows).or_default().push(kept.clone());
+                rest.count(outbox, kept);
+            }
+        }
+        if !rest.by_rows.is_empty() {
+            self.0.insert(outbox.to_owned(), Arc::new(rest));
         }
     }
 }
 
 impl OutboxCancellations {
+    pub(crate) fn cancellations(&self) -> impl Iterator<Item = &PendingCancellation> {
+        self.by_rows.values().flatten().map(|it| &it.cancellation)
+    }
+
+    fn count(&mut self, outbox: &str, kept: &KeptCancellation) {
+        let n_bytes = kept.n_bytes(outbox);
+        self.n_bytes += n_bytes;
+        if let Some(name) = &kept.cancellation.by {
+            *self.credential_bytes.entry(name.clone()).or_default() += n_bytes;
+        }
+    }
+
     /// The cancellations that name the key or the id of a row, and that came after its commit.
     pub(crate) fn after_commit(
         &self,

@@ -68,6 +68,11 @@ fn of_id(id: &str) -> PendingCancellation {
     PendingCancellation { rows: RowSelector::Id(KeyDigest::of(id.as_bytes())), ..of_key("") }
 }
 
+fn of_scheduled(id: &str) -> PendingCancellation {
+    let action = PendingAction::DropScheduled { source: None };
+    PendingCancellation { topic: TopicName::new("topic-0").ok(), action, ..of_id(id) }
+}
+
 fn add(state: &mut StateMachine, cancellation: PendingCancellation) {
     let outboxes = vec![OUTBOX.to_owned()];
     let add = Command::AddPendingCancellation { outboxes, cancellation: Box::new(cancellation) };
@@ -135,12 +140,12 @@ fn a_publisher_reaches_only_the_cancellable_handlers_of_its_own_topics() {
 #[test]
 fn a_scheduled_row_is_dropped_and_its_id_can_be_scheduled_again() {
     let mut state = with_events(1);
-    let action = PendingAction::DropScheduled { source: None };
-    add(&mut state, PendingCancellation { action, ..of_id("1") });
+    add(&mut state, of_scheduled("1"));
     add(
         &mut state,
-        PendingCancellation { action, by: CredentialName::new("bob").ok(), ..of_id("2") },
+        PendingCancellation { by: CredentialName::new("bob").ok(), ..of_scheduled("2") },
     );
+    add(&mut state, PendingCancellation { topic: None, ..of_scheduled("2") });
     add(&mut state, of_key("ann"));
     let n_scheduled = |state: &StateMachine| state.scheduled()[&TOPIC].n_events;
     append(
@@ -160,7 +165,11 @@ fn a_relay_ends_only_the_cancellations_that_it_has_seen() {
     add(&mut state, of_key("bob"));
     let through = state.applied();
     add(&mut state, of_key("bob"));
-    let end = |through| Command::EndPendingCancellations { outbox: OUTBOX.to_owned(), through };
+    let end = |through| Command::EndPendingCancellations {
+        outbox: OUTBOX.to_owned(),
+        through,
+        parked: Vec::new(),
+    };
     command(&mut state, end(through)).unwrap();
     append(
         &mut state,
@@ -171,7 +180,7 @@ fn a_relay_ends_only_the_cancellations_that_it_has_seen() {
 
     let through = state.applied();
     command(&mut state, end(through)).unwrap();
-    assert!(!state.has_pending_cancellations(OUTBOX));
+    assert!(!state.has_pending_cancellations(OUTBOX, &[]));
 }
 
 #[test]
@@ -186,4 +195,44 @@ fn a_full_list_refuses_and_makes_room_once_its_outbox_is_removed() {
     assert_eq!(refused, Some(Refused::TooManyPendingCancellations));
     add("outbox.other", 0).unwrap();
     assert!(pending.of(OUTBOX).is_none());
+}
+
+#[test]
+fn a_cancellation_without_a_source_keeps_to_the_source_of_its_first_row() {
+    let mut state = with_events(1);
+    add(&mut state, of_scheduled("1"));
+    append(&mut state, EventTiming::Scheduled, &[row("1", "ann", BEFORE_MS)]);
+    let list = state.pending_cancellations.of(OUTBOX).unwrap();
+    let actions: Vec<_> = list.cancellations().map(|it| it.action).collect();
+    assert_eq!(actions, [PendingAction::DropScheduled { source: Some(KeyDigest::of(b"")) }]);
+}
+
+#[test]
+fn a_parked_topic_keeps_only_the_cancellations_that_can_reach_its_rows() {
+    let mut state = with_events(1);
+    add(&mut state, of_key("ann"));
+    add(&mut state, of_scheduled("1"));
+    add(&mut state, PendingCancellation { topic: TopicName::new("other").ok(), ..of_key("bob") });
+    for (topic, n_kept) in [("topic-0", 2), ("other", 0)] {
+        let parked = vec![TopicName::new(topic).unwrap()];
+        let through = state.applied();
+        let end = Command::EndPendingCancellations { outbox: OUTBOX.to_owned(), through, parked };
+        command(&mut state, end).unwrap();
+        let list = state.pending_cancellations.of(OUTBOX);
+        assert_eq!(list.map_or(0, |it| it.cancellations().count()), n_kept);
+    }
+}
+
+#[test]
+fn a_credential_that_has_used_up_its_share_leaves_room_for_others() {
+    let mut pending = PendingCancellations::default();
+    let mut add = |name: &str, number: usize| {
+        let by = CredentialName::new(name).ok();
+        let cancellation = PendingCancellation { by, ..of_key(&number.to_string()) };
+        let kept = KeptCancellation { index: LogIndex::ZERO, cancelled_ms: 0, cancellation };
+        pending.add(&[OUTBOX.to_owned()], &kept)
+    };
+    let refused = (0..PENDING_CANCELLATION_BYTES_MAX / 100).find_map(|it| add("ann", it).err());
+    assert!(matches!(refused, Some(Refused::ShareExceeded(_))), "{refused:?}");
+    add("bob", 0).unwrap();
 }

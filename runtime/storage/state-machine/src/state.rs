@@ -11,7 +11,8 @@ use tidings_types::disk_share::DiskShares;
 use tidings_types::effect::{GroupSnapshot, Refused};
 use tidings_types::erasure::{Erasure, ErasureScope};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
-use tidings_types::name::GroupName;
+use tidings_types::layout::cancellation::{PendingAction, PendingCancellation};
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::version::ClusterVersion;
 
@@ -159,8 +160,31 @@ impl StateMachine {
     }
 
     /// Whether cancellations wait for the rows of the outbox with this source.
-    pub fn has_pending_cancellations(&self, outbox: &str) -> bool {
-        self.pending_cancellations.of(outbox).is_some()
+    ///
+    /// Those that can reach a row of the `parked` topics do not count.
+    pub fn has_pending_cancellations(&self, outbox: &str, parked: &[TopicName]) -> bool {
+        let Some(list) = self.pending_cancellations.of(outbox) else { return false };
+        list.cancellations().any(|cancellation| !self.can_reach(cancellation, parked))
+    }
+
+    /// The sources of the outboxes for which cancellations wait.
+    pub fn awaited_outboxes(&self) -> Vec<String> {
+        self.pending_cancellations.outboxes().cloned().collect()
+    }
+
+    /// Whether a pending cancellation can reach a row of one of these topics.
+    pub(crate) fn can_reach(
+        &self,
+        cancellation: &PendingCancellation,
+        topics: &[TopicName],
+    ) -> bool {
+        if let Some(topic) = &cancellation.topic {
+            return topics.contains(topic);
+        }
+        let PendingAction::Settle { group, .. } = cancellation.action else { return false };
+        let Some(group) = self.groups.get(&group) else { return false };
+        let mut ids = topics.iter().filter_map(|name| self.topics.id(name));
+        ids.any(|topic| group.subscriptions.contains_key(&topic))
     }
 
     /// Whether this group exists, and these permissions do not cover it.

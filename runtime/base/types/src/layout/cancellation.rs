@@ -55,14 +55,14 @@ impl CancelledTimer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingCancellation {
     pub rows: RowSelector,
-    /// `None` for all topics.
+    /// `None` for all topics of a group. Scheduled rows are dropped only in a named topic.
     pub topic: Option<TopicName>,
     /// The credential of the caller. Without one, the caller may use every topic.
     pub by: Option<CredentialName>,
     pub action: PendingAction,
 }
 
-/// The rows with one key or one id. It has only a digest, so an erasure need not remove it.
+/// The rows with one key or one id. It has only a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RowSelector {
     Key(KeyDigest),
@@ -75,6 +75,7 @@ pub enum PendingAction {
     /// Settles the event of a row that is not scheduled, in one group. Only an operator of the group reaches the events
     /// whose handlers are not cancellable.
     Settle { group: GroupId, is_operator: bool },
-    /// Drops a scheduled row. With a digest, only if that is the digest of its header `source`.
+    /// Drops a scheduled row. With a digest, only if that is the digest of its header `source`. Without one, the
+    /// first row that it drops supplies the digest, so it never drops the events of several sources.
     DropScheduled { source: Option<KeyDigest> },
 }

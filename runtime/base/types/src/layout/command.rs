@@ -361,7 +361,8 @@ pub enum Command {
     /// Keeps a cancellation for the rows that outboxes have yet to publish. It names the sources of all outboxes.
     AddPendingCancellation { outboxes: Vec<String>, cancellation: Box<PendingCancellation> },
     /// Ends the pending cancellations up to the entry `through`, because an outbox has published all earlier rows.
-    EndPendingCancellations { outbox: String, through: LogIndex },
+    /// Those that can reach a row of the `parked` topics stay.
+    EndPendingCancellations { outbox: String, through: LogIndex, parked: Vec<TopicName> },
 
     // Hand-overs of leases
     /// Keeps unsettled events and their keys for the client that runs them. A node that drains proposes it.

@@ -110,6 +110,12 @@ pub enum CancelError {
         /// The thing that is missing.
         what: String,
     },
+    /// No scheduled event was cancelled. An outbox is behind and may have its row, but too many cancellations wait.
+    #[error("the cancellation cannot wait for the rows of an outbox: {reason}")]
+    TooManyPending {
+        /// The limit that is reached.
+        reason: String,
+    },
     /// The credential may neither publish to the topic, nor consume it in that service.
     #[error(
         "the credential {credential} may not cancel these events of {service}, because it may not publish them"
@@ -169,6 +175,37 @@ impl CancelTarget {
 }
 
 impl Cancelled {
+    /// The result of deleting this number of scheduled events.
+    #[doc(hidden)]
+    pub fn of_scheduled(n_events: u32) -> Self {
+        let mut result = Self::default();
+        result.add_events(n_events.into(), false);
+        result
+    }
+
+    /// The result of a cancellation that was tried in several places. An error counts only if no event was cancelled.
+    ///
+    /// # Errors
+    /// The first error among the results.
+    #[doc(hidden)]
+    pub fn combine<E>(results: impl IntoIterator<Item = Result<Self, E>>) -> Result<Self, E> {
+        let mut all = Self::default();
+        let mut first_error = None;
+        for result in results {
+            match result {
+                Ok(part) => {
+                    if part.outcome == CancelOutcome::Pending {
+                        all.outcome = CancelOutcome::Pending;
+                    }
+                    all.is_outbox_behind |= part.is_outbox_behind;
+                    all.add_events(part.count, part.was_running);
+                }
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        first_error.filter(|_| all.count == 0).map_or(Ok(all), Err)
+    }
+
     /// Counts further cancelled events.
     #[doc(hidden)]
     pub const fn add_events(&mut self, n_events: u64, was_running: bool) {
@@ -190,7 +227,9 @@ impl CancelError {
     /// Whether and how the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::Unfinished { .. } | Self::OwnerUnavailable { .. } => RetryClass::SameRequest,
+            Self::Unfinished { .. }
+            | Self::OwnerUnavailable { .. }
+            | Self::TooManyPending { .. } => RetryClass::SameRequest,
             Self::NotFound { .. } | Self::OutboxBehind { .. } => RetryClass::AfterRefresh,
             Self::Forbidden { .. }
             | Self::NotCancellable { .. }

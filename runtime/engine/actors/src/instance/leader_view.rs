@@ -153,7 +153,7 @@ impl Cluster for LeaderView {
     fn cancel_scheduled_elsewhere(
         &self,
         request: CancelScheduled,
-    ) -> BoxFuture<'_, Result<u32, CancelError>> {
+    ) -> BoxFuture<'_, Result<Cancelled, CancelError>> {
         Box::pin(async {
             let question = Question::CancelScheduled(request);
             ask(&self.pubsub, &question).await.map_err(CancelError::unfinished)?

@@ -95,7 +95,7 @@ impl Cluster for ServerParts {
     fn cancel_scheduled_elsewhere(
         &self,
         request: CancelScheduled,
-    ) -> BoxFuture<'_, Result<u32, CancelError>> {
+    ) -> BoxFuture<'_, Result<Cancelled, CancelError>> {
         Box::pin(self.cancel_scheduled_outside_log(request))
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tidings_actors::cluster::{CancelOutcome, Cancelled};
 use tidings_actors::error::CommandError;
 use tidings_api::AuditRecord;
 use tidings_node::error::ReadError;
@@ -30,18 +31,19 @@ const READ_EVENTS_MAX: usize = 1_000;
 const NAMED_MAX: usize = 5;
 
 impl Admin {
-    /// Cancels the scheduled events with this id, and returns their number. `topic` and `source` select among
+    /// Cancels the scheduled events with this id. `topic` and `source` select among
     /// equal ids. The source of an event without that header is empty.
     ///
     /// # Errors
-    /// [`FindError::Ambiguous`] if events of several topics or sources match; nothing is cancelled then. Also if
+    /// [`FindError::Ambiguous`] if events of several topics or sources match; nothing is cancelled then.
+    /// [`FindError::TopicNeeded`] if only an outbox may have the event, and no topic is named. Also if
     /// the topic does not exist, the store cannot be read, or the command fails.
     pub async fn cancel_scheduled(
         &self,
         id: &str,
         topic: Option<&TopicName>,
         source: Option<&str>,
-    ) -> Result<u32, FindError> {
+    ) -> Result<Cancelled, FindError> {
         let selection = ScheduledSelection {
             id: id.to_owned(),
             topic: topic.cloned(),
@@ -60,36 +62,67 @@ impl Admin {
         &self,
         selection: ScheduledSelection,
         audit: Option<AuditRecord>,
-    ) -> Result<u32, FindError> {
-        let n_here = self.cancel_scheduled_here(&selection).await?;
+    ) -> Result<Cancelled, FindError> {
+        let here = self.cancel_scheduled_here(&selection).await;
         let may_be_elsewhere = match &selection.topic {
             Some(topic) => self.node.is_shared_topic(topic.as_str()),
             None => self.node.cell_number() > 0,
         };
-        if n_here > 0 || !may_be_elsewhere {
-            return Ok(n_here);
+        let is_missing = match &here {
+            Ok(result) => result.count == 0,
+            Err(error) => matches!(error, FindError::TopicNeeded { .. }),
+        };
+        if !is_missing || !may_be_elsewhere {
+            return here;
         }
         let question = CellQuestion::CancelScheduled(selection).with(audit);
         let cells = self.node.other_cells().await?;
         let answers = self.node.ask_cell_admins(&cells, &question, CELL_CALL_TIMEOUT).await;
-        let results: Vec<Result<u32, FindError>> = answers.into_values().map(|it| it?).collect();
-        match results.iter().flatten().sum() {
-            0 => results.into_iter().sum(),
-            n_events => Ok(n_events),
-        }
+        let mut results: Vec<Result<Cancelled, FindError>> =
+            answers.into_values().map(|it| it?).collect();
+        results.push(here);
+        Cancelled::combine(results)
     }
 
-    /// The caller may have committed the event to an outbox. If that is behind, its row is dropped later, and does not
-    /// count.
+    /// The caller may have committed the event to an outbox. If that is behind, its row is dropped as it arrives. That
+    /// is also needed if a stored event has the id, because its cancellation frees the id.
     pub(crate) async fn cancel_scheduled_here(
         &self,
         selection: &ScheduledSelection,
-    ) -> Result<u32, FindError> {
+    ) -> Result<Cancelled, FindError> {
         let is_flushed = self.node.flush_outboxes().await;
-        let result = self.cancel_stored_scheduled(selection).await;
-        if is_flushed || !matches!(result, Ok(0) | Err(FindError::NotFound { .. })) {
-            return result;
+        let mut selection = selection.clone();
+        let stored = self.cancel_stored_scheduled(&mut selection).await;
+        let n_stored = match stored {
+            // The first row of a topic creates it.
+            Err(FindError::NotFound { .. }) if !is_flushed => 0,
+            other => other?,
+        };
+        let mut result = Cancelled::of_scheduled(n_stored);
+        if is_flushed {
+            return Ok(result);
         }
+        if selection.topic.is_none() {
+            return Err(FindError::TopicNeeded {
+                what: format!("scheduled event {}", selection.id),
+            });
+        }
+        match self.cancel_scheduled_rows(&mut selection).await {
+            Ok(n_arrived) => {
+                result.outcome = CancelOutcome::Pending;
+                result.add_events(n_arrived.into(), false);
+            }
+            Err(_) if n_stored > 0 => result.is_outbox_behind = true,
+            Err(error) => return Err(error),
+        }
+        Ok(result)
+    }
+
+    /// Keeps a cancellation for the rows of the outboxes. It cancels those that have just arrived, and counts them.
+    async fn cancel_scheduled_rows(
+        &self,
+        selection: &mut ScheduledSelection,
+    ) -> Result<u32, FindError> {
         let source = selection.source.as_ref().map(|it| KeyDigest::of(it.as_bytes()));
         let cancellation = PendingCancellation {
             rows: RowSelector::Id(KeyDigest::of(selection.id.as_bytes())),
@@ -98,15 +131,20 @@ impl Admin {
             action: PendingAction::DropScheduled { source },
         };
         self.node.add_pending_cancellation(cancellation).await?;
-        self.cancel_stored_scheduled(selection).await
+        match self.cancel_stored_scheduled(selection).await {
+            Err(FindError::NotFound { .. }) => Ok(0),
+            result => result,
+        }
     }
 
+    /// If it finds an event, it narrows the selection to the topic and the source of that event.
     async fn cancel_stored_scheduled(
         &self,
-        ScheduledSelection { id, topic, source, credential }: &ScheduledSelection,
+        selection: &mut ScheduledSelection,
     ) -> Result<u32, FindError> {
+        let ScheduledSelection { id, topic, source, credential } = selection.clone();
         self.node.catch_up().await?;
-        let only = match topic {
+        let only = match &topic {
             Some(name) => Some(self.find_topic(name).await?.id),
             None => None,
         };
@@ -123,7 +161,10 @@ impl Admin {
             let matches = found.keys().take(NAMED_MAX).map(text).collect();
             return Err(FindError::Ambiguous { what: format!("scheduled event {id}"), matches });
         }
-        let Some(((topic, _), keys)) = found.pop_first() else { return Ok(0) };
+        let Some(((topic, found_source), keys)) = found.pop_first() else { return Ok(0) };
+        selection.topic =
+            self.node.read_state(move |state| state.topic_name(topic).cloned()).await?;
+        selection.source = Some(found_source);
         // The leader does not read sources, so it gets the events of one source by their keys.
         let keys = if source.is_some() { keys.into_iter().map(Some).collect() } else { vec![None] };
         let mut n_cancelled = 0;

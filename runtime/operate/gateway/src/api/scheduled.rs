@@ -1,10 +1,11 @@
 //! `/v1/scheduled`: list and cancel events that are appended to their topic later.
 
+use tidings_actors::cluster::CancelOutcome;
 use tidings_admin::ScheduledSelection;
 use tidings_admin::error::FindError;
 use tidings_api::error_codes;
 use tidings_api::routes::{CancelScheduled, ListScheduled};
-use tidings_api::{CancelInfo, ScheduledList};
+use tidings_api::{CancelInfo, CancellationOutcome, ScheduledList};
 
 use crate::api::{Api, ApiResult, Call, ok, ok_for};
 use crate::caller::Action;
@@ -45,9 +46,18 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelScheduled>) -> ApiResult<C
         credential: credential.cloned(),
     };
     let cancelled = api.admin().cancel_selected(selection, audit).await?;
-    if cancelled == 0 {
+    if cancelled.outcome == CancelOutcome::TooLate {
         let of = credential.map(|name| format!(" of the credential {name}")).unwrap_or_default();
         return Err(FindError::NotFound { what: format!("scheduled event {id}{of}") }.into());
     }
-    ok(&CancelInfo { cancelled })
+    let outcome = if cancelled.count > 0 {
+        CancellationOutcome::Cancelled
+    } else {
+        CancellationOutcome::Pending
+    };
+    ok(&CancelInfo {
+        outcome,
+        cancelled: cancelled.count,
+        is_outbox_behind: cancelled.is_outbox_behind,
+    })
 }

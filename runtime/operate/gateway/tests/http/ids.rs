@@ -30,7 +30,11 @@ fn a_cancellation_takes_only_the_event_that_it_names() {
     }
     assert_eq!((cancel("?topik=jobs").status, cancel("?topic=job").status), (400, 404));
     for query in ["?topic=jobs", "?topic=mails&source=b", "?source=a"] {
-        assert_eq!(cancel(query).json(), json!({"cancelled": 1}), "{query}");
+        assert_eq!(
+            cancel(query).json(),
+            json!({"outcome": "cancelled", "cancelled": 1}),
+            "{query}"
+        );
         assert_eq!(cancel(query).status, 404, "{query}");
     }
 }

@@ -385,7 +385,7 @@ fn events_can_be_published_later() {
     let list = served.get("/v1/scheduled?limit=1").json();
     assert_eq!((&list["events"][0]["id"], &list["more"]), (&json!("e-2"), &json!(1)));
     let cancel = |id: &str| served.ask("DELETE", &format!("/v1/scheduled/{id}"), "", "");
-    assert_eq!(cancel("e-2").json(), json!({"cancelled": 1}));
+    assert_eq!(cancel("e-2").json(), json!({"outcome": "cancelled", "cancelled": 1}));
     assert_eq!(cancel("e-2").status, 404);
     assert_eq!(served.get("/v1/scheduled?topic=users").json()["events"][0]["id"], "e-1");
 

@@ -179,7 +179,10 @@ fn the_scheduled_events_of_others_with_the_same_id_hide_no_event_from_its_publis
     let own = json!({"id": "e", "type": "a.v1", "data": 2, "deliver_at": "2h"});
     assert_eq!(publish(&node, &shop, &own), 201);
 
-    assert_eq!(shop.ask(&node, "DELETE /v1/scheduled/e", "").json(), json!({"cancelled": 1}));
+    assert_eq!(
+        shop.ask(&node, "DELETE /v1/scheduled/e", "").json(),
+        json!({"outcome": "cancelled", "cancelled": 1})
+    );
     assert_eq!(node.get("/v1/scheduled?limit=1").json()["more"], 1_099);
 }
 
@@ -191,5 +194,8 @@ fn a_credential_cannot_cancel_the_event_of_a_program_with_its_name() {
     let event = json!({"id": "e", "type": "a.v1", "data": 1, "deliver_at": "1h"});
     assert_eq!(node.ask("POST", EVENTS, headers, &event.to_string()).status, 201);
     assert_eq!(shop.ask(&node, "DELETE /v1/scheduled/e", "").status, 404);
-    assert_eq!(node.ask("DELETE", "/v1/scheduled/e", "", "").json(), json!({"cancelled": 1}));
+    assert_eq!(
+        node.ask("DELETE", "/v1/scheduled/e", "", "").json(),
+        json!({"outcome": "cancelled", "cancelled": 1})
+    );
 }

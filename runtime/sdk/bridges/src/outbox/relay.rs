@@ -12,6 +12,7 @@ use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::headers;
+use tidings_types::name::TopicName;
 use tidings_types::offset::LogIndex;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -201,19 +202,28 @@ impl<'a> Relay<'a> {
     async fn note_caught_up(&mut self, n_flushes: u64) -> Result<(), Failure> {
         let is_complete = self.progress.parked().next().is_none();
         self.outbox.flushes.finish(n_flushes, is_complete);
-        if is_complete && let Some(through) = self.pending_through.take() {
+        if let Some(through) = self.pending_through.take() {
             let outbox = self.outbox.source.clone();
-            self.node.run(Command::EndPendingCancellations { outbox, through }).await?;
+            let parked = self.parked_topics();
+            self.node.run(Command::EndPendingCancellations { outbox, through, parked }).await?;
         }
         Ok(())
+    }
+
+    fn parked_topics(&self) -> Vec<TopicName> {
+        self.progress
+            .parked()
+            .filter_map(|(queue, _)| self.outbox.topic(&queue.topic).ok())
+            .collect()
     }
 
     async fn find_pending_cancellations(&mut self) -> Result<(), CommandError> {
         let now = Instant::now();
         if now >= self.cancellations_at {
             let outbox = self.outbox.source.clone();
+            let parked = self.parked_topics();
             let through = self.node.read_state(move |state| {
-                state.has_pending_cancellations(&outbox).then_some(state.applied())
+                state.has_pending_cancellations(&outbox, &parked).then_some(state.applied())
             });
             self.pending_through = through.await?;
             self.cancellations_at = now + CANCELLATIONS_INTERVAL;

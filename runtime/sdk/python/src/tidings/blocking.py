@@ -114,7 +114,7 @@ class Client:
         """Stores an event that is published later; see `AsyncClient.schedule`."""
         return self._call(lambda client: client.schedule(event, when, id=id, headers=headers))
 
-    def cancel(self, id: str, *, topic: str | None = None) -> bool:
+    def cancel(self, id: str, *, topic: str | None = None) -> Cancelled:
         """Deletes a scheduled event; see `AsyncClient.cancel`."""
         return self._call(lambda client: client.cancel(id, topic=topic))
 

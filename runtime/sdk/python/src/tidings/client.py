@@ -233,22 +233,23 @@ class AsyncClient:
             stored = await self._post(new, _wire.Schedule, deadline)
         return Scheduled(id, new.topic, datetime.fromisoformat(stored.deliver_at), stored.duplicate)
 
-    async def cancel(self, id: str, *, topic: str | None = None) -> bool:
+    async def cancel(self, id: str, *, topic: str | None = None) -> Cancelled:
         """Deletes a scheduled event, so that it is never published.
 
-        Returns `False` if no such event waits, for example because it was due. With a credential,
-        it finds only the events that this credential has scheduled, and those that its services
-        have emitted for later. If several topics have the id, it raises `Refused` unless `topic`
-        names one. After `Unavailable`, the event may be cancelled. The result is also `False` for
-        the row of an outbox that is behind, which is deleted when it arrives.
+        The outcome is `too_late` if no such event waits, for example because it was due. It is
+        `pending` if only an outbox that is behind may have it, whose row is dropped as it arrives.
+        With a credential, it finds only the events that this credential has scheduled, and those
+        that its services have emitted for later. If several topics have the id, or only such an
+        outbox may have it, it raises `Refused` unless `topic` names one. After `Unavailable`, the
+        event may be cancelled.
         """
         query = "?" + urlencode({"topic": topic}) if topic else ""
         path = f"/v1/scheduled/{quote(id, safe='')}{query}"
         deadline = time.monotonic() + self._timeout
         with await self._admit([], self._requests, deadline):
             try:
-                await self._transport.request(
-                    "DELETE", path, None, _wire.Response, deadline=deadline
+                result = await self._transport.request(
+                    "DELETE", path, None, _wire.CancellationResult, deadline=deadline
                 )
             except Refused as refused:
                 if refused.code != _NOT_FOUND:
@@ -258,8 +259,8 @@ class AsyncClient:
                         f"{id} no longer waits, but an unanswered attempt may have cancelled it"
                     )
                     raise Unavailable(reason) from None
-                return False
-        return True
+                return Cancelled("too_late")
+        return Cancelled(result.outcome, result.cancelled, is_outbox_behind=result.is_outbox_behind)
 
     async def cancel_event(
         self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None

@@ -326,7 +326,7 @@ class Captured(TestCase):
                 client.publish(Done(), within=connection)
             duplicates = [client.publish(Job(), id="7").is_duplicate for _ in range(2)]
             client.schedule(Done(text="later"), 60)
-            self.assertTrue(client.cancel(client.schedule(Done(), 60).id))
+            self.assertEqual(client.cancel(client.schedule(Done(), 60).id).count, 1)
         self.assertEqual(sorted(texts(events.published(Done))), expected)
         self.assertEqual((duplicates, texts(events.scheduled(Done))), ([False, True], ["later"]))
         with self.assertRaisesRegex(tidings.ServiceError, "TransactionTestCase"), live_node():

@@ -223,8 +223,8 @@ async fn a_scheduled_event_is_cancelled_through_another_cell() {
     let due = UNIX_EPOCH + Duration::from_millis(cells.two.handle().wall_ms()) + 1.hours();
     let scheduled = cells.two.publisher().publish_at(due, &job(OWN, 1)).await.unwrap();
     let id = scheduled.id.to_string();
-    assert!(cells.follower().publisher().cancel::<Job>(&id).await.unwrap());
-    assert!(!cells.two.publisher().cancel::<Job>(&id).await.unwrap());
+    assert_eq!(cells.follower().publisher().cancel::<Job>(&id).await.unwrap().count, 1);
+    assert_eq!(cells.two.publisher().cancel::<Job>(&id).await.unwrap().count, 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,7 +24,7 @@ use tidings_types::timer::TIMER_TYPE;
 
 use super::{
     apply_dead_letter, ask_commands, audit, cancel, cells, cron, dead_letters, emit_reaction,
-    erase, keyed_state, losses, moves, patterns, purge, scheduled, sources,
+    erase, keyed_state, losses, moves, patterns, pending_cancellations, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
 use crate::pending_cancellations::KeptCancellation;
@@ -261,8 +261,8 @@ fn execute(
             };
             state.pending_cancellations.add(&outboxes, &kept).map(|()| CommandReply::Done)
         }
-        Command::EndPendingCancellations { outbox, through } => {
-            state.pending_cancellations.end(&outbox, through);
+        Command::EndPendingCancellations { outbox, through, parked } => {
+            pending_cancellations::end(state, &outbox, through, &parked);
             Ok(CommandReply::Done)
         }
         Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),

@@ -2,6 +2,8 @@
 //!
 //! So no dispatcher ever sees such an event unsettled, whichever of the two commands was proposed first.
 
+use std::mem;
+
 use bytes::Bytes;
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::Effect;
@@ -13,7 +15,8 @@ use tidings_types::layout::cancellation::{
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::scheduled::ScheduledRef;
-use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::name::TopicName;
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use super::cancel::cancel;
 use crate::recent_ids::runs;
@@ -31,14 +34,20 @@ pub(super) struct OutboxRows<'a> {
 impl OutboxRows<'_> {
     /// The parts of a scheduled section between its cancelled rows. These rows leave no id behind, so a later row can
     /// schedule their ids again.
-    pub(super) fn without_cancelled(&self, state: &StateMachine) -> Vec<Records> {
+    pub(super) fn without_cancelled(&self, state: &mut StateMachine) -> Vec<Records> {
         let mut cancelled = Vec::new();
-        if let Some(pending) = state.pending_cancellations.of(self.outbox) {
-            for (idx, (row, committed_ms)) in (0..).zip(self.rows()) {
-                let mut named = pending.after_commit(&row, committed_ms);
-                if named.any(|it| drops(it, state, self.records.topic, &row)) {
-                    cancelled.push(Duplicate { idx, original: row.time_ms });
-                }
+        for (idx, (row, committed_ms)) in (0..).zip(self.rows()) {
+            let Some(pending) = state.pending_cancellations.of(self.outbox) else { break };
+            let dropping: Vec<PendingCancellation> = pending
+                .after_commit(&row, committed_ms)
+                .filter(|it| drops(it, state, self.records.topic, &row))
+                .cloned()
+                .collect();
+            for cancellation in &dropping {
+                state.pending_cancellations.bind_source(self.outbox, cancellation, source_of(&row));
+            }
+            if !dropping.is_empty() {
+                cancelled.push(Duplicate { idx, original: row.time_ms });
             }
         }
         runs(self.records, &cancelled).into_iter().map(|run| run.records).collect()
@@ -70,6 +79,13 @@ impl OutboxRows<'_> {
     }
 }
 
+/// Ends the cancellations of an outbox up to the entry `through`, except those that can reach a parked row.
+pub(super) fn end(state: &mut StateMachine, outbox: &str, through: LogIndex, parked: &[TopicName]) {
+    let mut pending = mem::take(&mut state.pending_cancellations);
+    pending.end(outbox, through, |cancellation| state.can_reach(cancellation, parked));
+    state.pending_cancellations = pending;
+}
+
 /// Whether a cancellation drops a scheduled row of this topic. The rules are those for a stored scheduled event.
 fn drops(
     cancellation: &PendingCancellation,
@@ -79,7 +95,6 @@ fn drops(
 ) -> bool {
     let PendingAction::DropScheduled { source } = cancellation.action else { return false };
     let Some(topic) = state.topic_name(topic) else { return false };
-    let row_source = KeyDigest::of(row.header(SOURCE).unwrap_or_default().as_bytes());
     let is_allowed = cancellation.by.as_ref().is_none_or(|name| {
         state.credential(name).is_some_and(|it| {
             it.permissions.may_publish(topic)
@@ -87,8 +102,12 @@ fn drops(
         })
     });
     is_allowed
-        && cancellation.topic.as_ref().is_none_or(|only| only == topic)
-        && source.is_none_or(|only| only == row_source)
+        && cancellation.topic.as_ref() == Some(topic)
+        && source.is_none_or(|only| only == source_of(row))
+}
+
+fn source_of(row: &Event) -> KeyDigest {
+    KeyDigest::of(row.header(SOURCE).unwrap_or_default().as_bytes())
 }
 
 /// The command that settles the event of a row, if a cancellation reaches it. The rules are those for a stored event.

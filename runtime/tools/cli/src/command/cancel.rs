@@ -10,6 +10,9 @@ use tidings_command::error::CliError;
 use tidings_command::output::{count_noun, shell_quote};
 use tidings_types::name::TopicName;
 
+const OUTBOX_BEHIND: &str =
+    "\nan outbox is behind and may have more; repeat this once it has caught up";
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Id of the event; with --service also TOPIC@OFFSET
@@ -63,7 +66,11 @@ async fn cancel_scheduled(
             .hint("to cancel an event that is published already, name its service with --service");
     }
     output.one(&result?, |done| {
-        format!("{} cancelled", count_noun(done.cancelled.into(), "event"))
+        if done.outcome == CancellationOutcome::Pending {
+            return "an outbox is behind: its row with this id is dropped as it arrives".to_owned();
+        }
+        let behind = if done.is_outbox_behind { OUTBOX_BEHIND } else { "" };
+        format!("{} cancelled{behind}", count_noun(done.cancelled, "event"))
     })?;
     output.next(&["tidings event scheduled"]);
     Ok(())
@@ -108,7 +115,7 @@ fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
         text.push_str(&format!("\n{refused} not cancelled: the handler is not cancellable"));
     }
     if done.is_outbox_behind {
-        text.push_str("\nan outbox is behind and may have more; repeat this once it has caught up");
+        text.push_str(OUTBOX_BEHIND);
     }
     text
 }

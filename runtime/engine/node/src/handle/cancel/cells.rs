@@ -127,29 +127,28 @@ impl ServerParts {
     pub(super) async fn cancel_scheduled_in_other_cells(
         &self,
         request: CancelScheduled,
-    ) -> Result<u32, CancelError> {
+    ) -> Result<Cancelled, CancelError> {
         let question = CellQuestion::CancelScheduled(request);
         let answers = self.ask_other_cells(&question).await.map_err(CancelError::unfinished)?;
         let results = answers.into_iter().map(|answer| answer.map_err(CancelError::unfinished)?);
-        let results: Vec<Result<u32, CancelError>> = results.collect();
-        match results.iter().flatten().sum() {
-            0 => results.into_iter().sum(),
-            n_events => Ok(n_events),
-        }
+        let results: Vec<Result<Cancelled, CancelError>> = results.collect();
+        Cancelled::combine(results)
     }
 
     pub(super) async fn cancel_stored_scheduled(
         &self,
         CancelScheduled { topic, id, by }: CancelScheduled,
-    ) -> Result<u32, CancelError> {
+    ) -> Result<Cancelled, CancelError> {
         let Some(topic) = self.query(move |state| state.topic_id(&topic)).await? else {
-            return Ok(0);
+            return Ok(Cancelled::default());
         };
         let cancel = LeaderRequest::CancelScheduled { topic, id, key: None, credential: by };
         match self.pubsub.run(cancel).await {
-            Ok(CommandReply::Discarded(n_events)) => Ok(n_events),
+            Ok(CommandReply::Discarded(n_events)) => Ok(Cancelled::of_scheduled(n_events)),
             Ok(_) => Err(CancelError::unfinished(CommandError::Unknown)),
-            Err(CommandError::Refused(Refused::NoSuchCredential { .. })) => Ok(0),
+            Err(CommandError::Refused(Refused::NoSuchCredential { .. })) => {
+                Ok(Cancelled::default())
+            }
             Err(error) => Err(CancelError::unfinished(error)),
         }
     }

@@ -122,11 +122,9 @@ impl ServerParts {
         };
         match self.add_pending(cancellation).await {
             Ok(()) if !is_shared => Ok(UnpublishedRows::Awaited),
+            Err(error) if !is_full(&error) => Err(CancelError::unfinished(error)),
             // An outbox that is down must not keep anybody from cancelling the stored events.
-            Ok(()) | Err(CommandError::Refused(Refused::TooManyPendingCancellations)) => {
-                Ok(UnpublishedRows::OutOfReach)
-            }
-            Err(error) => Err(CancelError::unfinished(error)),
+            Ok(()) | Err(_) => Ok(UnpublishedRows::OutOfReach),
         }
     }
 
@@ -134,31 +132,29 @@ impl ServerParts {
     pub(crate) async fn cancel_scheduled_outside_log(
         &self,
         request: CancelScheduled,
-    ) -> Result<u32, CancelError> {
+    ) -> Result<Cancelled, CancelError> {
+        let mut here = Ok(Cancelled::default());
         if self.relays_outboxes() {
-            let n_events = self.cancel_scheduled_in_cell(request.clone()).await?;
-            if n_events > 0 {
-                return Ok(n_events);
-            }
+            here = self.cancel_scheduled_in_cell(request.clone()).await;
         }
         let name = request.topic.clone();
         let is_shared =
             self.query(move |state| state.topic_id(&name).is_some_and(|it| state.is_shared(it)));
-        if !is_shared.await? {
-            return Ok(0);
+        if !is_shared.await? || here.as_ref().is_ok_and(|it| it.count > 0) {
+            return here;
         }
-        self.cancel_scheduled_in_other_cells(request).await
+        let elsewhere = self.cancel_scheduled_in_other_cells(request).await;
+        Cancelled::combine([here, elsewhere])
     }
 
-    /// Deletes the scheduled events that this cell or its outboxes have, and returns the number of the stored ones.
+    /// Deletes the scheduled events that this cell or its outboxes have. A deleted event frees its id, so a row with
+    /// that id is no duplicate, and must be dropped too.
     pub(crate) async fn cancel_scheduled_in_cell(
         &self,
         request: CancelScheduled,
-    ) -> Result<u32, CancelError> {
-        let is_flushed = self.flush_outboxes().await;
-        let n_events = self.cancel_stored_scheduled(request.clone()).await?;
-        if is_flushed || n_events > 0 {
-            return Ok(n_events);
+    ) -> Result<Cancelled, CancelError> {
+        if self.flush_outboxes().await {
+            return self.cancel_stored_scheduled(request).await;
         }
         let cancellation = PendingCancellation {
             rows: RowSelector::Id(KeyDigest::of(request.id.as_bytes())),
@@ -166,8 +162,18 @@ impl ServerParts {
             by: request.by.clone(),
             action: PendingAction::DropScheduled { source: None },
         };
-        self.add_pending(cancellation).await.map_err(CancelError::unfinished)?;
-        self.cancel_stored_scheduled(request).await
+        let added = self.add_pending(cancellation).await;
+        let mut result = self.cancel_stored_scheduled(request).await?;
+        match added {
+            Ok(()) if result.count == 0 => result.outcome = CancelOutcome::Pending,
+            Ok(()) => {}
+            Err(_) if result.count > 0 => result.is_outbox_behind = true,
+            Err(error) if is_full(&error) => {
+                return Err(CancelError::TooManyPending { reason: error.to_string() });
+            }
+            Err(error) => return Err(CancelError::unfinished(error)),
+        }
+        Ok(result)
     }
 
     async fn add_pending(&self, cancellation: PendingCancellation) -> Result<(), CommandError> {
@@ -186,11 +192,36 @@ impl NodeHandle {
     /// failed. Some of them may have arrived meanwhile, so the caller must search the stored events afterwards.
     ///
     /// # Errors
-    /// [`Refused::TooManyPendingCancellations`], or as [`ProcessHandle::run`](tidings_actors::process::ProcessHandle::run).
+    /// [`Refused::TooManyPendingCancellations`], [`Refused::ShareExceeded`], or as
+    /// [`ProcessHandle::run`](tidings_actors::process::ProcessHandle::run).
     pub async fn add_pending_cancellation(
         &self,
         cancellation: PendingCancellation,
     ) -> Result<(), CommandError> {
         self.parts.add_pending(cancellation).await
     }
+
+    /// Drops the cancellations that wait for outboxes that the settings no longer have. No relay ends them, and they
+    /// have digests of keys.
+    ///
+    /// # Errors
+    /// As [`ProcessHandle::run`](tidings_actors::process::ProcessHandle::run).
+    pub async fn forget_removed_outboxes(&self) -> Result<(), CommandError> {
+        let known = self.parts.bridges.outbox_sources();
+        let (awaited, through) =
+            self.read_state(|state| (state.awaited_outboxes(), state.applied())).await?;
+        for outbox in awaited.into_iter().filter(|it| !known.contains(it)) {
+            let end = Command::EndPendingCancellations { outbox, through, parked: Vec::new() };
+            self.parts.run_repeatable(end).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a pending cancellation was refused for lack of room.
+const fn is_full(error: &CommandError) -> bool {
+    matches!(
+        error,
+        CommandError::Refused(Refused::TooManyPendingCancellations | Refused::ShareExceeded(_))
+    )
 }

@@ -323,14 +323,14 @@ class _Client:
             self._events._add(new)
         return Scheduled(id, new.topic, when, earlier is not None)
 
-    def cancel(self, id: str, *, topic: str | None = None) -> bool:
+    def cancel(self, id: str, *, topic: str | None = None) -> Cancelled:
         for record in self._events._records:
             event = record.event
             if event.deliver_at and event.id == id and topic in (None, event.topic):
                 # `deliver` may be walking through the list, so the record keeps its place.
                 record.event = NewEvent(event.topic, "", deliver_at=event.deliver_at)
-                return True
-        return False
+                return Cancelled("cancelled", 1)
+        return Cancelled("too_late")
 
     def cancel_event(
         self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None

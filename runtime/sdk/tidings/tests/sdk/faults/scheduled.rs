@@ -105,7 +105,8 @@ mod slow {
         assert_eq!((shown, n_all), (vec![ids[1].as_str(), ids[2].as_str()], 3));
         assert_eq!((events[0].topic.as_str(), events[0].key.as_deref()), ("doses", Some("bob")));
 
-        let cancel = async |id: &str| node.admin().cancel_scheduled(id, None, None).await;
+        let cancel =
+            async |id: &str| node.admin().cancel_scheduled(id, None, None).await.map(|it| it.count);
         assert_eq!(cancel(ids[2].as_str()).await, Ok(1));
         assert_eq!(cancel(ids[2].as_str()).await, Ok(0));
         sleep(60.mins()).await;
