@@ -326,6 +326,9 @@ pub struct SeekRequest {
     /// Lets events that were handled before emit again. Otherwise their emitted events are left out.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
+    /// Leaves out their emitted events even if the group has got a further handler since then, whose events are lost.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub emit_nothing: bool,
     /// Only in the asked cell. A seek to an offset never covers other cells.
     #[serde(default, deserialize_with = "null_as_default")]
     pub this_cell: bool,

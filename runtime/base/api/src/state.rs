@@ -248,6 +248,9 @@ pub struct ResetRequest {
     /// Lets events that were handled before emit and ask again, and their timers fire again.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
+    /// Leaves out their emitted events even if the group has got a further handler since then, whose events are lost.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub emit_nothing: bool,
     /// Only checks, and changes nothing.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,

@@ -252,6 +252,11 @@ pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 16_384;
 /// The separate ranges of dead-lettered and cancelled events that a subscription remembers for replays. Each takes about
 /// three bytes in a checkpoint.
 pub const PASSED_RANGES_MAX: usize = 100_000;
+/// The timers that a subscription follows in a replay, because they may fire a second time.
+pub const REPLAY_TIMERS_MAX: usize = 10_000;
+/// The ranges and timers that all subscriptions remember for replays. They are part of the checkpoint, where they take
+/// at most 5 MB.
+pub const ALL_REPLAY_MARKS_MAX: usize = 250_000;
 /// The quota of a group for its dead letters and redriven events.
 pub const GROUP_DEAD_LETTER_BYTES_DEFAULT: u64 = 4 << 30;
 /// The quota that a dead letter holds besides its event, enough for the longest error text.

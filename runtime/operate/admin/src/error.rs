@@ -12,7 +12,7 @@ use tidings_types::cell::moves::MoveRefused;
 use tidings_types::erasure::ERASURE_KEYS_MAX;
 use tidings_types::event::BadEvent;
 use tidings_types::id::NodeId;
-use tidings_types::limits::{KEY_BYTES_MAX, PASSED_RANGES_MAX, STATE_BYTES_MAX};
+use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::retry::RetryClass;
 
 /// A group, topic, event or dead letter cannot be found.
@@ -278,6 +278,20 @@ pub enum SeekError {
          `tidings state set --help`"
     )]
     HandlesOwnEvents { group: String },
+    /// A reset can neither repeat the emitted events nor leave them out.
+    #[error(
+        "service {group} cannot be reset: it must not emit again, because it handles its own events, and it cannot \
+         leave out what it emits, because it asks other services or no longer knows which events it has handled; \
+         repair single keys instead: `tidings state set --help`"
+    )]
+    CannotBeReset { group: String },
+    /// A replay without emitted events would lose those of a handler that has never seen the events.
+    #[error(
+        "service {group} has got a handler for a further type at {topic}@{since}, and earlier events of that type were \
+         acknowledged without a handler; choose --emit-again, with which the new handler emits and the others emit a \
+         second time, or --emit-nothing, with which no handler emits for these events, not even the new one"
+    )]
+    NewHandler { group: String, topic: String, since: u64 },
     /// A replay without emitted events would get no answers.
     #[error(
         "service {group} asks other services, and their earlier answers are not kept; with --emit-again it sends its \
@@ -286,7 +300,7 @@ pub enum SeekError {
     Asks { group: String },
     /// The group no longer knows which of the events must be silent.
     #[error(
-        "service {group} has had more than {PASSED_RANGES_MAX} dead letters and cancellations, so it no longer knows \
+        "service {group} has had more dead letters and cancellations than it can remember, so it no longer knows \
          which events it has handled before {topic}@{below}; move it to that offset or a later one, or let all \
          events emit a second time with --emit-again"
     )]
@@ -320,6 +334,8 @@ impl SeekError {
             Self::HandlersRunning { .. } => RetryClass::SameRequest,
             Self::AppliesTwice { .. }
             | Self::HandlesOwnEvents { .. }
+            | Self::CannotBeReset { .. }
+            | Self::NewHandler { .. }
             | Self::Asks { .. }
             | Self::HandledEventsForgotten { .. }
             | Self::TimerTopic { .. }

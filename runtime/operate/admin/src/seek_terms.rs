@@ -1,6 +1,7 @@
 //! The terms of a seek, as an operator gives them and as one cell passes them to the others.
 
 use serde::{Deserialize, Serialize};
+use tidings_types::layout::command::ReplayEmits;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
@@ -23,8 +24,8 @@ pub enum SeekTo {
 pub struct SeekOptions {
     /// Whether a stateful group may move backwards. The redelivered events change the state a second time.
     pub keeps_state: bool,
-    /// Whether events that were handled before emit again.
-    pub emits_again: bool,
+    /// What the events that were handled before emit.
+    pub emits: ReplayEmits,
     /// Whether the effect is only computed.
     pub dry_run: bool,
 }

@@ -217,6 +217,8 @@ impl From<&SeekError> for Problem {
             SeekError::HandlersRunning { .. } => error_codes::NOT_PROPOSED,
             SeekError::AppliesTwice { .. }
             | SeekError::HandlesOwnEvents { .. }
+            | SeekError::CannotBeReset { .. }
+            | SeekError::NewHandler { .. }
             | SeekError::Asks { .. }
             | SeekError::HandledEventsForgotten { .. }
             | SeekError::TimerTopic { .. }

@@ -230,7 +230,7 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
 #[cfg(test)]
 mod tests {
     use tidings_types::id::{Incarnation, NodeId, Token};
-    use tidings_types::layout::command::CredentialChange;
+    use tidings_types::layout::command::{CredentialChange, ReplayEmits};
     use tidings_types::layout::entries::EntryWrites;
     use tidings_types::layout::entry_change::{EntryChange, EntryTotals};
     use tidings_types::layout::key_transactions::RowWrite;
@@ -278,7 +278,7 @@ mod tests {
             Command::SetPaused { group, is_paused: true },
             Command::LeaveGroup { group, node: NodeId::new(1), incarnation: Incarnation::new(1) },
             Command::RemoveGroup { group },
-            Command::ResetState { group, emits_again: false },
+            Command::ResetState { group, emits: ReplayEmits::Once },
             Command::DiscardDeadLetters { group, read_at, dead_letters: vec![] },
             Command::Purge { index: read_at },
         ] {

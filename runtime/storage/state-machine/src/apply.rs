@@ -78,6 +78,7 @@ use crate::group::group_mut;
 use crate::instances::Credentials;
 use crate::producers::SequenceCheck;
 use crate::recent_ids::{IdOrigin, Run, runs};
+use crate::replay::LIMIT_EVERY_ENTRIES;
 use crate::schedule::is_readable;
 use crate::share_sizes::Share;
 use crate::state::StateMachine;
@@ -164,6 +165,9 @@ impl StateMachine {
             }
         }
         self.forget_old_answers();
+        if index.get().is_multiple_of(LIMIT_EVERY_ENTRIES) {
+            self.limit_replay_marks();
+        }
         // After all sections: a purge deletes the entry with the events of all its sections.
         if effects.iter().skip(n_before).any(|effect| *effect == Effect::Checkpoint) {
             self.purge_points.add(self.purge_point());

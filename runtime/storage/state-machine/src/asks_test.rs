@@ -14,7 +14,7 @@ use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::ask_rows::AskRow;
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
+use tidings_types::layout::command::{Command, DeadLetter, DeadReason, ReplayEmits};
 use tidings_types::layout::complete_ask::{AskDiscard, KeysRow};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::entry::SectionKind;
@@ -326,7 +326,7 @@ fn a_backlog_in_which_each_event_asks_finds_room_until_its_end() {
 #[test]
 fn a_reset_and_a_removal_delete_complete_asks() {
     for end in [
-        Command::ResetState { group: ORDERS, emits_again: true },
+        Command::ResetState { group: ORDERS, emits: ReplayEmits::Again },
         Command::RemoveGroup { group: ORDERS },
     ] {
         let mut cluster = Cluster::with_ask(&[], &[]);
@@ -377,7 +377,7 @@ fn a_request_that_its_group_will_never_handle_is_answered_at_once() {
         to,
         dead_letters,
         keeps_state: false,
-        emits_again: true,
+        emits: ReplayEmits::Again,
     };
     for (command, expected) in [
         (seek, Answer::NoReply),
@@ -393,7 +393,7 @@ fn a_request_that_its_group_will_never_handle_is_answered_at_once() {
 #[test]
 fn a_reset_a_removal_and_an_erasure_of_the_asking_key_remove_its_asks() {
     let ends: [fn(&mut Cluster); 3] = [
-        |cluster| cluster.run(Command::ResetState { group: ORDERS, emits_again: true }),
+        |cluster| cluster.run(Command::ResetState { group: ORDERS, emits: ReplayEmits::Again }),
         |cluster| cluster.run(Command::RemoveGroup { group: ORDERS }),
         |cluster| cluster.erase("order"),
     ];

@@ -7,7 +7,7 @@ use tidings_types::hand_over::{ClientKey, HandedOverEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::key::key_hash;
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::GROUP_CANCELLATIONS_MAX;
@@ -152,7 +152,7 @@ fn records_end_with_their_limit_with_a_seek_and_with_an_erasure() {
         to: Offset::new(2),
         dead_letters: DeadLetterCount { read_at: state.applied(), totals: Default::default() },
         keeps_state: false,
-        emits_again: true,
+        emits: ReplayEmits::Again,
     };
     command(&mut state, seek).unwrap();
     assert_eq!(remembered(&state), [0, 1]);

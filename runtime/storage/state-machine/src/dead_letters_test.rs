@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tidings_types::effect::{CommandReply, OutcomeRefused, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::GroupId;
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, ReplayEmits};
 use tidings_types::layout::dead_letter::{
     DeadLetterCount, DeadLetterRow, DeadLetterTotals, quota_bytes,
 };
@@ -165,7 +165,7 @@ fn a_row_leaves_once() {
             to: row.offset,
             dead_letters,
             keeps_state: false,
-            emits_again: true,
+            emits: ReplayEmits::Again,
         },
     ];
     for first in &commands {

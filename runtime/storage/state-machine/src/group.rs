@@ -19,6 +19,7 @@ use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::dead_letter::DeadLetterRow;
+use tidings_types::layout::records::only_event;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
@@ -135,6 +136,24 @@ impl Group {
         cursor.ack(Offset::ZERO..floor);
         self.subscriptions.insert(topic, Subscription::new(cursor));
         n_skipped
+    }
+
+    /// Takes the filters of a new version of its service, and notes the topics in which they take a further type. No
+    /// filter at all may mean every type.
+    pub(crate) fn set_filters(&mut self, filters: EventFilters, topics: &Topics) {
+        if *self.filters == filters {
+            return;
+        }
+        let added = filters.select(|it| self.filters.position(it).is_none());
+        for (&topic, subscription) in &mut self.subscriptions {
+            let Some(found) = topics.get(topic) else { continue };
+            let name = found.name.shown();
+            let mut added = added.iter().filter(|it| it.topic.includes(name));
+            if filters.is_empty() || added.any(|it| !self.filters.matches(name, it.kind())) {
+                subscription.marks.note_new_handler(found.end);
+            }
+        }
+        self.filters = Arc::new(filters);
     }
 
     /// The counts of the events that the group has missed in a topic.
@@ -490,6 +509,13 @@ impl Group {
         dead_letter.steps = self.steps.of(TopicOffset { topic, offset }).to_vec();
         let row =
             self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;
+        if self.is_reaction_silent(TopicOffset { topic, offset })
+            && self.timer_topic(topics) == Some(topic)
+            && let Some(event) = only_event(row.records.clone())
+            && let Some(subscription) = self.subscriptions.get_mut(&topic)
+        {
+            subscription.marks.note_timer(event.id(), offset);
+        }
         self.pass(TopicOffset { topic, offset }, quota);
         Ok(row)
     }

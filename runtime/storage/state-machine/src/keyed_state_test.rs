@@ -6,7 +6,9 @@ use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
+};
 use tidings_types::layout::entries::{
     Entry, EntryWrites, Revision, keys_of_key, keys_of_map, store_key,
 };
@@ -190,7 +192,7 @@ fn largest_states_are_known_until_they_shrink_or_are_deleted() {
     set(&mut state, "7", 0);
     assert_eq!(large(&state)[0].key, "6");
     assert_eq!(large(&state)[0].n_bytes, LARGE_STATE_BYTES as u64 + 6);
-    command(&mut state, Command::ResetState { group: GROUP, emits_again: false }).unwrap();
+    command(&mut state, Command::ResetState { group: GROUP, emits: ReplayEmits::Once }).unwrap();
     assert!(large(&state).is_empty());
 }
 
@@ -213,7 +215,7 @@ fn index_of_timers_gets_only_the_differences() {
 #[test]
 fn reset_refuses_the_transactions_that_were_validated_before() {
     let mut state = stateful();
-    command(&mut state, Command::ResetState { group: GROUP, emits_again: false }).unwrap();
+    command(&mut state, Command::ResetState { group: GROUP, emits: ReplayEmits::Once }).unwrap();
     let late = section(GroupEpoch::FIRST, vec![transaction("a", &[0], row(&[]), row(&["t"]))]);
     assert_eq!(apply(&mut state, SectionKind::KeyTransactions, &late), []);
 }
@@ -243,7 +245,7 @@ fn seek_needs_consent_to_repeat_an_event() {
                 to,
                 dead_letters,
                 keeps_state,
-                emits_again: false,
+                emits: ReplayEmits::Nothing,
             },
         )
         .err()
@@ -268,8 +270,8 @@ fn topic_that_is_read_again_does_not_repeat_its_events() {
 #[test]
 fn group_must_not_emit_its_own_events_again_and_cannot_ask_silently() {
     let refusals = |kind| {
-        [false, true].map(|emits_again| {
-            let reset = Command::ResetState { group: GROUP, emits_again };
+        [ReplayEmits::Nothing, ReplayEmits::Again].map(|emits| {
+            let reset = Command::ResetState { group: GROUP, emits };
             command(&mut after_first_event(&[kind], row(&[])), reset).err()
         })
     };
@@ -281,7 +283,7 @@ fn group_must_not_emit_its_own_events_again_and_cannot_ask_silently() {
 #[test]
 fn run_with_old_and_new_events_is_refused_and_only_the_new_event_emits() {
     let mut state = after_first_event(&[], row(&[]));
-    command(&mut state, Command::ResetState { group: GROUP, emits_again: false }).unwrap();
+    command(&mut state, Command::ResetState { group: GROUP, emits: ReplayEmits::Nothing }).unwrap();
     let epoch = state.groups().next().unwrap().epoch;
     let mut run = |offsets: &[u64]| {
         let body = section(epoch, vec![transaction("a", offsets, Bytes::new(), row(&[]))]);
@@ -353,4 +355,54 @@ fn id_that_two_handlers_schedule_is_stored_once() {
     let both = vec![scheduling("a", 0), scheduling("b", 1)];
     apply(&mut state, SectionKind::KeyTransactions, &section(GroupEpoch::FIRST, both));
     assert_eq!((totals(&state).unwrap().n_keys, state.n_scheduled()), (2, 1));
+}
+
+#[test]
+fn replayed_timer_that_becomes_a_dead_letter_emits_nothing_when_it_fires_again() {
+    let timers = TopicId::new(2);
+    let fire = |state: &mut StateMachine| {
+        let records = emitted(timers, 1).into();
+        command(state, Command::FireTimers { group: GROUP, index_keys: Vec::new(), records })
+            .unwrap();
+    };
+    let has_emitted = |state: &mut StateMachine, offset| {
+        let epoch = state.groups().next().unwrap().epoch;
+        let events = vec![TopicOffset::new(timers, Offset::new(offset))];
+        let handled = KeyTransaction { events, ..transaction("a", &[], Bytes::new(), row(&[])) };
+        let effects = apply(state, SectionKind::KeyTransactions, &section(epoch, vec![handled]));
+        assert!(effects.iter().any(|effect| matches!(effect, Effect::Settled { .. })));
+        effects.iter().any(|effect| matches!(effect, Effect::Accepted(_)))
+    };
+    for fires_before_the_failure in [false, true] {
+        let mut state = stateful();
+        fire(&mut state);
+        assert!(has_emitted(&mut state, 0));
+        command(&mut state, Command::ResetState { group: GROUP, emits: ReplayEmits::Once })
+            .unwrap();
+        if fires_before_the_failure {
+            fire(&mut state);
+        }
+        let dead_letter = DeadLetter {
+            group: GROUP,
+            topic: timers,
+            offset: Offset::ZERO,
+            epoch: state.groups().next().unwrap().epoch,
+            reason: DeadReason::Fatal,
+            message: "failed".to_owned(),
+            attempts: 1,
+            records: emitted(timers, 1).to_vec(),
+            trace: None,
+        };
+        let add = Command::AddDeadLetter {
+            dead_letter,
+            wall_ms: 7,
+            is_forced: false,
+            emitted: Vec::new(),
+        };
+        command(&mut state, add).unwrap();
+        if !fires_before_the_failure {
+            fire(&mut state);
+        }
+        assert!(!has_emitted(&mut state, 1));
+    }
 }

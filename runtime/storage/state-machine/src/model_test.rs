@@ -16,7 +16,7 @@ use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{
-    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent,
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent, ReplayEmits,
 };
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow, DeadLetterTotals};
 use tidings_types::layout::entry::{
@@ -679,7 +679,7 @@ fn command_after_read(op: Op, model: &Model) -> Command {
                 to: Offset::new(to),
                 dead_letters,
                 keeps_state: false,
-                emits_again: true,
+                emits: ReplayEmits::Again,
             }
         }
         Op::Edit { group, lag, topic, offset, payload, is_other } => {

@@ -18,7 +18,9 @@ use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::ask::NewAsk;
 use tidings_types::layout::cell_command::{CellCommand, Mirrored, Received};
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
+};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{AskPlace, ReplyAddress, put_from_broker, put_mirrored};
@@ -350,7 +352,8 @@ fn an_event_that_has_never_succeeded_emits_in_a_replay_in_the_new_cell() {
     group_mut(&mut old.state.groups, GROUP).unwrap().pass(at(1), &mut old.state.quota);
 
     let new = move_with(&mut old, &[1, 0]);
-    let n_silent = [0, 1].map(|offset| new.state.n_silent_after_seek(GROUP, at(offset)));
+    let n_silent =
+        [0, 1].map(|offset| new.state.n_silent_after_seek(GROUP, at(offset), ReplayEmits::Once));
     assert_eq!(n_silent, [Ok(1), Ok(0)]);
 }
 
@@ -436,7 +439,7 @@ fn nothing_but_the_move_changes_a_frozen_key() {
     let scope = ErasureScope { keys: [KeyDigest::of(b"a")].into(), topics: None };
     let cut = ErasureCut::default();
     let erase = Command::Erase { scope, through: LogIndex::ZERO, cut, is_urgent: false };
-    for command in [erase, Command::ResetState { group: GROUP, emits_again: false }] {
+    for command in [erase, Command::ResetState { group: GROUP, emits: ReplayEmits::Once }] {
         assert_eq!(old.run(command), Err(MoveRefused::Moving.into()));
     }
 

@@ -10,19 +10,30 @@
 //! An ack costs nothing here: only the rare events that are settled without a success are noted, and a seek subtracts
 //! them from the cursor. No set ever loses an event, and `handled` outweighs `passed`.
 //!
+//! The ack of an event without a handler looks like a success. That matters only if the group gets a further handler,
+//! so that moment is noted, and a seek to an earlier event needs the choice of the operator.
+//!
 //! Invariant: an event is silent only if it is known to be handled. A lost event is worse than a repeated one.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::ask::is_answers_type;
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::AckRange;
-use tidings_types::limits::PASSED_RANGES_MAX;
+use tidings_types::layout::command::ReplayEmits;
+use tidings_types::layout::records::Records;
+use tidings_types::limits::{ALL_REPLAY_MARKS_MAX, PASSED_RANGES_MAX, REPLAY_TIMERS_MAX};
 use tidings_types::offset::{Offset, TopicOffset};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cursor::Cursor;
 use crate::state::StateMachine;
+
+/// The log entries between two checks of the size of all marks. A check visits every subscription.
+pub(crate) const LIMIT_EVERY_ENTRIES: u64 = 256;
 
 /// Why a group cannot get events again without emitting again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +42,9 @@ pub enum SilenceRefused {
     Asks,
     /// It no longer knows which events it has handled below this offset.
     Forgotten { below: Offset },
+    /// It has got a further handler when the topic ended at this offset. Earlier events may have been acknowledged
+    /// without a handler.
+    NewHandler { since: Offset },
 }
 
 /// What a subscription remembers for replays. Each cursor serves as a set of offsets.
@@ -46,6 +60,10 @@ pub(crate) struct ReplayMarks {
     known_from: Offset,
     /// The end of the events that the latest seek has made silent; zero if it lets them emit again.
     silent_until: Offset,
+    /// The end of the topic at the latest time when the group got a handler for a further type in it.
+    widened_at: Offset,
+    /// Events of timers that may have a twin, by the hash of their id. See [`Self::note_timer`].
+    timers: BTreeMap<u64, Offset>,
 }
 
 impl ReplayMarks {
@@ -57,6 +75,8 @@ impl ReplayMarks {
             reacted: Cursor::new(Offset::ZERO),
             known_from: Offset::ZERO,
             silent_until: Offset::ZERO,
+            widened_at: Offset::ZERO,
+            timers: BTreeMap::new(),
         }
     }
 
@@ -76,7 +96,8 @@ impl ReplayMarks {
 
     /// Whether no success of this settled event is known.
     pub(crate) fn is_passed(&self, offset: Offset) -> bool {
-        offset < self.known_from || (self.passed.is_acked(offset) && !self.handled.is_acked(offset))
+        offset < self.known_from.max(self.widened_at)
+            || (self.passed.is_acked(offset) && !self.handled.is_acked(offset))
     }
 
     /// Notes an event that is settled without a success.
@@ -98,6 +119,58 @@ impl ReplayMarks {
         self.handled.ack(offset..offset.next());
     }
 
+    /// Notes a handler for a further type, on a topic that ends at `end`. The rest of a running replay emits, because
+    /// nobody has chosen to leave out the events of that handler.
+    pub(crate) const fn note_new_handler(&mut self, end: Offset) {
+        self.widened_at = end;
+        self.silent_until = Offset::ZERO;
+    }
+
+    /// Notes the event of a timer that has fired during a replay, or that was replayed and has become a dead letter.
+    ///
+    /// A replay sets each timer again. If its replayed event fails, the timer stays set and fires a twin with the same
+    /// id, before or after that failure. The twin repeats nothing that the first event has emitted.
+    pub(crate) fn note_timer(&mut self, id: &str, offset: Offset) {
+        let hash = xxh3_64(id.as_bytes());
+        let Some(other) = self.timers.get(&hash).copied().filter(|&other| other != offset) else {
+            if self.timers.len() < REPLAY_TIMERS_MAX {
+                self.timers.insert(hash, offset);
+            }
+            return;
+        };
+        self.timers.remove(&hash);
+        let first = other.min(offset);
+        let twin = other.max(offset);
+        if self.is_silent(first) {
+            self.handled.ack(twin..twin.next());
+        } else if self.has_reacted(first) {
+            self.reacted.ack(twin..twin.next());
+        } else {
+            return;
+        }
+        self.silent_until = self.silent_until.max(twin.next());
+    }
+
+    /// Notes the events of timers that have just been appended from `first` on, at the position `settled`.
+    pub(crate) fn note_fired(&mut self, records: &Records, first: Offset, settled: &Cursor) {
+        let is_replaying = settled.floor() < self.silent_until;
+        if !is_replaying && self.timers.is_empty() {
+            return;
+        }
+        let Self { timers, handled, reacted, .. } = self;
+        if !is_replaying || timers.len() >= REPLAY_TIMERS_MAX {
+            // Only the dead letters and the unsettled events can still meet a twin.
+            timers.retain(|_, &mut offset| {
+                handled.is_acked(offset) || reacted.is_acked(offset) || !settled.is_acked(offset)
+            });
+        }
+        for (number, event) in (0_u64..).zip(records.events().flatten()) {
+            if is_replaying || self.timers.contains_key(&xxh3_64(event.id().as_bytes())) {
+                self.note_timer(event.id(), first.plus(number));
+            }
+        }
+    }
+
     /// The marks after a seek to `to` from the position `settled`, on a topic that retains the events from `start` on.
     pub(crate) fn after_seek(
         &self,
@@ -111,7 +184,7 @@ impl ReplayMarks {
         for unsettled in settled.gaps(end) {
             unhandled.ack(offsets(unsettled));
         }
-        let mut marks = Self { passed: Cursor::new(to), ..self.clone() };
+        let mut marks = Self { passed: Cursor::new(to), timers: BTreeMap::new(), ..self.clone() };
         for handled in unhandled.gaps(end) {
             marks.handled.ack(offsets(handled));
         }
@@ -126,6 +199,8 @@ impl ReplayMarks {
         [&self.handled, &self.passed, &self.reacted].into_iter().all(|set| set.is_sound(end))
             && self.known_from <= end
             && self.silent_until <= end
+            && self.widened_at <= end
+            && self.timers.values().all(|&offset| offset < end)
     }
 
     fn is_replayed(&self, offset: Offset) -> bool {
@@ -141,6 +216,26 @@ impl ReplayMarks {
         }
     }
 
+    /// The number of its ranges and timers.
+    fn n_marks(&self) -> usize {
+        self.handled.n_ranges()
+            + self.passed.n_ranges()
+            + self.reacted.n_ranges()
+            + self.timers.len()
+    }
+
+    /// Forgets the oldest ranges, and then the timers, until at most this many marks are left.
+    fn shrink_to(&mut self, n_marks_max: usize) {
+        while self.n_marks() > n_marks_max {
+            let sets = [&self.handled, &self.passed, &self.reacted];
+            let oldest = sets.into_iter().filter_map(Cursor::first_range_end).min();
+            match oldest {
+                Some(end) => self.forget_below(end),
+                None => self.timers.clear(),
+            }
+        }
+    }
+
     fn forget_below(&mut self, end: Offset) {
         self.known_from = self.known_from.max(end);
         for set in [&mut self.handled, &mut self.passed, &mut self.reacted] {
@@ -153,12 +248,16 @@ impl StateMachine {
     /// The number of offsets from `to` on whose events would be silent after a seek there.
     ///
     /// # Errors
-    /// If that seek is possible only for an operator who lets the handlers emit again.
+    /// If that seek needs another choice of the operator.
     pub fn n_silent_after_seek(
         &self,
         group: GroupId,
         TopicOffset { topic, offset: to }: TopicOffset,
+        emits: ReplayEmits,
     ) -> Result<u64, SilenceRefused> {
+        if emits == ReplayEmits::Again {
+            return Ok(0);
+        }
         let Some(found) = self.groups.get(&group) else { return Ok(0) };
         let Some(subscription) = found.subscriptions.get(&topic) else { return Ok(0) };
         // The seek itself refuses an offset that the topic does not have.
@@ -172,7 +271,38 @@ impl StateMachine {
         if n_silent > 0 && found.filters.iter().any(|filter| is_answers_type(filter.kind())) {
             return Err(SilenceRefused::Asks);
         }
+        if emits == ReplayEmits::Once && marks.handled.n_acked_in(to..marks.widened_at) > 0 {
+            return Err(SilenceRefused::NewHandler { since: marks.widened_at });
+        }
         Ok(n_silent)
+    }
+
+    /// Whether this choice allows a seek to the start of each topic of the group.
+    pub fn can_replay_all(&self, group: GroupId, emits: ReplayEmits) -> bool {
+        let mut topics = self.groups.get(&group).into_iter().flat_map(|it| it.subscriptions.keys());
+        topics.all(|&topic| {
+            let start = self.topics.get(topic).map_or(Offset::ZERO, |it| it.start);
+            self.n_silent_after_seek(group, TopicOffset::new(topic, start), emits).is_ok()
+        })
+    }
+
+    /// If all subscriptions together have too many marks, cuts each of them to an equal share. The events whose marks
+    /// are forgotten emit again.
+    pub(crate) fn limit_replay_marks(&mut self) {
+        let subscriptions = self.groups.values().flat_map(|group| group.subscriptions.values());
+        let sizes = subscriptions.map(|it| it.marks.n_marks()).filter(|&n_marks| n_marks > 0);
+        let sizes: Vec<usize> = sizes.collect();
+        if sizes.iter().sum::<usize>() <= ALL_REPLAY_MARKS_MAX {
+            return;
+        }
+        let share = ALL_REPLAY_MARKS_MAX / sizes.len();
+        for group in self.groups.values_mut() {
+            if group.subscriptions.values().any(|it| it.marks.n_marks() > share) {
+                for subscription in Arc::make_mut(group).subscriptions.values_mut() {
+                    subscription.marks.shrink_to(share);
+                }
+            }
+        }
     }
 }
 

@@ -4,19 +4,23 @@ use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
+use tidings_types::layout::command::{
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
+};
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::PASSED_RANGES_MAX;
+use tidings_types::limits::{ALL_REPLAY_MARKS_MAX, PASSED_RANGES_MAX};
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
 use crate::group::group_mut;
 use crate::naive_test::records;
-use crate::replay::SilenceRefused;
+use crate::replay::{LIMIT_EVERY_ENTRIES, SilenceRefused};
 use crate::state::StateMachine;
 use crate::support_test::{
-    GROUP, TOPIC, ack, add_dead_letter, apply, command, event_state, redrive, with_events,
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, filters, names,
+    redrive, with_events,
 };
 use crate::view::EventState;
 
@@ -71,20 +75,13 @@ fn give_up(state: &mut StateMachine, offset: u64) -> bool {
 }
 
 /// Moves the group to an offset that is not above any of its dead letters.
-fn seek(state: &mut StateMachine, to: u64, emits_again: bool) -> Result<CommandReply, Refused> {
+fn seek(state: &mut StateMachine, to: u64, emits: ReplayEmits) -> Result<CommandReply, Refused> {
     let totals = state.groups[&GROUP].dead_letters.stored();
     let dead_letters = DeadLetterCount { read_at: state.applied(), totals };
     let to = Offset::new(to);
     command(
         state,
-        Command::Seek {
-            group: GROUP,
-            topic: TOPIC,
-            to,
-            dead_letters,
-            keeps_state: false,
-            emits_again,
-        },
+        Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state: false, emits },
     )
 }
 
@@ -116,8 +113,8 @@ fn only_events_that_have_succeeded_are_silent() {
     // The event at offset 5 stays unsettled.
     assert!(handle(&mut state, 6));
 
-    assert_eq!(state.n_silent_after_seek(GROUP, at(0)), Ok(3));
-    seek(&mut state, 0, false).unwrap();
+    assert_eq!(state.n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(3));
+    seek(&mut state, 0, ReplayEmits::Once).unwrap();
     let mut state = StateMachine::decode(&state.encode()).unwrap();
     let emits = [0, 1, 2, 3, 4, 5, 6].map(|offset| handle(&mut state, offset));
     assert_eq!(emits, [false, true, true, false, true, true, false]);
@@ -127,9 +124,9 @@ fn only_events_that_have_succeeded_are_silent() {
 fn events_that_a_seek_has_skipped_emit_later() {
     let mut state = with_events(3);
     assert!(handle(&mut state, 0));
-    seek(&mut state, 2, false).unwrap();
+    seek(&mut state, 2, ReplayEmits::Once).unwrap();
     assert!(handle(&mut state, 2));
-    seek(&mut state, 0, false).unwrap();
+    seek(&mut state, 0, ReplayEmits::Once).unwrap();
     assert_eq!([0, 1, 2].map(|offset| handle(&mut state, offset)), [false, true, false]);
 }
 
@@ -139,11 +136,11 @@ fn latest_seek_decides_whether_events_emit_again() {
         |state: &StateMachine| state.groups().next().unwrap().subscriptions[0].silent_until;
     let mut state = with_events(2);
     ack(&mut state, 0, 2);
-    seek(&mut state, 0, true).unwrap();
+    seek(&mut state, 0, ReplayEmits::Again).unwrap();
     assert_eq!(silent_until(&state), None);
     assert!(handle(&mut state, 0));
 
-    seek(&mut state, 0, false).unwrap();
+    seek(&mut state, 0, ReplayEmits::Once).unwrap();
     assert_eq!(silent_until(&state), Some(Offset::new(2)));
     assert_eq!([0, 1].map(|offset| handle(&mut state, offset)), [false, false]);
     assert_eq!(silent_until(&state), None);
@@ -154,9 +151,9 @@ fn replay_repeats_no_reaction_to_a_dead_letter() {
     let mut state = with_events(3);
     assert!(handle(&mut state, 0));
     assert!(give_up(&mut state, 2));
-    seek(&mut state, 0, false).unwrap();
+    seek(&mut state, 0, ReplayEmits::Once).unwrap();
     assert_eq!([0, 1, 2].map(|offset| give_up(&mut state, offset)), [false, true, false]);
-    seek(&mut state, 0, true).unwrap();
+    seek(&mut state, 0, ReplayEmits::Again).unwrap();
     assert!(give_up(&mut state, 2));
 }
 
@@ -176,8 +173,82 @@ fn silent_seek_is_refused_where_the_marks_are_forgotten() {
     ack(&mut state, 0, n_events as u32);
 
     let forgotten = SilenceRefused::Forgotten { below: Offset::new(2) };
-    assert_eq!(state.n_silent_after_seek(GROUP, at(0)), Err(forgotten));
-    assert_eq!(state.n_silent_after_seek(GROUP, at(2)), Ok(n_ranges - 1));
-    assert_eq!(seek(&mut state, 0, false), Err(Refused::AppliesTwice));
-    seek(&mut state, 0, true).unwrap();
+    assert_eq!(state.n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Err(forgotten));
+    assert_eq!(state.n_silent_after_seek(GROUP, at(2), ReplayEmits::Once), Ok(n_ranges - 1));
+    assert_eq!(seek(&mut state, 0, ReplayEmits::Once), Err(Refused::AppliesTwice));
+    seek(&mut state, 0, ReplayEmits::Again).unwrap();
+}
+
+/// Starts the only version of the service, which handles these types.
+fn declare(state: &mut StateMachine, types: &[&str]) {
+    let create = Command::CreateGroup {
+        name: GroupName::new("group").unwrap(),
+        topics: vec![TopicName::new("topic-0").unwrap()],
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Replace(filters("topic-0", types)),
+        credential: None,
+    };
+    command(state, create).unwrap();
+}
+
+/// A group that has had one handler from its start, and has settled two events.
+fn with_one_handler() -> StateMachine {
+    let mut state = StateMachine::new();
+    declare(&mut state, &["a.v1"]);
+    apply(&mut state, SectionKind::Records, &records(TOPIC, 2, ProducerId::NONE, Sequence::new(0)));
+    ack(&mut state, 0, 2);
+    state
+}
+
+#[test]
+fn seek_to_the_time_before_a_new_handler_needs_a_choice() {
+    let mut state = with_one_handler();
+    declare(&mut state, &["a.v1"]);
+    assert_eq!(state.n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(2));
+
+    declare(&mut state, &["a.v1", "b.v1"]);
+    apply(&mut state, SectionKind::Records, &one_event());
+    ack(&mut state, 2, 1);
+    let refused = SilenceRefused::NewHandler { since: Offset::new(2) };
+    assert_eq!(state.n_silent_after_seek(GROUP, at(1), ReplayEmits::Once), Err(refused));
+    assert_eq!(state.n_silent_after_seek(GROUP, at(2), ReplayEmits::Once), Ok(1));
+    assert_eq!(seek(&mut state, 0, ReplayEmits::Once), Err(Refused::AppliesTwice));
+    seek(&mut state, 0, ReplayEmits::Nothing).unwrap();
+    assert!(!handle(&mut state, 0));
+    seek(&mut state, 0, ReplayEmits::Again).unwrap();
+    assert!(handle(&mut state, 0));
+}
+
+#[test]
+fn new_handler_during_a_replay_loses_nothing() {
+    let mut state = with_one_handler();
+    seek(&mut state, 0, ReplayEmits::Once).unwrap();
+    assert!(!handle(&mut state, 0));
+    declare(&mut state, &["a.v1", "b.v1"]);
+    assert!(handle(&mut state, 1));
+}
+
+#[test]
+fn marks_of_all_groups_are_limited_together() {
+    let n_ranges = ALL_REPLAY_MARKS_MAX as u64 / 3 + 1;
+    let mut state = with_events(1_000);
+    for name in ["second", "third"] {
+        create_group(&mut state, name, &names("topic", 1)).unwrap();
+    }
+    while state.topics.end(TOPIC).get() < 2 * n_ranges {
+        let section = records(TOPIC, 1_000, ProducerId::NONE, Sequence::new(0));
+        apply(&mut state, SectionKind::Records, &section);
+    }
+    for group in Vec::from_iter(state.groups.keys().copied()) {
+        let found = group_mut(&mut state.groups, group).unwrap();
+        for number in 0..n_ranges {
+            found.pass(at(2 * number + 1), &mut state.quota);
+        }
+    }
+    assert_eq!(state.n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(0));
+    for _ in 0..LIMIT_EVERY_ENTRIES {
+        apply(&mut state, SectionKind::Records, &one_event());
+    }
+    let forgotten = SilenceRefused::Forgotten { below: Offset::new(2) };
+    assert_eq!(state.n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Err(forgotten));
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, ReplayEmits};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::{GroupName, TopicName};
@@ -202,7 +202,7 @@ fn seek(to: u64) -> Command {
         to,
         dead_letters,
         keeps_state: false,
-        emits_again: true,
+        emits: ReplayEmits::Again,
     }
 }
 
@@ -486,7 +486,7 @@ fn events_that_are_given_up_are_a_loss_only_where_they_are_unsettled() {
         to,
         dead_letters,
         keeps_state: false,
-        emits_again: true,
+        emits: ReplayEmits::Again,
     };
     command(&mut state, seek).unwrap();
     let offsets = vec![Offset::new(1)..Offset::new(5), Offset::new(7)..Offset::new(8)];

@@ -6,7 +6,7 @@ use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
-use tidings_types::layout::command::{Command, PoisonEvent};
+use tidings_types::layout::command::{Command, PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow, quota_bytes};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{only_event, single_event};
@@ -176,7 +176,7 @@ fn a_seek_ends_only_the_steps_of_events_that_it_passes() {
         to,
         dead_letters,
         keeps_state: false,
-        emits_again: true,
+        emits: ReplayEmits::Again,
     };
     command(&mut state, seek).unwrap();
     assert_eq!([0, 1].map(|offset| state.steps_of(GROUP, at(offset)).len()), [0, 1]);

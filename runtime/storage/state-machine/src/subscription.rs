@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::effect::{FailedEvent, FailureRecord, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailedAttempt, NextAttempt};
+use tidings_types::layout::records::Records;
 use tidings_types::offset::Offset;
 
 use crate::chunked_map::ChunkedMap;
@@ -88,6 +89,11 @@ impl Subscription {
             self.release(&failed, quota);
         }
         assert!(self.n_paused <= self.failed.len(), "only failed events wait for an operator");
+    }
+
+    /// Notes the events of timers that have just been appended from `first` on.
+    pub(crate) fn note_fired(&mut self, records: &Records, first: Offset) {
+        self.marks.note_fired(records, first, &self.cursor);
     }
 
     /// Accounts for failed attempts that were removed.

@@ -109,8 +109,7 @@ pub enum Command {
         dead_letters: DeadLetterCount,
         /// Whether a stateful group may get settled events again, which then change its state twice.
         keeps_state: bool,
-        /// Whether events that the group has handled before may emit again. Otherwise their emitted events are left out.
-        emits_again: bool,
+        emits: ReplayEmits,
     },
     /// Deletes a group without members, with its positions, dead letters, state and timers.
     RemoveGroup { group: GroupId },
@@ -209,8 +208,8 @@ pub enum Command {
     /// retained event of each topic, in one step.
     ResetState {
         group: GroupId,
-        /// As for a seek. If it is set, the timers that have fired are skipped, and otherwise they are replayed too.
-        emits_again: bool,
+        /// With [`ReplayEmits::Again`], the timers that have fired are skipped. Otherwise they are replayed too.
+        emits: ReplayEmits,
     },
 
     // Scheduled events and cron
@@ -446,6 +445,29 @@ pub struct InstanceHost {
     pub incarnation: Incarnation,
     /// A hash of the client's id, by which other nodes find its host. `None` if the client has no id.
     pub client: Option<u64>,
+}
+
+/// What the events that a group has settled before emit when a seek or a reset delivers them again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplayEmits {
+    /// Those that were handled emit nothing. It is refused if some of them may have had no handler.
+    #[default]
+    Once,
+    /// All of them emit.
+    Again,
+    /// As [`Self::Once`], but those that had no handler emit nothing either.
+    Nothing,
+}
+
+impl ReplayEmits {
+    /// The choice of an operator. With both flags, repeating wins, because it loses nothing.
+    pub const fn from_flags(emit_again: bool, emit_nothing: bool) -> Self {
+        match (emit_again, emit_nothing) {
+            (true, _) => Self::Again,
+            (false, true) => Self::Nothing,
+            (false, false) => Self::Once,
+        }
+    }
 }
 
 /// Initial position of a group on a topic.
@@ -739,10 +761,10 @@ mod tests {
             to: Offset::new(4),
             dead_letters,
             keeps_state: false,
-            emits_again: false,
+            emits: ReplayEmits::Once,
         };
         let place = b"\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
-        assert_eq!(seek.encode(), section(9, &[place, &[0; 26]]));
+        assert_eq!(seek.encode(), section(9, &[place, &[0; 29]]));
         // Every release must recognize it, so its number never changes.
         let raise = Command::RaiseVersion(ClusterVersion::new(2)).encode();
         assert_eq!(raise, section(46, &[&[2, 0]]));

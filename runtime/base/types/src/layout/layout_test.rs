@@ -23,7 +23,7 @@ use crate::event::NewEvent;
 use crate::filter::{EventFilter, EventFilters};
 use crate::id::InstanceNonce;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
-use crate::layout::command::{CredentialChange, TopicCreator};
+use crate::layout::command::{CredentialChange, ReplayEmits, TopicCreator};
 use crate::name::CredentialName;
 use crate::name::{GroupName, ScheduleName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term, TopicOffset};
@@ -185,7 +185,7 @@ fn purges() -> impl Strategy<Value = Command> {
             offsets: Vec::from([Offset::new(first)..Offset::new(end)]),
         }),
         (group(), topic()).prop_map(|(group, topic)| Command::Unsubscribe { group, topic }),
-        group().prop_map(|group| Command::ResetState { group, emits_again: true }),
+        group().prop_map(|group| Command::ResetState { group, emits: ReplayEmits::Again }),
     ]
 }
 
@@ -285,7 +285,14 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
             }
         ),
         (group(), topic(), offset(), count).prop_map(|(group, topic, to, dead_letters)| {
-            Command::Seek { group, topic, to, dead_letters, keeps_state: true, emits_again: false }
+            Command::Seek {
+                group,
+                topic,
+                to,
+                dead_letters,
+                keeps_state: true,
+                emits: ReplayEmits::Once,
+            }
         }),
         (group(), any::<u64>())
             .prop_map(|(group, n_bytes)| Command::SetDeadLetterQuota { group, n_bytes }),

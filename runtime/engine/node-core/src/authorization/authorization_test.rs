@@ -10,7 +10,7 @@ use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{Incarnation, InstanceNonce, Sequence, Token, WorkerId};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
-use tidings_types::layout::command::{CredentialChange, PoisonEvent};
+use tidings_types::layout::command::{CredentialChange, PoisonEvent, ReplayEmits};
 use tidings_types::layout::entries::{Entry, EntryWrites};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE, SOURCE};
@@ -258,7 +258,7 @@ fn an_instance_runs_only_its_own_commands() {
             to: Offset::ZERO,
             dead_letters: Default::default(),
             keeps_state: false,
-            emits_again: true,
+            emits: ReplayEmits::Again,
         },
         Command::SetPaused { group: OWN, is_paused: true },
         Command::CreateAuditTopic,

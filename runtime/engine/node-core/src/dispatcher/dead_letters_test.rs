@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tidings_state_machine::EventState;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, ReplayEmits};
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow, DeadLetterTotals};
 use tidings_types::offset::Offset;
 use tidings_types::store::{StoreWrite, Table};
@@ -66,7 +66,7 @@ impl World {
             to,
             dead_letters,
             keeps_state: false,
-            emits_again: true,
+            emits: ReplayEmits::Again,
         });
     }
 }

@@ -17,7 +17,9 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
+};
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE};
@@ -417,7 +419,7 @@ fn asks_go_behind_a_stuck_event_and_after_a_failover_and_a_seek() {
         to,
         dead_letters,
         keeps_state: true,
-        emits_again: true,
+        emits: ReplayEmits::Again,
     });
     assert_eq!(leader.sweep(), 0);
 }

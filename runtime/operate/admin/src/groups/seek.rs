@@ -8,7 +8,7 @@ use tidings_api::{ResetInfo, ResetRequest, ResetTopicInfo, SeekInfo};
 use tidings_node::handle::control::DeliveryHold;
 use tidings_state_machine::{SilenceRefused, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
@@ -41,7 +41,7 @@ struct Seek {
     topic: TopicName,
     to: SeekTo,
     keeps_state: bool,
-    emits_again: bool,
+    emits: ReplayEmits,
 }
 
 /// The part of a [`ResetInfo`] that describes events.
@@ -103,11 +103,12 @@ impl Admin {
     pub async fn reset_state(
         self: &Arc<Self>,
         name: &GroupName,
-        ResetRequest { emit_again: emits_again, dry_run }: ResetRequest,
+        ResetRequest { emit_again, emit_nothing, dry_run }: ResetRequest,
     ) -> Result<ResetInfo, SeekError> {
-        let (group, preview) = self.preview_reset(name, emits_again).await?;
+        let emits = ReplayEmits::from_flags(emit_again, emit_nothing);
+        let (group, preview) = self.preview_reset(name, emits).await?;
         // Counting can read many events, so it comes before delivery is on hold.
-        let ResetEvents { topics, missing_timers } = self.reset_events(name, emits_again).await?;
+        let ResetEvents { topics, missing_timers } = self.reset_events(name, emits).await?;
         if dry_run {
             return Ok(ResetInfo { topics, missing_timers, dry_run, ..preview });
         }
@@ -115,8 +116,8 @@ impl Admin {
         let name = name.clone();
         self.run_to_end(async move {
             let _hold = admin.hold_delivery(group, &name).await?;
-            let (_, done) = admin.preview_reset(&name, emits_again).await?;
-            let command = Command::ResetState { group, emits_again };
+            let (_, done) = admin.preview_reset(&name, emits).await?;
+            let command = Command::ResetState { group, emits };
             admin.node.run(command).await.map_err(FindError::from)?;
             Ok(ResetInfo { topics, missing_timers, ..done })
         })
@@ -132,10 +133,9 @@ impl Admin {
         group: &GroupName,
         topic: &TopicName,
         to: SeekTo,
-        SeekOptions { keeps_state, emits_again, dry_run }: SeekOptions,
+        SeekOptions { keeps_state, emits, dry_run }: SeekOptions,
     ) -> Result<SeekInfo, SeekError> {
-        let seek =
-            Seek { group: group.clone(), topic: topic.clone(), to, keeps_state, emits_again };
+        let seek = Seek { group: group.clone(), topic: topic.clone(), to, keeps_state, emits };
         let context = self.context(&seek).await?;
         let to = self.offset_of(context, &seek.topic, seek.to).await?;
         // Counting can read many events, so it comes before delivery is on hold.
@@ -176,15 +176,9 @@ impl Admin {
         for _ in 0..CONFLICTS_MAX {
             let (preview, dead_letters) = self.preview(context, seek, to).await?;
             let topic = context.topic;
-            let &Seek { keeps_state, emits_again, .. } = seek;
-            let command = Command::Seek {
-                group: context.group,
-                topic,
-                to,
-                dead_letters,
-                keeps_state,
-                emits_again,
-            };
+            let &Seek { keeps_state, emits, .. } = seek;
+            let command =
+                Command::Seek { group: context.group, topic, to, dead_letters, keeps_state, emits };
             if self.run_unless_changed(command).await?.is_some() {
                 return Ok(preview);
             }
@@ -270,11 +264,8 @@ impl Admin {
             let group = seek.group.to_string();
             return Err(SeekError::AppliesTwice { group, n_events: redelivers });
         }
-        let silent = if seek.emits_again {
-            0
-        } else {
-            self.count_silent(group, &seek.group, &seek.topic, TopicOffset::new(topic, to)).await?
-        };
+        let target = TopicOffset::new(topic, to);
+        let silent = self.count_silent(group, &seek.group, &seek.topic, target, seek.emits).await?;
         let topic = seek.topic.to_string();
         let from = ack_floor.get();
         let to = to.get();
@@ -297,15 +288,21 @@ impl Admin {
     async fn preview_reset(
         &self,
         name: &GroupName,
-        emits_again: bool,
+        emits: ReplayEmits,
     ) -> Result<(GroupId, ResetInfo), SeekError> {
         let group = self.find_group(name).await?;
         let totals =
             group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
         let id = group.id;
         let query = move |state: &StateMachine| state.handles_own_events(id);
-        if emits_again && self.node.read_state(query).await.map_err(FindError::from)? {
-            return Err(SeekError::HandlesOwnEvents { group: name.to_string() });
+        if self.node.read_state(query).await.map_err(FindError::from)? {
+            let query = move |state: &StateMachine| state.can_replay_all(id, ReplayEmits::Nothing);
+            if !self.node.read_state(query).await.map_err(FindError::from)? {
+                return Err(SeekError::CannotBeReset { group: name.to_string() });
+            }
+            if emits == ReplayEmits::Again {
+                return Err(SeekError::HandlesOwnEvents { group: name.to_string() });
+            }
         }
         let info = ResetInfo {
             cell: self.number_if_cell(),
@@ -322,7 +319,7 @@ impl Admin {
     async fn reset_events(
         &self,
         name: &GroupName,
-        emits_again: bool,
+        emits: ReplayEmits,
     ) -> Result<ResetEvents, SeekError> {
         let group = self.find_group(name).await?;
         let ids: Vec<_> = group.subscriptions.iter().map(|it| it.topic).collect();
@@ -332,11 +329,7 @@ impl Admin {
         let mut events = ResetEvents::default();
         for topic in self.node.read_state(query).await.map_err(FindError::from)? {
             let start = TopicOffset::new(topic.id, topic.start);
-            let n_silent = if emits_again {
-                0
-            } else {
-                self.count_silent(group.id, name, &topic.name, start).await?
-            };
+            let n_silent = self.count_silent(group.id, name, &topic.name, start, emits).await?;
             if group.name.is_timer_topic(&topic.name) {
                 events.missing_timers = topic.start.get();
                 continue;
@@ -360,8 +353,9 @@ impl Admin {
         name: &GroupName,
         topic: &TopicName,
         to: TopicOffset,
+        emits: ReplayEmits,
     ) -> Result<u64, SeekError> {
-        let query = move |state: &StateMachine| state.n_silent_after_seek(group, to);
+        let query = move |state: &StateMachine| state.n_silent_after_seek(group, to, emits);
         let counted = self.node.read_state(query).await.map_err(FindError::from)?;
         counted.map_err(|refused| match refused {
             SilenceRefused::Asks => SeekError::Asks { group: name.to_string() },
@@ -369,6 +363,11 @@ impl Admin {
                 group: name.to_string(),
                 topic: topic.to_string(),
                 below: below.get(),
+            },
+            SilenceRefused::NewHandler { since } => SeekError::NewHandler {
+                group: name.to_string(),
+                topic: topic.to_string(),
+                since: since.get(),
             },
         })
     }

@@ -12,6 +12,7 @@ use tidings_api::{
     SubscriptionInfo,
 };
 use tidings_types::credential::TopicPattern;
+use tidings_types::layout::command::ReplayEmits;
 use tidings_types::offset::{EventPosition, Offset};
 
 use crate::api::dead_letters::{event_positions, wrong_shape};
@@ -90,11 +91,19 @@ pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<Forget
 pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {
     let name = group(call.path.group)?;
     let all_cells = call.request.all_cells();
-    let SeekRequest { topic, to: position, keep_state, emit_again, this_cell, dry_run } =
-        api.read_json(call.request).await?;
+    let SeekRequest {
+        topic,
+        to: position,
+        keep_state,
+        emit_again,
+        emit_nothing,
+        this_cell,
+        dry_run,
+    } = api.read_json(call.request).await?;
     let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
     let to = seek_target(position, api.handle().wall_ms())?;
-    let options = SeekOptions { keeps_state: keep_state, emits_again: emit_again, dry_run };
+    let emits = ReplayEmits::from_flags(emit_again, emit_nothing);
+    let options = SeekOptions { keeps_state: keep_state, emits, dry_run };
     let scope = if this_cell { CellScope::ThisCell } else { all_cells };
     ok(&api.admin().seek_in(scope, CellSeek { group: name, topic, to, options }).await?)
 }

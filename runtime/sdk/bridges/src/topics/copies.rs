@@ -11,7 +11,7 @@ use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::command::{Command, PoisonEvent};
+use tidings_types::layout::command::{Command, PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::headers::Origin;
 use tidings_types::offset::EventPosition;
@@ -43,7 +43,7 @@ impl Copies {
                     to,
                     dead_letters,
                     keeps_state: false,
-                    emits_again: true,
+                    emits: ReplayEmits::Again,
                 })
                 .await?;
             }

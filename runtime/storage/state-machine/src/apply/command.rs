@@ -13,7 +13,7 @@ use tidings_types::erasure::Erasure;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::command::{
-    Command, DeclaredTypes, GroupStart, PoisonEvent, TopicCreator,
+    Command, DeclaredTypes, GroupStart, PoisonEvent, ReplayEmits, TopicCreator,
 };
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX};
@@ -140,12 +140,12 @@ fn execute(
             effects.push(Effect::Paused { group, is_paused });
             Ok(CommandReply::Done)
         }
-        Command::Seek { group, topic, to, dead_letters, keeps_state, emits_again } => {
+        Command::Seek { group, topic, to, dead_letters, keeps_state, emits } => {
             let to = TopicOffset::new(topic, to);
             if !keeps_state {
                 keyed_state::check_seek(state, group, to)?;
             }
-            seek(state, group, to, dead_letters, emits_again, effects).map(|()| CommandReply::Done)
+            seek(state, group, to, dead_letters, emits, effects).map(|()| CommandReply::Done)
         }
         Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
         Command::JoinGroup { group, node, incarnation, n_removals } => {
@@ -198,8 +198,8 @@ fn execute(
             found.state_bytes_max = n_bytes;
             Ok(CommandReply::Done)
         }
-        Command::ResetState { group, emits_again } => {
-            keyed_state::reset_state(state, group, emits_again, effects)
+        Command::ResetState { group, emits } => {
+            keyed_state::reset_state(state, group, emits, effects)
         }
         Command::Schedule { records } => scheduled::add(state, records.body, effects),
         Command::RemoveScheduled { read_at, events, released } => {
@@ -426,7 +426,7 @@ fn create_group(
         }
     }
     let has_changed = known.is_none() || *found.filters != filters;
-    found.filters = Arc::new(filters);
+    found.set_filters(filters, &state.topics);
     subscribe(state, group, has_changed, topics, start, effects)?;
     Ok(group)
 }
@@ -670,16 +670,14 @@ fn seek(
     group: GroupId,
     to: TopicOffset,
     count: DeadLetterCount,
-    emits_again: bool,
+    emits: ReplayEmits,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    if !emits_again {
-        state.n_silent_after_seek(group, to).map_err(|_| Refused::AppliesTwice)?;
-    }
+    state.n_silent_after_seek(group, to, emits).map_err(|_| Refused::AppliesTwice)?;
     let StateMachine { groups, topics, quota, applied, ts_ms, .. } = state;
     let found = group_mut(groups, group)?;
     let totals = found.dead_letters.check_count(to, count)?;
-    found.seek(to, emits_again, topics, quota)?;
+    found.seek(to, emits == ReplayEmits::Again, topics, quota)?;
     found.idle_since_ms = *ts_ms;
     let rows = &mut found.dead_letters;
     effects.extend(dead_letters::forget_from(group, rows, to, totals, *applied));

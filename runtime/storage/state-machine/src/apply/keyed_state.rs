@@ -11,6 +11,7 @@ use tidings_types::attachment::Attachment;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::ack_ranges;
+use tidings_types::layout::command::ReplayEmits;
 use tidings_types::layout::key_transactions::{
     EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
 };
@@ -190,7 +191,12 @@ pub(super) fn fire_timers(
     if records.is_scheduled() || found.timer_topic(&state.topics) != Some(records.topic) {
         return Err(Refused::Malformed);
     }
+    let first = state.topics.end(records.topic);
     append_records(state, section.at, &records, None, effects);
+    let found = group_mut(&mut state.groups, group).expect("just found");
+    if let Some(subscription) = found.subscriptions.get_mut(&records.topic) {
+        subscription.note_fired(&records, first);
+    }
     let table = Table::Timers(group);
     let delete = |key: Vec<u8>| Effect::Write(StoreWrite::Delete { table, key: key.into() });
     effects.extend(index_keys.into_iter().map(delete));
@@ -222,10 +228,11 @@ pub(super) fn check_seek(
 pub(super) fn reset_state(
     state: &mut StateMachine,
     group: GroupId,
-    emits_again: bool,
+    emits: ReplayEmits,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    check_reset(state, group, emits_again)?;
+    check_reset(state, group, emits)?;
+    let emits_again = emits == ReplayEmits::Again;
     let StateMachine { groups, topics, quota, applied, .. } = state;
     let found = group_mut(groups, group)?;
     let timer_topic = found.timer_topic(topics).ok_or(Refused::NotStateful)?;
@@ -255,16 +262,12 @@ pub(super) fn reset_state(
 }
 
 /// Checks that a reset which emits again does not feed the group itself, and that any other reset can be silent.
-fn check_reset(state: &StateMachine, group: GroupId, emits_again: bool) -> Result<(), Refused> {
+fn check_reset(state: &StateMachine, group: GroupId, emits: ReplayEmits) -> Result<(), Refused> {
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
-    let can_be_silent = |&topic: &TopicId| {
-        let start = state.topics.get(topic).map_or(Offset::ZERO, |it| it.start);
-        state.n_silent_after_seek(group, TopicOffset::new(topic, start)).is_ok()
-    };
-    let is_sound = if emits_again {
+    let is_sound = if emits == ReplayEmits::Again {
         !found.handles_own_events
     } else {
-        found.subscriptions.keys().all(can_be_silent)
+        state.can_replay_all(group, emits)
     };
     if is_sound { Ok(()) } else { Err(Refused::AppliesTwice) }
 }

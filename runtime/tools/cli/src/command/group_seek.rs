@@ -30,6 +30,9 @@ pub(crate) struct Args {
     /// Let events that were handled before emit again; other services then get those events a second time
     #[arg(long)]
     emit_again: bool,
+    /// Let them emit nothing although the service has got a further handler since then; what it emits for them is lost
+    #[arg(long, conflicts_with = "emit_again")]
+    emit_nothing: bool,
     /// Only in the asked cell, and not in all cells; an offset and --reset-state imply it
     #[arg(long)]
     this_cell: bool,
@@ -46,15 +49,26 @@ impl Args {
 }
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
-    let Args { group, topic, to, keep_state, reset_state, emit_again, this_cell, dry_run } = args;
+    let Args {
+        group,
+        topic,
+        to,
+        keep_state,
+        reset_state,
+        emit_again,
+        emit_nothing,
+        this_cell,
+        dry_run,
+    } = args;
     if reset_state {
-        let body = ResetRequest { emit_again, dry_run };
+        let body = ResetRequest { emit_again, emit_nothing, dry_run };
         let reset = client.call(ResetState::request(&group, &body)).await?;
         output.one(&reset, |reset| describe_reset(&group, reset, emit_again))?;
     } else {
         let (topic, to) = topic.zip(to).expect("both are required without --reset-state");
         let to = to.parse().map_or(SeekPosition::Word(to), SeekPosition::Offset);
-        let body = SeekRequest { topic, to, keep_state, emit_again, this_cell, dry_run };
+        let body =
+            SeekRequest { topic, to, keep_state, emit_again, emit_nothing, this_cell, dry_run };
         let sought = client.call(Seek::request(&group, &body)).await?;
         output.one(&sought, |sought| describe_seek(&group, sought, emit_again))?;
     }

@@ -96,7 +96,7 @@ async fn a_replay_that_emits_again_has_the_same_id() {
     let node = TestNode::start(|| Player).await;
     let cause = node.publish(ping("once")).await;
     node.wait_until_settled("player").await;
-    let request = ResetRequest { emit_again: true, dry_run: false };
+    let request = ResetRequest { emit_again: true, ..ResetRequest::default() };
     node.admin().reset_state(&GroupName::new("player").unwrap(), request).await.unwrap();
     node.wait_until_settled("player").await;
     let [first, second] = ids_of_pongs(&node, 9).await.try_into().unwrap();

@@ -73,7 +73,7 @@ async fn transfer(node: &TestNode, cents: i64) {
 }
 
 async fn reset(node: &TestNode, emit_again: bool) -> Result<ResetInfo, SeekError> {
-    node.admin().reset_state(&bank(), ResetRequest { emit_again, dry_run: false }).await
+    node.admin().reset_state(&bank(), ResetRequest { emit_again, ..ResetRequest::default() }).await
 }
 
 async fn balances(node: &TestNode) -> [Option<i64>; 2] {

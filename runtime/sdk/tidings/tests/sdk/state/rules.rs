@@ -6,7 +6,7 @@ use tidings_actors::error::CommandError;
 use tidings_admin::NodeInternals;
 use tidings_state_machine::StateTotals;
 use tidings_types::effect::Refused;
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, ReplayEmits};
 use tidings_types::name::TopicName;
 use tokio::time::sleep;
 
@@ -132,7 +132,7 @@ async fn reset_replays_into_an_empty_state() {
     sleep(1.secs()).await;
     edit(&node, "bob", Some((1, "[]"))).await;
     let reset = node.handle().read_state(|state| {
-        Some(Command::ResetState { group: state.group(&group())?.id, emits_again: false })
+        Some(Command::ResetState { group: state.group(&group())?.id, emits: ReplayEmits::Once })
     });
     node.handle().run(reset.await.unwrap().unwrap()).await.unwrap();
     node.wait_until_settled("accounts").await;
