@@ -80,6 +80,7 @@ fn rows_without_a_good_copy_block_no_others_once_their_topic_is_removed() {
     NODES.iter().for_each(|node| flip_bit(&cluster, node, STORE, &marker(N_EVENTS / 2)));
     cluster.run("up");
     let kept = json!({"id": "kept", "type": "a.v1", "data": 1, "deliver_at": "24h"});
+    eventually(PATIENCE, || cluster.try_run("topic create u"));
     eventually(PATIENCE, || cluster.publish_all("u", [&kept]));
     cluster.wait_for_text(LIST, "damaged");
     cluster.wait_for_text("status", "of the scheduled events of t");
