@@ -40,6 +40,8 @@ mod pending_cancellations;
 
 mod purge;
 
+mod replays;
+
 pub(crate) mod retract;
 
 mod scheduled;

@@ -17,20 +17,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::ask::is_answers_type;
-use tidings_types::id::GroupId;
 use tidings_types::layout::acks::AckRange;
-use tidings_types::layout::command::ReplayEmits;
 use tidings_types::layout::records::Records;
-use tidings_types::limits::{ALL_REPLAY_MARKS_MAX, PASSED_RANGES_MAX, REPLAY_TIMERS_MAX};
-use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::limits::{PASSED_RANGES_MAX, REPLAY_TIMERS_MAX};
+use tidings_types::offset::Offset;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cursor::Cursor;
-use crate::state::StateMachine;
 
 /// The log entries between two checks of the size of all marks. A check visits every subscription.
 pub(crate) const LIMIT_EVERY_ENTRIES: u64 = 256;
@@ -82,6 +77,18 @@ impl ReplayMarks {
 
     pub(crate) const fn silent_until(&self) -> Offset {
         self.silent_until
+    }
+
+    pub(crate) const fn known_from(&self) -> Offset {
+        self.known_from
+    }
+
+    pub(crate) const fn widened_at(&self) -> Offset {
+        self.widened_at
+    }
+
+    pub(crate) fn n_handled_in(&self, offsets: Range<Offset>) -> u64 {
+        self.handled.n_acked_in(offsets)
     }
 
     /// Whether all that a handler emits for this event is left out.
@@ -217,7 +224,7 @@ impl ReplayMarks {
     }
 
     /// The number of its ranges and timers.
-    fn n_marks(&self) -> usize {
+    pub(crate) fn n_marks(&self) -> usize {
         self.handled.n_ranges()
             + self.passed.n_ranges()
             + self.reacted.n_ranges()
@@ -225,7 +232,7 @@ impl ReplayMarks {
     }
 
     /// Forgets the oldest ranges, and then the timers, until at most this many marks are left.
-    fn shrink_to(&mut self, n_marks_max: usize) {
+    pub(crate) fn shrink_to(&mut self, n_marks_max: usize) {
         while self.n_marks() > n_marks_max {
             let sets = [&self.handled, &self.passed, &self.reacted];
             let oldest = sets.into_iter().filter_map(Cursor::first_range_end).min();
@@ -240,68 +247,6 @@ impl ReplayMarks {
         self.known_from = self.known_from.max(end);
         for set in [&mut self.handled, &mut self.passed, &mut self.reacted] {
             set.ack(Offset::ZERO..end);
-        }
-    }
-}
-
-impl StateMachine {
-    /// The number of offsets from `to` on whose events would be silent after a seek there.
-    ///
-    /// # Errors
-    /// If that seek needs another choice of the operator.
-    pub fn n_silent_after_seek(
-        &self,
-        group: GroupId,
-        TopicOffset { topic, offset: to }: TopicOffset,
-        emits: ReplayEmits,
-    ) -> Result<u64, SilenceRefused> {
-        if emits == ReplayEmits::Again {
-            return Ok(0);
-        }
-        let Some(found) = self.groups.get(&group) else { return Ok(0) };
-        let Some(subscription) = found.subscriptions.get(&topic) else { return Ok(0) };
-        // The seek itself refuses an offset that the topic does not have.
-        let retained = self.topics.get(topic).filter(|it| (it.start..=it.end).contains(&to));
-        let Some(retained) = retained else { return Ok(0) };
-        let marks = subscription.marks.after_seek(subscription.cursor(), retained.start, to, false);
-        if to < marks.known_from {
-            return Err(SilenceRefused::Forgotten { below: marks.known_from });
-        }
-        let n_silent = marks.handled.n_acked_in(to..retained.end);
-        if n_silent > 0 && found.filters.iter().any(|filter| is_answers_type(filter.kind())) {
-            return Err(SilenceRefused::Asks);
-        }
-        if emits == ReplayEmits::Once && marks.handled.n_acked_in(to..marks.widened_at) > 0 {
-            return Err(SilenceRefused::NewHandler { since: marks.widened_at });
-        }
-        Ok(n_silent)
-    }
-
-    /// Whether this choice allows a seek to the start of each topic of the group.
-    pub fn can_replay_all(&self, group: GroupId, emits: ReplayEmits) -> bool {
-        let mut topics = self.groups.get(&group).into_iter().flat_map(|it| it.subscriptions.keys());
-        topics.all(|&topic| {
-            let start = self.topics.get(topic).map_or(Offset::ZERO, |it| it.start);
-            self.n_silent_after_seek(group, TopicOffset::new(topic, start), emits).is_ok()
-        })
-    }
-
-    /// If all subscriptions together have too many marks, cuts each of them to an equal share. The events whose marks
-    /// are forgotten emit again.
-    pub(crate) fn limit_replay_marks(&mut self) {
-        let subscriptions = self.groups.values().flat_map(|group| group.subscriptions.values());
-        let sizes = subscriptions.map(|it| it.marks.n_marks()).filter(|&n_marks| n_marks > 0);
-        let sizes: Vec<usize> = sizes.collect();
-        if sizes.iter().sum::<usize>() <= ALL_REPLAY_MARKS_MAX {
-            return;
-        }
-        let share = ALL_REPLAY_MARKS_MAX / sizes.len();
-        for group in self.groups.values_mut() {
-            if group.subscriptions.values().any(|it| it.marks.n_marks() > share) {
-                for subscription in Arc::make_mut(group).subscriptions.values_mut() {
-                    subscription.marks.shrink_to(share);
-                }
-            }
         }
     }
 }

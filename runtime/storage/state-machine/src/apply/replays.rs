@@ -1,0 +1,74 @@
+//! What the [marks of replays](crate::replay) allow a seek, and the limit of the marks of all groups.
+
+use std::sync::Arc;
+
+use tidings_types::ask::is_answers_type;
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::ReplayEmits;
+use tidings_types::limits::ALL_REPLAY_MARKS_MAX;
+use tidings_types::offset::{Offset, TopicOffset};
+
+use crate::replay::SilenceRefused;
+use crate::state::StateMachine;
+
+impl StateMachine {
+    /// The number of offsets from `to` on whose events would be silent after a seek there.
+    ///
+    /// # Errors
+    /// If that seek needs another choice of the operator.
+    pub fn n_silent_after_seek(
+        &self,
+        group: GroupId,
+        TopicOffset { topic, offset: to }: TopicOffset,
+        emits: ReplayEmits,
+    ) -> Result<u64, SilenceRefused> {
+        if emits == ReplayEmits::Again {
+            return Ok(0);
+        }
+        let Some(found) = self.groups.get(&group) else { return Ok(0) };
+        let Some(subscription) = found.subscriptions.get(&topic) else { return Ok(0) };
+        // The seek itself refuses an offset that the topic does not have.
+        let retained = self.topics.get(topic).filter(|it| (it.start..=it.end).contains(&to));
+        let Some(retained) = retained else { return Ok(0) };
+        let marks = subscription.marks.after_seek(subscription.cursor(), retained.start, to, false);
+        if to < marks.known_from() {
+            return Err(SilenceRefused::Forgotten { below: marks.known_from() });
+        }
+        let n_silent = marks.n_handled_in(to..retained.end);
+        if n_silent > 0 && found.filters.iter().any(|filter| is_answers_type(filter.kind())) {
+            return Err(SilenceRefused::Asks);
+        }
+        if emits == ReplayEmits::Once && marks.n_handled_in(to..marks.widened_at()) > 0 {
+            return Err(SilenceRefused::NewHandler { since: marks.widened_at() });
+        }
+        Ok(n_silent)
+    }
+
+    /// Whether this choice allows a seek to the start of each topic of the group.
+    pub fn can_replay_all(&self, group: GroupId, emits: ReplayEmits) -> bool {
+        let mut topics = self.groups.get(&group).into_iter().flat_map(|it| it.subscriptions.keys());
+        topics.all(|&topic| {
+            let start = self.topics.get(topic).map_or(Offset::ZERO, |it| it.start);
+            self.n_silent_after_seek(group, TopicOffset::new(topic, start), emits).is_ok()
+        })
+    }
+
+    /// If all subscriptions together have too many marks, cuts each of them to an equal share. The events whose marks
+    /// are forgotten emit again.
+    pub(crate) fn limit_replay_marks(&mut self) {
+        let subscriptions = self.groups.values().flat_map(|group| group.subscriptions.values());
+        let sizes = subscriptions.map(|it| it.marks.n_marks()).filter(|&n_marks| n_marks > 0);
+        let sizes: Vec<usize> = sizes.collect();
+        if sizes.iter().sum::<usize>() <= ALL_REPLAY_MARKS_MAX {
+            return;
+        }
+        let share = ALL_REPLAY_MARKS_MAX / sizes.len();
+        for group in self.groups.values_mut() {
+            if group.subscriptions.values().any(|it| it.marks.n_marks() > share) {
+                for subscription in Arc::make_mut(group).subscriptions.values_mut() {
+                    subscription.marks.shrink_to(share);
+                }
+            }
+        }
+    }
+}
