@@ -325,19 +325,33 @@ export function openForget(group, topic, type) {
   }));
 }
 
+/** What a replay emits for earlier events: the label of each choice, its fields of the request, and its flag. */
+const EMITS = {
+  once: { label: 'Emit only for events that were never handled', fields: {}, flag: '' },
+  again: {
+    label: 'Emit again for events that were handled before',
+    fields: { emit_again: true },
+    flag: ' --emit-again',
+  },
+  nothing: {
+    label: 'Emit nothing for handled events, not even from a new handler',
+    fields: { emit_nothing: true },
+    flag: ' --emit-nothing',
+  },
+};
+
 /** Says what other services get during a replay, of which `silent` events emit nothing. */
-function emitsText(silent, emitsAgain) {
-  if (emitsAgain) return ' Handlers emit again, so other services get those events a second time.';
+function emitsText(silent, emits) {
+  if (emits === EMITS.again)
+    return ' Handlers emit again, so other services get those events a second time.';
   return silent ? ` ${count(silent, 'event')} handled before will emit nothing.` : '';
 }
 
-const emitFlag = (emitsAgain) => (emitsAgain ? ' --emit-again' : '');
-
-function openReset(group, emitsAgain) {
+function openReset(group, emits) {
   const send = (body) =>
-    request('POST', `/v1/groups/${group}/state/reset`, { ...body, emit_again: emitsAgain });
+    request('POST', `/v1/groups/${group}/state/reset`, { ...body, ...emits.fields });
   const ofTimers = (missing) =>
-    missing && !emitsAgain
+    missing && emits !== EMITS.again
       ? ` Retention has deleted ${count(missing, 'fired timer')}, which can fire and emit again.`
       : '';
   const ofTopic = ({ topic, missing }) =>
@@ -354,9 +368,9 @@ function openReset(group, emitsAgain) {
         'event',
       )}.${emitsText(
         sum(topics, (it) => it.silent),
-        emitsAgain,
+        emits,
       )}${topics.map(ofTopic).join('')}${ofTimers(timers)} This cannot be undone.`,
-      line: `tidings service seek ${group} --reset-state${emitFlag(emitsAgain)}`,
+      line: `tidings service seek ${group} --reset-state${emits.flag}`,
       label: 'Reset',
       isBad: true,
       action: () =>
@@ -373,13 +387,13 @@ export function openSeek(group) {
   const topics = group.subscriptions
     .map((it) => it.topic)
     .filter((topic) => topic !== `tidings.timers.${group.name}`);
-  const form = { topic: topics[0], to: '10m', emitsAgain: false, effect: null };
+  const form = { topic: topics[0], to: '10m', emits: EMITS.once, effect: null };
   const appliesTwice = () => Boolean(group.keyed_state && form.effect?.redelivers);
   const path = `/v1/groups/${group.name}/seek`;
   const body = () => ({
     topic: form.topic,
     to: /^\d+$/.test(form.to) ? new JsonText(String(BigInt(form.to))) : form.to,
-    emit_again: form.emitsAgain,
+    ...form.emits.fields,
   });
   const check = async () => {
     const asked = stringify(body());
@@ -397,14 +411,21 @@ export function openSeek(group) {
     form[name] = event.target.value;
     check();
   };
-  const chooseEmits = (event) => {
-    form.emitsAgain = event.target.checked;
-    check();
+  const emitsOption = (emits) => {
+    const onchange = () => {
+      form.emits = emits;
+      check();
+    };
+    return h(
+      'label.option',
+      h('input', { type: 'radio', name: 'emits', checked: form.emits === emits, onchange }),
+      h('span', emits.label),
+    );
   };
   const effectText = ({ problem, redelivers, silent, skips }) =>
     problem?.detail ??
     (redelivers
-      ? `Redelivers ${count(redelivers, 'event')}.${emitsText(silent, form.emitsAgain)}`
+      ? `Redelivers ${count(redelivers, 'event')}.${emitsText(silent, form.emits)}`
       : skips
         ? `Skips ${count(skips, 'pending event')}.`
         : 'The service is there already.');
@@ -436,11 +457,7 @@ export function openSeek(group) {
           h('input', { value: form.to, oninput: set('to') }),
         ),
       ),
-      h(
-        'label.option',
-        h('input', { type: 'checkbox', onchange: chooseEmits }),
-        h('span', 'Emit again for events that were handled before'),
-      ),
+      Object.values(EMITS).map(emitsOption),
       h(
         'p',
         { class: form.effect?.problem || form.effect?.skips ? 'warn' : '' },
@@ -453,7 +470,7 @@ export function openSeek(group) {
               'p',
               h(
                 'button.button',
-                { type: 'button', onclick: () => openReset(group.name, form.emitsAgain) },
+                { type: 'button', onclick: () => openReset(group.name, form.emits) },
                 'Reset the state instead…',
               ),
             ),
@@ -462,7 +479,7 @@ export function openSeek(group) {
       h(
         'code.command',
         command(
-          `tidings service seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}${appliesTwice() ? ' --keep-state' : ''}${emitFlag(form.emitsAgain)}`,
+          `tidings service seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}${appliesTwice() ? ' --keep-state' : ''}${form.emits.flag}`,
         ),
       ),
       buttons(appliesTwice() ? 'Keep the state and move' : 'Move', {
