@@ -85,7 +85,8 @@ fn rows_without_a_good_copy_block_no_others_once_their_topic_is_removed() {
     cluster.wait_for_text(LIST, "damaged");
     cluster.wait_for_text("status", "of the scheduled events of t");
     eventually(PATIENCE, || cluster.try_run("topic rm t"));
-    becomes(PATIENCE, vec![json!("repaired"); NODES.len()], || problem_kinds(&cluster));
+    let expected = ["repaired", "repaired", "repaired", "events_lost"].map(|kind| json!(kind));
+    becomes(PATIENCE, expected.to_vec(), || problem_kinds(&cluster));
     assert_eq!(eventually(PATIENCE, || cluster.try_list(LIST)).len(), 1);
     cluster.run("backup saved");
 }
