@@ -46,10 +46,6 @@ impl PendingCancellations {
         self.0.get(outbox)
     }
 
-    pub(crate) fn outboxes(&self) -> impl Iterator<Item = &String> {
-        self.0.keys()
-    }
-
     /// Adds a cancellation to the list of each outbox. No relay ends the list of an outbox that was removed from the
     /// settings, so the lists of other outboxes are dropped if their room is needed.
     ///

@@ -167,11 +167,6 @@ impl StateMachine {
         list.cancellations().any(|cancellation| !self.can_reach(cancellation, parked))
     }
 
-    /// The sources of the outboxes for which cancellations wait.
-    pub fn awaited_outboxes(&self) -> Vec<String> {
-        self.pending_cancellations.outboxes().cloned().collect()
-    }
-
     /// Whether a pending cancellation can reach a row of one of these topics.
     pub(crate) fn can_reach(
         &self,

@@ -47,12 +47,7 @@ impl Admin {
         let known = request.cursor.take().and_then(|cursor| self.resume_job(cursor, &request));
         let (cursor, Job { request, n_searched, mut result, .. }) = match known {
             Some(known) => known,
-            None => {
-                if !request.dry_run {
-                    self.node.forget_removed_outboxes().await.map_err(FindError::from)?;
-                }
-                self.start_job(Eraser::new(Arc::clone(self), request, asker).await?)?
-            }
+            None => self.start_job(Eraser::new(Arc::clone(self), request, asker).await?)?,
         };
         let Ok(ended) = timeout(ANSWER_WITHIN, result.wait_for(Option::is_some)).await else {
             let searched = n_searched.load(Ordering::Relaxed);

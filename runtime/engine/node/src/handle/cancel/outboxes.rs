@@ -200,22 +200,6 @@ impl NodeHandle {
     ) -> Result<(), CommandError> {
         self.parts.add_pending(cancellation).await
     }
-
-    /// Drops the cancellations that wait for outboxes that the settings no longer have. No relay ends them, and they
-    /// have digests of keys.
-    ///
-    /// # Errors
-    /// As [`ProcessHandle::run`](tidings_actors::process::ProcessHandle::run).
-    pub async fn forget_removed_outboxes(&self) -> Result<(), CommandError> {
-        let known = self.parts.bridges.outbox_sources();
-        let (awaited, through) =
-            self.read_state(|state| (state.awaited_outboxes(), state.applied())).await?;
-        for outbox in awaited.into_iter().filter(|it| !known.contains(it)) {
-            let end = Command::EndPendingCancellations { outbox, through, parked: Vec::new() };
-            self.parts.run_repeatable(end).await?;
-        }
-        Ok(())
-    }
 }
 
 /// Whether a pending cancellation was refused for lack of room.
