@@ -259,13 +259,12 @@ impl Publisher {
             Err(error @ CancelError::TooManyPending { .. }) if stored.count == 0 => {
                 Err(PublishError::Cancel(error))
             }
-            Err(CancelError::TooManyPending { .. }) => {
+            // The stored event is gone, but a row of an outbox may have the same id.
+            Err(_) if stored.count > 0 => {
                 let mut result = stored;
                 result.is_outbox_behind = true;
                 Ok(result)
             }
-            // Only another cell has not answered, and the event was in this one.
-            Err(_) if stored.count > 0 && self.handle.is_shared_topic(E::TOPIC) => Ok(stored),
             Err(_) => Err(NodeError::Unknown.into()),
         }
     }
