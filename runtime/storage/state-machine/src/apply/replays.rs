@@ -53,16 +53,12 @@ impl StateMachine {
         })
     }
 
-    /// If all subscriptions together have too many marks, cuts each of them to an equal share. The events whose marks
+    /// If all subscriptions together have too many marks, cuts the largest of them to an equal share. The events whose marks
     /// are forgotten emit again.
     pub(crate) fn limit_replay_marks(&mut self) {
         let subscriptions = self.groups.values().flat_map(|group| group.subscriptions.values());
         let sizes = subscriptions.map(|it| it.marks.n_marks()).filter(|&n_marks| n_marks > 0);
-        let sizes: Vec<usize> = sizes.collect();
-        if sizes.iter().sum::<usize>() <= ALL_REPLAY_MARKS_MAX {
-            return;
-        }
-        let share = ALL_REPLAY_MARKS_MAX / sizes.len();
+        let Some(share) = largest_share(sizes.collect(), ALL_REPLAY_MARKS_MAX) else { return };
         for group in self.groups.values_mut() {
             if group.subscriptions.values().any(|it| it.marks.n_marks() > share) {
                 for subscription in Arc::make_mut(group).subscriptions.values_mut() {
@@ -70,5 +66,29 @@ impl StateMachine {
                 }
             }
         }
+    }
+}
+
+/// The largest size to which the larger ones of these sizes can be cut so that all fit; `None` if they fit uncut.
+fn largest_share(mut sizes: Vec<usize>, mut room: usize) -> Option<usize> {
+    sizes.sort_unstable();
+    for (n_smaller, &size) in sizes.iter().enumerate() {
+        let share = room / (sizes.len() - n_smaller);
+        if size > share {
+            return Some(share);
+        }
+        room -= size;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_subscriptions_leave_their_room_to_the_large_ones() {
+        assert_eq!(largest_share(vec![90, 1, 90, 1], 100), Some(49));
+        assert_eq!(largest_share(vec![97, 1, 1, 1], 100), None);
     }
 }
