@@ -329,12 +329,12 @@ export function openForget(group, topic, type) {
 const EMITS = {
   once: { label: 'Emit only for events that were never handled', fields: {}, flag: '' },
   again: {
-    label: 'Emit again for events that were handled before',
+    label: 'Emit again for events that were handled before (--emit-again)',
     fields: { emit_again: true },
     flag: ' --emit-again',
   },
   nothing: {
-    label: 'Emit nothing for handled events, not even from a new handler',
+    label: 'Leave out the events of a new handler too (--emit-nothing)',
     fields: { emit_nothing: true },
     flag: ' --emit-nothing',
   },

@@ -118,8 +118,8 @@ fn describe_emits(n_silent: u64, emits_again: bool, will: &str) -> String {
     }
     let events = count_noun(n_silent, "event");
     format!(
-        "\n{events} handled before {will} emit nothing, even if the handler has changed or is new; \
-         --emit-again lets them emit"
+        "\n{events} handled before {will} emit nothing, even if their handler has changed; --emit-again lets them \
+         emit. Deploy no handler for a further type until the replay has ended, or the rest of it emits again"
     )
 }
 
