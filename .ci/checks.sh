@@ -6,6 +6,7 @@ export NODE_PATH="$TEST_TOOLS/js/node_modules"
 # Many images forbid bytecode, so that each of the many Python processes would compile its imports again.
 export PYTHONDONTWRITEBYTECODE='' PYTHONPYCACHEPREFIX="$TEST_TOOLS/bytecode"
 failures=()
+declare -gA background_logs background_pids
 
 # Runs a command, and remembers its failure. Later checks run all the same.
 check() {
@@ -13,17 +14,20 @@ check() {
     "$@" || failures+=("$*")
 }
 
-# Runs the checks of a function with the lowest priority, so that they use the time in which tests wait.
-start_in_background() {
-    background_log=$(mktemp)
-    (failures=() && renice -n 19 -p "$BASHPID" >/dev/null && "$1" && finish) &>"$background_log" &
-    background_pid=$!
+# Runs the checks of a function beside the following checks.
+start_in_background() { # function, argument…
+    local log
+    log=$(mktemp)
+    (failures=() && "$@" && finish) &>"$log" &
+    background_pids[$1]=$!
+    background_logs[$1]=$log
 }
 
 # Waits for these checks, prints their output, and remembers their failures.
-wait_for_background() {
-    wait "$background_pid" || failures+=("in the background: $(sed -n 's/^failed: //p' "$background_log" | paste -sd';')")
-    cat "$background_log" && rm "$background_log"
+wait_for_background() { # function
+    local log=${background_logs[$1]}
+    wait "${background_pids[$1]}" || failures+=("in the background: $(sed -n 's/^failed: //p' "$log" | paste -sd';')")
+    cat "$log" && rm "$log"
 }
 
 # Ends the script, with an error if a check has failed.
