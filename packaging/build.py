@@ -26,7 +26,7 @@ VERSION = MANIFEST["workspace"]["package"]["version"]
 CRATE = ["--locked", "--package=tidings-cli", "--features=brokers,kafka-tls"]
 # These crates are large, and no event passes through them on its way to a user's service.
 COLD_CRATES = ["admin", "analytics", "api", "backup", "checker", "client", "devtools", "launcher"]
-COLD_CRATES += ["notifications", "orders", "users"]
+COLD_CRATES += ["marketplace", "notifications", "orders", "users"]
 MACHINE = platform.machine()
 # A wheel with a manylinux tag may expect these libraries on every system.
 SYSTEM_LIBRARY = re.compile(r"(ld-linux.*|lib(c|m|dl|rt|pthread|gcc_s|z))\.so\.\d")
