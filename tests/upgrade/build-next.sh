@@ -8,6 +8,8 @@ source .ci/records.sh
 profile=${1:-release}
 
 export CARGO_TARGET_DIR=$PWD/target/next
+# The patch changes the lowest crate, so all crates are built. No test needs more speed than the first level gives.
+export CARGO_PROFILE_RELEASE_OPT_LEVEL=1
 copy=$CARGO_TARGET_DIR/sources
 patched=$(tree_of_sources tests/upgrade/next.patch)
 check_out "$patched" "$copy"
