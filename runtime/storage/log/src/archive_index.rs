@@ -10,6 +10,7 @@ use tidings_types::offset::Offset;
 use crate::archive_name::ArchiveName;
 use crate::archive_set::ArchiveSet;
 use crate::disk::Disk;
+use crate::kept_entries::KeptName;
 use crate::small_file;
 use crate::suspects::Suspects;
 
@@ -61,6 +62,8 @@ pub(crate) struct ArchiveIndex {
     /// The names of files that wait for their removal, without the prefix of the cluster.
     pub(crate) obsolete: BTreeSet<String>,
     pub(crate) suspects: Suspects,
+    /// The files with entries that a repair has given up.
+    pub(crate) kept: BTreeSet<KeptName>,
     /// The topics into which a repair has put events of a peer, which may not have compacted them yet.
     pub(crate) uncompacted: BTreeSet<TopicId>,
 }
@@ -74,7 +77,8 @@ impl ArchiveIndex {
             match name.parse() {
                 Ok(name) => index.add(name),
                 Err(_) => {
-                    index.obsolete.extend(small_file::final_name(name).map(|_| name.to_owned()))
+                    index.kept.extend(KeptName::parse(name));
+                    index.obsolete.extend(small_file::final_name(name).map(|_| name.to_owned()));
                 }
             }
         }

@@ -4,6 +4,8 @@
 //!    0 magic u32       4 format u32      8 xxh3 u64 over the rest   16 hash of cluster and node u64
 //!   24 index u64      32 term u64       40 consensus length u64     48 state length u64
 //!   56 local length u64                 64 consensus · state · local
+//!
+//!   SECTIONS   the local part of the newest checkpoint · crc32c u32
 //! ```
 
 use std::io;
@@ -18,6 +20,8 @@ use crate::small_file;
 
 /// Directory of the checkpoints.
 pub(crate) const DIR: &str = "ckpt/0";
+/// The file with the copy of the newest local part, next to IDENTITY.
+const LOCAL_COPY_FILE: &str = "SECTIONS";
 const MAGIC: u32 = 0x504B_4354; // "TCKP"
 const HEADER_BYTES: usize = 64;
 
@@ -116,6 +120,21 @@ pub fn write_keeping(
         tracing::warn!(%error, "cannot remove old checkpoints");
     }
     Ok(())
+}
+
+/// Writes a second copy of the local part of a checkpoint. A peer can replace the state of a damaged checkpoint, but
+/// only the local part has the offsets of the events in the open segment.
+///
+/// A failure is only logged, because a full disk needs the checkpoint in order to free space.
+pub fn write_local_copy(disk: &dyn Disk, checkpoint: &Checkpoint) {
+    if let Err(error) = small_file::replace_checked(disk, LOCAL_COPY_FILE, &checkpoint.local) {
+        tracing::warn!(%error, "cannot copy the event index of a checkpoint");
+    }
+}
+
+/// Reads the bytes of [`write_local_copy`]. They are empty if the file is missing or damaged.
+pub(crate) fn read_local_copy(disk: &dyn Disk) -> io::Result<Vec<u8>> {
+    small_file::read_checked(disk, LOCAL_COPY_FILE).map(Option::unwrap_or_default)
 }
 
 /// Writes a snapshot from a peer durably and returns the digest for its Reset.

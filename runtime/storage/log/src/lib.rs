@@ -74,6 +74,8 @@ mod archive_set;
 
 mod suspects;
 
+mod kept_entries;
+
 mod archive_index;
 
 mod event_tail;
@@ -143,6 +145,8 @@ mod entry_spool;
 mod rewrite;
 
 mod skipped_events;
+
+mod given_up;
 
 pub mod thread;
 

@@ -5,6 +5,7 @@
 //! which events these entries have brought. They also have a crc of each section, so an entry can come from any peer.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,14 +23,13 @@ use crate::disk::Disk;
 use crate::entry::Entry;
 use crate::error::OpenError;
 use crate::index_file::{self, unless_unreadable};
-use crate::maintenance::check_free_space;
 use crate::section_index::{SectionIndex, SectionLocation, parse_local};
 use crate::section_reader::block_in_entry;
 use crate::survey::Survey;
 use crate::{segment, small_file};
 
 /// The bytes of entries, and of their events, that are in memory at one time.
-const STEP_BYTES: usize = ARCHIVE_FILE_BYTES / 2;
+pub(crate) const STEP_BYTES: usize = ARCHIVE_FILE_BYTES / 2;
 
 /// The events that the archive still lacks before the log can start after a checkpoint.
 pub struct SkippedEvents {
@@ -46,7 +46,7 @@ struct Section {
 }
 
 fn failed(source: io::Error) -> OpenError {
-    OpenError::Io { what: "archiving the events before a checkpoint".to_owned(), source }
+    OpenError::Io { what: "archiving the events of a damaged log".to_owned(), source }
 }
 
 impl Survey {
@@ -69,14 +69,7 @@ impl Survey {
         let first = names.iter().filter_map(number_of).min().unwrap_or(last);
         let numbers: BTreeSet<u64> = (first..=last).chain(local.keys().copied()).collect();
 
-        let cluster = self.identity().cluster;
-        // The last process may have ended between the rename of a file and its sync.
-        disk.make_dir(archive_index::DIR)
-            .and_then(|()| disk.sync_dir(archive_index::DIR))
-            .map_err(failed)?;
-        let archived = ArchiveIndex::read(disk, cluster).map_err(failed)?.files;
-        let missing = BTreeMap::new();
-        let mut events = SkippedEvents { disk: Arc::clone(&self.disk), cluster, archived, missing };
+        let mut events = self.skipped_events()?;
         let skipped = self.purged().next()..base.index.next();
         for number in numbers {
             let sections = match local.remove(&number) {
@@ -87,14 +80,22 @@ impl Survey {
                 }
             };
             let Some(sections) = sections else { return Ok(None) };
-            let mut entries = events.want(sections, &skipped, starts);
-            while !entries.is_empty() {
-                let intact = self.read_entries(entries.clone(), STEP_BYTES)?;
-                entries.start = intact.last().map_or(entries.end, |last| last.index.next());
-                events.add(&intact)?;
-            }
+            events.add_intact(self, sections, &skipped, starts)?;
         }
         Ok(Some(events))
+    }
+
+    /// Opens the archive for further events. None are missing yet.
+    pub(crate) fn skipped_events(&self) -> Result<SkippedEvents, OpenError> {
+        let disk = &*self.disk;
+        let cluster = self.identity().cluster;
+        // The last process may have ended between the rename of a file and its sync.
+        disk.make_dir(archive_index::DIR)
+            .and_then(|()| disk.sync_dir(archive_index::DIR))
+            .map_err(failed)?;
+        let archived = ArchiveIndex::read(disk, cluster).map_err(failed)?.files;
+        let missing = BTreeMap::new();
+        Ok(SkippedEvents { disk: Arc::clone(&self.disk), cluster, archived, missing })
     }
 }
 
@@ -123,16 +124,44 @@ impl SkippedEvents {
             n_bytes += found.iter().map(|block| block.records.n_bytes()).sum::<usize>();
             blocks.extend(found);
             if n_bytes >= STEP_BYTES {
-                self.write(std::mem::take(&mut blocks)).map_err(failed)?;
+                self.write(std::mem::take(&mut blocks))?;
                 n_bytes = 0;
             }
         }
-        self.write(blocks).map_err(failed)
+        self.write(blocks)
     }
 
     /// Leaves the events of the entries before this one to the repair of the archive, because a peer has archived them.
     pub fn leave_before(&mut self, index: LogIndex) {
         self.missing = self.missing.split_off(&index);
+    }
+
+    /// Archives the retained events of these sections, as far as they belong to intact entries in the range `skipped`.
+    pub(crate) fn add_intact(
+        &mut self,
+        survey: &Survey,
+        sections: SectionIndex,
+        skipped: &Range<LogIndex>,
+        starts: &TopicStarts,
+    ) -> Result<(), OpenError> {
+        let mut entries = self.want(sections, skipped, starts);
+        while !entries.is_empty() {
+            let intact = survey.read_entries(entries.clone(), STEP_BYTES)?;
+            entries.start = intact.last().map_or(entries.end, |last| last.index.next());
+            self.add(&intact)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a file into the directory of the archive, durably.
+    pub(crate) fn write_file(&self, name: impl Display, bytes: &[u8]) -> Result<(), OpenError> {
+        let free = self.disk.free_bytes().map_err(failed)?;
+        let needed = bytes.len() as u64;
+        if free < needed {
+            return Err(OpenError::NotEnoughSpace { free, needed });
+        }
+        let name = archive_index::file_name(self.cluster, name);
+        small_file::replace(&*self.disk, archive_index::DIR, &name, &[bytes]).map_err(failed)
     }
 
     /// Notes the sections of a segment that the archive needs. Returns the range of their entries.
@@ -157,7 +186,7 @@ impl SkippedEvents {
     }
 
     /// Writes only offsets that no file has, because a file may have removed some of its events.
-    fn write(&mut self, blocks: Vec<Block>) -> io::Result<()> {
+    fn write(&mut self, blocks: Vec<Block>) -> Result<(), OpenError> {
         let mut new = Vec::new();
         for block in blocks {
             let parts = self.archived.missing(block.offset_range.topic, block.offsets());
@@ -168,10 +197,7 @@ impl SkippedEvents {
             a.offset_range.topic == b.offset_range.topic && a.end() == b.offset_range.first
         };
         for file in new.chunk_by(is_next).map(ArchiveFile::encode) {
-            let disk = &*self.disk;
-            let name = archive_index::file_name(self.cluster, file.name());
-            check_free_space(disk, file.name().n_bytes)?;
-            small_file::replace(disk, archive_index::DIR, &name, &[file.bytes()])?;
+            self.write_file(file.name(), file.bytes())?;
             self.archived.add(file.name());
         }
         Ok(())

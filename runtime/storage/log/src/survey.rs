@@ -154,6 +154,18 @@ impl Survey {
         Err(OpenError::MissingCheckpoint { purged })
     }
 
+    /// The oldest intact checkpoint that this node has written for this entry or a later one.
+    ///
+    /// # Errors
+    /// If the checkpoints cannot be listed or opened.
+    pub fn own_checkpoint(&self, from: LogIndex) -> Result<Option<Checkpoint>, OpenError> {
+        let reading = |source| OpenError::Io { what: "reading a checkpoint".to_owned(), source };
+        let listed = checkpoint::list(&*self.disk).map_err(reading)?.into_iter().rev();
+        let mut own = listed.filter(|&(index, origin)| index >= from && origin == Origin::Own);
+        let read = |(index, origin)| checkpoint::read(&*self.disk, index, origin).transpose();
+        own.find_map(read).transpose().map_err(reading)
+    }
+
     /// The last intact entry after `base`, or else `base`.
     pub fn last(&self, base: EntryId) -> EntryId {
         let entries = &self.frames.entries;

@@ -94,7 +94,7 @@ impl Reader {
     }
 
     /// Removes the files that the archive does not use. It goes by the directory, because a write that has failed can
-    /// leave a file that the archive does not know.
+    /// leave a file that the archive does not know. Kept entries go too, because no filter applies to entries.
     fn remove_unused_archive_files(&self) -> io::Result<()> {
         let _writing = self.shared.archive_writer();
         let disk = self.disk();

@@ -50,6 +50,9 @@ impl DiskTask {
                 let made = Checkpoint { index, term, consensus, state: state.encode(), local };
                 reader.reserve_for_checkpoint((made.state.len() + made.local.len()) as u64);
                 let written = checkpoint::write_keeping(disk, &made, &keep);
+                if written.is_ok() {
+                    checkpoint::write_local_copy(disk, &made);
+                }
                 // It may have replaced a damaged file of the same entry.
                 reader.recheck_checkpoints();
                 let input = match written {

@@ -46,7 +46,7 @@ impl EntriesCopy {
             .read_entries(range.start, COPY_BYTES_MAX)
             .or_else(|_| reader.read_entries(range.start, 0));
         let purged = reader.purged();
-        let (entries, next, coverage) = match read {
+        let (mut entries, mut next, coverage) = match read {
             _ if range.start <= purged => (Vec::new(), purged.next(), Coverage::Purged),
             Ok(mut entries) => {
                 entries.retain(|entry| range.contains(&entry.index));
@@ -55,6 +55,10 @@ impl EntriesCopy {
             }
             Err(_) => (Vec::new(), range.start.next(), Coverage::Damaged),
         };
+        if entries.is_empty() {
+            entries = reader.read_kept(&(range.start..next.min(range.end)), COPY_BYTES_MAX);
+            next = entries.last().map_or(next, |last| last.index.next());
+        }
         Self { entries, next, coverage, running_end, is_learner: false }
     }
 

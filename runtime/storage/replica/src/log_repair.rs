@@ -13,11 +13,13 @@
 //! - All peers have shown all their entries at these indexes, and none has the entries of this log. They were never
 //!   committed, unless all these peers are learners.
 //!
-//! If a running peer has purged the entries and no cut is safe, its checkpoint becomes the base of this log. The entries
-//! after it stay, and the repair of the archive fetches the events before it. A gap that is too large for the memory is
-//! treated as if running peers had purged it.
+//! If a running peer has purged the entries, a later checkpoint becomes the base of this log. The entries after it stay,
+//! and the repair of the archive fetches the events before it. An own checkpoint is better than a cut, because the rows
+//! stay too. The checkpoint of that peer is the last resort. A gap that is too large for the memory is treated as if
+//! running peers had purged it.
 //!
-//! Peers that do not run yet may need the entries that this log gives up, so they get a head start.
+//! The entries that the log gives up are [saved](Survey::save_given_up) first. A peer can use them only until it gives up
+//! its own entries, so peers that do not run yet get a head start.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -27,14 +29,17 @@ use tidings_log::{
     Checkpoint, DamagedPart, Disk, Entry, EntrySpool, FetchedEntry, Gap, LogBase, LogOptions,
     OpenError, Rewrite, Survey, TailLoss, checkpoint,
 };
+use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::Checksum;
 use tidings_types::offset::{EntryId, LogIndex};
 
+use crate::apply::topic_starts;
 use crate::checkpoint_fetch::CheckpointFetch;
 use crate::entries_copy::{Coverage, EntriesCopy};
 use crate::history::{checksum_after, has_checksum, is_chained};
 use crate::interface::Output;
+use crate::reapply::EarlierState;
 use crate::repair::CopySearch;
 use crate::repair_wire::{Answer, RepairReply, Wanted};
 use crate::skipped_entries::SkippedEntries;
@@ -43,8 +48,8 @@ use crate::wire;
 
 /// The pause after all peers were asked in vain.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
-/// The time in which peers that do not run can fetch committed entries before this log gives them up. A peer that has to
-/// skip entries loses its rows too, and the store of the running peer may be the one that is damaged.
+/// The time in which peers that start together fill each other's gaps, before any of them gives up entries. A node that
+/// gives them up can lose its rows too, and the store of the running peer may be the one that is damaged.
 const HEAD_START: Duration = Duration::from_secs(5);
 /// The runs of missing entries that the problem names.
 const NAMED_RUNS_MAX: usize = 8;
@@ -72,7 +77,7 @@ pub(crate) struct LogRepair {
     /// The peers that were silent in the last round, if that round has failed.
     silent: Option<Vec<NodeId>>,
     next_base: Option<NextBase>,
-    /// The base of the damaged log, if `base` is the checkpoint of a peer.
+    /// The base of the damaged log, if `base` is a later checkpoint.
     old_base: Option<LogIndex>,
     seed: u64,
 }
@@ -178,8 +183,12 @@ impl LogRepair {
         options: &LogOptions,
     ) -> Result<Vec<DamagedPart>, OpenError> {
         assert!(self.is_ready(), "every gap is filled or cut off");
+        let state =
+            self.base.checkpoint.as_ref().and_then(|it| StateMachine::decode(&it.state).ok());
+        let starts = state.as_ref().map(topic_starts).unwrap_or_default();
+        self.survey.save_given_up::<EarlierState>(&self.rewrite, &starts)?;
         if let Some((old_base, fetched)) = self.old_base.zip(self.base.checkpoint.as_ref()) {
-            let what = "writing the checkpoint of a peer".to_owned();
+            let what = "writing the checkpoint before the repaired log".to_owned();
             // After a crash before the swap, the next repair needs the old base again.
             checkpoint::write_keeping(disk, fetched, &[old_base, fetched.index])
                 .map_err(|source| OpenError::Io { what, source })?;
@@ -213,7 +222,7 @@ impl LogRepair {
             let next = round.range.start;
             let first_request = |peer| Asking { peer, next, facts: PeerFacts::default() };
             let Some(asking) = round.asking.take().or(unasked.map(first_request)) else {
-                self.end_round(&round, now);
+                self.end_round(&round, now)?;
                 continue;
             };
             self.search.want(Some(Wanted::Entries(asking.next..round.range.end)));
@@ -323,7 +332,7 @@ impl LogRepair {
     }
 
     /// Decides about a gap that no peer could fill.
-    fn end_round(&mut self, round: &Round, now: Duration) {
+    fn end_round(&mut self, round: &Round, now: Duration) -> Result<(), OpenError> {
         let own = self.survey.last(self.rewrite.base);
         let reaches = |facts: &PeerFacts, last: EntryId| {
             let is_up_to_date = |end: EntryId| (end.term, end.index) >= (last.term, last.index);
@@ -339,6 +348,13 @@ impl LogRepair {
             |facts: &Option<PeerFacts>| facts.is_some_and(|it| it.running_end.is_some());
         let head_start_end = *self.head_start_end.get_or_insert(now + HEAD_START);
         let may_give_up = now >= head_start_end || round.asked.values().all(is_running);
+        let purgers = if may_give_up { round.purgers() } else { Vec::new() };
+        if let Some(gap) = self.gaps.front().filter(|_| !purgers.is_empty())
+            && let Some(later) = self.survey.own_checkpoint(gap.first)?
+        {
+            self.start_after(later);
+            return Ok(());
+        }
         let is_covered = may_give_up && voters().any(covers);
         let is_complete = |facts: &Option<PeerFacts>| {
             facts.is_some_and(|facts| facts.coverage == Coverage::Complete)
@@ -355,20 +371,15 @@ impl LogRepair {
             self.rewrite.last = last;
             self.gaps.clear();
         }
-        if may_give_up {
-            self.seek_base(round);
-        }
+        self.seek_base(purgers);
         let silent = round.asked.iter().filter(|(_, facts)| facts.is_none());
         self.silent = Some(silent.map(|(&peer, _)| peer).collect());
         self.paused_until = now + ROUND_PAUSE;
+        Ok(())
     }
 
-    /// Asks for a checkpoint, if a gap is left that running peers have purged.
-    fn seek_base(&mut self, round: &Round) {
-        let has_purged =
-            |facts: PeerFacts| facts.coverage == Coverage::Purged && facts.running_end.is_some();
-        let peers = round.asked.iter().filter(|(_, facts)| facts.is_some_and(has_purged));
-        let peers: Vec<_> = peers.map(|(&peer, _)| peer).collect();
+    /// Asks for a checkpoint, if a gap is left that these peers have purged.
+    fn seek_base(&mut self, peers: Vec<NodeId>) {
         let running = self.next_base.take().map(|it| it.fetch);
         if let Some(gap) = self.gaps.front().filter(|_| !peers.is_empty()) {
             let first_id = self.seed.wrapping_add(gap.first.get() << 32);
@@ -377,13 +388,13 @@ impl LogRepair {
         }
     }
 
-    /// Makes the checkpoint of a peer the base. A gap that ends with it stays, without entries, because its anchor must
+    /// Makes a later checkpoint the base. A gap that ends with it stays, without entries, because its anchor must
     /// still continue the chain.
-    fn start_after(&mut self, fetched: Checkpoint) {
+    fn start_after(&mut self, later: Checkpoint) {
         self.old_base.get_or_insert(self.rewrite.base.index);
-        self.base = LogBase { checkpoint: Some(fetched), skips_entries: true };
+        self.base = LogBase { checkpoint: Some(later), skips_entries: true };
         let base = self.base.id();
-        tracing::warn!(base = %base.index, "the log starts again after the checkpoint of a peer");
+        tracing::warn!(base = %base.index, "the log starts again after a later checkpoint");
         let last = self.survey.last(base).index;
         self.rewrite = Rewrite { base, last, fetched: BTreeMap::new() };
         self.gaps.retain(|gap| base.index < gap.anchor.index && gap.anchor.index <= last);
@@ -464,6 +475,14 @@ impl LogRepair {
 }
 
 impl Round {
+    /// The running peers that have purged the start of the gap.
+    fn purgers(&self) -> Vec<NodeId> {
+        let has_purged =
+            |facts: PeerFacts| facts.coverage == Coverage::Purged && facts.running_end.is_some();
+        let peers = self.asked.iter().filter(|(_, facts)| facts.is_some_and(has_purged));
+        peers.map(|(&peer, _)| peer).collect()
+    }
+
     /// Adds a copy of the peer that is being asked. Returns the facts about that peer if it was its last copy.
     fn add(&mut self, copy: EntriesCopy) -> Result<Option<PeerFacts>, OpenError> {
         let Some(Asking { peer, next, mut facts }) = self.asking.take() else { return Ok(None) };

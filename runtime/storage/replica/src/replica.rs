@@ -480,6 +480,8 @@ impl Replica {
         self.repair_checkpoints(now, out);
         if self.store().needs_repair() {
             self.row_repair.begin();
+        } else {
+            self.reader.archive().release_kept(self.state().applied());
         }
         self.tick_watch(out);
     }

@@ -75,10 +75,11 @@ impl SkippedEntries {
         let Some(Answer::Entries(copy)) = self.search.replied(now, from, reply) else {
             return Ok(());
         };
+        events.add(&copy.entries)?;
         if copy.running_end.is_some() && copy.coverage == Coverage::Purged {
             events.leave_before(copy.next);
         }
-        events.add(&copy.entries)
+        Ok(())
     }
 }
 

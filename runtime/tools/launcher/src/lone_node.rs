@@ -12,7 +12,7 @@ use crate::node_lock;
 /// The file that makes a directory a data directory.
 pub(crate) const IDENTITY: &str = "IDENTITY";
 /// Everything that a node writes. The file that marks a data directory comes last.
-const PARTS: [&str; 15] = [
+const PARTS: [&str; 19] = [
     "log",
     "archive",
     "BALLAST",
@@ -24,6 +24,10 @@ const PARTS: [&str; 15] = [
     "peers",
     "DAMAGED",
     "RESTORING",
+    "COMPACTED",
+    "WIPED",
+    "SECTIONS",
+    "SWAP",
     "SCRUBBED",
     "UNREADABLE",
     "LOCK",

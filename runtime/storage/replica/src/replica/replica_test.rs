@@ -425,6 +425,7 @@ impl World {
                     let written = Checkpoint { index, term, consensus, state, local };
                     let disk = &self.nodes[idx].disk;
                     checkpoint::write_keeping(disk, &written, &keep).unwrap();
+                    checkpoint::write_local_copy(disk, &written);
                     self.newest_checkpoint = self.newest_checkpoint.max(index);
                     self.checkpoints += 1;
                     let delay = self.below(20 * MS);

@@ -394,7 +394,11 @@ fn purged_entries_are_cut_only_if_the_peer_is_up_to_date() {
         flip(&disks[0], &place_of(&disks[0], 15, 2));
         let nodes = run(&disks, 3);
         if n_entries == N_ENTRIES {
-            assert_eq!(nodes[0].running().1, &history()[..14]);
+            let (opened, entries) = nodes[0].running();
+            assert_eq!(entries, &history()[..14]);
+            let cut = LogIndex::new(15)..LogIndex::new(20);
+            let kept = EntriesCopy::of_open_log(&opened.log.reader(), cut).entries;
+            assert_eq!(kept, &history()[15..19]);
         } else {
             assert!(nodes[0].problem().contains("entries 15 to 15"));
         }

@@ -31,15 +31,17 @@ fn world_with_archive(voters: &[u32]) -> World {
     world
 }
 
+pub(super) fn close_segment(world: &mut World, idx: usize) {
+    let consensus = &mut world.nodes[idx].running.as_mut().unwrap().replica.consensus;
+    let roll = consensus.log_mut().roll();
+    let mut out = Vec::new();
+    consensus.write(roll, &mut out);
+    world.take(idx, out);
+}
+
 /// Moves all events to the archives, and restarts the nodes, so that none has an event in memory.
 fn empty_logs(world: &mut World) {
-    for idx in 0..world.nodes.len() {
-        let consensus = &mut world.nodes[idx].running.as_mut().unwrap().replica.consensus;
-        let roll = consensus.log_mut().roll();
-        let mut out = Vec::new();
-        consensus.write(roll, &mut out);
-        world.take(idx, out);
-    }
+    (0..world.nodes.len()).for_each(|idx| close_segment(world, idx));
     propose(world, command(Token::new(1), Command::CreateAuditTopic));
     purge(world);
     world.run_for(3_000 * MS);

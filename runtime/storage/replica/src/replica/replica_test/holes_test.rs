@@ -1,9 +1,12 @@
 //! Replicas that start with holes in their logs.
 
+use tidings_log::page_file::STORE_PATH;
+
+use super::archive_repair_test::close_segment;
 use super::history_test::id;
-use super::row_repair_test::start_with_repairs;
+use super::row_repair_test::{lose_checkpoints, start_with_repairs};
 use super::snapshot_test::purge;
-use super::store_test::world_with_topic;
+use super::store_test::{rows, schedule, world_with_topic};
 use super::wipe_test::{event, offsets, propose};
 use super::*;
 use crate::standstill::{Standstill, StandstillCause};
@@ -70,6 +73,7 @@ fn longer_log_starts_after_the_checkpoint_of_a_peer_that_has_purged_its_hole() {
     world.run_for(50 * MS);
     world.crash_after(damaged, 0);
     world.cuts.clear();
+    lose_checkpoints(&world, damaged);
     let disk = &world.nodes[damaged].disk;
     assert!(disk.flip(SEGMENT, 8 * place_of(disk, "in the hole")));
     start_with_repairs(&mut world, damaged);
@@ -185,4 +189,129 @@ fn lost_checkpoint_of_the_purge_costs_no_event() {
     }
     assert_eq!(start_all_with_repairs(&mut world), [""; 0]);
     (0..3).for_each(|idx| assert_eq!(offsets(&world, idx), [0, 1, 2, 3, 4]));
+}
+
+/// Returns a stopped follower with a checkpoint, whose open segment has the only copy of the offsets 1 and 2. An entry
+/// without events lies between them. The other nodes have purged these entries, and have lost their archives.
+fn world_with_one_copy() -> (World, usize) {
+    let (mut world, leader) = world_with_topic(3, &[1, 2, 3]);
+    let holder = (leader + 1) % 3;
+    let others = [leader, (leader + 2) % 3];
+    propose(&mut world, event("bob", "archived"));
+    purge(&mut world);
+    propose(&mut world, event("bob", "before"));
+    schedule(&mut world, 100..101);
+    propose(&mut world, event("bob", "after"));
+    others.into_iter().for_each(|idx| close_segment(&mut world, idx));
+    propose(&mut world, command(Token::new(1), Command::Checkpoint));
+    world.run_for(1_000 * MS);
+    world.crash_after(holder, 0);
+    let index = world.newest_checkpoint;
+    propose(&mut world, command(Token::new(1), Command::Purge { index }));
+    world.run_for(3_000 * MS);
+    for idx in others {
+        world.crash_after(idx, 0);
+        let disk = &world.nodes[idx].disk;
+        disk.list("archive").unwrap().iter().for_each(|name| disk.lose(&format!("archive/{name}")));
+        let names = disk.list("ckpt/0").unwrap();
+        names.iter().rev().skip(1).for_each(|name| disk.lose(&format!("ckpt/0/{name}")));
+        world.start(idx);
+        assert_eq!(world.replica(idx).reader().purged(), index);
+        let read = world.replica(idx).reader().read(TOPIC, Offset::new(1), 1);
+        assert_eq!(read.unwrap_or_default(), []);
+    }
+    (world, holder)
+}
+
+/// Damages the entry of a scheduled event.
+fn damage_entry_without_events(world: &World, idx: usize) {
+    damage_event(world, idx, &"\x07".repeat(100));
+}
+
+fn assert_no_entries_are_kept(world: &World) {
+    for node in &world.nodes {
+        let names = node.disk.list("archive").unwrap();
+        assert!(names.iter().all(|name| !name.ends_with(".entries")), "{names:?}");
+    }
+}
+
+fn assert_all_heal_from(world: &mut World, holder: usize) {
+    start_with_repairs(world, holder);
+    world.run_for(12_000 * MS);
+    (0..3).for_each(|idx| assert_eq!(offsets(world, idx), [0, 1, 2], "node {idx}"));
+    assert_no_entries_are_kept(world);
+}
+
+#[test]
+fn node_without_checkpoints_saves_the_only_copy_of_its_events() {
+    let (mut world, holder) = world_with_one_copy();
+    lose_checkpoints(&world, holder);
+    assert_all_heal_from(&mut world, holder);
+}
+
+#[test]
+fn log_that_starts_after_its_own_checkpoint_saves_the_only_copy_of_its_events() {
+    let (mut world, holder) = world_with_one_copy();
+    damage_entry_without_events(&world, holder);
+    world.nodes[holder].disk.lose("SECTIONS");
+    assert_all_heal_from(&mut world, holder);
+    assert_eq!(world.n_restored, 0);
+}
+
+#[test]
+fn log_that_is_cut_saves_the_only_copy_of_its_events() {
+    let (mut world, holder) = world_with_one_copy();
+    damage_entry_without_events(&world, holder);
+    world.nodes[holder].disk.lose(&checkpoint::own_path(world.newest_checkpoint));
+    assert_all_heal_from(&mut world, holder);
+}
+
+/// No index has the event before the hole, so only an earlier state can tell its offset.
+#[test]
+fn skipped_entries_are_applied_again_to_find_their_events() {
+    let (mut world, holder) = world_with_one_copy();
+    damage_entry_without_events(&world, holder);
+    let disk = &world.nodes[holder].disk;
+    let file = disk.bytes(&checkpoint::own_path(world.newest_checkpoint)).unwrap();
+    let of_peer = Checkpoint { local: Vec::new(), ..checkpoint::parse(&file).unwrap() };
+    checkpoint::write_keeping(disk, &of_peer, &[of_peer.index]).unwrap();
+    disk.lose("SECTIONS");
+    start_with_repairs(&mut world, holder);
+    let archive = world.replica(holder).reader().archive();
+    assert_eq!(archive.first_missing(TOPIC, Offset::ZERO), Offset::new(2));
+}
+
+/// The running node has purged its log, and no store has the rows. The last node starts long after the second one has
+/// given up the entry that it lacks.
+#[test]
+fn entries_that_a_node_has_given_up_fill_the_hole_of_a_peer() {
+    let (mut world, purger) = world_with_topic(3, &[1, 2, 3]);
+    let followers = [(purger + 1) % 3, (purger + 2) % 3];
+    let holes = ["first hole", "second hole"];
+    holes.into_iter().for_each(|hole| propose(&mut world, event("bob", hole)));
+    schedule(&mut world, 100..103);
+    propose(&mut world, command(Token::new(1), Command::Checkpoint));
+    propose(&mut world, event("bob", "last"));
+    world.run_for(1_000 * MS);
+    let expected = rows(&world, purger);
+    for (idx, hole) in followers.into_iter().zip(holes) {
+        world.crash_after(idx, 0);
+        damage_event(&world, idx, hole);
+        lose_checkpoints(&world, idx);
+    }
+    assert!(world.nodes[purger].disk.flip(&checkpoint::own_path(world.newest_checkpoint), 8 * 70));
+    world.replica(purger).reader().check_checkpoints(LogIndex::ZERO);
+    world.run_for(5_000 * MS);
+    assert!(world.replica(purger).reader().purged() > LogIndex::ZERO);
+    world.crash_after(purger, 0);
+    world.nodes.iter().for_each(|node| node.disk.lose(STORE_PATH));
+    world.start(purger);
+
+    followers.into_iter().for_each(|idx| start_with_repairs(&mut world, idx));
+    world.run_for(15_000 * MS);
+    for idx in 0..3 {
+        assert_eq!(rows(&world, idx), expected, "node {idx}");
+        assert_eq!(offsets(&world, idx), [0, 1, 2], "node {idx}");
+    }
+    assert_no_entries_are_kept(&world);
 }

@@ -180,7 +180,7 @@ pub(super) fn start_with_repairs(world: &mut World, idx: usize) {
     world.start(idx);
 }
 
-fn lose_checkpoints(world: &World, idx: usize) {
+pub(super) fn lose_checkpoints(world: &World, idx: usize) {
     let disk = &world.nodes[idx].disk;
     disk.list("ckpt/0").unwrap().iter().for_each(|name| disk.lose(&format!("ckpt/0/{name}")));
 }
