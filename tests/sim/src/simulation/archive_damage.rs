@@ -13,9 +13,6 @@ impl Simulation {
             return;
         };
         let stores = self.stores();
-        if stores.iter().any(|&at| self.node(at).is_rotten) {
-            return;
-        }
         let has_copies = |name: &ArchiveName| {
             let topic_of = |at: &usize| self.node(*at).replica()?.state().topic(name.topic);
             stores.iter().all(|at| topic_of(at).is_some_and(|topic| topic.end >= name.end))

@@ -60,12 +60,9 @@ impl Simulation {
         if stores.len() < 3 || !stores.iter().all(is_whole) || self.has_damaged_disk() {
             return Vec::new();
         }
-        // A node that cannot fill a hole, or has no checkpoint left, gives up intact entries too. So two such nodes and a
-        // damaged archive can leave no copy of an event.
-        let n_nodes_max = if self.unrepaired_archive().is_some() { 1 } else { stores.len() };
         let mut lost: Vec<(usize, RangeInclusive<u64>)> = Vec::new();
         let n_first = self.rng.below(stores.len() as u64) as usize;
-        for (turn, &at) in stores.iter().cycle().skip(n_first).take(n_nodes_max).enumerate() {
+        for (turn, &at) in stores.iter().cycle().skip(n_first).take(stores.len()).enumerate() {
             let Some(disk) = self.node(at).disk.clone() else { continue };
             if self.rng.percent(stopped_percent) {
                 self.power_failure(at);
