@@ -337,7 +337,7 @@ impl Role for NodeRole {
             self.standstill = replica.standstill().cloned();
             self.node.parts.replica.lock_standstill().clone_from(&self.standstill);
         }
-        self.gate.check_links(now, replica);
+        self.gate.check_links_and_standstill(now, replica);
         if self.node.parts.peers.carrier.is_some() {
             self.waiters.note_applied(replica.status().applied);
             if self.n_removed != replica.removed().count() {

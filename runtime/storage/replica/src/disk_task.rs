@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tidings_log::{Checkpoint, Compactor, Disk, Horizons, Reader, checkpoint};
 use tidings_store::{RepairStep, Store, StoreError};
 
-use crate::interface::{DiskTask, Input};
+use crate::interface::{DiskTask, Input, RowSource};
 use crate::reapply::EarlierState;
 use crate::wipe_task::{WipeError, WipeTask};
 
@@ -140,10 +140,11 @@ impl DiskTask {
                     reply: request.answer(reader, store),
                 })
             }
-            Self::RepairStore { used: Some(used), .. } => {
-                store_repaired(store.repair_without_copy(&used))
-            }
-            Self::RepairStore { page, used: None } => store_repaired(store.repair(page)),
+            Self::RepairStore(source) => store_repaired(match source {
+                RowSource::OwnFile => store.repair(None),
+                RowSource::Peer(page) => store.repair(Some(page)),
+                RowSource::NoCopy(used) => store.repair_without_copy(&used),
+            }),
             Self::Wipe(task) => wipe(task, reader, store),
             Self::ImportRows { needed, page } => match store.import(needed, page.as_ref()) {
                 Ok(next) => DiskTaskResult::with_write(

@@ -240,9 +240,8 @@ pub enum DiskTask {
     /// Add rows of a snapshot with [`tidings_store::Store::import`]. Reply with [`Input::RowsImported`] or
     /// [`Input::ImportFailed`]. One at a time.
     ImportRows { needed: LogIndex, page: Option<ExportedPage> },
-    /// Call [`tidings_store::Store::repair`], or with `used`, [`tidings_store::Store::repair_without_copy`]. Reply with
-    /// [`Input::StoreRepairStepped`]. One at a time.
-    RepairStore { page: Option<ExportedPage>, used: Option<UsedTables> },
+    /// Take a step of the repair of the store. Reply with [`Input::StoreRepairStepped`]. One at a time.
+    RepairStore(RowSource),
     /// Take a step of a wipe. Reply with [`Input::WipeTaskDone`] or [`Input::WipeTaskFailed`]. One at a time.
     Wipe(WipeTask),
     /// Call [`tidings_log::Archive::salvage`]. Reply with [`Input::EventsSalvaged`] or [`Input::ArchiveRepairFailed`].
@@ -253,6 +252,17 @@ pub enum DiskTask {
     RebuildIndex { segment: u64 },
     /// Read the data that a peer needs for a repair. It returns as [`Input::RepairAnswered`].
     AnswerRepair { to: NodeId, request: RepairRequest },
+}
+
+/// Where a step of the repair of the store finds the next rows.
+#[derive(Debug)]
+pub enum RowSource {
+    /// The damaged file, as far as it can be read.
+    OwnFile,
+    /// The page of a peer.
+    Peer(ExportedPage),
+    /// No peer has the rows, so the step passes over those that are deleted by now.
+    NoCopy(UsedTables),
 }
 
 /// Why a proposal was refused before it reached the log.

@@ -132,7 +132,7 @@ pub use directory_check::check_directory;
 pub use disk_speed::DiskSpeed;
 pub use disk_task::{DiskTaskResult, Written};
 pub use followers::MemberStatus;
-pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused};
+pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, RowSource};
 pub use membership::{MembershipChange, MembershipStep};
 pub use membership_plan::RemovalRefused;
 pub use new_cluster::{apply_whole_log, first_checkpoint};

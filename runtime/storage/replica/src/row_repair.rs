@@ -19,7 +19,7 @@ use tidings_types::id::NodeId;
 use tidings_types::seam::StepTime;
 use tidings_types::store::Table;
 
-use crate::interface::{DiskTask, Output};
+use crate::interface::{DiskTask, Output, RowSource};
 use crate::repair::CopySearch;
 use crate::repair_wire::{Answer, RepairReply, Wanted};
 
@@ -77,11 +77,15 @@ impl RowRepair {
         let Phase::Waiting { until } = self.phase else { return };
         if self.page.is_some() || now >= until {
             self.phase = Phase::Running;
-            let page = self.page.take();
-            let has_no_copy =
-                page.is_none() && self.search.failure().is_some_and(|silent| silent.is_empty());
-            let used = if has_no_copy { used_tables(state) } else { None };
-            return out.push(Output::Run(DiskTask::RepairStore { page, used }));
+            let has_no_copy = self.search.failure().is_some_and(|silent| silent.is_empty());
+            let source = match self.page.take() {
+                Some(page) => RowSource::Peer(page),
+                None if has_no_copy => {
+                    used_tables(state).map_or(RowSource::OwnFile, RowSource::NoCopy)
+                }
+                None => RowSource::OwnFile,
+            };
+            return out.push(Output::Run(DiskTask::RepairStore(source)));
         }
         self.search.poll(now, peers, out);
         if let Some((rows, silent)) = self.missing.as_ref().zip(self.search.failure()) {

@@ -287,7 +287,7 @@ impl Simulation {
                 Task::Replica(
                     DiskTask::FlushStore
                         | DiskTask::ImportRows { .. }
-                        | DiskTask::RepairStore { .. }
+                        | DiskTask::RepairStore(_)
                         | DiskTask::Wipe(_)
                 )
             );

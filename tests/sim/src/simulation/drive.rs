@@ -259,7 +259,7 @@ impl Simulation {
                 | DiskTask::WriteSnapshot { .. }
                 | DiskTask::FlushStore
                 | DiskTask::ImportRows { .. }
-                | DiskTask::RepairStore { .. }
+                | DiskTask::RepairStore(_)
                 | DiskTask::Wipe(_),
             ) => {
                 self.record_checkpoint(at, &task);

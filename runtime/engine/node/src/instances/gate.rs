@@ -177,7 +177,7 @@ impl Gate {
 
     /// Closes the links of instances that are closed, or whose secret is no longer valid, if that is due. It also
     /// reports a standstill to the publishers of this process and of the instances.
-    pub(crate) fn check_links(&mut self, now: Duration, replica: &Replica) {
+    pub(crate) fn check_links_and_standstill(&mut self, now: Duration, replica: &Replica) {
         if now < self.check_at {
             return;
         }

@@ -82,7 +82,7 @@ impl DiskWork {
             || matches!(
                 task,
                 Task::Replica(
-                    DiskTask::ImportRows { .. } | DiskTask::RepairStore { .. } | DiskTask::Wipe(_)
+                    DiskTask::ImportRows { .. } | DiskTask::RepairStore(_) | DiskTask::Wipe(_)
                 )
             );
         let is_read = matches!(
