@@ -20,8 +20,8 @@ use crate::archive_name::ArchiveName;
 const REPLACE: &str = "replace this node with one that has a new id. A lone node \
                        needs a backup: `tidings backup restore`";
 
-/// The advice for a log with holes. It must suit a check of a stopped node, a failed start, and the log line of the
-/// repair itself.
+/// The advice for damage that a node repairs. It must suit a check of a stopped node, a failed start, and the log
+/// line of the repair itself.
 const REPAIR: &str = "the repair takes copies from the other nodes of the cluster, and is a part \
                       of the node's start. A lone node needs a backup: `tidings backup restore`";
 
@@ -75,8 +75,10 @@ pub enum OpenError {
         "entries up to index {purged} were purged, but no intact checkpoint covers them; {REPAIR}"
     )]
     MissingCheckpoint { purged: LogIndex },
-    #[error("{file} is damaged: {why}; {REPLACE}")]
+    #[error("{file} is damaged: {why}; {REPAIR}")]
     DamagedFile { file: String, why: &'static str },
+    #[error("{file} is damaged: {why}; {REPLACE}")]
+    IrreparableFile { file: String, why: &'static str },
     #[error("{file} is missing, but {beside} is not empty; {REPLACE}")]
     MissingFile { file: String, beside: &'static str },
     #[error(
@@ -106,7 +108,8 @@ impl OpenError {
             | Self::MissingSegment { .. }
             | Self::EndLost { .. }
             | Self::LogTooShort { .. }
-            | Self::DamagedFile { .. } => true,
+            | Self::DamagedFile { .. }
+            | Self::IrreparableFile { .. } => true,
             Self::Io { source, .. } => {
                 !is_shortage(source) && source.kind() != io::ErrorKind::StorageFull
             }
@@ -132,6 +135,7 @@ impl OpenError {
             | Self::LogTooShort { .. }
             | Self::MissingCheckpoint { .. }
             | Self::DamagedFile { .. }
+            | Self::IrreparableFile { .. }
             | Self::MissingFile { .. }
             | Self::RestoreInterrupted
             | Self::RepairInterrupted

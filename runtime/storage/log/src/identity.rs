@@ -117,7 +117,7 @@ impl IdentityFile {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, OpenError> {
-        let damaged = |why| OpenError::DamagedFile { file: FILE.to_owned(), why };
+        let damaged = |why| OpenError::IrreparableFile { file: FILE.to_owned(), why };
         let (magic, rest) = bytes.split_first_chunk().ok_or(damaged("too short"))?;
         let (crc, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
         if *magic == UNRELEASED_MAGIC {
@@ -215,7 +215,7 @@ mod tests {
         };
         for len in [9, 12, 20, 56, 84] {
             let refused = IdentityFile::decode(&with_format(1, len)).unwrap_err();
-            assert!(matches!(refused, OpenError::DamagedFile { .. }), "{len}: {refused}");
+            assert!(matches!(refused, OpenError::IrreparableFile { .. }), "{len}: {refused}");
         }
         for (format, len) in [(0, 88), (200, 88), (200, 12)] {
             let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();

@@ -133,7 +133,7 @@ pub(crate) fn plan_recovery(
         && terms.term(checkpoint.index).is_some_and(|term| term != checkpoint.term)
     {
         let file = format!("checkpoint {}", checkpoint.index);
-        return Err(OpenError::DamagedFile { file, why: "its term differs from the log" });
+        return Err(OpenError::IrreparableFile { file, why: "its term differs from the log" });
     }
     let entries = entries_after(disk, used, &earlier, log_end, from)?;
     // Entries that are applied again are also indexed again.

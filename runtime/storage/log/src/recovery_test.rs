@@ -660,7 +660,7 @@ fn identity_is_checked() {
 
     disk.put("IDENTITY", 0, &bytes);
     disk.put("IDENTITY", 30, &[0xEE]);
-    assert!(matches!(refused(&disk), OpenError::DamagedFile { .. }));
+    assert!(matches!(refused(&disk), OpenError::IrreparableFile { .. }));
     disk.lose("IDENTITY");
     assert!(matches!(refused(&disk), OpenError::MissingFile { beside: "log", .. }));
 }
