@@ -21,7 +21,7 @@ use crate::index_file::{self, IndexHead};
 use crate::reader::Reader;
 use crate::salvage::SalvagedFile;
 use crate::segment::{self, Segment};
-use crate::segment_entries::{EntryLocation, SegmentEntries, SegmentScan};
+use crate::segment_entries::{EntryLocation, PastDamage, SegmentEntries, SegmentScan};
 
 fn failed(number: u64) -> impl FnOnce(io::Error) -> ReadError {
     segment_failed("reading entries", number)
@@ -63,13 +63,9 @@ impl Reader {
     fn damage_in_scans(&self) -> Option<ReadError> {
         let segments: Vec<Segment> = self.shared.events().index.segments().collect();
         let is_kept = |number| segments.iter().any(|segment| segment.number == number);
-        self.shared.scans().iter().find(|scan| scan.is_damaged && is_kept(scan.number)).map(
-            |scan| ReadError::Damaged {
-                segment: scan.number,
-                position: scan.end,
-                why: "invalid frame",
-            },
-        )
+        let scans = self.shared.scans();
+        let scan = scans.iter().find(|scan| scan.past_damage.is_some() && is_kept(scan.number))?;
+        Some(ReadError::Damaged { segment: scan.number, position: scan.end, why: "invalid frame" })
     }
 
     fn find_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
@@ -167,7 +163,7 @@ impl Reader {
                 number: segment.number,
                 entries: SegmentEntries::default(),
                 end: segment.first_frame(),
-                is_damaged: false,
+                past_damage: None,
             },
         };
         let file =
@@ -175,24 +171,25 @@ impl Reader {
         let file = file.map_err(failed(segment.number))?;
         let mut frames = Frames::new(*segment, file, SCAN_STEP_BYTES);
         let end = durable.min(segment.end());
-        scan.is_damaged = false;
+        let mut is_damaged = false;
+        // The first damaged frame is read again each time, because the disk may yet return the right bytes.
         while scan.end < end {
             let frame = frames.read(scan.end).map_err(failed(segment.number))?;
             let Some(frame) = frame else {
                 // Only zeros follow the last frame of a closed segment.
-                scan.is_damaged = durable < segment.end()
+                is_damaged = durable < segment.end()
                     || !frames.is_zero_from(scan.end).map_err(failed(segment.number))?;
                 break;
             };
             add_scanned(&mut scan.entries, &frame);
             scan.end = frame.end();
+            scan.past_damage = None;
         }
-        let seen = if scan.is_damaged {
+        let seen = if is_damaged {
             self.note_damaged_segment(segment.number);
-            // This part is not cached, because the disk may yet return the right bytes.
-            let salvaged = scan_past_damage(&scan, &mut frames, end);
-            look(&salvaged.map_err(failed(segment.number))?)
+            look(scan_past_damage(&mut scan, &mut frames, end).map_err(failed(segment.number))?)
         } else {
+            scan.past_damage = None;
             look(&scan.entries)
         };
         // Older segments usually have an index file by now.
@@ -219,33 +216,41 @@ fn add_scanned(entries: &mut SegmentEntries, frame: &Frame) {
 
 /// The entries of a scan that has met damage, and all later entries before `end`. An entry that damage hides gets the
 /// position of that damage, so its read fails.
-fn scan_past_damage(
-    scan: &SegmentScan,
+fn scan_past_damage<'a>(
+    scan: &'a mut SegmentScan,
     frames: &mut Frames,
     end: Position,
-) -> io::Result<SegmentEntries> {
-    let mut entries = scan.entries.clone();
-    let mut damage = scan.end;
-    let mut next = frames.find(damage, |_| true)?;
-    while let Some(frame) = next.filter(|frame| frame.position < end) {
+) -> io::Result<&'a SegmentEntries> {
+    let first = scan.end;
+    let past = scan.past_damage.get_or_insert_with(|| PastDamage {
+        entries: scan.entries.clone(),
+        damage: first,
+        end: first,
+    });
+    while past.end < end {
+        let mut next = frames.read(past.end)?;
+        if next.is_none() {
+            past.damage = past.end;
+            next = frames.find(past.damage, |_| true)?;
+        }
+        let Some(frame) = next.filter(|frame| frame.position < end) else {
+            past.end = end;
+            break;
+        };
         if frame.header.kind == FrameKind::Entry
-            && let Some(last) = entries.last()
+            && let Some(last) = past.entries.last()
         {
             let n_hidden = frame.header.index.get().saturating_sub(last.next().get());
             // A greater distance means that the damage hides a Reset.
-            if n_hidden <= frame.position.since(scan.end) / FRAME_HEADER_BYTES as u64 {
-                let hidden = iter::repeat_n((frame.header.term, damage), n_hidden as usize);
-                entries.entries.extend(hidden);
+            if n_hidden <= frame.position.since(first) / FRAME_HEADER_BYTES as u64 {
+                let hidden = iter::repeat_n((frame.header.term, past.damage), n_hidden as usize);
+                past.entries.entries.extend(hidden);
             }
         }
-        add_scanned(&mut entries, &frame);
-        next = frames.read(frame.end())?;
-        if next.is_none() && frame.end() < end {
-            damage = frame.end();
-            next = frames.find(damage, |_| true)?;
-        }
+        add_scanned(&mut past.entries, &frame);
+        past.end = frame.end();
     }
-    Ok(entries)
+    Ok(&past.entries)
 }
 
 /// Number of newest segments whose scan is cached.
@@ -297,6 +302,12 @@ mod tests {
         assert_eq!(reader.damaged_segment(), Some(path));
         let is_readable = |number: &u64| reader.read_entries(index(*number), 0).is_ok();
         assert_eq!((1..=9).filter(is_readable).collect::<Vec<_>>(), [1, 2, 4, 5, 8, 9]);
+
+        // The scan continues with new entries, and starts again once the first damage is gone.
+        write(&mut opened.log, &mut opened.writer, vec![plain(10, 1, 1_000)], None).unwrap();
+        assert_eq!(reader.read_entries(index(8), 10_000).unwrap().len(), 3);
+        assert!(disk.flip(&segment::path(0), 8 * (SEGMENT_HEADER_BYTES + 1_050 * 3 - 300)));
+        assert_eq!((1..=10).filter(is_readable).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 8, 9, 10]);
     }
 
     /// A backup does not know the terms, and would apply the old entry.

@@ -41,8 +41,18 @@ pub(crate) struct SegmentScan {
     pub(crate) entries: SegmentEntries,
     /// Position of the next frame.
     pub(crate) end: Position,
-    /// Whether the scan has ended there because that frame is damaged.
-    pub(crate) is_damaged: bool,
+    /// The rest of the scan, if that frame is damaged.
+    pub(crate) past_damage: Option<PastDamage>,
+}
+
+/// The part of a scan after its first damaged frame.
+pub(crate) struct PastDamage {
+    /// All entries, also those before the damage.
+    pub(crate) entries: SegmentEntries,
+    /// Position of the latest damaged frame.
+    pub(crate) damage: Position,
+    /// Position of the next frame.
+    pub(crate) end: Position,
 }
 
 /// A segment that accepts no more frames.
