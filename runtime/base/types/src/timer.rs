@@ -30,10 +30,10 @@ impl FiredTimer {
     pub fn event_type(&self) -> &'static str {
         if self.name == RowTimer::EXPIRY { EXPIRY_TYPE } else { TIMER_TYPE }
     }
+}
 
-    /// Whether this is the event of that timer. The time does not count: after a reset, the same cause sets its timer
-    /// again with another time, and the event from the first time must fire it.
-    pub fn is_of(&self, timer: &RowTimer) -> bool {
-        self.token == timer.token && self.name == timer.name
+impl From<FiredTimer> for RowTimer {
+    fn from(FiredTimer { due_ms, token, name, .. }: FiredTimer) -> Self {
+        Self { due_ms, token, name }
     }
 }

@@ -55,9 +55,8 @@ impl Cancellations {
 /// An event as a part of a command.
 fn cancelled_event(place: Place, event: &Event) -> CancelledEvent {
     let timer = EventType::of(event.kind()).is_timer().then(|| {
-        let FiredTimer { due_ms, token, name, .. } =
-            serde_json::from_slice(event.payload()).expect("a leader wrote it");
-        Box::new(RowTimer { due_ms, token, name })
+        let fired: FiredTimer = serde_json::from_slice(event.payload()).expect("a leader wrote it");
+        Box::new(RowTimer::from(fired))
     });
     let event = TopicOffset::new(TopicId::new(place.topic), Offset::new(place.offset));
     CancelledEvent { event, is_running: false, timer }

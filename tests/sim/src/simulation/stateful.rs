@@ -66,8 +66,8 @@ pub(crate) fn result_without_handler(delivery: &Delivery) -> Option<DeliveryResu
             trace: None,
         });
     }
-    let fired = fired_timer(delivery)?;
-    if !row_of(delivery).timers.iter().any(|timer| fired.is_of(timer)) {
+    let fired = RowTimer::from(fired_timer(delivery)?);
+    if !row_of(delivery).timers.iter().any(|timer| fired.is_same_as(timer)) {
         return Some(DeliveryResult::Skipped { reason: "the timer was cancelled".to_owned() });
     }
     (fired.name == RowTimer::EXPIRY).then_some(DeliveryResult::Done)

@@ -41,14 +41,6 @@ pub struct CancelledTimer {
     pub timer: RowTimer,
 }
 
-impl CancelledTimer {
-    /// Whether this is that timer of its row. The time does not count, because a reset sets the timer again with
-    /// another time, and then replays its first event.
-    pub fn is(&self, timer: &RowTimer) -> bool {
-        self.timer.token == timer.token && self.timer.name == timer.name
-    }
-}
-
 /// A cancellation of rows that outboxes have yet to publish. It covers the rows that were committed before its entry.
 ///
 /// The topic of a row may not exist yet, so the permission of the caller is checked when the row arrives.

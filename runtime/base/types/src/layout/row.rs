@@ -273,6 +273,12 @@ impl RowTimer {
     /// it.
     pub const HEX_KEY_BIT: u64 = 1 << 63;
 
+    /// Whether both are the same timer of a key. The time does not count: after a reset, the same cause sets its timer
+    /// again with another time, and the event from the first time still belongs to it.
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        self.token == other.token && self.name == other.name
+    }
+
     /// The key under which [`Table::Timers`](crate::store::Table::Timers) has this timer of a key, until the
     /// timer fires.
     pub fn index_key(&self, key: &[u8]) -> Bytes {

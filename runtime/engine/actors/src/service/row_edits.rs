@@ -158,7 +158,8 @@ pub fn row_of(delivery: &Delivery) -> Row {
 pub fn take_fired(row: &mut Row, delivery: &Delivery) -> Result<(), DeliveryResult> {
     let fired = serde_json::from_slice::<FiredTimer>(delivery.event.payload()).ok();
     let fired = fired.filter(|fired| delivery.event.is_kind(fired.event_type()));
-    let idx = fired.and_then(|fired| row.timers.iter().position(|timer| fired.is_of(timer)));
+    let fired = fired.map(RowTimer::from);
+    let idx = fired.and_then(|fired| row.timers.iter().position(|timer| fired.is_same_as(timer)));
     let reason = || "the timer was cancelled or replaced".to_owned();
     idx.map(|idx| drop(row.timers.remove(idx)))
         .ok_or_else(|| DeliveryResult::Skipped { reason: reason() })

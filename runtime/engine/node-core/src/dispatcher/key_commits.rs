@@ -425,7 +425,7 @@ fn timer_verdict(hash: u64, cancelled: &CancelledTimer, scheduler: &Scheduler) -
     let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
     // The row is written even if it no longer has the timer, because that ends the removal in the replicated state.
     let write = Row::parse(old.clone()).and_then(|mut row| {
-        row.timers.retain(|timer| !cancelled.is(timer));
+        row.timers.retain(|timer| !cancelled.timer.is_same_as(timer));
         RowWrite::new(old, row.encode())
     });
     let Ok(write) = write else { return Verdict::KeepTimer };

@@ -465,9 +465,7 @@ impl ReadTopic {
         let is_timer =
             self.name.is_timer_topic() && (event.is_kind(TIMER_TYPE) || event.is_kind(EXPIRY_TYPE));
         let fired = is_timer.then(|| serde_json::from_slice::<FiredTimer>(event.payload()).ok());
-        let timer = fired.flatten().map(|FiredTimer { due_ms, token, name, .. }| {
-            Box::new(RowTimer { due_ms, token, name })
-        });
+        let timer = fired.flatten().map(|it| Box::new(RowTimer::from(it)));
         CancelledEvent {
             event: TopicOffset::new(self.span.topic, offset),
             is_running: false,
