@@ -74,6 +74,10 @@ fn a_job_that_is_cancelled_in_a_paused_outbox_never_starts() {
 
     shop.sql(&(insert_job("by-id", "bob") + &insert_job("by-key", "ann")));
     shop.sql(
+        "insert into tidings.outbox (id, topic, type, key, data, deliver_at)
+         values ('overdue', 't', 'a.v1', 'ann', '0', now() - interval '1 minute')",
+    );
+    shop.sql(
         &(insert_reminder("cancelled") + &insert_reminder("kept") + &insert_reminder("stored")),
     );
     let pending = json!({"outcome": "pending", "cancelled": 0, "was_running": false, "refused": 0});
@@ -95,6 +99,11 @@ fn a_job_that_is_cancelled_in_a_paused_outbox_never_starts() {
     assert_eq!(leased.iter().map(|event| &event["id"]).collect::<Vec<_>>(), ["again"]);
     let repeated = post(shop.node.port, "cancellations", &json!({"topic": "t", "id": "by-id"}));
     assert_eq!(repeated["outcome"], "cancelled");
+    becomes(PATIENCE, json!(1), || {
+        shop.node.json("/v1/scheduled")["events"].as_array().map(Vec::len).into()
+    });
+    let rest = post(shop.node.port, "cancellations", &json!({"key": "ann"}));
+    assert_eq!(rest["cancelled"], 1, "only `again` was unsettled, and `overdue` was not");
     let scheduled = shop.node.json("/v1/scheduled")["events"].take();
     let ids = scheduled.as_array().unwrap().iter().map(|event| &event["id"]);
     assert_eq!(ids.collect::<Vec<_>>(), ["kept"]);

@@ -44,8 +44,8 @@ pub struct CancelledInfo {
     pub was_running: bool,
     /// The number of events of the key that stay, because their handlers are not cancellable.
     pub refused: u64,
-    /// Whether rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: cells share
-    /// the topic, or too many cancellations wait.
+    /// Whether rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: too many
+    /// cancellations wait, or the cell that runs the outbox does not answer.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outbox_behind: bool,
 }

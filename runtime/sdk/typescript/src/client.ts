@@ -101,8 +101,8 @@ export interface Cancelled {
   /** The number of events of the key that stay, because their handlers are not `cancellable`. */
   refused: number;
   /**
-   * Rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: cells share the topic,
-   * or too many cancellations wait. Repeat it once the outbox has caught up.
+   * Rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: too many cancellations
+   * wait, or the cell that runs the outbox does not answer. Repeat it once the outbox has caught up.
    */
   isOutboxBehind: boolean;
 }

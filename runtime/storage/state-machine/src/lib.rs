@@ -238,6 +238,7 @@ pub use move_table::{Incoming, IncomingPhase, Moves, Outgoing, OutgoingPhase};
 pub use notes::OutgoingNote;
 pub use objections::Objection;
 pub use pattern_scope::PatternScopeView;
+pub use pending_cancellations::OutboxRow;
 
 pub use replay::SilenceRefused;
 pub use request_table::CallerLoad;

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::Refused;
 use tidings_types::erasure::KeyDigest;
+use tidings_types::event::{EventTiming, NewEvent};
+use tidings_types::id::TopicId;
 use tidings_types::layout::cancellation::{PendingAction, PendingCancellation, RowSelector};
-use tidings_types::layout::records::Event;
 use tidings_types::limits::PENDING_CANCELLATION_BYTES_MAX;
 use tidings_types::name::CredentialName;
 use tidings_types::offset::LogIndex;
@@ -18,6 +19,19 @@ use tidings_types::share::{Share, Usage};
 
 /// The encoded size of a kept cancellation and its list besides their texts, rounded up.
 const FIXED_BYTES: usize = 160;
+
+/// A row that the relay of an outbox is about to store.
+#[derive(Clone, Copy, Debug)]
+pub struct OutboxRow<'a> {
+    /// The topic that gets its event.
+    pub topic: TopicId,
+    /// Whether the event enters that topic at once, or at its time.
+    pub timing: EventTiming,
+    /// The event that it becomes.
+    pub event: NewEvent<'a>,
+    /// The time of its commit, in milliseconds since 1970 by the clock of the cluster.
+    pub committed_ms: u64,
+}
 
 /// The pending cancellations, by the source of their outbox. No list is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,17 +121,17 @@ impl PendingCancellations {
         }
     }
 
-    /// Drops the cancellations of an outbox up to this entry, except those that are still needed.
-    pub(crate) fn end(
-        &mut self,
-        outbox: &str,
-        through: LogIndex,
-        is_needed: impl Fn(&PendingCancellation) -> bool,
-    ) {
+    /// The sources of the outboxes for which cancellations wait.
+    pub(crate) fn outboxes(&self) -> impl Iterator<Item = &String> {
+        self.0.keys()
+    }
+
+    /// Drops the cancellations of an outbox, except those that are still needed.
+    pub(crate) fn retain(&mut self, outbox: &str, is_needed: impl Fn(&KeptCancellation) -> bool) {
         let Some(list) = self.0.remove(outbox) else { return };
         let mut rest = OutboxCancellations::default();
         for kept in list.by_rows.values().flatten() {
-            if kept.index > through || is_needed(&kept.cancellation) {
+            if is_needed(kept) {
                 rest.by_rows.entry(kept.cancellation.rows).or_default().push(kept.clone());
                 rest.count(outbox, kept);
             }
@@ -141,18 +155,24 @@ impl OutboxCancellations {
         }
     }
 
+    /// Whether a cancellation names this key.
+    pub(crate) fn has_key(&self, key: KeyDigest) -> bool {
+        self.by_rows.contains_key(&RowSelector::Key(key))
+    }
+
     /// The cancellations that name the key or the id of a row, and that came after its commit.
-    pub(crate) fn after_commit(
-        &self,
-        row: &Event,
-        committed_ms: u64,
-    ) -> impl Iterator<Item = &PendingCancellation> {
-        let selectors = [
-            RowSelector::Key(KeyDigest::of(row.key())),
-            RowSelector::Id(KeyDigest::of(row.id().as_bytes())),
-        ];
-        let named = selectors.into_iter().filter_map(|it| self.by_rows.get(&it)).flatten();
-        named.filter(move |it| committed_ms <= it.cancelled_ms).map(|it| &it.cancellation)
+    ///
+    /// A key stands for the events that its service would have had without a delay in the outbox. So it leaves out a
+    /// scheduled row that was not due yet.
+    pub(crate) fn covering(&self, row: &OutboxRow<'_>) -> Vec<&PendingCancellation> {
+        let due_ms = if row.timing == EventTiming::Scheduled { row.event.time_ms } else { 0 };
+        let since = |rows: RowSelector, wall_ms: u64| {
+            let named = self.by_rows.get(&rows).into_iter().flatten();
+            named.filter(move |it| it.cancelled_ms >= wall_ms).map(|it| &it.cancellation)
+        };
+        let key = RowSelector::Key(KeyDigest::of(row.event.key));
+        let id = RowSelector::Id(KeyDigest::of(row.event.id.as_bytes()));
+        since(key, row.committed_ms.max(due_ms)).chain(since(id, row.committed_ms)).collect()
     }
 }
 

@@ -261,6 +261,8 @@ pub enum Refused {
         PENDING_CANCELLATION_BYTES_MAX >> 20
     )]
     TooManyPendingCancellations,
+    #[error("a row was cancelled after the relay of its outbox had read it")]
+    RowCancelled,
 }
 
 impl DiskShares {
@@ -341,6 +343,7 @@ impl Refused {
             | Self::AskChanged
             | Self::CellChanged
             | Self::SourceMoved { .. }
+            | Self::RowCancelled
             | Self::NoSuchType
             | Self::NoSuchCredential { .. }
             | Self::Outcome(_)

@@ -64,9 +64,15 @@ pub enum RowSelector {
 /// The effect of a [`PendingCancellation`] on a row that arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PendingAction {
-    /// Settles the event of a row that is not scheduled, in one group. Only an operator of the group reaches the events
-    /// whose handlers are not cancellable.
-    Settle { group: GroupId, is_operator: bool },
+    /// Settles the event of a row in one group. An id reaches a scheduled row whatever its time, and a key only if the
+    /// row was due at the cancellation.
+    Settle {
+        group: GroupId,
+        /// Only an operator of the group reaches the events whose handlers are not cancellable.
+        is_operator: bool,
+        /// Whether another cell has found that the caller may use the topic. Credentials count only in their own cell.
+        is_topic_allowed: bool,
+    },
     /// Drops a scheduled row. With a digest, only if that is the digest of its header `source`. Without one, the
     /// first row that it drops supplies the digest, so it never drops the events of several sources.
     DropScheduled { source: Option<KeyDigest> },

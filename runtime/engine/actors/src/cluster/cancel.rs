@@ -71,8 +71,8 @@ pub struct Cancelled {
     pub was_running: bool,
     /// The number of events of the key that stay, because their handlers are not cancellable.
     pub refused: u64,
-    /// Whether rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: cells share
-    /// the topic, or too many cancellations wait. Repeat the cancellation once the outbox has caught up.
+    /// Whether rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: too many
+    /// cancellations wait, or the cell that runs the outbox does not answer. Repeat it once the outbox has caught up.
     pub is_outbox_behind: bool,
 }
 
@@ -101,7 +101,7 @@ pub enum CancelError {
         what: String,
     },
     /// The event was not found, but it may be among the rows that an outbox has yet to publish. The cancellation cannot
-    /// wait for them, because cells share the topic, or because too many cancellations wait.
+    /// wait for them, because too many cancellations wait, or the cell that runs the outbox does not answer.
     #[error(
         "{what} was not found, but it may wait in an outbox that this cancellation cannot reach; repeat the \
          cancellation when `tidings bridge ls` shows that the outbox has caught up"

@@ -424,6 +424,12 @@ impl Scope {
         })
     }
 
+    /// The topics in which the caller may cancel some events.
+    fn cancellable_topics(&self) -> impl Iterator<Item = &ReadTopic> {
+        let topics = self.topics.iter();
+        topics.filter(|topic| self.handlers.as_ref().is_none_or(|it| it.read(topic.name.shown())))
+    }
+
     /// Whether the caller may cancel an event. `None` if it is no operator, and no handler takes the event.
     fn allows(&self, topic: &ReadTopic, event: &Event) -> Option<bool> {
         self.handlers.as_ref().map_or(Some(true), |it| it.allow(topic.name.shown(), event.kind()))

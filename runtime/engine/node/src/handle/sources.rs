@@ -22,7 +22,7 @@ use tidings_types::runs::Runs;
 
 use crate::handle::NodeHandle;
 
-pub use tidings_state_machine::ErasedKeys;
+pub use tidings_state_machine::{ErasedKeys, OutboxRow};
 
 /// An upper bound for the bytes that a further section adds to a command, without its events.
 const SECTION_OVERHEAD_BYTES: usize = 64;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidings_actors::cluster::{CancelOutcome, Cancelled};
+use tidings_actors::cluster::{CancelScheduled, Cancelled};
 use tidings_actors::error::CommandError;
 use tidings_api::AuditRecord;
 use tidings_node::error::ReadError;
@@ -13,7 +13,6 @@ use tidings_store::Store;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::KeyDigest;
 use tidings_types::id::TopicId;
-use tidings_types::layout::cancellation::{PendingAction, PendingCancellation, RowSelector};
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
@@ -84,8 +83,8 @@ impl Admin {
         Cancelled::combine(results)
     }
 
-    /// The caller may have committed the event to an outbox. If that is behind, its row is dropped as it arrives. That
-    /// is also needed if a stored event has the id, because its cancellation frees the id.
+    /// The caller may have committed the event to an outbox. If that is behind, its row is dropped as it arrives. The
+    /// stored events come first, because they supply the topic and the source that the selection lacks.
     pub(crate) async fn cancel_scheduled_here(
         &self,
         selection: &ScheduledSelection,
@@ -98,43 +97,26 @@ impl Admin {
             Err(FindError::NotFound { .. }) if !is_flushed => 0,
             other => other?,
         };
-        let mut result = Cancelled::of_scheduled(n_stored);
         if is_flushed {
-            return Ok(result);
+            return Ok(Cancelled::of_scheduled(n_stored));
         }
-        if selection.topic.is_none() {
+        let Some(topic) = selection.topic.clone() else {
             return Err(FindError::TopicNeeded {
                 what: format!("scheduled event {}", selection.id),
             });
-        }
-        match self.cancel_scheduled_rows(&mut selection).await {
-            Ok(n_arrived) => {
-                result.outcome = CancelOutcome::Pending;
-                result.add_events(n_arrived.into(), false);
-            }
-            Err(_) if n_stored > 0 => result.is_outbox_behind = true,
-            Err(error) => return Err(error),
-        }
-        Ok(result)
-    }
-
-    /// Keeps a cancellation for the rows of the outboxes. It cancels those that have just arrived, and counts them.
-    async fn cancel_scheduled_rows(
-        &self,
-        selection: &mut ScheduledSelection,
-    ) -> Result<u32, FindError> {
-        let source = selection.source.as_ref().map(|it| KeyDigest::of(it.as_bytes()));
-        let cancellation = PendingCancellation {
-            rows: RowSelector::Id(KeyDigest::of(selection.id.as_bytes())),
-            topic: selection.topic.clone(),
-            by: selection.credential.clone(),
-            action: PendingAction::DropScheduled { source },
         };
-        self.node.add_pending_cancellation(cancellation).await?;
-        match self.cancel_stored_scheduled(selection).await {
-            Err(FindError::NotFound { .. }) => Ok(0),
-            result => result,
-        }
+        let request =
+            CancelScheduled { topic, id: selection.id.clone(), by: selection.credential.clone() };
+        let source = selection.source.as_ref().map(|it| KeyDigest::of(it.as_bytes()));
+        let cancel_arrived = async {
+            match self.cancel_stored_scheduled(&mut selection).await {
+                Ok(n_arrived) => Ok(Cancelled::of_scheduled(n_stored + n_arrived)),
+                Err(FindError::NotFound { .. }) => Ok(Cancelled::of_scheduled(n_stored)),
+                Err(error) => Err(error),
+            }
+        };
+        let result = self.node.cancel_scheduled_rows(request, source, Box::pin(cancel_arrived));
+        result.await?.map_err(FindError::from)
     }
 
     /// If it finds an event, it narrows the selection to the topic and the source of that event.

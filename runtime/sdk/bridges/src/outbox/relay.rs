@@ -285,6 +285,9 @@ impl<'a> Relay<'a> {
         self.follow_clock().await?;
         // The check fills in keys. The erasures are read as late as possible, because a rate can delay rows for long.
         let topics = batch::check(self.outbox, self.node, &mut rows).await?;
+        // An erasure ends the cancellations of its keys, so the erasures are read after the cancellations.
+        batch::mark_cancelled(self.outbox, self.node, &topics, &mut rows, self.clock_offset_ms)
+            .await?;
         let erased = Erased::after(self.erased_through, self.node, &self.database).await?;
         rows.retain(|row| !erased.covers(row));
         let mut batch = self.progress.next_batch();
@@ -302,8 +305,10 @@ impl<'a> Relay<'a> {
         next.store_with(&mut batch, &self.progress);
         self.database.note_refusals(&rows).await?;
         let n_duplicates = match self.node.append_from_source(source, batch).await {
-            // A topic has just become full. The next round parks its rows.
-            Err(CommandError::Refused(Refused::DiskShareUsedUp { .. } | Refused::ScheduleFull)) => {
+            // A topic has just become full, or a row was just cancelled. The next round parks or marks these rows.
+            Err(CommandError::Refused(
+                Refused::DiskShareUsedUp { .. } | Refused::ScheduleFull | Refused::RowCancelled,
+            )) => {
                 return Ok(());
             }
             appended => appended?,

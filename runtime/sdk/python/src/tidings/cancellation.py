@@ -20,8 +20,8 @@ class Cancelled:
         refused: The number of events of the key that stay, since their handlers are not
             `cancellable`.
         is_outbox_behind: Rows of the key may escape, because the cancellation cannot wait for an
-            outbox that is behind: cells share the topic, or too many cancellations wait. Repeat it
-            once the outbox has caught up.
+            outbox that is behind: too many cancellations wait, or the cell that runs the outbox
+            does not answer. Repeat it once the outbox has caught up.
     """
 
     outcome: Literal["cancelled", "too_late", "pending"]

@@ -72,7 +72,9 @@ pub(super) fn apply_key_transactions(
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
             large_states.note(&key, &write.row);
-            cancelled_timers.retain(|it| it.key != key || timers.iter().any(|timer| it.timer.is_same_as(timer)));
+            cancelled_timers.retain(|it| {
+                it.key != key || timers.iter().any(|timer| it.timer.is_same_as(timer))
+            });
             write_row(group, key, write, &timers, effects);
         }
         for TopicOffset { topic, offset } in events {

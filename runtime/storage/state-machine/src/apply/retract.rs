@@ -20,7 +20,9 @@ use tidings_types::name::CredentialName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::store::Table;
 
-use super::{cancel, cron, dead_letters, erase, keyed_state, patterns, scheduled};
+use super::{
+    cancel, cron, dead_letters, erase, keyed_state, patterns, pending_cancellations, scheduled,
+};
 use crate::group::group_mut;
 use crate::retractions::Missed;
 use crate::state::StateMachine;
@@ -90,7 +92,10 @@ impl StateMachine {
             let erasures = missed.erasures.iter();
             let n_erased: usize = match kind {
                 DataKind::UnhandledEvents => {
-                    missed.erasures.iter().for_each(|it| cancel::erase(self, &it.scope));
+                    for erasure in &missed.erasures {
+                        cancel::erase(self, &erasure.scope);
+                        pending_cancellations::erase(self, erasure);
+                    }
                     erasures.map(|it| erase::drop_redriven(self, &it.scope, effects)).sum()
                 }
                 DataKind::Requests => erasures

@@ -15,7 +15,8 @@ use crate::state::StateMachine;
 /// outbox have their `commit_times_ms`, and meet the cancellations that wait for them.
 ///
 /// # Errors
-/// If the source has another position, or one of the sections cannot be stored. Nothing is changed.
+/// If the source has another position, a row lacks the mark of a cancellation, or one of the sections cannot be stored.
+/// Nothing is changed.
 pub(super) fn append(
     state: &mut StateMachine,
     source: String,
@@ -33,19 +34,24 @@ pub(super) fn append(
     }
     let checked = sections.iter().map(|section| check(state, &section.body));
     let checked = checked.collect::<Result<Vec<_>, _>>()?;
-    state.sources.advance(source.clone(), new)?;
-    let mut n_duplicates = 0;
-    for (idx, (records, section)) in checked.iter().zip(sections).enumerate() {
+    let mut all_rows = Vec::with_capacity(checked.len());
+    for (idx, records) in checked.iter().enumerate() {
         let commit_times_ms = commit_times_ms.get(idx).map(Vec::as_slice).unwrap_or_default();
         let rows = OutboxRows { outbox: &source, records, commit_times_ms };
+        rows.check_marks(state)?;
+        all_rows.push(rows);
+    }
+    state.sources.advance(source.clone(), new)?;
+    let mut n_duplicates = 0;
+    for (rows, section) in all_rows.into_iter().zip(sections) {
+        let records = rows.records;
         if records.is_scheduled() {
             for kept in rows.without_cancelled(state) {
                 n_duplicates +=
                     scheduled::add_without_duplicates(state, &kept, None, effects).len();
             }
         } else {
-            let (offsets, duplicates) = append_records(state, section.at, records, None, effects);
-            rows.settle_cancelled(state, offsets.first, &duplicates, effects);
+            let (_, duplicates) = append_records(state, section.at, records, None, effects);
             n_duplicates += duplicates.len();
         }
     }

@@ -153,6 +153,14 @@ impl ServerParts {
         }
     }
 
+    /// Waits until the owner of a key has the events of that key that this cell has stored.
+    pub(super) async fn wait_for_owner(&self, key: &str) -> Result<(), CancelError> {
+        let Some(partition) = self.indirect_partition(key).await? else { return Ok(()) };
+        let call = CellCall::repeatable(Channel::Partition(partition));
+        let answer = self.ask_cell::<bool>(call, &CellQuestion::Barrier).await;
+        answer.map(drop).map_err(CancelError::unfinished)
+    }
+
     /// The partition of a key, unless this cell owns it and has none of its events on their way.
     async fn indirect_partition(&self, key: &str) -> Result<Option<u16>, CancelError> {
         let key = key.to_owned();

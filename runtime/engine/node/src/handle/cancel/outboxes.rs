@@ -2,30 +2,39 @@
 //!
 //! Usually a flush turns these rows into events within milliseconds. Otherwise the log keeps a pending cancellation,
 //! which meets them when they arrive. The last search begins after that entry, so no row falls between the two.
+//! Only one cell runs the outboxes, so the other cells ask it to do this for the topics that they share.
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::{
     CancelError, CancelOutcome, CancelRequest, CancelScheduled, CancelTarget, Cancelled,
 };
 use tidings_actors::error::CommandError;
+use tidings_types::cell::Channel;
 use tidings_types::effect::Refused;
 use tidings_types::erasure::KeyDigest;
 use tidings_types::layout::cancellation::{PendingAction, PendingCancellation, RowSelector};
 use tidings_types::layout::command::Command;
 use tokio::time::sleep;
 
-use super::ReadTopic;
+use super::Scope;
 use crate::handle::NodeHandle;
+use crate::handle::cell_calls::CellCall;
+use crate::handle::cell_question::{CellQuestion, ForwardedRows};
 use crate::handle::parts::ServerParts;
 
 /// The time between a pending cancellation and the rows that its caller commits before and after the request. It exceeds
 /// the error with which a relay compares the clocks of a nearby database and of the cluster.
 const CLOCK_MARGIN: Duration = Duration::from_millis(25);
+/// The cell that runs the outboxes.
+const RELAY_CELL: u16 = 1;
+/// How long that cell gets to reach the rows. It exceeds the time for a flush, and leaves time for the stored events.
+const RELAY_CELL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a cancellation stands to the rows that outboxes have yet to publish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum UnpublishedRows {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::handle) enum UnpublishedRows {
     /// There are none that it could cancel.
     Absent,
     /// A pending cancellation waits for them.
@@ -96,35 +105,90 @@ impl ServerParts {
         request: &CancelRequest,
         rows: RowSelector,
     ) -> Result<UnpublishedRows, CancelError> {
-        let is_relayed_here = self.relays_outboxes();
-        if is_relayed_here && self.flush_outboxes().await {
+        if !self.relays_outboxes() {
+            return self.reach_rows_in_relay_cell(request, rows).await;
+        }
+        if self.flush_outboxes().await {
             return Ok(UnpublishedRows::Absent);
         }
         let scope = self.scope_of(request).await?;
-        let may_cancel = |topic: &&ReadTopic| {
-            scope.handlers.as_ref().is_none_or(|it| it.read(topic.name.shown()))
-        };
-        let topics: Vec<_> = scope.topics.iter().filter(may_cancel).collect();
-        // The event of a shared topic can leave for another cell as soon as it is stored.
-        let is_shared = topics.iter().any(|topic| topic.cell_filter.is_some());
-        let can_wait = is_relayed_here && topics.iter().any(|topic| topic.cell_filter.is_none());
-        if !can_wait && is_shared {
-            return Ok(UnpublishedRows::OutOfReach);
-        }
-        if !can_wait {
+        if scope.cancellable_topics().next().is_none() {
             return Ok(UnpublishedRows::Absent);
         }
-        let cancellation = PendingCancellation {
-            rows,
-            topic: request.target.topic().cloned(),
-            by: request.by.clone(),
-            action: PendingAction::Settle { group: scope.group, is_operator: request.is_operator },
+        let action = PendingAction::Settle {
+            group: scope.group,
+            is_operator: request.is_operator,
+            is_topic_allowed: false,
         };
-        match self.add_pending(cancellation).await {
-            Ok(()) if !is_shared => Ok(UnpublishedRows::Awaited),
-            Err(error) if !is_full(&error) => Err(CancelError::unfinished(error)),
+        let topic = request.target.topic().cloned();
+        self.await_rows(vec![PendingCancellation { rows, topic, by: request.by.clone(), action }])
+            .await
+    }
+
+    async fn reach_rows_in_relay_cell(
+        &self,
+        request: &CancelRequest,
+        rows: RowSelector,
+    ) -> Result<UnpublishedRows, CancelError> {
+        let scope = self.scope_of(request).await?;
+        let shared = scope.cancellable_topics().filter(|topic| topic.cell_filter.is_some());
+        let topics: Vec<_> = shared.map(|topic| topic.name.clone()).collect();
+        if topics.is_empty() {
+            return Ok(UnpublishedRows::Absent);
+        }
+        let forwarded = ForwardedRows { request: request.clone(), rows, topics };
+        let question = CellQuestion::ReachRows(Box::new(forwarded));
+        let call = CellCall {
+            within: RELAY_CELL_TIMEOUT,
+            ..CellCall::repeatable(Channel::Cell(RELAY_CELL))
+        };
+        let answer = self.ask_cell::<Result<UnpublishedRows, CancelError>>(call, &question).await;
+        // A cell that is down must not keep anybody from cancelling the stored events.
+        Ok(answer.ok().and_then(Result::ok).unwrap_or(UnpublishedRows::OutOfReach))
+    }
+
+    /// Reaches the rows for the cancellation of another cell, which then cancels the stored events itself.
+    pub(in crate::handle) async fn reach_rows_for_cell(
+        &self,
+        ForwardedRows { request, rows, topics }: ForwardedRows,
+    ) -> Result<UnpublishedRows, CancelError> {
+        let mut unpublished = UnpublishedRows::Absent;
+        if !self.flush_outboxes().await {
+            let asked = request.clone();
+            let scope = self.query(move |state| Scope::of(state, &asked, Some(&topics))).await??;
+            let action = PendingAction::Settle {
+                group: scope.group,
+                is_operator: request.is_operator,
+                is_topic_allowed: true,
+            };
+            let mut cancellations = Vec::new();
+            for topic in scope.topics {
+                let by = request.by.clone();
+                cancellations.push(PendingCancellation {
+                    rows,
+                    topic: Some(topic.name),
+                    by,
+                    action,
+                });
+            }
+            unpublished = self.await_rows(cancellations).await?;
+        }
+        // The other cell looks for an id in all cells, but for a key only at its owner.
+        if let CancelTarget::Key { key, .. } = &request.target {
+            self.wait_for_owner(key).await?;
+        }
+        Ok(unpublished)
+    }
+
+    async fn await_rows(
+        &self,
+        cancellations: Vec<PendingCancellation>,
+    ) -> Result<UnpublishedRows, CancelError> {
+        match self.add_pending(cancellations).await {
+            Ok(()) => Ok(UnpublishedRows::Awaited),
             // An outbox that is down must not keep anybody from cancelling the stored events.
-            Ok(()) | Err(_) => Ok(UnpublishedRows::OutOfReach),
+            Err(error) if is_full(&error) => Ok(UnpublishedRows::OutOfReach),
+            Err(error) => Err(CancelError::unfinished(error)),
         }
     }
 
@@ -147,58 +211,81 @@ impl ServerParts {
         Cancelled::combine([here, elsewhere])
     }
 
-    /// Deletes the scheduled events that this cell or its outboxes have. A deleted event frees its id, so a row with
-    /// that id is no duplicate, and must be dropped too.
+    /// Deletes the scheduled events that this cell or its outboxes have.
     pub(crate) async fn cancel_scheduled_in_cell(
         &self,
         request: CancelScheduled,
     ) -> Result<Cancelled, CancelError> {
+        let cancel_stored = self.cancel_stored_scheduled(request.clone());
         if self.flush_outboxes().await {
-            return self.cancel_stored_scheduled(request).await;
+            return cancel_stored.await;
         }
+        self.cancel_scheduled_rows(request, None, cancel_stored).await?.map_err(|error| {
+            if is_full(&error) {
+                return CancelError::TooManyPending { reason: error.to_string() };
+            }
+            CancelError::unfinished(error)
+        })
+    }
+
+    /// See [`NodeHandle::cancel_scheduled_rows`].
+    async fn cancel_scheduled_rows<E>(
+        &self,
+        CancelScheduled { topic, id, by }: CancelScheduled,
+        source: Option<KeyDigest>,
+        cancel_stored: impl Future<Output = Result<Cancelled, E>>,
+    ) -> Result<Result<Cancelled, CommandError>, E> {
         let cancellation = PendingCancellation {
-            rows: RowSelector::Id(KeyDigest::of(request.id.as_bytes())),
-            topic: Some(request.topic.clone()),
-            by: request.by.clone(),
-            action: PendingAction::DropScheduled { source: None },
+            rows: RowSelector::Id(KeyDigest::of(id.as_bytes())),
+            topic: Some(topic),
+            by,
+            action: PendingAction::DropScheduled { source },
         };
-        let added = self.add_pending(cancellation).await;
-        let mut result = self.cancel_stored_scheduled(request).await?;
+        let added = self.add_pending(vec![cancellation]).await;
+        let mut result = cancel_stored.await?;
         match added {
             Ok(()) if result.count == 0 => result.outcome = CancelOutcome::Pending,
             Ok(()) => {}
             Err(_) if result.count > 0 => result.is_outbox_behind = true,
-            Err(error) if is_full(&error) => {
-                return Err(CancelError::TooManyPending { reason: error.to_string() });
-            }
-            Err(error) => return Err(CancelError::unfinished(error)),
+            Err(error) => return Ok(Err(error)),
         }
-        Ok(result)
+        Ok(Ok(result))
     }
 
-    async fn add_pending(&self, cancellation: PendingCancellation) -> Result<(), CommandError> {
-        let outboxes = self.bridges.outbox_sources();
-        let command =
-            Command::AddPendingCancellation { outboxes, cancellation: Box::new(cancellation) };
+    async fn add_pending(
+        &self,
+        cancellations: Vec<PendingCancellation>,
+    ) -> Result<(), CommandError> {
         sleep(CLOCK_MARGIN).await;
-        self.run_repeatable(command).await?;
+        for cancellation in cancellations {
+            let outboxes = self.bridges.outbox_sources();
+            let command =
+                Command::AddPendingCancellation { outboxes, cancellation: Box::new(cancellation) };
+            self.run_repeatable(command).await?;
+        }
         sleep(CLOCK_MARGIN).await;
         Ok(())
     }
 }
 
 impl NodeHandle {
-    /// Keeps a cancellation for the rows that the outboxes have committed by now, after [`Self::flush_outboxes`] has
-    /// failed. Some of them may have arrived meanwhile, so the caller must search the stored events afterwards.
+    /// Keeps a cancellation for the scheduled rows that the outboxes have committed by now, after
+    /// [`Self::flush_outboxes`] has failed. `source` is the digest of their header `source`. Some rows may have arrived
+    /// meanwhile, so it then awaits `cancel_stored`, which must cancel the stored events.
+    ///
+    /// This is also needed if a stored event has the id. Its cancellation frees the id, so the row is no duplicate.
     ///
     /// # Errors
-    /// [`Refused::TooManyPendingCancellations`], [`Refused::ShareExceeded`], or as
+    /// The outer error is that of `cancel_stored`. The inner error says that no event was cancelled, and why the
+    /// cancellation is not kept: [`Refused::TooManyPendingCancellations`], [`Refused::ShareExceeded`], or as
     /// [`ProcessHandle::run`](tidings_actors::process::ProcessHandle::run).
-    pub async fn add_pending_cancellation(
+    pub async fn cancel_scheduled_rows<E>(
         &self,
-        cancellation: PendingCancellation,
-    ) -> Result<(), CommandError> {
-        self.parts.add_pending(cancellation).await
+        request: CancelScheduled,
+        source: Option<KeyDigest>,
+        cancel_stored: impl Future<Output = Result<Cancelled, E>>,
+    ) -> Result<Result<Cancelled, CommandError>, E> {
+        self.parts.cancel_scheduled_rows(request, source, cancel_stored).await
     }
 }
 
