@@ -7,6 +7,7 @@ use crate::brokers::cells::{mark, two_cells};
 use crate::brokers::route::PATIENCE;
 use crate::brokers::server::{Broker, Kind};
 use crate::harness::*;
+use crate::postgres::Postgres;
 
 impl Broker {
     /// Starts a cell with the services of `test_node/errands.rs`.
@@ -137,6 +138,48 @@ pub(super) fn assert_any_cell_answers(kind: Kind) {
     one.send_errand(of_two, json!({ "note": "last" }));
     one.assert_lines(of_two, &["first", "last"]);
     assert_eq!(one.list(&format!("state entries errands {of_two} notes")).len(), 2);
+}
+
+/// Cell 1 runs the outbox. Each cell cancels the key of the other cell.
+#[test]
+#[ignore = "broker"]
+fn a_row_that_is_cancelled_in_a_paused_outbox_starts_in_no_cell() {
+    let postgres = Postgres::started();
+    let broker = Broker::own(Kind::Nats, "");
+    let [one, two] = ["1/2", "2/2"].map(|cell| {
+        let mut node = Node::new();
+        let mut command = broker.cell_command(&node, "errands", cell);
+        command.env("TIDINGS_CELL__TOPICS", "errands,memos,helpers");
+        command.env("TIDINGS_OUTBOX__SHOP__URL", postgres.url());
+        node.start(command);
+        node
+    });
+    let keys = [1, 2].map(|cell| broker.keys_of(cell).remove(0));
+    let session = postgres.session();
+    let commit_notes = |text: &str| {
+        for key in &keys {
+            let data = json!({ "key": key, "action": { "note": text } });
+            session.run(&format!(
+                "insert into tidings.outbox (topic, type, key, data) values ('errands', 'errand.v1', '{key}', '{data}')"
+            ));
+        }
+    };
+    commit_notes("first");
+    keys.iter().for_each(|key| one.assert_lines(key, &["first"]));
+    one.run("bridge pause shop");
+    let is_paused = |bridge: &Value| bridge["state"] == "paused";
+    wait_until(PATIENCE, || one.json("/v1/bridges").as_array().unwrap().iter().any(is_paused));
+
+    commit_notes("cancelled");
+    for (cell, key) in [&two, &one].into_iter().zip(&keys) {
+        let target = json!({ "key": key }).to_string();
+        let response = cell.post("/v1/groups/errands/cancellations", JSON, target).unwrap();
+        let result: Value = response.json().unwrap();
+        assert_eq!(result["outcome"], "pending", "{result}");
+    }
+    commit_notes("last");
+    one.run("bridge resume shop");
+    keys.iter().for_each(|key| one.assert_lines(key, &["first", "last"]));
 }
 
 #[test]
