@@ -318,7 +318,7 @@ fn an_erasure_ends_the_cancellations_whose_rows_it_covers() {
         outboxes: vec![OUTBOX.to_owned()],
         cancellation: Box::new(of_key("cy")),
     };
-    apply_at(&mut state, AFTER_MS, &later);
+    apply_at(&mut state, AFTER_MS, later);
     let mut erase = |topics: Option<BTreeSet<TopicId>>| {
         let keys = ["ann", "cy"].map(|key| KeyDigest::of(key.as_bytes())).into();
         let scope = ErasureScope { keys, topics };
@@ -337,7 +337,7 @@ fn an_erasure_ends_the_cancellations_whose_rows_it_covers() {
 }
 
 /// Applies a command in an entry with this time.
-fn apply_at(state: &mut StateMachine, wall_ms: u64, command: &Command) -> Vec<Effect> {
+fn apply_at(state: &mut StateMachine, wall_ms: u64, command: Command) -> Vec<Effect> {
     let mut builder = EntryBuilder::with_capacity(64);
     builder.push(SectionKind::Command, &command.encode());
     let data = builder.finish(NodeId::new(1), wall_ms, wall_ms);
@@ -426,7 +426,7 @@ impl Model {
         let outboxes = vec![OUTBOX.to_owned()];
         let add =
             Command::AddPendingCancellation { outboxes, cancellation: Box::new(cancellation) };
-        apply_at(&mut self.state, self.wall_ms, &add);
+        apply_at(&mut self.state, self.wall_ms, add);
     }
 
     fn read(&mut self) {
@@ -434,7 +434,7 @@ impl Model {
             let outbox = OUTBOX.to_owned();
             let through = self.state.applied();
             let end = Command::EndPendingCancellations { outbox, through, parked: Vec::new() };
-            apply_at(&mut self.state, self.wall_ms, &end);
+            apply_at(&mut self.state, self.wall_ms, end);
             return;
         };
         let id = self.n_stored.to_string();
@@ -446,7 +446,7 @@ impl Model {
 
     fn store(&mut self) {
         let Some(proposal) = self.proposal.take() else { return };
-        for effect in apply_at(&mut self.state, self.wall_ms, &proposal) {
+        for effect in apply_at(&mut self.state, self.wall_ms, proposal) {
             match effect {
                 Effect::Accepted(it) => self.appended.extend(it.records.events().flatten()),
                 Effect::Write(StoreWrite::Put { table: Table::Scheduled(_), value, .. }) => {
