@@ -387,6 +387,7 @@ impl Replicated {
                 topic: TOPIC,
                 ranges,
                 failed_attempts: Vec::new(),
+                ignored: Vec::new(),
                 are_gaps: false,
             };
             entry(SectionKind::Acks, &acks.encode())

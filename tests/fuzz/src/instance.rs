@@ -19,7 +19,9 @@ use tidings_core::worker_batches::{
 use tidings_types::codec::decode;
 use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilter;
-use tidings_types::id::{GroupId, NodeId, ProcessId, ProducerId, Sequence, Token, WorkerId};
+use tidings_types::id::{
+    GroupId, NodeId, ProcessId, ProducerId, Sequence, Token, TypeHash, WorkerId,
+};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, GroupStart, PoisonEvent};
@@ -445,6 +447,7 @@ impl Attacker<'_> {
             topic: ORDERS,
             offset: Offset::new(self.number()),
             key_hash: key_hash(self.pick(&[b"k", b"l", b"m"]), ""),
+            type_hash: TypeHash::default(),
             epoch: GroupEpoch::FIRST,
             attempt: self.number() as u32,
             redrive: self.number().checked_sub(1),

@@ -9,7 +9,7 @@ use tidings_log::{LogOptions, MemoryDisk, Writer};
 use tidings_replica::{Input, Output, Proposal, RecoveredLog, Replica};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{
-    ClusterId, GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId,
+    ClusterId, GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId, TypeHash,
 };
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, GroupStart};
@@ -193,11 +193,18 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         next: NextAttempt::At(9_000),
         message,
     }];
-    let acks = Acks { group, topic, ranges, failed_attempts, are_gaps: false };
+    let acks = Acks { group, topic, ranges, failed_attempts, ignored: Vec::new(), are_gaps: false };
     let emitted = RecordsBuilder::with_capacity(0);
     let emitted = emitted.finish(TopicId::new(2), ProducerId::NONE, Sequence::new(0));
     let offset = Offset::new(4);
-    let transaction = Transaction { group, topic, offset, epoch, emitted: vec![emitted] };
+    let transaction = Transaction {
+        group,
+        topic,
+        offset,
+        type_hash: TypeHash::default(),
+        epoch,
+        emitted: vec![emitted],
+    };
     let dead_letter = DeadLetter {
         group,
         topic,

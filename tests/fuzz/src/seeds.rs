@@ -6,12 +6,14 @@ use bytes::Bytes;
 use tidings_log::{Disk, MemoryDisk};
 use tidings_replica::Input;
 use tidings_types::ask::answers_type;
-use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::id::{GroupId, NodeId, TopicId, TypeHash};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
-use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
+use tidings_types::layout::key_transactions::{
+    KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
+};
 use tidings_types::layout::reply::Reply;
 use tidings_types::layout::row::Row;
 use tidings_types::name::GroupName;
@@ -147,7 +149,7 @@ fn key_transactions(seeds: &mut Seeds) {
 
     let transaction = KeyTransaction {
         key: Bytes::from_static(key),
-        events: vec![position],
+        events: vec![SettledEvent::handled(position, TypeHash::default())],
         write: Some(write.expect("it keeps the limits")),
         emitted: vec![ask, later, answer],
     };

@@ -196,6 +196,7 @@ open_enum! {
         WipeOverdue = "wipe_overdue",
         RetentionHeldBack = "retention_held_back",
         EventsMissed = "events_missed",
+        EmitsRepeated = "emits_repeated",
         ReadModelBehind = "read_model_behind",
         ReplyWindow = "reply_window",
         RequestsFull = "requests_full",

@@ -284,7 +284,7 @@ pub struct SeekInfo {
     pub to: u64,
     /// Settled events that are redelivered.
     pub redelivers: u64,
-    /// Events from `to` on that emit nothing, because they were handled before.
+    /// Events from `to` on that were acknowledged before. They emit nothing, unless their type had no handler then.
     pub silent: u64,
     /// Unsettled events that are skipped.
     pub skips: u64,
@@ -326,9 +326,6 @@ pub struct SeekRequest {
     /// Lets events that were handled before emit again. Otherwise their emitted events are left out.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
-    /// Leaves out their emitted events even if the group has got a further handler since then, whose events are lost.
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub emit_nothing: bool,
     /// Only in the asked cell. A seek to an offset never covers other cells.
     #[serde(default, deserialize_with = "null_as_default")]
     pub this_cell: bool,

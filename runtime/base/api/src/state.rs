@@ -167,7 +167,7 @@ pub struct ResetTopicInfo {
     pub topic: String,
     /// Retained events, all of which are delivered.
     pub delivers: u64,
-    /// Those of them that emit nothing, because they were handled before.
+    /// Those of them that were acknowledged before. They emit nothing, unless their type had no handler then.
     pub silent: u64,
     /// Events that retention, compaction or an erasure has removed. The new state lacks their effects.
     pub missing: u64,
@@ -248,9 +248,6 @@ pub struct ResetRequest {
     /// Lets events that were handled before emit and ask again, and their timers fire again.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
-    /// Leaves out their emitted events even if the group has got a further handler since then, whose events are lost.
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub emit_nothing: bool,
     /// Only checks, and changes nothing.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,

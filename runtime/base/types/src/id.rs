@@ -7,6 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $show:literal) => {
@@ -43,6 +44,18 @@ number!(
     /// The id of a node is never reused; the id of an instance is, with another [`Incarnation`].
     NodeId(u32)
 );
+number!(
+    /// Stands for an event type in the outcomes of a group. Two types with one hash only share their marks for replays.
+    TypeHash(u32)
+);
+
+impl TypeHash {
+    /// The hash of a type with its version, such as `order.paid.v1`.
+    pub fn of(event_type: &str) -> Self {
+        Self(xxh3_64(event_type.as_bytes()) as u32)
+    }
+}
+
 number!(
     /// A Raft group. There is only one so far: shard 0.
     ShardId(u32), "shard {}"

@@ -251,10 +251,13 @@ pub const GROUP_WORKERS_MAX: usize = 4_096;
 pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 16_384;
 /// The separate ranges of dead-lettered and cancelled events that a subscription remembers for replays. Each takes about
 /// three bytes in a checkpoint.
-pub const PASSED_RANGES_MAX: usize = 100_000;
+pub const UNHANDLED_RANGES_MAX: usize = 100_000;
+/// The ignored event types that have their own marks in a subscription. Events of further types take ranges, as dead
+/// letters do.
+pub const REPLAY_TYPES_MAX: usize = 256;
 /// The timers that a subscription follows in a replay, because they may fire a second time.
 pub const REPLAY_TIMERS_MAX: usize = 10_000;
-/// The ranges and timers that all subscriptions remember for replays. They are part of the checkpoint, where they take
+/// The ranges, types and timers that all subscriptions remember for replays. They are part of the checkpoint, where they take
 /// at most 5 MB.
 pub const ALL_REPLAY_MARKS_MAX: usize = 250_000;
 /// The quota of a group for its dead letters and redriven events.

@@ -23,7 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tidings_types::id::{GroupId, Incarnation, TopicId, WorkerId};
+use tidings_types::id::{GroupId, Incarnation, TopicId, TypeHash, WorkerId};
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::limits::{
@@ -165,6 +165,7 @@ pub struct ResumeEvent {
     pub topic: TopicId,
     pub offset: Offset,
     pub key_hash: u64,
+    pub type_hash: TypeHash,
     pub epoch: GroupEpoch,
     pub attempt: u32,
     /// The number of the redrive, if the event was a dead letter before.

@@ -285,13 +285,6 @@ pub enum SeekError {
          repair single keys instead: `tidings state set --help`"
     )]
     CannotBeReset { group: String },
-    /// A replay without emitted events would lose those of a handler that has never seen the events.
-    #[error(
-        "service {group} has got a handler for a further type at {topic}@{since}, and earlier events of that type may \
-         have been acknowledged without a handler; choose --emit-again, with which the new handler emits and the others \
-         emit a second time, or --emit-nothing, with which no handler emits for these events, not even the new one"
-    )]
-    NewHandler { group: String, topic: String, since: u64 },
     /// A replay without emitted events would get no answers.
     #[error(
         "service {group} asks other services, and their earlier answers are not kept; with --emit-again it sends its \
@@ -335,7 +328,6 @@ impl SeekError {
             Self::AppliesTwice { .. }
             | Self::HandlesOwnEvents { .. }
             | Self::CannotBeReset { .. }
-            | Self::NewHandler { .. }
             | Self::Asks { .. }
             | Self::HandledEventsForgotten { .. }
             | Self::TimerTopic { .. }

@@ -34,6 +34,7 @@ mod instance;
 pub(crate) mod log;
 pub(crate) mod losses;
 pub(crate) mod node;
+pub(crate) mod replay;
 pub(crate) mod requests;
 pub(crate) mod retention;
 pub(crate) mod schedule;

@@ -30,6 +30,7 @@ use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
 use crate::problems::failed_events::with_own_errors;
 use crate::problems::losses::{loss_incident, loss_problems};
+use crate::problems::replay::emits_repeated;
 use crate::problems::requests::{missed_tickets, requests_full};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
 use crate::problems::steps::steps_full;
@@ -42,7 +43,7 @@ use crate::view::{ClusterView, VIEW_TIMEOUT, disk_space_state, node_role};
 
 /// How often a node looks for problems while no client asks.
 const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
-/// How long it is a problem that a group has started after deleted events.
+/// How long it is a problem that a group has started after deleted events, or has repeated emitted events.
 const MISSED_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 impl Admin {
@@ -167,6 +168,7 @@ impl Admin {
             problems.extend(unread_sources(leader, of_leader, &groups, &bridges));
         }
         problems.extend(self.retention_problems(&groups).await?);
+        problems.extend(self.replay_problems(&groups).await?);
         problems.extend(loss_problems(&self.losses().await?, self.node.cluster_ms()));
         drop_explained(&mut problems);
         problems.extend(self.node.read_state(disk::used_up_shares).await?);
@@ -230,6 +232,18 @@ impl Admin {
         let missed =
             missed.into_iter().filter_map(|(name, it)| Some(retention::missed(it, group(&name)?)));
         Ok(held.chain(missed).collect())
+    }
+
+    async fn replay_problems(&self, groups: &[GroupInfo]) -> Result<Vec<ProblemInfo>, CallError> {
+        let since_ms = self.node.wall_ms().saturating_sub(millis(MISSED_SHOWN_FOR));
+        let replays = self.node.read_state(move |state| state.repeating_replays(since_ms)).await?;
+        let problems = replays.iter().filter_map(|replay| {
+            let name = self.reports.group_text(replay.group);
+            let group = groups.iter().find(|group| group.name == name)?;
+            let topic = self.reader.topic_text(replay.below.topic);
+            Some(emits_repeated(group, &topic, replay.below.offset))
+        });
+        Ok(problems.collect())
     }
 
     async fn duplicate_window_problems(&self) -> Result<Vec<ProblemInfo>, CallError> {

@@ -218,7 +218,6 @@ impl From<&SeekError> for Problem {
             SeekError::AppliesTwice { .. }
             | SeekError::HandlesOwnEvents { .. }
             | SeekError::CannotBeReset { .. }
-            | SeekError::NewHandler { .. }
             | SeekError::Asks { .. }
             | SeekError::HandledEventsForgotten { .. }
             | SeekError::TimerTopic { .. }

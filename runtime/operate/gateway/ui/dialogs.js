@@ -333,18 +333,15 @@ const EMITS = {
     fields: { emit_again: true },
     flag: ' --emit-again',
   },
-  nothing: {
-    label: 'Leave out the events of a new handler too (--emit-nothing)',
-    fields: { emit_nothing: true },
-    flag: ' --emit-nothing',
-  },
 };
 
 /** Says what other services get during a replay, of which `silent` events emit nothing. */
 function emitsText(silent, emits) {
   if (emits === EMITS.again)
     return ' Handlers emit again, so other services get those events a second time.';
-  return silent ? ` ${count(silent, 'event')} handled before will emit nothing.` : '';
+  return silent
+    ? ` ${count(silent, 'event')} handled before will emit nothing, except those that had no handler.`
+    : '';
 }
 
 function openReset(group, emits) {

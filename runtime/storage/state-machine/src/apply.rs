@@ -63,7 +63,7 @@ use tidings_types::effect::{
 use tidings_types::event::EventTiming;
 use tidings_types::id::{GroupId, ProducerId, TopicId};
 use tidings_types::layout::Malformed;
-use tidings_types::layout::acks::{AckRange, Acks, cut_message};
+use tidings_types::layout::acks::{AckRange, Acks, IgnoredEvent, cut_message};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryData, SectionKind};
@@ -391,7 +391,7 @@ fn check_records(records: &Records) -> Result<(), Refused> {
 }
 
 /// Size of a transaction section before the first emitted records, and of the length before each.
-const TRANSACTION_HEADER_BYTES: u32 = 24;
+const TRANSACTION_HEADER_BYTES: u32 = 28;
 const EMITTED_HEADER_BYTES: u32 = 4;
 
 /// Applies an acks section.
@@ -401,7 +401,7 @@ fn apply_acks(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let acks = Acks::parse(body).map_err(|_| Refused::Malformed)?;
-    let Acks { group, topic, ranges, failed_attempts, are_gaps } = acks;
+    let Acks { group, topic, ranges, failed_attempts, ignored, are_gaps } = acks;
     let StateMachine { groups, topics, quota, ts_ms, .. } = state;
     let mut found = group_mut(groups, group).ok();
     if are_gaps && let Some(found) = &mut found {
@@ -410,6 +410,13 @@ fn apply_acks(
         let compacts = topics.get(topic).is_some_and(|it| it.retention.compacts);
         if are_first && compacts && found.state.is_some() {
             effects.push(Effect::MissedCompacted { group, topic });
+        }
+    }
+    if let Some(found) = &mut found {
+        for IgnoredEvent { offset, type_hash } in ignored {
+            if found.check_open(topic, offset, topics).is_ok() {
+                found.note_ignored(TopicOffset { topic, offset }, type_hash, quota);
+            }
         }
     }
     for range in ranges {
@@ -452,7 +459,7 @@ fn apply_transaction(
         return Err(Refused::Malformed);
     }
     check_emitted(state, &emitted)?;
-    let Transaction { group, topic, offset, epoch, .. } = transaction;
+    let Transaction { group, topic, offset, type_hash, epoch, .. } = transaction;
     let checked = match state.groups.get(&group) {
         Some(found) => found.check(topic, offset, epoch, &state.topics),
         None => Err(OutcomeRefused::NoSuchEvent),
@@ -461,10 +468,12 @@ fn apply_transaction(
         effects.push(Effect::OutcomeRefused { group, topic, offset, why });
         return Ok(());
     }
-    if !state.groups.get(&group).is_some_and(|it| it.is_silent(TopicOffset { topic, offset })) {
+    let event = TopicOffset { topic, offset };
+    if !state.groups.get(&group).is_some_and(|it| it.is_silent(event, type_hash)) {
         accept_emitted(state, at, &emitted, group, effects);
     }
     let found = group_mut(&mut state.groups, group).expect("just checked");
+    found.note_success(event, type_hash, state.wall_ms);
     found.settle(topic, offset..offset.next(), &mut state.quota);
     effects.push(settled(group, topic, offset, false));
     Ok(())

@@ -10,7 +10,7 @@ use tidings_types::codec;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
+use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId, TypeHash};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::ask_rows::AskRow;
@@ -19,7 +19,7 @@ use tidings_types::layout::complete_ask::{AskDiscard, KeysRow};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{AskPlace, ReplyAddress};
-use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
+use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, SettledEvent};
 use tidings_types::layout::records::{RecordsBuilder, single_event};
 use tidings_types::layout::reply::Reply;
 use tidings_types::layout::transaction::Transaction;
@@ -151,7 +151,7 @@ impl Cluster {
     }
 
     fn commit(&mut self, key: &'static str, offset: u64, emitted: Vec<Bytes>) {
-        let events = vec![at(INPUT, offset)];
+        let events = vec![SettledEvent::handled(at(INPUT, offset), TypeHash::default())];
         let transactions = vec![KeyTransaction { key: key.into(), events, write: None, emitted }];
         let section = KeyTransactions { group: ORDERS, epoch: GroupEpoch::FIRST, transactions };
         self.apply(SectionKind::KeyTransactions, &section.encode());
@@ -162,6 +162,7 @@ impl Cluster {
             group: STOCK,
             topic: REQUESTS,
             offset: Offset::new(offset),
+            type_hash: TypeHash::default(),
             epoch: GroupEpoch::FIRST,
             emitted: vec![reply.section(b"k").unwrap()],
         };
@@ -174,7 +175,14 @@ impl Cluster {
 
     fn ack(&mut self, group: GroupId, TopicOffset { topic, offset }: TopicOffset) {
         let ranges = vec![AckRange { start: offset, len: 1 }];
-        let acks = Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false };
+        let acks = Acks {
+            group,
+            topic,
+            ranges,
+            failed_attempts: Vec::new(),
+            ignored: Vec::new(),
+            are_gaps: false,
+        };
         self.apply(SectionKind::Acks, &acks.encode());
     }
 
@@ -442,8 +450,14 @@ fn an_ask_counts_only_for_the_key_of_its_transaction_and_with_all_its_requests()
     cluster.commit("other", 0, valid.clone());
     cluster.commit("order", 0, valid[..1].to_vec());
     let epoch = GroupEpoch::FIRST;
-    let keyless =
-        Transaction { group: ORDERS, topic: INPUT, offset: Offset::ZERO, epoch, emitted: valid };
+    let keyless = Transaction {
+        group: ORDERS,
+        topic: INPUT,
+        offset: Offset::ZERO,
+        type_hash: TypeHash::default(),
+        epoch,
+        emitted: valid,
+    };
     cluster.apply(SectionKind::Transaction, &keyless.encode());
     assert!(cluster.is_gone());
     assert_eq!(cluster.state.n_settled(ORDERS, INPUT, Offset::ZERO..Offset::new(1)), Some(0));
@@ -515,7 +529,7 @@ fn a_burst_of_asks_stops_at_the_share_of_its_group() {
     let mut cluster = Cluster::new();
     let transaction = |offset| KeyTransaction {
         key: "order".into(),
-        events: vec![at(INPUT, offset)],
+        events: vec![SettledEvent::handled(at(INPUT, offset), TypeHash::default())],
         write: None,
         emitted: sections("stock", &[], &vec!["a"; BYTES_MAX / 2 / 250]),
     };

@@ -47,6 +47,7 @@ fn error_texts_of_failed_attempts_are_limited() {
             topic: TOPIC,
             ranges: Vec::new(),
             failed_attempts,
+            ignored: Vec::new(),
             are_gaps: false,
         };
         apply(state, SectionKind::Acks, &acks.encode());
@@ -262,6 +263,7 @@ mod slow {
                 topic: TOPIC,
                 ranges,
                 failed_attempts: Vec::new(),
+                ignored: Vec::new(),
                 are_gaps: false,
             };
             apply(&mut state, SectionKind::Acks, &acks.encode());

@@ -10,7 +10,7 @@ use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{ProducerId, Sequence};
+use tidings_types::id::{ProducerId, Sequence, TypeHash};
 use tidings_types::layout::cell_command::{CellCommand, Received, RecoveryReport};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
@@ -170,8 +170,14 @@ fn with_ticket_answer() -> StateMachine {
     let ticket = Ticket { position, identity: 1, cell: 2, deadline_ms: None };
     let emitted = vec![Reply::ToTicket { ticket, json: "secret".into() }.section(KEY).unwrap()];
     let epoch = GroupEpoch::FIRST;
-    let transaction =
-        Transaction { group: GROUP, topic: TOPIC, offset: Offset::ZERO, epoch, emitted };
+    let transaction = Transaction {
+        group: GROUP,
+        topic: TOPIC,
+        offset: Offset::ZERO,
+        type_hash: TypeHash::default(),
+        epoch,
+        emitted,
+    };
     apply(&mut state, SectionKind::Transaction, &transaction.encode());
     state
 }

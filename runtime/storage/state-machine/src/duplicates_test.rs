@@ -8,7 +8,7 @@ use tidings_types::credential::{Credential, Permissions, Verifier};
 use tidings_types::duplicate::DuplicateCheck::{self, Content, ContentAndTime, Id, Off};
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{NodeId, ProducerId, Sequence, TopicId};
+use tidings_types::id::{NodeId, ProducerId, Sequence, TopicId, TypeHash};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers;
@@ -271,7 +271,14 @@ fn a_published_event_cannot_pass_for_the_event_of_a_group() {
     let emitted = vec![finish(builder(&[event, event], Id), TOPIC)];
     let offset = Offset::ZERO;
     let epoch = GroupEpoch::FIRST;
-    let transaction = Transaction { group: GROUP, topic: TOPIC, offset, epoch, emitted };
+    let transaction = Transaction {
+        group: GROUP,
+        topic: TOPIC,
+        offset,
+        type_hash: TypeHash::default(),
+        epoch,
+        emitted,
+    };
     let effects = apply(&mut state, SectionKind::Transaction, &transaction.encode());
     let [Effect::Accepted(_), Effect::DuplicateEmitted { group, .. }, _] = effects[..] else {
         panic!("{effects:?}")

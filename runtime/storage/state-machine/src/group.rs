@@ -15,9 +15,9 @@ use tidings_types::effect::{
 };
 use tidings_types::filter::EventFilters;
 use tidings_types::hand_over::HandedOverEvent;
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId, TypeHash};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
-use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::command::{PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
 use tidings_types::name::{CredentialName, GroupName};
@@ -136,24 +136,6 @@ impl Group {
         cursor.ack(Offset::ZERO..floor);
         self.subscriptions.insert(topic, Subscription::new(cursor));
         n_skipped
-    }
-
-    /// Takes the filters of a new version of its service, and notes the topics in which they take a further type. No
-    /// filter at all may mean every type.
-    pub(crate) fn set_filters(&mut self, filters: EventFilters, topics: &Topics) {
-        if *self.filters == filters {
-            return;
-        }
-        let added = filters.select(|it| self.filters.position(it).is_none());
-        for (&topic, subscription) in &mut self.subscriptions {
-            let Some(found) = topics.get(topic) else { continue };
-            let name = found.name.shown();
-            let mut added = added.iter().filter(|it| it.topic.includes(name));
-            if filters.is_empty() || added.any(|it| !self.filters.matches(name, it.kind())) {
-                subscription.marks.note_new_handler(found.end);
-            }
-        }
-        self.filters = Arc::new(filters);
     }
 
     /// The counts of the events that the group has missed in a topic.
@@ -309,25 +291,61 @@ impl Group {
     }
 
     /// Settles an event of an existing subscription although no handler has succeeded, so that it emits in a replay.
-    pub(crate) fn pass(&mut self, TopicOffset { topic, offset }: TopicOffset, quota: &mut Quota) {
+    pub(crate) fn settle_unhandled(
+        &mut self,
+        TopicOffset { topic, offset }: TopicOffset,
+        quota: &mut Quota,
+    ) {
         self.drop_redriven(topic, offset, quota);
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
-        subscription.marks.note_passed(offset);
+        subscription.marks.note_unhandled(offset);
         subscription.settle(offset..offset.next(), quota);
     }
 
+    /// Notes that an event is about to be acked although its type has no handler, so that it emits in a replay.
+    pub(crate) fn note_ignored(
+        &mut self,
+        TopicOffset { topic, offset }: TopicOffset,
+        type_hash: TypeHash,
+        quota: &mut Quota,
+    ) {
+        if self.dead_letters.is_redriven(topic, offset) {
+            // It keeps the mark of its dead letter, which the ack would take for a successful redrive.
+            self.drop_redriven(topic, offset, quota);
+        } else if let Some(subscription) = self.subscriptions.get_mut(&topic) {
+            subscription.note_ignored(offset, type_hash);
+        }
+    }
+
+    /// Notes that a transaction is about to settle an event of an existing subscription, at this wall time.
+    pub(crate) fn note_success(
+        &mut self,
+        TopicOffset { topic, offset }: TopicOffset,
+        type_hash: TypeHash,
+        wall_ms: u64,
+    ) {
+        let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
+        subscription.note_emit(offset, wall_ms);
+        subscription.marks.note_success(offset, type_hash);
+    }
+
     /// Whether the events that a handler emits for this event are left out, because it has succeeded before a seek.
-    pub(crate) fn is_silent(&self, TopicOffset { topic, offset }: TopicOffset) -> bool {
-        self.subscriptions.get(&topic).is_some_and(|it| it.marks.is_silent(offset))
+    pub(crate) fn is_silent(
+        &self,
+        TopicOffset { topic, offset }: TopicOffset,
+        type_hash: TypeHash,
+    ) -> bool {
+        self.subscriptions.get(&topic).is_some_and(|it| it.marks.is_silent(offset, type_hash))
     }
 
     /// Whether the events of a reaction are left out if this event becomes a dead letter now. Each redrive that fails
     /// has its own reaction.
-    pub(crate) fn is_reaction_silent(&self, event: TopicOffset) -> bool {
+    pub(crate) fn is_reaction_silent(&self, event: TopicOffset, type_hash: TypeHash) -> bool {
         let TopicOffset { topic, offset } = event;
         let has_reacted =
             self.subscriptions.get(&topic).is_some_and(|it| it.marks.has_reacted(offset));
-        self.is_silent(event) || (has_reacted && !self.dead_letters.is_redriven(topic, offset))
+        self.is_silent(event, type_hash)
+            || (has_reacted && !self.dead_letters.is_redriven(topic, offset))
     }
 
     /// Settles a redriven event, also if the group has left its topic.
@@ -509,14 +527,17 @@ impl Group {
         dead_letter.steps = self.steps.of(TopicOffset { topic, offset }).to_vec();
         let row =
             self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;
-        if self.is_reaction_silent(TopicOffset { topic, offset })
-            && self.timer_topic(topics) == Some(topic)
-            && let Some(event) = only_event(row.records.clone())
-            && let Some(subscription) = self.subscriptions.get_mut(&topic)
-        {
-            subscription.marks.note_timer(event.id(), offset);
+        let is_timer = self.timer_topic(topics) == Some(topic);
+        let timer = is_timer.then(|| only_event(row.records.clone())).flatten();
+        let silent_timer = timer.filter(|event| {
+            self.is_reaction_silent(TopicOffset { topic, offset }, TypeHash::of(event.kind()))
+        });
+        let subscription = self.subscriptions.get_mut(&topic).expect("just checked");
+        subscription.note_emit(offset, row.dead_at_ms);
+        if let Some(event) = silent_timer {
+            subscription.marks.note_timer(&event, offset);
         }
-        self.pass(TopicOffset { topic, offset }, quota);
+        self.settle_unhandled(TopicOffset { topic, offset }, quota);
         Ok(row)
     }
 
@@ -528,7 +549,7 @@ impl Group {
     pub(crate) fn seek(
         &mut self,
         TopicOffset { topic, offset: to }: TopicOffset,
-        emits_again: bool,
+        emits: ReplayEmits,
         topics: &Topics,
         quota: &mut Quota,
     ) -> Result<(), Refused> {
@@ -540,8 +561,7 @@ impl Group {
         if to < start || to > end {
             return Err(Refused::NoSuchOffset { topic, to, start, end });
         }
-        subscription.marks =
-            subscription.marks.after_seek(subscription.cursor(), start, to, emits_again);
+        subscription.marks = subscription.marks.after_seek(subscription.cursor(), start, to, emits);
         subscription.seek(to, quota);
         if to == start {
             // The group reaches each gap again.

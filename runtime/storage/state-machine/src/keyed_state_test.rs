@@ -5,7 +5,7 @@ use tidings_types::credential::Forbidden;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::id::{ProducerId, Sequence, TopicId, TypeHash};
 use tidings_types::layout::command::{
     Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
 };
@@ -13,7 +13,9 @@ use tidings_types::layout::entries::{
     Entry, EntryWrites, Revision, keys_of_key, keys_of_map, store_key,
 };
 use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, SECTION_HEADER_BYTES, SectionKind};
-use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
+use tidings_types::layout::key_transactions::{
+    KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
+};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::limits::{GROUP_LARGE_STATES_MAX, LARGE_STATE_BYTES};
@@ -81,7 +83,12 @@ fn transaction(key: &'static str, offsets: &[u64], old: Bytes, new: Bytes) -> Ke
         key: key.into(),
         events: offsets
             .iter()
-            .map(|&offset| TopicOffset::new(TOPIC, Offset::new(offset)))
+            .map(|&offset| {
+                SettledEvent::handled(
+                    TopicOffset::new(TOPIC, Offset::new(offset)),
+                    TypeHash::default(),
+                )
+            })
             .collect(),
         write: Some(RowWrite::new(&old, new).unwrap()),
         emitted: vec![emitted(TOPIC, 1)],
@@ -245,7 +252,7 @@ fn seek_needs_consent_to_repeat_an_event() {
                 to,
                 dead_letters,
                 keeps_state,
-                emits: ReplayEmits::Nothing,
+                emits: ReplayEmits::Once,
             },
         )
         .err()
@@ -270,7 +277,7 @@ fn topic_that_is_read_again_does_not_repeat_its_events() {
 #[test]
 fn group_must_not_emit_its_own_events_again_and_cannot_ask_silently() {
     let refusals = |kind| {
-        [ReplayEmits::Nothing, ReplayEmits::Again].map(|emits| {
+        [ReplayEmits::Once, ReplayEmits::Again].map(|emits| {
             let reset = Command::ResetState { group: GROUP, emits };
             command(&mut after_first_event(&[kind], row(&[])), reset).err()
         })
@@ -283,7 +290,7 @@ fn group_must_not_emit_its_own_events_again_and_cannot_ask_silently() {
 #[test]
 fn run_with_old_and_new_events_is_refused_and_only_the_new_event_emits() {
     let mut state = after_first_event(&[], row(&[]));
-    command(&mut state, Command::ResetState { group: GROUP, emits: ReplayEmits::Nothing }).unwrap();
+    command(&mut state, Command::ResetState { group: GROUP, emits: ReplayEmits::Once }).unwrap();
     let epoch = state.groups().next().unwrap().epoch;
     let mut run = |offsets: &[u64]| {
         let body = section(epoch, vec![transaction("a", offsets, Bytes::new(), row(&[]))]);
@@ -295,6 +302,17 @@ fn run_with_old_and_new_events_is_refused_and_only_the_new_event_emits() {
         run(&[1])[..],
         [Effect::Accepted(_), Effect::Write(_), Effect::Settled { .. }]
     ));
+}
+
+#[test]
+fn ignored_event_does_not_split_a_silent_run() {
+    let mut state = after_first_event(&[], row(&[]));
+    command(&mut state, Command::ResetState { group: GROUP, emits: ReplayEmits::Once }).unwrap();
+    let epoch = state.groups().next().unwrap().epoch;
+    let mut run = transaction("a", &[0, 1], Bytes::new(), row(&[]));
+    run.events[1].is_ignored = true;
+    let effects = apply(&mut state, SectionKind::KeyTransactions, &section(epoch, vec![run]));
+    assert!(matches!(effects[..], [Effect::Write(_), Effect::Settled { .. }]));
 }
 
 #[test]
@@ -367,7 +385,10 @@ fn replayed_timer_that_becomes_a_dead_letter_emits_nothing_when_it_fires_again()
     };
     let has_emitted = |state: &mut StateMachine, offset| {
         let epoch = state.groups().next().unwrap().epoch;
-        let events = vec![TopicOffset::new(timers, Offset::new(offset))];
+        let events = vec![SettledEvent::handled(
+            TopicOffset::new(timers, Offset::new(offset)),
+            TypeHash::default(),
+        )];
         let handled = KeyTransaction { events, ..transaction("a", &[], Bytes::new(), row(&[])) };
         let effects = apply(state, SectionKind::KeyTransactions, &section(epoch, vec![handled]));
         assert!(effects.iter().any(|effect| matches!(effect, Effect::Settled { .. })));

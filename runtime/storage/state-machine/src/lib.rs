@@ -202,6 +202,9 @@ mod keyed_state_test;
 mod replay_test;
 
 #[cfg(test)]
+mod replay_model_test;
+
+#[cfg(test)]
 mod schemas_test;
 
 #[cfg(test)]
@@ -240,7 +243,7 @@ pub use objections::Objection;
 pub use pattern_scope::PatternScopeView;
 pub use pending_cancellations::OutboxRow;
 
-pub use replay::SilenceRefused;
+pub use replay::{RepeatingReplay, SilenceRefused};
 pub use request_table::CallerLoad;
 pub use requests::remote::request_name;
 pub use retention::{Expired, HeldBack};

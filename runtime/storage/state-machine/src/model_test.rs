@@ -13,7 +13,7 @@ use tidings_types::effect::{BatchReply, Effect};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::filter::{EventFilter, EventFilters};
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId, TypeHash};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{
     Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent, ReplayEmits,
@@ -498,6 +498,7 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
                 topic: TopicId::new(topic),
                 ranges: ranges.iter().map(range).collect(),
                 failed_attempts: failures.iter().map(failed_attempt).collect(),
+                ignored: Vec::new(),
                 are_gaps: false,
             };
             (SectionKind::Acks, acks.encode())
@@ -509,6 +510,7 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
                 group: GroupId::new(group),
                 topic: TopicId::new(topic),
                 offset: Offset::new(offset),
+                type_hash: TypeHash::default(),
                 epoch: epoch(model, group, fence),
                 emitted: emitted.collect(),
             };
@@ -520,7 +522,14 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
             let n_settled = model.end(topic).unwrap_or(9).saturating_sub(n_left);
             let range = AckRange { start: Offset::ZERO, len: n_settled as u32 };
             let ranges = if n_settled == 0 { Vec::new() } else { vec![range] };
-            let acks = Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false };
+            let acks = Acks {
+                group,
+                topic,
+                ranges,
+                failed_attempts: Vec::new(),
+                ignored: Vec::new(),
+                are_gaps: false,
+            };
             (SectionKind::Acks, acks.encode())
         }
         Op::Garbage { kind, bytes } => (kind, bytes.into()),

@@ -8,7 +8,7 @@ use tidings_types::cell::moves::{
 use tidings_types::cell::{ForeignKey, SENDER_GROUP};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::Definition;
-use tidings_types::id::{GroupId, TopicId};
+use tidings_types::id::{GroupId, TopicId, TypeHash};
 use tidings_types::layout::transfer::{Fate, KeptAnswer};
 use tidings_types::offset::TopicOffset;
 use tidings_types::ownership::Role;
@@ -225,14 +225,14 @@ impl StateMachine {
     }
 
     /// What has become of an event, apart from the groups that have yet to settle it.
-    pub fn settled_fate(&self, position: TopicOffset) -> Fate {
+    pub fn settled_fate(&self, position: TopicOffset, type_hash: TypeHash) -> Fate {
         let TopicOffset { topic, offset } = position;
-        let has_passed = |group: &GroupId| {
-            let found = self.groups.get(group).and_then(|it| it.subscriptions.get(&topic));
-            found.is_some_and(|it| it.cursor().is_acked(offset) && it.marks.is_passed(offset))
+        let mark_of = |group: GroupId| {
+            let found = self.groups.get(&group)?.subscriptions.get(&topic)?;
+            Some((group, found.marks.mark_of(offset, type_hash, found.cursor())?))
         };
-        let passed = self.lasting_readers(topic).filter(has_passed).collect();
-        Fate { passed, answer: self.kept_answer(position), ..Fate::default() }
+        let marks = self.lasting_readers(topic).filter_map(mark_of).collect();
+        Fate { marks, answer: self.kept_answer(position), ..Fate::default() }
     }
 
     /// The answer that a caller gets who repeats the request at this position.

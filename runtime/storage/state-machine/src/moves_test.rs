@@ -14,7 +14,7 @@ use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::id::{ProducerId, Sequence, TopicId, TypeHash};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::ask::NewAsk;
 use tidings_types::layout::cell_command::{CellCommand, Mirrored, Received};
@@ -24,7 +24,9 @@ use tidings_types::layout::command::{
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{AskPlace, ReplyAddress, put_from_broker, put_mirrored};
-use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
+use tidings_types::layout::key_transactions::{
+    KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
+};
 use tidings_types::layout::records::{RecordsBuilder, single_event};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::layout::transfer::{
@@ -161,14 +163,22 @@ impl TestCell {
 
     fn ack(&mut self, offset: u64) {
         let ranges = vec![AckRange { start: Offset::new(offset), len: 1 }];
-        let acks =
-            Acks { group: GROUP, topic: TOPIC, ranges, failed_attempts: vec![], are_gaps: false };
+        let acks = Acks {
+            group: GROUP,
+            topic: TOPIC,
+            ranges,
+            failed_attempts: vec![],
+            ignored: Vec::new(),
+            are_gaps: false,
+        };
         self.apply(SectionKind::Acks, &acks.encode());
     }
 
     /// Commits a transaction that gives a key its first row.
     fn commit(&mut self, key: &'static str, events: Vec<TopicOffset>, emitted: Vec<Bytes>) {
         let write = Some(RowWrite::new(&Bytes::new(), row()).unwrap());
+        let events =
+            events.into_iter().map(|it| SettledEvent::handled(it, TypeHash::of("t.v1"))).collect();
         let transactions = vec![KeyTransaction { key: key.into(), events, write, emitted }];
         let section = KeyTransactions { group: GROUP, epoch: GroupEpoch::FIRST, transactions };
         self.apply(SectionKind::KeyTransactions, &section.encode());
@@ -216,6 +226,11 @@ fn importing(offer: Offer) -> TestCell {
     let begin = MoveCommand::BeginImport { offer, attempt: ATTEMPT, began_ms: 0, next_offset: 0 };
     new.run_move(begin).unwrap();
     new
+}
+
+fn replay_from_start(state: &mut StateMachine) {
+    let found = group_mut(&mut state.groups, GROUP).unwrap();
+    found.seek(at(0), ReplayEmits::Once, &state.topics, &mut state.quota).unwrap();
 }
 
 /// Moves the partition 0 with the events that have these offsets, and returns the new cell.
@@ -328,6 +343,7 @@ fn an_open_event_goes_on_in_the_new_cell_only() {
         topic: TOPIC,
         ranges: vec![],
         failed_attempts: vec![failed],
+        ignored: Vec::new(),
         are_gaps: false,
     };
     old.apply(SectionKind::Acks, &acks.encode());
@@ -349,12 +365,44 @@ fn an_event_that_has_never_succeeded_emits_in_a_replay_in_the_new_cell() {
     old.publish(&event(MOVING, "handled"));
     old.publish(&event(MOVING, "cancelled"));
     old.ack(0);
-    group_mut(&mut old.state.groups, GROUP).unwrap().pass(at(1), &mut old.state.quota);
+    group_mut(&mut old.state.groups, GROUP).unwrap().settle_unhandled(at(1), &mut old.state.quota);
 
     let new = move_with(&mut old, &[1, 0]);
     let n_silent =
         [0, 1].map(|offset| new.state.n_silent_after_seek(GROUP, at(offset), ReplayEmits::Once));
     assert_eq!(n_silent, [Ok(1), Ok(0)]);
+}
+
+#[test]
+fn ignored_events_emit_in_a_replay_in_the_new_cell() {
+    let mut old = TestCell::new(1);
+    for id in ["handled", "ignored", "handled later"] {
+        old.publish(&event(MOVING, id));
+    }
+    let type_hash = TypeHash::of("t.v1");
+    old.commit(MOVING, vec![at(0)], vec![]);
+    let found = group_mut(&mut old.state.groups, GROUP).unwrap();
+    found.note_ignored(at(1), type_hash, &mut old.state.quota);
+    old.ack(1);
+    old.ack(2);
+
+    let mut new = move_with(&mut old, &[2, 1, 0]);
+    replay_from_start(&mut new.state);
+    let is_silent = [0, 1, 2].map(|it| new.state.groups[&GROUP].is_silent(at(it), type_hash));
+    assert_eq!(is_silent, [true, false, true]);
+}
+
+#[test]
+fn running_replay_stays_silent_in_the_new_cell() {
+    let mut old = TestCell::new(1);
+    old.publish(&event(MOVING, "handled"));
+    old.publish(&event(MOVING, "new"));
+    old.ack(0);
+    replay_from_start(&mut old.state);
+
+    let new = move_with(&mut old, &[1, 0]);
+    let is_silent = |offset| new.state.groups[&GROUP].is_silent(at(offset), TypeHash::of("t.v1"));
+    assert_eq!([0, 1].map(is_silent), [true, false]);
 }
 
 #[test]

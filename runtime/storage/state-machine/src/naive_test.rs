@@ -454,7 +454,7 @@ impl Model {
             self.effects.push(Effect::OutcomeRefused { group, topic, offset, why });
             return Ok(());
         }
-        let mut at = at + 24;
+        let mut at = at + 28;
         for section in transaction.emitted {
             let n_bytes = section.len() as u32;
             self.emit(at + 4, section).unwrap();

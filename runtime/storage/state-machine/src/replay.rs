@@ -3,32 +3,48 @@
 //! ```text
 //!   offset              0 1 2 3 4 5 6 7 8 9
 //!   settled             x x x x x x . x . .     the cursor at the time of the seek
-//!   passed              x x . . x . . . . .     before the group's start, skipped by a seek, dead-lettered or cancelled
+//!   unhandled           x x . . x . . . . .     before the group's start, skipped by a seek, dead-lettered or cancelled
 //!   handled, so silent  . . x x . x . x . .
 //! ```
 //!
 //! An ack costs nothing here: only the rare events that are settled without a success are noted, and a seek subtracts
-//! them from the cursor. No set ever loses an event, and `handled` outweighs `passed`.
+//! them from the cursor. No set ever loses an event, and `handled` outweighs `unhandled`.
 //!
-//! The ack of an event without a handler looks like a success. That matters only if the group gets a further handler,
-//! so that moment is noted, and a seek to an earlier event needs the choice of the operator.
+//! Events without a handler are not rare, and lie between the handled ones. So each type that was ignored has
+//! [its own marks](TypeMarks), which hold only for the events of that type and can span all others:
+//!
+//! ```text
+//!   offset              0 1 2 3 4 5 6 7 8 9
+//!   type                a b a b a b a b a b
+//!   had a handler       x x x . x . x x x x
+//!   ignored, for b      . . x x x x . . . .     one range, however long the handler of b was missing
+//! ```
+//!
+//! They follow the outcomes and not the declared types, because two versions of a service can run at once.
 //!
 //! Invariant: an event is silent only if it is known to be handled. A lost event is worse than a repeated one.
 
 use std::collections::BTreeMap;
+use std::iter::once;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::id::{GroupId, TypeHash};
 use tidings_types::layout::acks::AckRange;
-use tidings_types::layout::records::Records;
-use tidings_types::limits::{PASSED_RANGES_MAX, REPLAY_TIMERS_MAX};
-use tidings_types::offset::Offset;
+use tidings_types::layout::command::ReplayEmits;
+use tidings_types::layout::records::{Event, Records};
+use tidings_types::layout::transfer::ReplayMark;
+use tidings_types::limits::{REPLAY_TIMERS_MAX, REPLAY_TYPES_MAX, UNHANDLED_RANGES_MAX};
+use tidings_types::offset::{Offset, TopicOffset};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cursor::Cursor;
 
 /// The log entries between two checks of the size of all marks. A check visits every subscription.
 pub(crate) const LIMIT_EVERY_ENTRIES: u64 = 256;
+
+/// The marks for which an ignored type counts besides its ranges, by its size in a checkpoint.
+const MARKS_PER_TYPE: usize = 2;
 
 /// Why a group cannot get events again without emitting again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,28 +53,47 @@ pub enum SilenceRefused {
     Asks,
     /// It no longer knows which events it has handled below this offset.
     Forgotten { below: Offset },
-    /// It has got a further handler when the topic ended at this offset. Earlier events may have been acknowledged
-    /// without a handler.
-    NewHandler { since: Offset },
+}
+
+/// A replay in which handled events emit again, although its seek has not asked for that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RepeatingReplay {
+    pub group: GroupId,
+    /// The marks of the events below this position are forgotten.
+    pub below: TopicOffset,
 }
 
 /// What a subscription remembers for replays. Each cursor serves as a set of offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplayMarks {
-    /// The events that have succeeded before the latest seek, or in a redrive.
+    /// The events that were acked before the latest seek, or in a redrive. It does not hold for the events of `types`.
     handled: Cursor,
     /// The events that were settled without a success, by the latest seek or since then.
-    passed: Cursor,
+    unhandled: Cursor,
     /// The events whose dead letters have had a reaction that emitted events.
     reacted: Cursor,
+    /// The types of which an event was ignored.
+    types: BTreeMap<TypeHash, TypeMarks>,
     /// The sets mean nothing below this offset.
     known_from: Offset,
     /// The end of the events that the latest seek has made silent; zero if it lets them emit again.
     silent_until: Offset,
-    /// The end of the topic at the latest time when the group got a handler for a further type in it.
-    widened_at: Offset,
-    /// Events of timers that may have a twin, by the hash of their id. See [`Self::note_timer`].
+    /// The wall time at which a replay that should be silent has last delivered an event whose marks were forgotten.
+    repeated_ms: Option<u64>,
+    /// Events of timers that may have a duplicate, by the hash of their id. See [`Self::note_timer`].
     timers: BTreeMap<u64, Offset>,
+}
+
+/// The marks of one type. Its sets say nothing about the events of other types that they contain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct TypeMarks {
+    /// Replaces [`ReplayMarks::handled`], and outweighs `ignored`.
+    handled: Cursor,
+    /// The events that were ignored since the latest seek. A plain ack names no type, so a range can also contain a
+    /// success that has emitted nothing, and so has nothing to repeat.
+    ignored: Cursor,
+    /// No event from this offset on has emitted since the latest seek, so a range of `ignored` may begin here.
+    emitted_until: Offset,
 }
 
 impl ReplayMarks {
@@ -66,11 +101,12 @@ impl ReplayMarks {
     pub(crate) const fn new(settled: Cursor) -> Self {
         Self {
             handled: Cursor::new(Offset::ZERO),
-            passed: settled,
+            unhandled: settled,
             reacted: Cursor::new(Offset::ZERO),
+            types: BTreeMap::new(),
             known_from: Offset::ZERO,
             silent_until: Offset::ZERO,
-            widened_at: Offset::ZERO,
+            repeated_ms: None,
             timers: BTreeMap::new(),
         }
     }
@@ -83,17 +119,22 @@ impl ReplayMarks {
         self.known_from
     }
 
-    pub(crate) const fn widened_at(&self) -> Offset {
-        self.widened_at
+    pub(crate) const fn repeated_ms(&self) -> Option<u64> {
+        self.repeated_ms
     }
 
+    pub(crate) fn has_ignored_types(&self) -> bool {
+        !self.types.is_empty()
+    }
+
+    /// The number of handled events. It includes the ignored ones, because only the log knows the type at an offset.
     pub(crate) fn n_handled_in(&self, offsets: Range<Offset>) -> u64 {
         self.handled.n_acked_in(offsets)
     }
 
     /// Whether all that a handler emits for this event is left out.
-    pub(crate) fn is_silent(&self, offset: Offset) -> bool {
-        self.is_replayed(offset) && self.handled.is_acked(offset)
+    pub(crate) fn is_silent(&self, offset: Offset, type_hash: TypeHash) -> bool {
+        self.is_replayed(offset) && self.handled_of(type_hash).is_acked(offset)
     }
 
     /// Whether a reaction to a dead letter of this event has emitted before, and the latest seek wants no repeat.
@@ -101,24 +142,98 @@ impl ReplayMarks {
         self.is_replayed(offset) && self.reacted.is_acked(offset)
     }
 
-    /// Whether no success of this settled event is known.
-    pub(crate) fn is_passed(&self, offset: Offset) -> bool {
-        offset < self.known_from.max(self.widened_at)
-            || (self.passed.is_acked(offset) && !self.handled.is_acked(offset))
+    /// The mark with which an event moves to another cell, at the position `settled`.
+    pub(crate) fn mark_of(
+        &self,
+        offset: Offset,
+        type_hash: TypeHash,
+        settled: &Cursor,
+    ) -> Option<ReplayMark> {
+        let is_settled = settled.is_acked(offset);
+        if offset < self.known_from && (is_settled || offset < self.silent_until) {
+            return Some(ReplayMark::Forgotten);
+        }
+        if !is_settled {
+            return self.is_silent(offset, type_hash).then_some(ReplayMark::Silent);
+        }
+        if self.handled_of(type_hash).is_acked(offset) {
+            return None;
+        }
+        if self.unhandled.is_acked(offset) {
+            // If only the marks of its type lack it, it was ignored before the latest seek.
+            let was_acked = self.handled.is_acked(offset);
+            return Some(if was_acked { ReplayMark::Ignored } else { ReplayMark::Unhandled });
+        }
+        let of_type = self.types.get(&type_hash)?;
+        of_type.ignored.is_acked(offset).then_some(ReplayMark::Ignored)
+    }
+
+    /// Takes the mark of an event that has just come from another cell, at the position `settled`.
+    pub(crate) fn adopt(
+        &mut self,
+        offset: Offset,
+        type_hash: TypeHash,
+        mark: ReplayMark,
+        settled: &Cursor,
+    ) {
+        let emits_again = self.silent_until == Offset::ZERO && settled.floor() < self.handled.end();
+        match mark {
+            ReplayMark::Unhandled => self.note_unhandled(offset),
+            ReplayMark::Ignored => self.note_ignored(offset, type_hash, settled),
+            ReplayMark::Forgotten => self.forget_below(offset.next()),
+            // The replay of this cell decides, whose own events must not become silent.
+            ReplayMark::Silent if emits_again => {}
+            ReplayMark::Silent => self.silence(offset, type_hash),
+        }
     }
 
     /// Notes an event that is settled without a success.
-    pub(crate) fn note_passed(&mut self, offset: Offset) {
-        if !self.handled.is_acked(offset) {
-            self.passed.ack(offset..offset.next());
-            self.limit();
+    pub(crate) fn note_unhandled(&mut self, offset: Offset) {
+        self.unhandled.ack(offset..offset.next());
+        if let Some(end) = excess_end(&self.unhandled) {
+            self.forget_below(end);
+        }
+    }
+
+    /// Notes an event that is about to be acked without a handler, at the position `settled`.
+    pub(crate) fn note_ignored(&mut self, offset: Offset, type_hash: TypeHash, settled: &Cursor) {
+        if self.types.len() >= REPLAY_TYPES_MAX && !self.types.contains_key(&type_hash) {
+            return self.note_unhandled(offset);
+        }
+        let of_type = self.types.entry(type_hash).or_insert_with(|| TypeMarks {
+            handled: self.handled.clone(),
+            ignored: Cursor::new(Offset::ZERO),
+            emitted_until: settled.end(),
+        });
+        of_type.ignored.ack(of_type.emitted_until.min(offset)..offset.next());
+        if let Some(end) = excess_end(&of_type.ignored) {
+            self.forget_below(end);
+        }
+    }
+
+    /// Notes a success that may have emitted events.
+    pub(crate) fn note_success(&mut self, offset: Offset, type_hash: TypeHash) {
+        let Some(of_type) = self.types.get_mut(&type_hash) else { return };
+        of_type.emitted_until = of_type.emitted_until.max(offset.next());
+        // The next seek finds all other successes in the cursor.
+        if of_type.ignored.is_acked(offset) || self.unhandled.is_acked(offset) {
+            of_type.handled.ack(offset..offset.next());
+        }
+    }
+
+    /// Notes that an unsettled event could emit at this wall time. That is a repeat if a replay has lost its marks.
+    pub(crate) fn note_emit(&mut self, offset: Offset, wall_ms: u64) {
+        if offset < self.known_from.min(self.silent_until) {
+            self.repeated_ms = Some(wall_ms);
         }
     }
 
     /// Notes that the reaction to a dead letter has emitted events.
     pub(crate) fn note_reaction(&mut self, offset: Offset) {
         self.reacted.ack(offset..offset.next());
-        self.limit();
+        if let Some(end) = excess_end(&self.reacted) {
+            self.forget_below(end);
+        }
     }
 
     /// Notes the success of a redriven event.
@@ -126,19 +241,12 @@ impl ReplayMarks {
         self.handled.ack(offset..offset.next());
     }
 
-    /// Notes a handler for a further type, on a topic that ends at `end`. The rest of a running replay emits, because
-    /// nobody has chosen to leave out the events of that handler.
-    pub(crate) const fn note_new_handler(&mut self, end: Offset) {
-        self.widened_at = end;
-        self.silent_until = Offset::ZERO;
-    }
-
     /// Notes the event of a timer that has fired during a replay, or that was replayed and has become a dead letter.
     ///
-    /// A replay sets each timer again. If its replayed event fails, the timer stays set and fires a twin with the same
-    /// id, before or after that failure. The twin repeats nothing that the first event has emitted.
-    pub(crate) fn note_timer(&mut self, id: &str, offset: Offset) {
-        let hash = xxh3_64(id.as_bytes());
+    /// A replay sets each timer again. If its replayed event fails, the timer stays set and fires a duplicate with the
+    /// same id, before or after that failure. The duplicate repeats nothing that the first event has emitted.
+    pub(crate) fn note_timer(&mut self, event: &Event, offset: Offset) {
+        let hash = xxh3_64(event.id().as_bytes());
         let Some(other) = self.timers.get(&hash).copied().filter(|&other| other != offset) else {
             if self.timers.len() < REPLAY_TIMERS_MAX {
                 self.timers.insert(hash, offset);
@@ -146,16 +254,15 @@ impl ReplayMarks {
             return;
         };
         self.timers.remove(&hash);
+        let type_hash = TypeHash::of(event.kind());
         let first = other.min(offset);
-        let twin = other.max(offset);
-        if self.is_silent(first) {
-            self.handled.ack(twin..twin.next());
+        let duplicate = other.max(offset);
+        if self.is_silent(first, type_hash) {
+            self.silence(duplicate, type_hash);
         } else if self.has_reacted(first) {
-            self.reacted.ack(twin..twin.next());
-        } else {
-            return;
+            self.reacted.ack(duplicate..duplicate.next());
+            self.silent_until = self.silent_until.max(duplicate.next());
         }
-        self.silent_until = self.silent_until.max(twin.next());
     }
 
     /// Notes the events of timers that have just been appended from `first` on, at the position `settled`.
@@ -166,14 +273,14 @@ impl ReplayMarks {
         }
         let Self { timers, handled, reacted, .. } = self;
         if !is_replaying || timers.len() >= REPLAY_TIMERS_MAX {
-            // Only the dead letters and the unsettled events can still meet a twin.
+            // Only the dead letters and the unsettled events can still meet a duplicate.
             timers.retain(|_, &mut offset| {
                 handled.is_acked(offset) || reacted.is_acked(offset) || !settled.is_acked(offset)
             });
         }
         for (number, event) in (0_u64..).zip(records.events().flatten()) {
             if is_replaying || self.timers.contains_key(&xxh3_64(event.id().as_bytes())) {
-                self.note_timer(event.id(), first.plus(number));
+                self.note_timer(&event, first.plus(number));
             }
         }
     }
@@ -184,139 +291,102 @@ impl ReplayMarks {
         settled: &Cursor,
         start: Offset,
         to: Offset,
-        emits_again: bool,
+        emits: ReplayEmits,
     ) -> Self {
         let end = settled.end();
-        let mut unhandled = self.passed.clone();
-        for unsettled in settled.gaps(end) {
-            unhandled.ack(offsets(unsettled));
-        }
-        let mut marks = Self { passed: Cursor::new(to), timers: BTreeMap::new(), ..self.clone() };
-        for handled in unhandled.gaps(end) {
-            marks.handled.ack(offsets(handled));
+        let mut unhandled = self.unhandled.clone();
+        add(&mut unhandled, &settled.gaps(end));
+        let mut marks =
+            Self { unhandled: Cursor::new(to), timers: BTreeMap::new(), ..self.clone() };
+        add(&mut marks.handled, &unhandled.gaps(end));
+        for of_type in marks.types.values_mut() {
+            let mut unhandled = unhandled.clone();
+            unhandled.ack(Offset::ZERO..of_type.ignored.floor());
+            add(&mut unhandled, &of_type.ignored.ranges());
+            add(&mut of_type.handled, &unhandled.gaps(end));
+            of_type.ignored = Cursor::new(Offset::ZERO);
+            of_type.emitted_until = to;
         }
         marks.forget_below(start);
-        marks.silent_until =
-            if emits_again { Offset::ZERO } else { marks.handled.end().max(marks.reacted.end()) };
+        marks.silent_until = match emits {
+            ReplayEmits::Once => marks.handled.end().max(marks.reacted.end()),
+            ReplayEmits::Again => Offset::ZERO,
+        };
         marks
     }
 
     /// Validates decoded marks on a topic that ends at `end`.
     pub(crate) fn is_sound(&self, end: Offset) -> bool {
-        [&self.handled, &self.passed, &self.reacted].into_iter().all(|set| set.is_sound(end))
+        self.sets().all(|set| set.is_sound(end))
+            && self.types.values().all(|it| it.emitted_until <= end)
             && self.known_from <= end
             && self.silent_until <= end
-            && self.widened_at <= end
             && self.timers.values().all(|&offset| offset < end)
+    }
+
+    /// The number of its ranges, types and timers.
+    pub(crate) fn n_marks(&self) -> usize {
+        let n_ranges: usize = self.sets().map(Cursor::n_ranges).sum();
+        n_ranges + MARKS_PER_TYPE * self.types.len() + self.timers.len()
+    }
+
+    /// Forgets the oldest ranges, then the timers, and then everything, until at most this many marks are left.
+    pub(crate) fn shrink_to(&mut self, n_marks_max: usize) {
+        while self.n_marks() > n_marks_max {
+            let oldest = self.sets().filter_map(Cursor::first_range_end).min();
+            match oldest {
+                Some(end) => self.forget_below(end),
+                None if !self.timers.is_empty() => self.timers.clear(),
+                None => {
+                    let end = self.sets().map(Cursor::end).max().unwrap_or(self.known_from);
+                    self.forget_below(end);
+                    assert!(self.types.is_empty(), "no type differs once all is forgotten");
+                }
+            }
+        }
     }
 
     fn is_replayed(&self, offset: Offset) -> bool {
         (self.known_from..self.silent_until).contains(&offset)
     }
 
-    /// Forgets the oldest range of a set that has one too many.
-    fn limit(&mut self) {
-        let sets = [&self.passed, &self.reacted].into_iter();
-        let full = sets.filter(|set| set.n_ranges() > PASSED_RANGES_MAX);
-        if let Some(end) = full.filter_map(Cursor::first_range_end).max() {
-            self.forget_below(end);
+    fn handled_of(&self, type_hash: TypeHash) -> &Cursor {
+        self.types.get(&type_hash).map_or(&self.handled, |it| &it.handled)
+    }
+
+    /// Makes an event silent that has emitted at another position.
+    fn silence(&mut self, offset: Offset, type_hash: TypeHash) {
+        let of_type = self.types.get_mut(&type_hash).map(|it| &mut it.handled);
+        for handled in once(&mut self.handled).chain(of_type) {
+            handled.ack(offset..offset.next());
         }
+        self.silent_until = self.silent_until.max(offset.next());
     }
 
-    /// The number of its ranges and timers.
-    pub(crate) fn n_marks(&self) -> usize {
-        self.handled.n_ranges()
-            + self.passed.n_ranges()
-            + self.reacted.n_ranges()
-            + self.timers.len()
+    fn sets(&self) -> impl Iterator<Item = &Cursor> {
+        let of_types = self.types.values().flat_map(|it| [&it.handled, &it.ignored]);
+        [&self.handled, &self.unhandled, &self.reacted].into_iter().chain(of_types)
     }
 
-    /// Forgets the oldest ranges, and then the timers, until at most this many marks are left.
-    pub(crate) fn shrink_to(&mut self, n_marks_max: usize) {
-        while self.n_marks() > n_marks_max {
-            let sets = [&self.handled, &self.passed, &self.reacted];
-            let oldest = sets.into_iter().filter_map(Cursor::first_range_end).min();
-            match oldest {
-                Some(end) => self.forget_below(end),
-                None => self.timers.clear(),
-            }
-        }
-    }
-
+    /// Forgets the marks below an offset, and the types whose marks no longer differ from the others.
     fn forget_below(&mut self, end: Offset) {
-        self.known_from = self.known_from.max(end);
-        for set in [&mut self.handled, &mut self.passed, &mut self.reacted] {
+        let Self { handled, unhandled, reacted, types, known_from, .. } = self;
+        *known_from = end.max(*known_from);
+        let of_types = types.values_mut().flat_map(|it| [&mut it.handled, &mut it.ignored]);
+        for set in [&mut *handled, unhandled, reacted].into_iter().chain(of_types) {
             set.ack(Offset::ZERO..end);
         }
+        types.retain(|_, it| it.ignored.end() > *known_from || it.handled != *handled);
     }
 }
 
-fn offsets(AckRange { start, len }: AckRange) -> Range<Offset> {
-    start..start.plus(len.into())
+/// The end of the oldest range of a set that has one too many.
+fn excess_end(set: &Cursor) -> Option<Offset> {
+    if set.n_ranges() > UNHANDLED_RANGES_MAX { set.first_range_end() } else { None }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const N_EVENTS: u64 = 12;
-
-    #[derive(Clone, Copy, Debug)]
-    enum Op {
-        Succeed(u64),
-        DeadLetter(u64),
-        Seek { to: u64, emits_again: bool },
-    }
-
-    fn op() -> impl Strategy<Value = Op> {
-        prop_oneof![
-            6 => (0..N_EVENTS).prop_map(Op::Succeed),
-            2 => (0..N_EVENTS).prop_map(Op::DeadLetter),
-            1 => (0..=N_EVENTS, any::<bool>()).prop_map(|(to, emits_again)| Op::Seek { to, emits_again }),
-        ]
-    }
-
-    proptest! {
-        /// After any history, an unsettled event must be silent exactly if it has ever succeeded, unless the latest seek
-        /// lets it emit again. A settled event succeeds only as the redrive of its dead letter.
-        #[test]
-        fn silent_events_are_those_that_have_succeeded(ops in prop::collection::vec(op(), 0..60)) {
-            let mut cursor = Cursor::new(Offset::new(2));
-            let mut marks = ReplayMarks::new(cursor.clone());
-            let mut succeeded = BTreeSet::new();
-            let mut wants_silence = true;
-            for op in ops {
-                match op {
-                    Op::Succeed(number) => {
-                        let offset = Offset::new(number);
-                        if cursor.is_acked(offset) {
-                            marks.note_redriven(offset);
-                        }
-                        cursor.ack(offset..offset.next());
-                        succeeded.insert(offset);
-                    }
-                    Op::DeadLetter(number) => {
-                        let offset = Offset::new(number);
-                        if !cursor.is_acked(offset) {
-                            marks.note_passed(offset);
-                            cursor.ack(offset..offset.next());
-                        }
-                    }
-                    Op::Seek { to, emits_again } => {
-                        marks = marks.after_seek(&cursor, Offset::ZERO, Offset::new(to), emits_again);
-                        cursor = Cursor::new(Offset::new(to));
-                        wants_silence = !emits_again;
-                    }
-                }
-                for offset in (0..N_EVENTS).map(Offset::new).filter(|&it| !cursor.is_acked(it)) {
-                    prop_assert_eq!(marks.is_silent(offset), wants_silence && succeeded.contains(&offset));
-                }
-                prop_assert!(marks.is_sound(Offset::new(N_EVENTS)));
-            }
-        }
+fn add(set: &mut Cursor, ranges: &[AckRange]) {
+    for &AckRange { start, len } in ranges {
+        set.ack(start..start.plus(len.into()));
     }
 }

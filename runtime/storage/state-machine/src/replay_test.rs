@@ -2,16 +2,14 @@
 
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
-use tidings_types::id::{ProducerId, Sequence};
+use tidings_types::id::{ProducerId, Sequence, TypeHash};
+use tidings_types::layout::acks::{Acks, IgnoredEvent, ack_ranges};
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
-use tidings_types::layout::command::{
-    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
-};
+use tidings_types::layout::command::{Command, DeadLetter, DeadReason, ReplayEmits};
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::{ALL_REPLAY_MARKS_MAX, PASSED_RANGES_MAX};
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::limits::{ALL_REPLAY_MARKS_MAX, REPLAY_TYPES_MAX, UNHANDLED_RANGES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
 use crate::group::group_mut;
@@ -19,8 +17,8 @@ use crate::naive_test::records;
 use crate::replay::{LIMIT_EVERY_ENTRIES, SilenceRefused};
 use crate::state::StateMachine;
 use crate::support_test::{
-    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, filters, names,
-    redrive, with_events,
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
+    with_events,
 };
 use crate::view::EventState;
 
@@ -46,6 +44,7 @@ fn handle(state: &mut StateMachine, offset: u64) -> bool {
         group: GROUP,
         topic: TOPIC,
         offset: Offset::new(offset),
+        type_hash: TypeHash::default(),
         epoch: epoch(state),
         emitted: vec![one_event()],
     };
@@ -159,7 +158,7 @@ fn replay_repeats_no_reaction_to_a_dead_letter() {
 
 #[test]
 fn silent_seek_is_refused_where_the_marks_are_forgotten() {
-    let n_ranges = PASSED_RANGES_MAX as u64 + 1;
+    let n_ranges = UNHANDLED_RANGES_MAX as u64 + 1;
     let n_events = 2 * n_ranges;
     let mut state = with_events(1_000);
     while state.topics.end(TOPIC).get() < n_events {
@@ -168,7 +167,7 @@ fn silent_seek_is_refused_where_the_marks_are_forgotten() {
     }
     let found = group_mut(&mut state.groups, GROUP).unwrap();
     for number in 0..n_ranges {
-        found.pass(at(2 * number + 1), &mut state.quota);
+        found.settle_unhandled(at(2 * number + 1), &mut state.quota);
     }
     ack(&mut state, 0, n_events as u32);
 
@@ -179,53 +178,64 @@ fn silent_seek_is_refused_where_the_marks_are_forgotten() {
     seek(&mut state, 0, ReplayEmits::Again).unwrap();
 }
 
-/// Starts the only version of the service, which handles these types.
-fn declare(state: &mut StateMachine, types: &[&str]) {
-    let create = Command::CreateGroup {
-        name: GroupName::new("group").unwrap(),
-        topics: vec![TopicName::new("topic-0").unwrap()],
-        start: GroupStart::Earliest,
-        types: DeclaredTypes::Replace(filters("topic-0", types)),
-        credential: None,
+/// Acks events whose type has no handler.
+fn ignore(state: &mut StateMachine, offsets: impl Iterator<Item = u64>, type_hash: TypeHash) {
+    let mut offsets: Vec<_> = offsets.map(Offset::new).collect();
+    let ignored = offsets.iter().map(|&offset| IgnoredEvent { offset, type_hash }).collect();
+    let acks = Acks {
+        group: GROUP,
+        topic: TOPIC,
+        ranges: ack_ranges(&mut offsets),
+        failed_attempts: Vec::new(),
+        ignored,
+        are_gaps: false,
     };
-    command(state, create).unwrap();
-}
-
-/// A group that has had one handler from its start, and has settled two events.
-fn with_one_handler() -> StateMachine {
-    let mut state = StateMachine::new();
-    declare(&mut state, &["a.v1"]);
-    apply(&mut state, SectionKind::Records, &records(TOPIC, 2, ProducerId::NONE, Sequence::new(0)));
-    ack(&mut state, 0, 2);
-    state
+    apply(state, SectionKind::Acks, &acks.encode());
 }
 
 #[test]
-fn seek_to_the_time_before_a_new_handler_needs_a_choice() {
-    let mut state = with_one_handler();
-    declare(&mut state, &["a.v1"]);
-    assert_eq!(state.n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(2));
+fn events_that_were_ignored_between_two_handlers_emit_in_a_replay() {
+    let mut state = with_events(3);
+    assert!(handle(&mut state, 0));
+    ignore(&mut state, 1..2, TypeHash::default());
+    assert!(handle(&mut state, 2));
+    seek(&mut state, 0, ReplayEmits::Once).unwrap();
+    assert_eq!([0, 1, 2].map(|offset| handle(&mut state, offset)), [false, true, false]);
+    seek(&mut state, 0, ReplayEmits::Once).unwrap();
+    assert_eq!([0, 1, 2].map(|offset| handle(&mut state, offset)), [false, false, false]);
+}
 
-    declare(&mut state, &["a.v1", "b.v1"]);
-    apply(&mut state, SectionKind::Records, &one_event());
-    ack(&mut state, 2, 1);
-    let refused = SilenceRefused::NewHandler { since: Offset::new(2) };
-    assert_eq!(state.n_silent_after_seek(GROUP, at(1), ReplayEmits::Once), Err(refused));
-    assert_eq!(state.n_silent_after_seek(GROUP, at(2), ReplayEmits::Once), Ok(1));
-    assert_eq!(seek(&mut state, 0, ReplayEmits::Once), Err(Refused::AppliesTwice));
-    seek(&mut state, 0, ReplayEmits::Nothing).unwrap();
-    assert!(!handle(&mut state, 0));
-    seek(&mut state, 0, ReplayEmits::Again).unwrap();
+#[test]
+fn redriven_event_that_was_ignored_emits_in_a_replay() {
+    let mut state = with_events(1);
+    let row = dead_letter(&mut state, 0);
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    ignore(&mut state, 0..1, TypeHash::default());
+    seek(&mut state, 0, ReplayEmits::Once).unwrap();
     assert!(handle(&mut state, 0));
 }
 
 #[test]
-fn new_handler_during_a_replay_loses_nothing() {
-    let mut state = with_one_handler();
+fn ignored_type_takes_no_range_for_each_of_its_events() {
+    let mut state = with_events(100);
+    for offset in (0..100).step_by(2) {
+        assert!(handle(&mut state, offset));
+        ignore(&mut state, offset + 1..offset + 2, TypeHash::of("other.v1"));
+    }
+    assert!(state.groups[&GROUP].subscriptions[&TOPIC].marks.n_marks() <= 3);
+}
+
+#[test]
+fn types_beyond_the_limit_lose_no_emitted_event() {
+    let last = REPLAY_TYPES_MAX as u32;
+    let mut state = with_events(last + 1);
+    // The last type is the default, which `handle` reports.
+    for number in 0..=last {
+        let offset = u64::from(number);
+        ignore(&mut state, offset..offset + 1, TypeHash::new(last - number));
+    }
     seek(&mut state, 0, ReplayEmits::Once).unwrap();
-    assert!(!handle(&mut state, 0));
-    declare(&mut state, &["a.v1", "b.v1"]);
-    assert!(handle(&mut state, 1));
+    assert!(handle(&mut state, last.into()));
 }
 
 #[test]
@@ -242,7 +252,7 @@ fn marks_of_all_groups_are_limited_together() {
     for group in Vec::from_iter(state.groups.keys().copied()) {
         let found = group_mut(&mut state.groups, group).unwrap();
         for number in 0..n_ranges {
-            found.pass(at(2 * number + 1), &mut state.quota);
+            found.settle_unhandled(at(2 * number + 1), &mut state.quota);
         }
     }
     assert_eq!(state.n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(0));

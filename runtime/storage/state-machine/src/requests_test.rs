@@ -6,7 +6,7 @@ use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{Effect, MissedTicket};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence};
+use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, TypeHash};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::ReplyAddress;
@@ -56,8 +56,14 @@ fn reply_section(offset: u64, json: &[u8]) -> Bytes {
 
 fn reply_as(state: &mut StateMachine, group: GroupId, epoch: GroupEpoch, offset: u64, json: &[u8]) {
     let emitted = vec![reply_section(offset, json)];
-    let transaction =
-        Transaction { group, topic: TOPIC, offset: Offset::new(offset), epoch, emitted };
+    let transaction = Transaction {
+        group,
+        topic: TOPIC,
+        offset: Offset::new(offset),
+        type_hash: TypeHash::default(),
+        epoch,
+        emitted,
+    };
     apply(state, SectionKind::Transaction, &transaction.encode());
 }
 
@@ -222,8 +228,14 @@ fn to_ticket(ticket: Ticket, json: &str) -> Reply {
 fn succeed(state: &mut StateMachine, group: GroupId, offset: u64, reply: &Reply) -> Vec<Effect> {
     let emitted = vec![reply.section(b"k").unwrap()];
     let epoch = GroupEpoch::FIRST;
-    let transaction =
-        Transaction { group, topic: TOPIC, offset: Offset::new(offset), epoch, emitted };
+    let transaction = Transaction {
+        group,
+        topic: TOPIC,
+        offset: Offset::new(offset),
+        type_hash: TypeHash::default(),
+        epoch,
+        emitted,
+    };
     let mut effects = apply(state, SectionKind::Transaction, &transaction.encode());
     effects.retain(|effect| !matches!(effect, Effect::Settled { .. }));
     effects

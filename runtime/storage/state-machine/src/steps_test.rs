@@ -61,7 +61,15 @@ fn open(state: &StateMachine, offset: u64, payload: &[u8]) -> Result<OpenSteps, 
 }
 
 fn acks(ranges: Vec<AckRange>, failed_attempts: Vec<FailedAttempt>) -> Bytes {
-    Acks { group: GROUP, topic: TOPIC, ranges, failed_attempts, are_gaps: false }.encode()
+    Acks {
+        group: GROUP,
+        topic: TOPIC,
+        ranges,
+        failed_attempts,
+        ignored: Vec::new(),
+        are_gaps: false,
+    }
+    .encode()
 }
 
 #[track_caller]

@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::{FailedEvent, FailureRecord, SubscriptionSnapshot};
-use tidings_types::id::TopicId;
+use tidings_types::id::{TopicId, TypeHash};
 use tidings_types::layout::acks::{FailedAttempt, NextAttempt};
 use tidings_types::layout::records::Records;
+use tidings_types::layout::transfer::ReplayMark;
 use tidings_types::offset::Offset;
 
 use crate::chunked_map::ChunkedMap;
@@ -94,6 +95,25 @@ impl Subscription {
     /// Notes the events of timers that have just been appended from `first` on.
     pub(crate) fn note_fired(&mut self, records: &Records, first: Offset) {
         self.marks.note_fired(records, first, &self.cursor);
+    }
+
+    /// Notes that an event is about to be acked without a handler. A repeated ack says nothing.
+    pub(crate) fn note_ignored(&mut self, offset: Offset, type_hash: TypeHash) {
+        if !self.cursor.is_acked(offset) {
+            self.marks.note_ignored(offset, type_hash, &self.cursor);
+        }
+    }
+
+    /// Notes that an event is about to be settled, at this wall time, by an outcome that can emit.
+    pub(crate) fn note_emit(&mut self, offset: Offset, wall_ms: u64) {
+        if !self.cursor.is_acked(offset) {
+            self.marks.note_emit(offset, wall_ms);
+        }
+    }
+
+    /// Takes the mark of an event that has just come from another cell.
+    pub(crate) fn adopt_mark(&mut self, offset: Offset, type_hash: TypeHash, mark: ReplayMark) {
+        self.marks.adopt(offset, type_hash, mark, &self.cursor);
     }
 
     /// Accounts for failed attempts that were removed.

@@ -123,8 +123,14 @@ pub(super) fn redrive(
 
 pub(super) fn ack(state: &mut StateMachine, start: u64, len: u32) {
     let ranges = vec![AckRange { start: Offset::new(start), len }];
-    let acks =
-        Acks { group: GROUP, topic: TOPIC, ranges, failed_attempts: Vec::new(), are_gaps: false };
+    let acks = Acks {
+        group: GROUP,
+        topic: TOPIC,
+        ranges,
+        failed_attempts: Vec::new(),
+        ignored: Vec::new(),
+        are_gaps: false,
+    };
     apply(state, SectionKind::Acks, &acks.encode());
 }
 

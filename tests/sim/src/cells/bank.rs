@@ -10,6 +10,7 @@ use tidings_types::ask::{AskedRequest, EndedAsk, answers_type, is_answers_type};
 use tidings_types::codec;
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::event::{NewEvent, TIMER_TYPE};
+use tidings_types::id::TypeHash;
 use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, NextAttempt, ack_ranges};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::ask_rows::AskRow;
@@ -17,7 +18,9 @@ use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
 use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{self, AskPlace, CAUSE, ReplyAddress, SOURCE};
-use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
+use tidings_types::layout::key_transactions::{
+    KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
+};
 use tidings_types::layout::records::{Event, single_event};
 use tidings_types::layout::reply::{Reply, ticket_of};
 use tidings_types::layout::row::{Row, RowTimer};
@@ -184,7 +187,15 @@ impl Attempt<'_> {
         let emitted = vec![self.emit(self.event.id(), "n", to, &Order::Credit { amount: 0 }, None)];
         let TopicOffset { topic, offset } = self.position;
         let GroupSnapshot { group, epoch, .. } = *self.group;
-        let body = Transaction { group, topic, offset, epoch, emitted }.encode();
+        let body = Transaction {
+            group,
+            topic,
+            offset,
+            type_hash: TypeHash::of(self.event.kind()),
+            epoch,
+            emitted,
+        }
+        .encode();
         Section { kind: SectionKind::Transaction, body }
     }
 
@@ -386,8 +397,12 @@ impl Attempt<'_> {
 
     fn transaction(&self, write: Option<RowWrite>, emitted: Vec<Bytes>) -> Section {
         let key = Bytes::copy_from_slice(self.event.key());
-        let transactions =
-            vec![KeyTransaction { key, events: vec![self.position], write, emitted }];
+        let transactions = vec![KeyTransaction {
+            key,
+            events: vec![SettledEvent::handled(self.position, TypeHash::of(self.event.kind()))],
+            write,
+            emitted,
+        }];
         let GroupSnapshot { group, epoch, .. } = *self.group;
         let body = KeyTransactions { group, epoch, transactions }.encode();
         Section { kind: SectionKind::KeyTransactions, body }
@@ -398,7 +413,15 @@ impl Attempt<'_> {
         let TopicOffset { topic, offset } = self.position;
         let ranges = ack_ranges(&mut Vec::from_iter(failure.is_none().then_some(offset)));
         let failed_attempts = Vec::from_iter(failure);
-        Acks { group: self.group.group, topic, ranges, failed_attempts, are_gaps: false }.into()
+        Acks {
+            group: self.group.group,
+            topic,
+            ranges,
+            failed_attempts,
+            ignored: Vec::new(),
+            are_gaps: false,
+        }
+        .into()
     }
 
     /// A section with the event `CAUSE.SUFFIX` for an account.

@@ -179,8 +179,14 @@ impl Group {
             }
             if !skipped.is_empty() {
                 let ranges = ack_ranges(&mut skipped);
-                let acks =
-                    Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false };
+                let acks = Acks {
+                    group,
+                    topic,
+                    ranges,
+                    failed_attempts: Vec::new(),
+                    ignored: Vec::new(),
+                    are_gaps: false,
+                };
                 turn.proposals.push((None, acks.into()));
             }
         }

@@ -1,10 +1,11 @@
 //! An acks section: outcomes of one group for events of one topic.
 //!
 //! ```text
-//!   group u32 · topic u32 · n_ranges u32 · n_failures u32 · are gaps u8
+//!   group u32 · topic u32 · n_ranges u32 · n_failures u32 · n_ignored u32 · are gaps u8
 //!   range    start u64 · len u32                                            (n_ranges times)
 //!   failure  offset u64 · epoch u32 · class u8 · is counted u8 · next attempt u64
 //!            message len u16 · message                                      (n_failures times)
+//!   ignored  offset u64 · type hash u32                                     (n_ignored times)
 //! ```
 //!
 //! Ranges contain successful events. A failure says how its event continues: see [`NextAttempt`].
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::byte_reader::{ByteReader, Malformed};
 use super::dead_letter::DeadReason;
-use crate::id::{GroupId, TopicId};
+use crate::id::{GroupId, TopicId, TypeHash};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::offset::{GroupEpoch, Offset};
 
@@ -222,6 +223,13 @@ pub struct FailedAttempt {
     pub message: String,
 }
 
+/// An event that is acked although no handler has got it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IgnoredEvent {
+    pub offset: Offset,
+    pub type_hash: TypeHash,
+}
+
 /// Outcomes of one group for events of one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acks {
@@ -230,19 +238,23 @@ pub struct Acks {
     /// The events that are acked, in ascending order.
     pub ranges: Vec<AckRange>,
     pub failed_attempts: Vec<FailedAttempt>,
+    /// The events of the ranges whose type had no handler.
+    pub ignored: Vec<IgnoredEvent>,
     /// Whether the events of the ranges were compacted or erased, so that no handler has got them.
     pub are_gaps: bool,
 }
 
 impl Acks {
     pub fn encode(&self) -> Bytes {
-        let n_bytes = 17 + self.ranges.len() * 12 + self.failed_attempts.len() * 64;
+        let n_bytes =
+            21 + (self.ranges.len() + self.ignored.len()) * 12 + self.failed_attempts.len() * 64;
         let mut bytes = BytesMut::with_capacity(n_bytes);
         let length = |n| u32::try_from(n).expect("limits bound the number of outcomes");
         bytes.put_u32_le(self.group.get());
         bytes.put_u32_le(self.topic.get());
         bytes.put_u32_le(length(self.ranges.len()));
         bytes.put_u32_le(length(self.failed_attempts.len()));
+        bytes.put_u32_le(length(self.ignored.len()));
         bytes.put_u8(self.are_gaps.into());
         for range in &self.ranges {
             bytes.put_u64_le(range.start.get());
@@ -258,6 +270,10 @@ impl Acks {
             bytes.put_u16_le(u16::try_from(message.len()).expect("just truncated"));
             bytes.put_slice(message.as_bytes());
         }
+        for IgnoredEvent { offset, type_hash } in &self.ignored {
+            bytes.put_u64_le(offset.get());
+            bytes.put_u32_le(type_hash.get());
+        }
         bytes.freeze()
     }
 
@@ -267,6 +283,7 @@ impl Acks {
         let topic = TopicId::new(reader.u32()?);
         let n_ranges = reader.u32()?;
         let n_failures = reader.u32()?;
+        let n_ignored = reader.u32()?;
         let are_gaps = read_flag(&mut reader)?;
         let mut ranges = Vec::new();
         for _ in 0..n_ranges {
@@ -282,12 +299,17 @@ impl Acks {
         for _ in 0..n_failures {
             failed_attempts.push(read_failure(&mut reader)?);
         }
+        let mut ignored = Vec::new();
+        for _ in 0..n_ignored {
+            let offset = Offset::new(reader.u64()?);
+            ignored.push(IgnoredEvent { offset, type_hash: TypeHash::new(reader.u32()?) });
+        }
         reader.end()?;
-        Ok(Self { group, topic, ranges, failed_attempts, are_gaps })
+        Ok(Self { group, topic, ranges, failed_attempts, ignored, are_gaps })
     }
 }
 
-fn read_flag(reader: &mut ByteReader) -> Result<bool, Malformed> {
+pub(super) fn read_flag(reader: &mut ByteReader) -> Result<bool, Malformed> {
     match reader.u8()? {
         0 => Ok(false),
         1 => Ok(true),
@@ -336,14 +358,17 @@ mod tests {
                 next: NextAttempt::At(8),
                 message: message.to_owned(),
             }],
+            ignored: vec![IgnoredEvent { offset: Offset::new(4), type_hash: TypeHash::new(9) }],
             are_gaps: true,
         }
     }
 
     #[test]
     fn acks_have_their_golden_bytes() {
-        let golden = b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x01\x03\0\0\0\0\0\0\0\x04\0\0\0\
-            \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x08\0\0\0\0\0\0\0\x02\0no";
+        let golden =
+            b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\x03\0\0\0\0\0\0\0\x04\0\0\0\
+            \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x08\0\0\0\0\0\0\0\x02\0no\
+            \x04\0\0\0\0\0\0\0\x09\0\0\0";
         assert_eq!(sample("no").encode(), &golden[..]);
         assert_eq!(Acks::parse(Bytes::from_static(golden)), Ok(sample("no")));
     }

@@ -450,23 +450,17 @@ pub struct InstanceHost {
 /// What the events that a group has settled before emit when a seek or a reset delivers them again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplayEmits {
-    /// Those that were handled emit nothing. It is refused if some of them may have had no handler.
+    /// Those that were handled emit nothing.
     #[default]
     Once,
     /// All of them emit.
     Again,
-    /// As [`Self::Once`], but those that had no handler emit nothing either.
-    Nothing,
 }
 
 impl ReplayEmits {
-    /// The choice of an operator. With both flags, repeating wins, because it loses nothing.
-    pub const fn from_flags(emit_again: bool, emit_nothing: bool) -> Self {
-        match (emit_again, emit_nothing) {
-            (true, _) => Self::Again,
-            (false, true) => Self::Nothing,
-            (false, false) => Self::Once,
-        }
+    /// The choice of an operator.
+    pub const fn from_flag(emit_again: bool) -> Self {
+        if emit_again { Self::Again } else { Self::Once }
     }
 }
 

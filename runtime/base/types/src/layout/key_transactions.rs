@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   group u32 · epoch u32 · transactions up to the end, each:
-//!     key len u16 · key · n_events u16 · (topic u32 · offset u64) …
+//!     key len u16 · key · n_events u16 · (topic u32 · offset u64 · type hash u32 · is ignored u8) …
 //!     writes u8 · [old len u32 · n_timers u8 · old timer … · row len u32 · row · [change of entries]]
 //!     n_emitted u16 · (len u32 · records section without producer and sequence) …
 //! ```
@@ -14,12 +14,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::acks::read_flag;
 use super::byte_reader::{ByteReader, Malformed};
 use super::entries::EntryWrites;
 use super::entry_change::{EntryChange, EntryTotals, maps_after};
 use super::records::records_bytes;
 use super::row::{Row, RowTimer, put_timers, read_timers, replace_maps, row_bytes, timers_bytes};
-use crate::id::{GroupId, TopicId};
+use crate::id::{GroupId, TopicId, TypeHash};
 use crate::limits::KEY_MAPS_MAX;
 use crate::offset::{GroupEpoch, Offset, TopicOffset};
 
@@ -42,11 +43,33 @@ pub struct KeyTransactions {
 pub struct KeyTransaction {
     pub key: Bytes,
     /// The events that it settles. The write of an operator has none.
-    pub events: Vec<TopicOffset>,
+    pub events: Vec<SettledEvent>,
     /// The replacement of the key's row; `None` if the row stays as it is.
     pub write: Option<RowWrite>,
     /// Records sections, in the order in which they were emitted.
     pub emitted: Vec<Bytes>,
+}
+
+/// An event that a transaction settles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SettledEvent {
+    pub position: TopicOffset,
+    pub type_hash: TypeHash,
+    /// Whether its type had no handler.
+    pub is_ignored: bool,
+}
+
+impl SettledEvent {
+    /// An event whose handler has succeeded.
+    pub const fn handled(position: TopicOffset, type_hash: TypeHash) -> Self {
+        Self { position, type_hash, is_ignored: false }
+    }
+
+    fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
+        let position = TopicOffset::new(TopicId::new(reader.u32()?), Offset::new(reader.u64()?));
+        let type_hash = TypeHash::new(reader.u32()?);
+        Ok(Self { position, type_hash, is_ignored: read_flag(reader)? })
+    }
 }
 
 /// The replacement of a row. It describes the old row, because the state machine cannot read rows.
@@ -140,7 +163,7 @@ impl KeyTransaction {
         };
         let of_emitted = |section: &Bytes| EMITTED_HEADER_BYTES + of_records(section);
         7 + self.key.len()
-            + 12 * self.events.len()
+            + 17 * self.events.len()
             + self.write.as_ref().map_or(0, of_write)
             + self.emitted.iter().map(of_emitted).sum::<usize>()
     }
@@ -151,9 +174,11 @@ impl KeyTransaction {
         bytes.put_u16_le(short(self.key.len()));
         bytes.put_slice(&self.key);
         bytes.put_u16_le(short(self.events.len()));
-        for TopicOffset { topic, offset } in &self.events {
-            bytes.put_u32_le(topic.get());
-            bytes.put_u64_le(offset.get());
+        for &SettledEvent { position, type_hash, is_ignored } in &self.events {
+            bytes.put_u32_le(position.topic.get());
+            bytes.put_u64_le(position.offset.get());
+            bytes.put_u32_le(type_hash.get());
+            bytes.put_u8(is_ignored.into());
         }
         bytes.put_u8(self.write.as_ref().map_or(0, |write| 1 + u8::from(write.entries.is_some())));
         if let Some(RowWrite { old_bytes, old_timers, row, entries }) = &self.write {
@@ -173,8 +198,7 @@ impl KeyTransaction {
     fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
         let n_bytes = reader.u16()?;
         let key = reader.bytes(n_bytes.into())?;
-        let events = (0..reader.u16()?)
-            .map(|_| Ok(TopicOffset::new(TopicId::new(reader.u32()?), Offset::new(reader.u64()?))));
+        let events = (0..reader.u16()?).map(|_| SettledEvent::read(reader));
         let events = events.collect::<Result<_, _>>()?;
         let write = match reader.u8()? {
             0 => None,
@@ -241,7 +265,11 @@ mod tests {
         let old_timers = vec![RowTimer { due_ms: 6, token: 7, name: "t".to_owned() }];
         let transaction = KeyTransaction {
             key: Bytes::from_static(b"k"),
-            events: vec![TopicOffset::new(TopicId::new(3), Offset::new(4))],
+            events: vec![SettledEvent {
+                position: TopicOffset::new(TopicId::new(3), Offset::new(4)),
+                type_hash: TypeHash::new(9),
+                is_ignored: true,
+            }],
             write: Some(RowWrite {
                 old_bytes: 5,
                 old_timers,
@@ -250,7 +278,7 @@ mod tests {
             }),
             emitted: vec![Bytes::from_static(b"xy")],
         };
-        let golden = b"\x01\0\0\0\x02\0\0\0\x01\0k\x01\0\x03\0\0\0\x04\0\0\0\0\0\0\0\
+        let golden = b"\x01\0\0\0\x02\0\0\0\x01\0k\x01\0\x03\0\0\0\x04\0\0\0\0\0\0\0\x09\0\0\0\x01\
             \x01\x05\0\0\0\x01\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\x01t\
             \x03\0\0\0row\x01\0\x02\0\0\0xy";
         assert_golden(transaction, golden);

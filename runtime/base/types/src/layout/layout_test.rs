@@ -21,8 +21,8 @@ use crate::cron::ScheduleChange;
 use crate::disk_share::{DiskShares, Holder, Overdraft};
 use crate::event::NewEvent;
 use crate::filter::{EventFilter, EventFilters};
-use crate::id::InstanceNonce;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
+use crate::id::{InstanceNonce, TypeHash};
 use crate::layout::command::{CredentialChange, ReplayEmits, TopicCreator};
 use crate::name::CredentialName;
 use crate::name::{GroupName, ScheduleName, TopicName};
@@ -89,6 +89,7 @@ fn acks() -> impl Strategy<Value = Acks> {
             topic,
             ranges,
             failed_attempts,
+            ignored: Vec::new(),
             are_gaps: false,
         },
     )
@@ -101,6 +102,7 @@ fn transaction() -> impl Strategy<Value = Transaction> {
             group,
             topic,
             offset,
+            type_hash: TypeHash::default(),
             epoch,
             emitted,
         },

@@ -3,7 +3,7 @@
 //! A transaction is applied completely or not at all.
 //!
 //! ```text
-//!   group u32 · topic u32 · offset u64 · epoch u32 · n u32
+//!   group u32 · topic u32 · offset u64 · type hash u32 · epoch u32 · n u32
 //!   len u32 · records section without producer and sequence (both zero)      (n times)
 //! ```
 
@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::byte_reader::{ByteReader, Malformed};
 use super::records::Records;
-use crate::id::{GroupId, TopicId};
+use crate::id::{GroupId, TopicId, TypeHash};
 use crate::offset::{GroupEpoch, Offset};
 
 /// The ack of one event and the events that its handler emitted.
@@ -22,6 +22,8 @@ pub struct Transaction {
     pub topic: TopicId,
     /// Offset of the handled event.
     pub offset: Offset,
+    /// Type of the handled event.
+    pub type_hash: TypeHash,
     /// The group's epoch at the delivery.
     pub epoch: GroupEpoch,
     /// Emitted events: one records section per topic.
@@ -31,11 +33,12 @@ pub struct Transaction {
 impl Transaction {
     pub fn encode(&self) -> Bytes {
         let n_emitted: usize = self.emitted.iter().map(|section| 4 + section.len()).sum();
-        let mut bytes = BytesMut::with_capacity(24 + n_emitted);
+        let mut bytes = BytesMut::with_capacity(28 + n_emitted);
         let length = |n| u32::try_from(n).expect("TRANSACTION_BYTES_MAX limits the size");
         bytes.put_u32_le(self.group.get());
         bytes.put_u32_le(self.topic.get());
         bytes.put_u64_le(self.offset.get());
+        bytes.put_u32_le(self.type_hash.get());
         bytes.put_u32_le(self.epoch.get());
         bytes.put_u32_le(length(self.emitted.len()));
         for section in &self.emitted {
@@ -52,6 +55,7 @@ impl Transaction {
         let group = GroupId::new(reader.u32()?);
         let topic = TopicId::new(reader.u32()?);
         let offset = Offset::new(reader.u64()?);
+        let type_hash = TypeHash::new(reader.u32()?);
         let epoch = GroupEpoch::new(reader.u32()?);
         let n_emitted = reader.u32()?;
         let mut emitted = Vec::new();
@@ -59,7 +63,7 @@ impl Transaction {
             emitted.push(reader.length_prefixed()?);
         }
         reader.end()?;
-        Ok(Self { group, topic, offset, epoch, emitted })
+        Ok(Self { group, topic, offset, type_hash, epoch, emitted })
     }
 
     /// Parses the headers of the emitted records sections.
@@ -80,10 +84,12 @@ mod tests {
             group: GroupId::new(1),
             topic: TopicId::new(2),
             offset: Offset::new(3),
+            type_hash: TypeHash::new(9),
             epoch: GroupEpoch::new(4),
             emitted: vec![Bytes::from_static(b"xy")],
         };
-        let golden = b"\x01\0\0\0\x02\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\x01\0\0\0\x02\0\0\0xy";
+        let golden = b"\x01\0\0\0\x02\0\0\0\x03\0\0\0\0\0\0\0\x09\0\0\0\
+            \x04\0\0\0\x01\0\0\0\x02\0\0\0xy";
         assert_eq!(transaction.encode(), &golden[..]);
         assert_eq!(Transaction::parse(Bytes::from_static(golden)), Ok(transaction));
     }

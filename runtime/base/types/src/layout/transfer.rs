@@ -207,14 +207,27 @@ pub struct MovedEvent {
 pub struct Fate {
     /// The groups that have yet to settle it.
     pub open: Vec<OpenDelivery>,
-    /// The groups that have settled it without a success, so that it emits in a replay.
-    pub passed: Vec<GroupId>,
+    /// What the groups know of it for replays. A group without a mark has handled it, or has yet to get it.
+    pub marks: BTreeMap<GroupId, ReplayMark>,
     /// Whether it is a request for whose answer the old cell waits.
     pub is_awaited: bool,
     /// The answer for a caller who repeats it.
     pub answer: Option<KeptAnswer>,
     /// Present if the event is only the [placeholder](PLACEHOLDER_TYPE) that gives a dead letter its offset.
     pub dead_letter: Option<Box<MovedDeadLetter>>,
+}
+
+/// What decides whether a moved event emits in a replay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplayMark {
+    /// It was settled without a success, for example as a dead letter.
+    Unhandled,
+    /// It was acked while its type had no handler.
+    Ignored,
+    /// The group no longer knows whether it has handled the event.
+    Forgotten,
+    /// It was handled before, and a running replay has yet to deliver it.
+    Silent,
 }
 
 /// What a cell knows of the answer to a settled request.

@@ -141,7 +141,8 @@ impl Arrivals {
         for open in &mut fate.open {
             open.group = self.group(open.group)?;
         }
-        fate.passed = fate.passed.iter().filter_map(|&group| self.group(group)).collect();
+        let marks = fate.marks.iter();
+        fate.marks = marks.filter_map(|(&group, &mark)| Some((self.group(group)?, mark))).collect();
         if let Some(dead_letter) = &mut fate.dead_letter {
             dead_letter.group = self.group(dead_letter.group)?;
             let row = &mut dead_letter.row;

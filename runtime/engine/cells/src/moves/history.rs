@@ -12,7 +12,7 @@ use tidings_types::cell::LogPlace;
 use tidings_types::cell::mirror::Stamp;
 use tidings_types::cell::moves::Catalog;
 use tidings_types::duplicate::DuplicateCheck;
-use tidings_types::id::TopicId;
+use tidings_types::id::{TopicId, TypeHash};
 use tidings_types::layout::records::Event;
 use tidings_types::layout::transfer::{BATCH_BYTES, Fate, MovedEvent, TakenEvent};
 use tidings_types::limits::DUPLICATE_WINDOW;
@@ -37,13 +37,20 @@ struct Spot {
     place: LogPlace,
     position: TopicOffset,
     key_hash: u64,
+    type_hash: TypeHash,
     n_bytes: u32,
 }
 
 impl Spot {
     fn new(place: LogPlace, position: TopicOffset, event: &Event) -> Self {
         let n_bytes = (event.encoded_bytes() + EVENT_OVERHEAD_BYTES) as u32;
-        Self { place, position, key_hash: event.key_hash, n_bytes }
+        Self {
+            place,
+            position,
+            key_hash: event.key_hash,
+            type_hash: TypeHash::of(event.kind()),
+            n_bytes,
+        }
     }
 }
 
@@ -164,8 +171,8 @@ impl History {
         } else {
             return Ok(None);
         };
-        let positions: Vec<_> = spots.iter().map(|it| it.position).collect();
-        let statuses = link.read(move |state| statuses(state, &positions)).await?;
+        let asked = spots.clone();
+        let statuses = link.read(move |state| statuses(state, &asked)).await?;
         let mut events = events.into_iter();
         let mut history = Vec::new();
         let eras = link.layout.borrow().eras.clone();
@@ -249,15 +256,15 @@ fn n_in_batch<'a>(spots: impl Iterator<Item = &'a Spot>) -> usize {
     spots.take(QUERY_EVENTS_MAX).take_while(fits).count().max(1)
 }
 
-fn statuses(state: &StateMachine, positions: &[TopicOffset]) -> Vec<Status> {
-    let status = |&position: &TopicOffset| {
+fn statuses(state: &StateMachine, spots: &[Spot]) -> Vec<Status> {
+    let status = |&Spot { position, type_hash, .. }: &Spot| {
         if state.is_open_anywhere(position) {
             Status::Open
         } else {
-            Status::Settled(state.settled_fate(position))
+            Status::Settled(state.settled_fate(position, type_hash))
         }
     };
-    positions.iter().map(status).collect()
+    spots.iter().map(status).collect()
 }
 
 /// An event whose id the other cell remembers only if this cell does. The id of a request counts while the request is kept.
@@ -316,7 +323,13 @@ mod tests {
 
     fn spot(key_hash: u64) -> Spot {
         let position = TopicOffset::new(TopicId::new(1), Offset::ZERO);
-        Spot { place: LogPlace::default(), position, key_hash, n_bytes: 1 }
+        Spot {
+            place: LogPlace::default(),
+            position,
+            key_hash,
+            type_hash: TypeHash::default(),
+            n_bytes: 1,
+        }
     }
 
     fn settled() -> Status {

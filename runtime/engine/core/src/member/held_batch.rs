@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_types::id::{GroupId, TopicId, WorkerId};
+use tidings_types::id::{GroupId, TopicId, TypeHash, WorkerId};
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::session::{Positions, ResumeBatch, ResumeEvent};
@@ -41,6 +41,7 @@ struct HeldEvent {
     topic: TopicId,
     offset: Offset,
     key_hash: u64,
+    type_hash: TypeHash,
     epoch: GroupEpoch,
     attempt: u32,
 }
@@ -50,7 +51,8 @@ impl HeldBatch {
         let events = |delivery: &Delivery| {
             let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
             let key_hash = delivery.event.key_hash;
-            HeldEvent { topic, offset, key_hash, epoch, attempt }
+            let type_hash = TypeHash::of(delivery.event.kind());
+            HeldEvent { topic, offset, key_hash, type_hash, epoch, attempt }
         };
         Self {
             worker: None,
@@ -145,6 +147,7 @@ impl HeldBatch {
                 topic: event.topic,
                 offset: event.offset,
                 key_hash: event.key_hash,
+                type_hash: event.type_hash,
                 epoch: event.epoch,
                 attempt: event.attempt,
                 redrive: redrive(count(position)),

@@ -8,7 +8,7 @@ use tidings_core::worker_batches::{BatchId, BatchReport, Outcome, StateChange};
 use tidings_types::credential::{Credential, Verifier};
 use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
-use tidings_types::id::{Incarnation, InstanceNonce, Sequence, Token, WorkerId};
+use tidings_types::id::{Incarnation, InstanceNonce, Sequence, Token, TypeHash, WorkerId};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::{CredentialChange, PoisonEvent, ReplayEmits};
 use tidings_types::layout::entries::{Entry, EntryWrites};
@@ -180,6 +180,7 @@ fn resume(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
         topic: ALLOWED,
         offset,
         key_hash: 0,
+        type_hash: TypeHash::default(),
         epoch,
         attempt: 1,
         redrive: None,

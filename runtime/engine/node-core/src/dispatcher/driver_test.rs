@@ -19,12 +19,14 @@ use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::{Accepted, Effect, OffsetRange, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{
-    GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, Token, TopicId, WorkerId,
+    GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, Token, TopicId, TypeHash,
+    WorkerId,
 };
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{DELIVERY_BYTES_MAX, DELIVERY_EVENTS_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
@@ -793,6 +795,10 @@ impl World {
         let n = n.min(self.proposals.len());
         let taken: Vec<_> = self.proposals.drain(..n).collect();
         for proposal in &taken {
+            if proposal.kind == SectionKind::Transaction {
+                let type_hash = Transaction::parse(proposal.body.clone()).unwrap().type_hash;
+                assert_ne!(type_hash, TypeHash::default(), "a new leader knows the type too");
+            }
             entry.push(proposal.kind, &proposal.body);
         }
         self.apply(entry, &taken);
@@ -975,8 +981,15 @@ impl World {
             return;
         }
         let ranges = vec![AckRange { start: offset, len: 1 }];
-        let body =
-            Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false }.encode();
+        let body = Acks {
+            group,
+            topic,
+            ranges,
+            failed_attempts: Vec::new(),
+            ignored: Vec::new(),
+            are_gaps: false,
+        }
+        .encode();
         let mut entry = EntryBuilder::with_capacity(0);
         entry.push(SectionKind::Acks, &body);
         self.apply(entry, &[]);
@@ -1004,7 +1017,14 @@ impl World {
         };
         let failed_attempts = vec![failed_attempt];
         let mut entry = EntryBuilder::with_capacity(0);
-        let acks = Acks { group, topic, ranges: Vec::new(), failed_attempts, are_gaps: false };
+        let acks = Acks {
+            group,
+            topic,
+            ranges: Vec::new(),
+            failed_attempts,
+            ignored: Vec::new(),
+            are_gaps: false,
+        };
         entry.push(SectionKind::Acks, &acks.encode());
         self.apply(entry, &[]);
     }

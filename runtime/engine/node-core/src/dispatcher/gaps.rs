@@ -74,6 +74,7 @@ impl Gaps {
                     topic,
                     ranges,
                     failed_attempts: Vec::new(),
+                    ignored: Vec::new(),
                     are_gaps: cause == SkipCause::Gap,
                 };
                 let body = acks.encode();

@@ -37,7 +37,7 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::entries::store_key;
 use tidings_types::layout::entry_change::replaced_entries;
 use tidings_types::layout::key_transactions::{
-    KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
+    KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
 };
 use tidings_types::layout::row::{MapTotals, Row, row_hash};
 use tidings_types::limits::{
@@ -394,7 +394,12 @@ fn transaction_of<'a>(
     let mut events = Vec::new();
     let mut emitted = Vec::new();
     for held in run {
-        events.push(scheduler.get(held.id).address());
+        let tracked = scheduler.get(held.id);
+        events.push(SettledEvent {
+            position: tracked.address(),
+            type_hash: tracked.type_hash,
+            is_ignored: held.result == DeliveryResult::Ignored,
+        });
         if let DeliveryResult::DoneEmitting(sections) = &held.result {
             emitted.extend_from_slice(sections);
         }

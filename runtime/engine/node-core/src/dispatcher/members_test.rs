@@ -9,7 +9,7 @@ use tidings_core::session::{
 };
 use tidings_core::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 use tidings_state_machine::EventState;
-use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId, WorkerId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId, TypeHash, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, PoisonEvent};
@@ -653,6 +653,7 @@ fn resume_batch(group: GroupId, topic: TopicId, offset: u64, batch: u64) -> Resu
         topic,
         offset: Offset::new(offset),
         key_hash: key_hash(b"k", ""),
+        type_hash: TypeHash::of("t.v1"),
         epoch: GroupEpoch::new(1),
         attempt: 1,
         redrive: None,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{
-    Acks, FailedAttempt, FailureClass, NextAttempt, ack_ranges, cut_message,
+    Acks, FailedAttempt, FailureClass, IgnoredEvent, NextAttempt, ack_ranges, cut_message,
 };
 use tidings_types::layout::command::{DeadLetter, DeadReason};
 use tidings_types::layout::records::{emitted_bytes, single_event};
@@ -75,6 +75,8 @@ pub(super) struct OutcomeQueue {
 #[derive(Debug, Default)]
 struct PendingAcks {
     done: Vec<Offset>,
+    /// Those of `done` that had no handler.
+    ignored: Vec<IgnoredEvent>,
     failures: Vec<PendingFailure>,
 }
 
@@ -101,11 +103,15 @@ impl OutcomeQueue {
     pub(super) fn succeed(&mut self, id: TrackedId, scheduler: &mut Scheduler) {
         scheduler.await_commit(id, Stage::Done);
         let tracked = scheduler.get(id);
-        self.ack(tracked.topic, tracked.offset);
+        self.pending_acks(tracked.topic).done.push(tracked.offset);
     }
 
-    pub(super) fn ack(&mut self, topic: TopicId, offset: Offset) {
-        self.pending_acks(topic).done.push(offset);
+    /// Queues the ack of an event whose type has no handler.
+    pub(super) fn ignore(&mut self, id: TrackedId, scheduler: &mut Scheduler) {
+        self.succeed(id, scheduler);
+        let tracked = scheduler.get(id);
+        let ignored = IgnoredEvent { offset: tracked.offset, type_hash: tracked.type_hash };
+        self.pending_acks(tracked.topic).ignored.push(ignored);
     }
 
     /// Queues the success of an event whose handler has emitted events. They are published in one transaction with the
@@ -123,7 +129,14 @@ impl OutcomeQueue {
         let offset = tracked.offset;
         let epoch = self.epoch;
         let n_bytes = emitted_bytes(&emitted);
-        let transaction = Transaction { group: step.group, topic, offset, epoch, emitted };
+        let transaction = Transaction {
+            group: step.group,
+            topic,
+            offset,
+            type_hash: tracked.type_hash,
+            epoch,
+            emitted,
+        };
         let number = self.n_transactions_made;
         let delivery_id = tracked.delivery_id;
         self.n_transactions_made += 1;
@@ -306,7 +319,7 @@ impl OutcomeQueue {
     fn propose_acks(
         &mut self,
         topic: TopicId,
-        PendingAcks { mut done, mut failures }: PendingAcks,
+        PendingAcks { mut done, ignored, mut failures }: PendingAcks,
         scheduler: &Scheduler,
         step: &mut StepContext<'_>,
     ) {
@@ -330,9 +343,13 @@ impl OutcomeQueue {
                 .iter()
                 .map(|pending| pending.failed_attempt.clone())
                 .collect(),
+            ignored: ignored.clone(),
             are_gaps: false,
         };
-        step.propose_outcomes(PendingOutcomes::Acks { topic, done, failures }, acks.encode());
+        step.propose_outcomes(
+            PendingOutcomes::Acks { topic, done, ignored, failures },
+            acks.encode(),
+        );
     }
 
     /// Sets the epoch, after the members have changed. Outcomes stay valid, but the log refuses outcomes that were
@@ -403,9 +420,10 @@ impl OutcomeQueue {
     /// refuses the repeat, which settles the event.
     pub(super) fn proposal_lost(&mut self, mut pending: PendingOutcomes, now_ms: u64) {
         self.propose_after_ms = now_ms + LOST_PAUSE_MS;
-        if let PendingOutcomes::Acks { topic, done, failures } = &mut pending {
+        if let PendingOutcomes::Acks { topic, done, ignored, failures } = &mut pending {
             let pending_acks = self.acks.entry(*topic).or_default();
             pending_acks.done.append(done);
+            pending_acks.ignored.append(ignored);
             pending_acks.failures.splice(..0, failures.drain(..));
         }
         self.proposal_ended(&pending);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_types::id::{GroupId, Token, TopicId};
-use tidings_types::layout::acks::{Acks, FailedAttempt};
+use tidings_types::layout::acks::{Acks, FailedAttempt, IgnoredEvent};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::OUTCOMES_DELAY_MAX;
@@ -53,6 +53,7 @@ pub(super) enum PendingOutcomes {
     Acks {
         topic: TopicId,
         done: Vec<Offset>,
+        ignored: Vec<IgnoredEvent>,
         failures: Vec<PendingFailure>,
     },
     Transaction(PendingTransaction),

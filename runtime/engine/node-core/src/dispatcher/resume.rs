@@ -257,6 +257,7 @@ impl GroupDispatcher {
             && !earlier.contains(&Some(id));
         match tracked.stage() {
             Stage::Waiting if counts => {
+                self.scheduler.resume_type(id, event.type_hash);
                 self.scheduler.resume_event(id, member);
                 ResumeAction::New(id)
             }

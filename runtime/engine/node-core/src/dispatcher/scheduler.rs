@@ -32,7 +32,7 @@ use tidings_core::worker_batches::{BatchId, BatchReport, DeliveryResult};
 use tidings_types::effect::{FailureRecord, RedrivenEvent};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::TopicId;
+use tidings_types::id::{TopicId, TypeHash};
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::limits::GIVEN_UP_EVENTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
@@ -351,6 +351,14 @@ impl Scheduler {
             self.start_poison_event(id);
         }
         self.place(key);
+    }
+
+    /// Takes the type of an event from a resuming member, because its outcome does not wait for its payload.
+    pub(super) fn resume_type(&mut self, id: TrackedId, type_hash: TypeHash) {
+        let tracked = self.table.events.get_mut(id);
+        if tracked.is_deferred() {
+            tracked.type_hash = type_hash;
+        }
     }
 
     /// Tracks a settled event that a resuming member still runs, so that its key waits for the end of the handler.

@@ -15,7 +15,7 @@
 use std::mem;
 use std::num::{NonZeroU32, NonZeroU64};
 
-use tidings_types::id::TopicId;
+use tidings_types::id::{TopicId, TypeHash};
 use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
@@ -90,6 +90,8 @@ pub(super) struct TrackedEvent {
     pub(super) topic: TopicId,
     pub(super) offset: Offset,
     pub(super) key: KeyId,
+    /// The type of the event. It is known once the event has had its payload, or a member has resumed it.
+    pub(super) type_hash: TypeHash,
     /// The place of the event in the order of delivery. `None` if a resuming member has reported the event, and this
     /// leader has not read it yet.
     pub(super) order: Option<Order>,
@@ -116,7 +118,7 @@ pub(super) struct TrackedEvent {
 /// The place of an event in the order of delivery.
 pub(super) type Order = NonZeroU64;
 
-const _: () = assert!(size_of::<TrackedEvent>() <= 56, "a group can have a million of them");
+const _: () = assert!(size_of::<TrackedEvent>() <= 64, "a group can have a million of them");
 
 impl TrackedEvent {
     pub(super) const fn address(&self) -> TopicOffset {
@@ -198,6 +200,7 @@ impl TrackedEvents {
             topic,
             offset,
             key,
+            type_hash: TypeHash::default(),
             order: None,
             next: None,
             history,
@@ -266,6 +269,7 @@ impl TrackedEvents {
         let tracked = self.get_mut(id);
         debug_assert!(tracked.is_deferred(), "an event has one payload");
         tracked.payload = Some(payload);
+        tracked.type_hash = TypeHash::of(event.kind());
         tracked.n_bytes = n_bytes as u32;
         let stage = tracked.stage;
         self.payloads_mut(stage).add(n_bytes);

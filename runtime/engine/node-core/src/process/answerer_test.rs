@@ -14,7 +14,7 @@ use tidings_types::ask::{AnswerItem, AnswersQuery, EndedAsk};
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, TopicId};
+use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, TopicId, TypeHash};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::{
@@ -23,7 +23,7 @@ use tidings_types::layout::command::{
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE};
-use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
+use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, SettledEvent};
 use tidings_types::layout::records::{Event, single_event};
 use tidings_types::layout::reply::{Reply, ticket_of};
 use tidings_types::layout::transaction::Transaction;
@@ -145,7 +145,8 @@ impl Leader {
             headers: &headers,
             queued: &[run],
         };
-        let events = vec![TopicOffset::new(INPUT, offset)];
+        let events =
+            vec![SettledEvent::handled(TopicOffset::new(INPUT, offset), TypeHash::default())];
         let emitted = vec![ask.section()];
         let transactions = vec![KeyTransaction { key: key.into(), events, write: None, emitted }];
         let section = KeyTransactions { group: ORDERS, epoch: GroupEpoch::FIRST, transactions };
@@ -154,7 +155,14 @@ impl Leader {
 
     fn ack(&mut self, group: GroupId, topic: TopicId, start: u64, len: u32) {
         let ranges = vec![AckRange { start: Offset::new(start), len }];
-        let acks = Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false };
+        let acks = Acks {
+            group,
+            topic,
+            ranges,
+            failed_attempts: Vec::new(),
+            ignored: Vec::new(),
+            are_gaps: false,
+        };
         self.apply(SectionKind::Acks, &acks.encode());
     }
 
@@ -340,8 +348,14 @@ fn a_ticket_expires_at_its_deadline() {
     let later = Reply::Later { ticket: Ticket { deadline_ms: Some(9), ..ticket }, groups: vec![] };
     let emitted = vec![later.section(b"sku-0").unwrap()];
     let epoch = GroupEpoch::FIRST;
-    let success =
-        Transaction { group: STOCK, topic: REQUESTS, offset: Offset::ZERO, epoch, emitted };
+    let success = Transaction {
+        group: STOCK,
+        topic: REQUESTS,
+        offset: Offset::ZERO,
+        type_hash: TypeHash::default(),
+        epoch,
+        emitted,
+    };
     leader.apply(SectionKind::Transaction, &success.encode());
     assert_eq!([leader.run_at(8), leader.run_at(9)], [0, 2]);
     assert_eq!(leader.outcomes(0), [(0, Some(Answer::Expired))]);

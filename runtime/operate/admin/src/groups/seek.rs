@@ -103,9 +103,9 @@ impl Admin {
     pub async fn reset_state(
         self: &Arc<Self>,
         name: &GroupName,
-        ResetRequest { emit_again, emit_nothing, dry_run }: ResetRequest,
+        ResetRequest { emit_again, dry_run }: ResetRequest,
     ) -> Result<ResetInfo, SeekError> {
-        let emits = ReplayEmits::from_flags(emit_again, emit_nothing);
+        let emits = ReplayEmits::from_flag(emit_again);
         let (group, preview) = self.preview_reset(name, emits).await?;
         // Counting can read many events, so it comes before delivery is on hold.
         let ResetEvents { topics, missing_timers } = self.reset_events(name, emits).await?;
@@ -296,7 +296,7 @@ impl Admin {
         let id = group.id;
         let query = move |state: &StateMachine| state.handles_own_events(id);
         if self.node.read_state(query).await.map_err(FindError::from)? {
-            let query = move |state: &StateMachine| state.can_replay_all(id, ReplayEmits::Nothing);
+            let query = move |state: &StateMachine| state.can_replay_all(id);
             if !self.node.read_state(query).await.map_err(FindError::from)? {
                 return Err(SeekError::CannotBeReset { group: name.to_string() });
             }
@@ -363,11 +363,6 @@ impl Admin {
                 group: name.to_string(),
                 topic: topic.to_string(),
                 below: below.get(),
-            },
-            SilenceRefused::NewHandler { since } => SeekError::NewHandler {
-                group: name.to_string(),
-                topic: topic.to_string(),
-                since: since.get(),
             },
         })
     }

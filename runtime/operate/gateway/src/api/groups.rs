@@ -91,18 +91,11 @@ pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<Forget
 pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {
     let name = group(call.path.group)?;
     let all_cells = call.request.all_cells();
-    let SeekRequest {
-        topic,
-        to: position,
-        keep_state,
-        emit_again,
-        emit_nothing,
-        this_cell,
-        dry_run,
-    } = api.read_json(call.request).await?;
+    let SeekRequest { topic, to: position, keep_state, emit_again, this_cell, dry_run } =
+        api.read_json(call.request).await?;
     let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
     let to = seek_target(position, api.handle().wall_ms())?;
-    let emits = ReplayEmits::from_flags(emit_again, emit_nothing);
+    let emits = ReplayEmits::from_flag(emit_again);
     let options = SeekOptions { keeps_state: keep_state, emits, dry_run };
     let scope = if this_cell { CellScope::ThisCell } else { all_cells };
     ok(&api.admin().seek_in(scope, CellSeek { group: name, topic, to, options }).await?)

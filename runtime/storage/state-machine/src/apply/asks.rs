@@ -49,7 +49,7 @@ impl TransactionAsks {
         if asks.iter().any(|it| key != it.ask.event.key()) {
             return None;
         }
-        let is_asked = events.iter().any(|&event| state.is_asked(group, event));
+        let is_asked = events.iter().any(|event| state.is_asked(group, event.position));
         if !state.asks.has_room(group, is_asked) {
             effects.push(Effect::AskDeferred { group, key_hash: key_hash(key, "") });
             return None;

@@ -95,7 +95,7 @@ pub(super) fn cancel(
         if is_trimmed(event, &state.topics) {
             steps = Vec::new();
         }
-        found.pass(event, &mut state.quota);
+        found.settle_unhandled(event, &mut state.quota);
         let cancelled_ms = state.wall_ms;
         let by = by.clone();
         found.cancellations.add(Cancellation { event, cancelled_ms, by, key_hash, steps });

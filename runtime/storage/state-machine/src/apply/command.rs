@@ -11,11 +11,12 @@ use tidings_types::cron::ScheduleChange;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::Erasure;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId, TypeHash};
 use tidings_types::layout::command::{
     Command, DeclaredTypes, GroupStart, PoisonEvent, ReplayEmits, TopicCreator,
 };
 use tidings_types::layout::dead_letter::DeadLetterCount;
+use tidings_types::layout::records::only_event;
 use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
@@ -164,7 +165,10 @@ fn execute(
         Command::AddDeadLetter { dead_letter, wall_ms, is_forced, emitted } => {
             let group = dead_letter.group;
             let event = TopicOffset::new(dead_letter.topic, dead_letter.offset);
-            let is_silent = state.groups.get(&group).is_some_and(|it| it.is_reaction_silent(event));
+            let failed = only_event(Bytes::copy_from_slice(&dead_letter.records));
+            let is_silent = state.groups.get(&group).zip(failed).is_some_and(|(found, failed)| {
+                found.is_reaction_silent(event, TypeHash::of(failed.kind()))
+            });
             let n_before = effects.len();
             let reply = apply_dead_letter(state, dead_letter, wall_ms, is_forced, effects)?;
             if !is_silent
@@ -426,7 +430,7 @@ fn create_group(
         }
     }
     let has_changed = known.is_none() || *found.filters != filters;
-    found.set_filters(filters, &state.topics);
+    found.filters = Arc::new(filters);
     subscribe(state, group, has_changed, topics, start, effects)?;
     Ok(group)
 }
@@ -476,7 +480,12 @@ fn subscribe(
             missed.push(Effect::Missed { group, topic, n_events });
         }
         if start == GroupStart::Replay && (was_left || !is_new) {
-            found.seek(TopicOffset::new(topic, floor), true, &state.topics, &mut state.quota)?;
+            found.seek(
+                TopicOffset::new(topic, floor),
+                ReplayEmits::Again,
+                &state.topics,
+                &mut state.quota,
+            )?;
             // The proposer has not counted the dead letters, so only all of them can be deleted.
             let rows = &mut found.dead_letters;
             effects.extend(dead_letters::forget_topic(group, rows, topic, state.applied));
@@ -677,7 +686,7 @@ fn seek(
     let StateMachine { groups, topics, quota, applied, ts_ms, .. } = state;
     let found = group_mut(groups, group)?;
     let totals = found.dead_letters.check_count(to, count)?;
-    found.seek(to, emits == ReplayEmits::Again, topics, quota)?;
+    found.seek(to, emits, topics, quota)?;
     found.idle_since_ms = *ts_ms;
     let rows = &mut found.dead_letters;
     effects.extend(dead_letters::forget_from(group, rows, to, totals, *applied));

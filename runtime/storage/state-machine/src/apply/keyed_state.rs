@@ -14,6 +14,7 @@ use tidings_types::layout::acks::ack_ranges;
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::layout::key_transactions::{
     EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
+    SettledEvent,
 };
 use tidings_types::layout::records::Records;
 use tidings_types::layout::row::{Row, RowTimer};
@@ -48,7 +49,7 @@ pub(super) fn apply_key_transactions(
     let mut cancelled_timers = found.map(|it| it.cancellations.timers.clone()).unwrap_or_default();
     let mut handles_own_events = state.handles_own_events(group);
     let mut end = at as usize + KEY_TRANSACTIONS_HEADER_BYTES;
-    let mut settled: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
+    let mut settled: Vec<SettledEvent> = Vec::with_capacity(transactions.len());
     // Most transactions write a row, and have one effect for each emitted section.
     effects.reserve(transactions.iter().map(|it| 1 + it.emitted.len()).sum());
     for transaction in transactions {
@@ -77,17 +78,26 @@ pub(super) fn apply_key_transactions(
             });
             write_row(group, key, write, &timers, effects);
         }
-        for TopicOffset { topic, offset } in events {
-            settled.entry(topic).or_default().push(offset);
-        }
+        settled.extend(events);
     }
     let found = group_mut(&mut state.groups, group).expect("just found");
     found.state = Some(totals);
     found.large_states = large_states;
     found.cancellations.timers = cancelled_timers;
     found.handles_own_events = handles_own_events;
+    // A success is noted only for a type that has its own marks, so the ignored events come first.
+    for event in settled.iter().filter(|it| it.is_ignored) {
+        found.note_ignored(event.position, event.type_hash, &mut state.quota);
+    }
+    let mut by_topic: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
+    for SettledEvent { position, type_hash, is_ignored } in settled {
+        if !is_ignored {
+            found.note_success(position, type_hash, state.wall_ms);
+        }
+        by_topic.entry(position.topic).or_default().push(position.offset);
+    }
     // Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
-    for (topic, mut offsets) in settled {
+    for (topic, mut offsets) in by_topic {
         for range in ack_ranges(&mut offsets) {
             found.settle(topic, range.start..range.start.plus(range.len.into()), &mut state.quota);
             effects.push(Effect::Settled { group, topic, range, dead: false });
@@ -106,8 +116,8 @@ fn check(
     if transaction.events.is_empty() && state.is_key_moving(group, &transaction.key) {
         return None;
     }
-    for &TopicOffset { topic, offset } in &transaction.events {
-        found.check(topic, offset, found.epoch, &state.topics).ok()?;
+    for SettledEvent { position, .. } in &transaction.events {
+        found.check(position.topic, position.offset, found.epoch, &state.topics).ok()?;
     }
     let timers = transaction.write.as_ref().map(|write| Row::timers_in(write.row.clone()));
     let emitted = transaction.emitted.iter().cloned().map(Records::parse);
@@ -123,14 +133,15 @@ fn check(
 /// the leader then delivers each of them alone. A call that asks is never silent, because its key waits for the answers.
 fn without_repeats(
     found: &Group,
-    events: &[TopicOffset],
+    events: &[SettledEvent],
     emitted: Vec<Records>,
 ) -> Option<Vec<Records>> {
-    let is_silent = |&event: &TopicOffset| found.is_silent(event);
-    if emitted.is_empty() || !events.iter().any(is_silent) {
+    let handled = || events.iter().filter(|it| !it.is_ignored);
+    let is_silent = |event: &SettledEvent| found.is_silent(event.position, event.type_hash);
+    if emitted.is_empty() || !handled().any(is_silent) {
         return Some(emitted);
     }
-    if events.iter().all(is_silent) && !emitted.iter().any(Records::is_ask) {
+    if handled().all(is_silent) && !emitted.iter().any(Records::is_ask) {
         return Some(Vec::new());
     }
     (events.len() == 1).then_some(emitted)
@@ -246,9 +257,7 @@ pub(super) fn reset_state(
         found.drop_steps(topic, quota, |_, _| true);
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
         let to = if topic == timer_topic && emits_again { retained.end } else { retained.start };
-        found
-            .seek(TopicOffset::new(topic, to), emits_again, topics, quota)
-            .expect("the offset exists");
+        found.seek(TopicOffset::new(topic, to), emits, topics, quota).expect("the offset exists");
         if topic != timer_topic && to > Offset::ZERO {
             found.missing_mut(topic).n_deleted = to.get();
             effects.push(Effect::Missed { group, topic, n_events: to.get() });
@@ -269,7 +278,7 @@ fn check_reset(state: &StateMachine, group: GroupId, emits: ReplayEmits) -> Resu
     let is_sound = if emits == ReplayEmits::Again {
         !found.handles_own_events
     } else {
-        state.can_replay_all(group, emits)
+        state.can_replay_all(group)
     };
     if is_sound { Ok(()) } else { Err(Refused::AppliesTwice) }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::command::ReplayEmits;
 use tidings_types::name::{TopicName, service_of};
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::retention::Retention;
@@ -143,7 +144,7 @@ pub(super) fn unsubscribe(
         return Err(Refused::HasDeadLetters);
     }
     let end = TopicOffset::new(topic, state.topics.end(topic));
-    found.seek(end, false, &state.topics, &mut state.quota)?;
+    found.seek(end, ReplayEmits::Once, &state.topics, &mut state.quota)?;
     found.leave_topic(topic, &mut state.quota);
     state.readers.remove(topic, group);
     if found.state.is_none() {

@@ -8,11 +8,11 @@ use tidings_types::layout::command::ReplayEmits;
 use tidings_types::limits::ALL_REPLAY_MARKS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 
-use crate::replay::SilenceRefused;
+use crate::replay::{RepeatingReplay, SilenceRefused};
 use crate::state::StateMachine;
 
 impl StateMachine {
-    /// The number of offsets from `to` on whose events would be silent after a seek there.
+    /// The number of offsets from `to` on whose events would be silent after a seek there, unless they were ignored.
     ///
     /// # Errors
     /// If that seek needs another choice of the operator.
@@ -30,7 +30,7 @@ impl StateMachine {
         // The seek itself refuses an offset that the topic does not have.
         let retained = self.topics.get(topic).filter(|it| (it.start..=it.end).contains(&to));
         let Some(retained) = retained else { return Ok(0) };
-        let marks = subscription.marks.after_seek(subscription.cursor(), retained.start, to, false);
+        let marks = subscription.marks.after_seek(subscription.cursor(), retained.start, to, emits);
         if to < marks.known_from() {
             return Err(SilenceRefused::Forgotten { below: marks.known_from() });
         }
@@ -38,19 +38,29 @@ impl StateMachine {
         if n_silent > 0 && found.filters.iter().any(|filter| is_answers_type(filter.kind())) {
             return Err(SilenceRefused::Asks);
         }
-        if emits == ReplayEmits::Once && marks.n_handled_in(to..marks.widened_at()) > 0 {
-            return Err(SilenceRefused::NewHandler { since: marks.widened_at() });
-        }
         Ok(n_silent)
     }
 
-    /// Whether this choice allows a seek to the start of each topic of the group.
-    pub fn can_replay_all(&self, group: GroupId, emits: ReplayEmits) -> bool {
+    /// Whether a seek to the start of each topic of the group can be silent.
+    pub fn can_replay_all(&self, group: GroupId) -> bool {
         let mut topics = self.groups.get(&group).into_iter().flat_map(|it| it.subscriptions.keys());
         topics.all(|&topic| {
             let start = self.topics.get(topic).map_or(Offset::ZERO, |it| it.start);
-            self.n_silent_after_seek(group, TopicOffset::new(topic, start), emits).is_ok()
+            self.n_silent_after_seek(group, TopicOffset::new(topic, start), ReplayEmits::Once)
+                .is_ok()
         })
+    }
+
+    /// The replays that have let events emit again since this wall time, because their marks were forgotten.
+    pub fn repeating_replays(&self, since_ms: u64) -> Vec<RepeatingReplay> {
+        let replays = self.groups.iter().flat_map(|(&group, found)| {
+            found.subscriptions.iter().filter_map(move |(&topic, subscription)| {
+                subscription.marks.repeated_ms().filter(|&wall_ms| wall_ms >= since_ms)?;
+                let below = TopicOffset::new(topic, subscription.marks.known_from());
+                Some(RepeatingReplay { group, below })
+            })
+        });
+        replays.collect()
     }
 
     /// If all subscriptions together have too many marks, cuts the largest of them to an equal share. The events whose marks

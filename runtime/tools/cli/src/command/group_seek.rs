@@ -30,9 +30,6 @@ pub(crate) struct Args {
     /// Let events that were handled before emit again; other services then get those events a second time
     #[arg(long)]
     emit_again: bool,
-    /// Let them emit nothing although the service has got a further handler since then; what it emits for them is lost
-    #[arg(long, conflicts_with = "emit_again")]
-    emit_nothing: bool,
     /// Only in the asked cell, and not in all cells; an offset and --reset-state imply it
     #[arg(long)]
     this_cell: bool,
@@ -49,26 +46,15 @@ impl Args {
 }
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
-    let Args {
-        group,
-        topic,
-        to,
-        keep_state,
-        reset_state,
-        emit_again,
-        emit_nothing,
-        this_cell,
-        dry_run,
-    } = args;
+    let Args { group, topic, to, keep_state, reset_state, emit_again, this_cell, dry_run } = args;
     if reset_state {
-        let body = ResetRequest { emit_again, emit_nothing, dry_run };
+        let body = ResetRequest { emit_again, dry_run };
         let reset = client.call(ResetState::request(&group, &body)).await?;
         output.one(&reset, |reset| describe_reset(&group, reset, emit_again))?;
     } else {
         let (topic, to) = topic.zip(to).expect("both are required without --reset-state");
         let to = to.parse().map_or(SeekPosition::Word(to), SeekPosition::Offset);
-        let body =
-            SeekRequest { topic, to, keep_state, emit_again, emit_nothing, this_cell, dry_run };
+        let body = SeekRequest { topic, to, keep_state, emit_again, this_cell, dry_run };
         let sought = client.call(Seek::request(&group, &body)).await?;
         output.one(&sought, |sought| describe_seek(&group, sought, emit_again))?;
     }
@@ -119,7 +105,7 @@ fn describe_emits(n_silent: u64, emits_again: bool, will: &str) -> String {
     let events = count_noun(n_silent, "event");
     format!(
         "\n{events} handled before {will} emit nothing, even if their handler has changed; --emit-again lets them \
-         emit. Deploy no handler for a further type until the replay has ended, or the rest of it emits again"
+         emit. The count includes events whose type had no handler, and those do emit"
     )
 }
 

@@ -127,8 +127,8 @@ impl GroupDispatcher {
             }
             DeliveryResult::Done
             | DeliveryResult::DoneEmitting(_)
-            | DeliveryResult::Skipped { .. }
-            | DeliveryResult::Ignored => outcome_queue.succeed(id, scheduler),
+            | DeliveryResult::Skipped { .. } => outcome_queue.succeed(id, scheduler),
+            DeliveryResult::Ignored => outcome_queue.ignore(id, scheduler),
             DeliveryResult::Retry { after, class, message } => {
                 let next = NextAttempt::after(step.now_ms, millis(*after));
                 outcome_queue.fail(id, *class, message, next, is_counted, scheduler);

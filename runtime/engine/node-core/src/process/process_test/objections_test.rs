@@ -7,7 +7,7 @@ use tidings_core::Input;
 use tidings_core::session::{Resume, ResumeBatch, ResumeEvent, ToLeader};
 use tidings_core::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 use tidings_state_machine::Objection;
-use tidings_types::id::GroupId;
+use tidings_types::id::{GroupId, TypeHash};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
@@ -81,6 +81,7 @@ fn messages(result: &DeliveryResult) -> [ToLeader; 2] {
         topic: TOPIC,
         offset: Offset::ZERO,
         key_hash: 0,
+        type_hash: TypeHash::default(),
         epoch: GroupEpoch::FIRST,
         attempt: 2,
         redrive: None,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidings::api::{ProblemInfo, ProblemKind, ResetRequest};
-use tidings_admin::ChainOf;
+use tidings_admin::{ChainOf, SeekTo};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
@@ -103,6 +103,109 @@ async fn a_replay_that_emits_again_has_the_same_id() {
     assert_eq!(first, second);
     let history = node.admin().delivery_history(&first, true).await.unwrap();
     assert_eq!(history.caused_by.unwrap().id, cause.id.as_str());
+}
+
+/// A second type in the topic of [`Ping`].
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "pings", type = "serve.v1", key = mode)]
+struct Serve {
+    mode: String,
+}
+
+/// A service without state that emits for both types, or ignores one of them.
+struct Echo<const SERVES: bool>;
+
+impl<const SERVES: bool> Service for Echo<SERVES> {
+    const GROUP: &'static str = "echo";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let plan = plan.on(Self::ping);
+        if SERVES { plan.on(Self::serve) } else { plan.ignore(Serve::TYPE) }
+    }
+}
+
+impl<const SERVES: bool> Echo<SERVES> {
+    async fn ping(&mut self, Ping { mode }: Ping, cx: &mut Cx) -> Handled {
+        cx.emit(Pong { mode });
+        Ok(())
+    }
+
+    async fn serve(&mut self, Serve { mode }: Serve, cx: &mut Cx) -> Handled {
+        cx.emit(Pong { mode });
+        Ok(())
+    }
+}
+
+/// Publishes an event of each type, and waits until both are settled.
+async fn play_round(node: &TestNode, round: u32) {
+    node.publish(ping(&format!("ping {round}"))).await;
+    node.publish(Serve { mode: format!("serve {round}") }).await;
+    node.wait_until_settled("echo").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_seek_emits_only_for_the_events_whose_handler_was_missing() {
+    let node = TestNode::start(|| Echo::<true>).await;
+    play_round(&node, 0).await;
+    let node = TestNode::builder().service(|| Echo::<false>).start_on(node.stop().await).await;
+    play_round(&node, 1).await;
+    let node = TestNode::builder().service(|| Echo::<true>).start_on(node.stop().await).await;
+    play_round(&node, 2).await;
+    assert_eq!(node.published::<Pong>().await.len(), 5);
+
+    let group = GroupName::new("echo").unwrap();
+    for _ in 0..2 {
+        node.admin().seek(&group, &topic("pings"), SeekTo::Start, false).await.unwrap();
+        node.wait_until_settled("echo").await;
+        let pongs = node.published::<Pong>().await;
+        let replayed: Vec<_> = pongs.iter().skip(5).map(|it| it.mode.as_str()).collect();
+        assert_eq!(replayed, ["serve 1"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_emits_only_for_the_events_of_a_new_handler() {
+    let node = TestNode::start(|| Player).await;
+    node.publish(ping("once")).await;
+    node.publish(Serve { mode: "once".to_owned() }).await;
+    node.wait_until_settled("player").await;
+
+    let node = TestNode::builder().service(|| ServingPlayer).start_on(node.stop().await).await;
+    node.publish(ping("later")).await;
+    node.wait_until_settled("player").await;
+    let group = GroupName::new("player").unwrap();
+    node.admin().reset_state(&group, ResetRequest::default()).await.unwrap();
+    node.wait_until_settled("player").await;
+    let pongs = node.published::<Pong>().await;
+    let modes: Vec<_> = pongs.iter().map(|it| it.mode.as_str()).collect();
+    assert_eq!(modes, ["once", "later", "served"]);
+}
+
+/// The version of [`Player`] that has a further handler.
+struct ServingPlayer;
+
+impl Service for ServingPlayer {
+    const GROUP: &'static str = "player";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::ping).on(Self::serve)
+    }
+}
+
+impl Stateful for ServingPlayer {
+    type State = u32;
+}
+
+impl ServingPlayer {
+    async fn ping(&mut self, _: &mut u32, Ping { mode }: Ping, cx: &mut StateCx) -> Handled {
+        cx.emit(Pong { mode });
+        Ok(())
+    }
+
+    async fn serve(&mut self, _: &mut u32, _: Serve, cx: &mut StateCx) -> Handled {
+        cx.emit(Pong { mode: "served".to_owned() });
+        Ok(())
+    }
 }
 
 #[tokio::test(start_paused = true)]

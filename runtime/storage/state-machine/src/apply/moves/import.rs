@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidings_types::cell::moves::{MoveRefused, Offer, Release};
 use tidings_types::cell::{Channel, ChannelCursor, LogPlace};
 use tidings_types::effect::{Effect, Refused};
-use tidings_types::id::{GroupId, TopicId};
+use tidings_types::id::{GroupId, TopicId, TypeHash};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckRange, ack_ranges};
 use tidings_types::layout::cell_command::Note;
@@ -18,7 +18,7 @@ use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::transfer::{
     Fate, ImportStep, KeptAnswer, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate,
-    Record,
+    Record, ReplayMark,
 };
 use tidings_types::limits::ALL_STEPS_BYTES_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
@@ -37,6 +37,7 @@ use crate::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk};
 use crate::move_table::{Incoming, IncomingPhase};
 use crate::request_table::{AskId, Asker, Request, ReturnAddress, Stage};
 use crate::state::StateMachine;
+use crate::subscription::Subscription;
 
 /// Begins an attempt for those partitions of an offer whose epochs this cell has not passed.
 pub(super) fn begin(
@@ -262,7 +263,7 @@ fn append(
 ) {
     let mut fates = fates.into_iter().peekable();
     for ((number, records), attachment) in (0..).zip(sections).zip(attachments) {
-        let mut of_section = BTreeMap::new();
+        let mut of_section: BTreeMap<u32, PlacedFate> = BTreeMap::new();
         while let Some(placed) = fates.next_if(|it| it.section == number) {
             of_section.insert(placed.idx, placed);
         }
@@ -278,6 +279,9 @@ fn append(
             let settled = (0..records.n_events).filter(|idx| !is_open(idx));
             let mut offsets: Vec<_> = settled.map(|idx| first.plus(idx.into())).collect();
             let found = group_mut(&mut state.groups, group).expect("it reads the topic");
+            let subscription = found.subscriptions.get_mut(&topic).expect("it reads the topic");
+            let mark_of = |idx: u32| of_section.get(&idx)?.fate.marks.get(&group).copied();
+            adopt_marks(subscription, records, first, mark_of, &offsets);
             for range in ack_ranges(&mut offsets) {
                 found.settle(
                     topic,
@@ -296,6 +300,35 @@ fn append(
                 resume(state, records, position, &event, placed, effects);
             }
         }
+    }
+}
+
+/// Takes the marks of the events that were appended from `first` on. Those at the ascending offsets `settled` are about
+/// to be settled.
+fn adopt_marks(
+    subscription: &mut Subscription,
+    records: &Records,
+    first: Offset,
+    mark_of: impl Fn(u32) -> Option<ReplayMark>,
+    settled: &[Offset],
+) {
+    let has_marks = (0..records.n_events).any(|idx| mark_of(idx).is_some());
+    if !has_marks && !subscription.marks.has_ignored_types() {
+        return; // The events need not be decompressed.
+    }
+    // A success is noted only for a type that has its own marks, so the successes come last.
+    let mut successes = Vec::new();
+    for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
+        let offset = first.plus(idx.into());
+        let type_hash = TypeHash::of(event.kind());
+        if let Some(mark) = mark_of(idx) {
+            subscription.adopt_mark(offset, type_hash, mark);
+        } else if settled.binary_search(&offset).is_ok() {
+            successes.push((offset, type_hash));
+        }
+    }
+    for (offset, type_hash) in successes {
+        subscription.marks.note_success(offset, type_hash);
     }
 }
 
@@ -325,14 +358,8 @@ fn resume(
     if let Some(ask) = state.is_timer_topic(position.topic).then(|| fate.ask_of(event)).flatten() {
         incoming_mut(state).ask_events.entry(ask).or_default().push(position.offset);
     }
-    let Fate { open, passed, is_awaited, answer, dead_letter } = fate;
+    let Fate { open, is_awaited, answer, dead_letter, .. } = fate;
     let TopicOffset { topic, offset } = position;
-    for group in passed {
-        let Ok(found) = group_mut(&mut state.groups, group) else { continue };
-        if let Some(subscription) = found.subscriptions.get_mut(&topic) {
-            subscription.marks.note_passed(offset);
-        }
-    }
     for OpenDelivery { group, failures, message } in open {
         let steps = incoming_mut(state).steps.remove(&(group, source)).unwrap_or_default();
         let Ok(found) = group_mut(&mut state.groups, group) else { continue };
@@ -407,7 +434,7 @@ fn add_dead_letter(
     found.dead_letters.bytes_max = bytes_max;
     let Some(row) = added else { return };
     if let Some(subscription) = found.subscriptions.get_mut(&position.topic) {
-        subscription.marks.note_passed(position.offset);
+        subscription.marks.note_unhandled(position.offset);
     }
     effects.push(dead_letters::put(group, &row));
     if is_redriven {

@@ -1,0 +1,27 @@
+//! The problem of a replay that repeats emitted events.
+
+use tidings_api::{GroupInfo, ProblemInfo, ProblemKind};
+use tidings_types::offset::Offset;
+
+use crate::problems::text::problem;
+
+/// The problem of a group that has replayed events of `topic` whose marks, `below` an offset, were forgotten.
+pub(crate) fn emits_repeated(group: &GroupInfo, topic: &str, below: Offset) -> ProblemInfo {
+    let name = &group.name;
+    ProblemInfo {
+        detail: format!(
+            "{name} has had more dead letters and cancellations than it can remember, so it no longer knows which \
+             events it has handled before {topic}@{}. Its replay lets them emit, and other services may get those \
+             events a second time.",
+            below.get()
+        ),
+        service: Some(group.service.clone()),
+        group: Some(name.clone()),
+        command: format!("tidings service show {name}"),
+        ..problem(
+            2,
+            ProblemKind::EmitsRepeated,
+            format!("{name} emits again in its replay of {topic}"),
+        )
+    }
+}
