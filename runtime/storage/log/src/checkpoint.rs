@@ -39,6 +39,13 @@ pub struct Checkpoint {
     pub local: Vec<u8>,
 }
 
+impl Checkpoint {
+    /// The size of its file.
+    pub const fn file_bytes(&self) -> u64 {
+        (HEADER_BYTES + self.consensus.len() + self.state.len() + self.local.len()) as u64
+    }
+}
+
 /// Source of a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {

@@ -337,6 +337,17 @@ impl Reader {
         self.shared.spare.reserve_for_checkpoint(n_bytes);
     }
 
+    /// As [`Reader::reserve_for_checkpoint`], but a larger reserve stays.
+    pub fn raise_reserve_for_checkpoint(&self, n_bytes: u64) {
+        self.shared.spare.raise_reserve_for_checkpoint(n_bytes);
+    }
+
+    /// Keeps this many bytes of the disk free for the copies of a purge, besides those that the size of the log calls
+    /// for.
+    pub fn reserve_for_purge(&self, n_bytes: u64) {
+        self.shared.spare.reserve_for_purge(n_bytes);
+    }
+
     /// Whether [`Reader::space`] is paused for lack of a file descriptor, and not of disk space.
     pub fn lacks_descriptor(&self) -> bool {
         self.space() != DiskSpace::Available && self.shared.lacks_descriptor()

@@ -23,6 +23,8 @@ pub(crate) struct SpareSpace {
     for_log: AtomicU64,
     for_flush: AtomicU64,
     for_checkpoint: AtomicU64,
+    /// For the copies of a purge, beyond those that `for_log` has room for.
+    for_purge: AtomicU64,
     has_ballast: AtomicBool,
 }
 
@@ -39,7 +41,9 @@ impl SpareSpace {
 
     /// The bytes that a new segment must not take.
     pub(crate) fn reserved_beside_log(&self) -> u64 {
-        let n_bytes = self.for_flush.load(Relaxed) + self.for_checkpoint.load(Relaxed);
+        let n_bytes = self.for_flush.load(Relaxed)
+            + self.for_checkpoint.load(Relaxed)
+            + self.for_purge.load(Relaxed);
         if self.is_watched { n_bytes } else { 0 }
     }
 
@@ -53,6 +57,14 @@ impl SpareSpace {
 
     pub(crate) fn reserve_for_checkpoint(&self, n_bytes: u64) {
         self.for_checkpoint.store(n_bytes, Relaxed);
+    }
+
+    pub(crate) fn raise_reserve_for_checkpoint(&self, n_bytes: u64) {
+        self.for_checkpoint.fetch_max(n_bytes, Relaxed);
+    }
+
+    pub(crate) fn reserve_for_purge(&self, n_bytes: u64) {
+        self.for_purge.store(n_bytes, Relaxed);
     }
 
     /// Reads the free space. If that fails, the last result stays.

@@ -48,7 +48,7 @@ impl DiskTask {
         match self {
             Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
                 let made = Checkpoint { index, term, consensus, state: state.encode(), local };
-                reader.reserve_for_checkpoint((made.state.len() + made.local.len()) as u64);
+                reader.reserve_for_checkpoint(made.file_bytes());
                 let written = checkpoint::write_keeping(disk, &made, &keep);
                 if written.is_ok() {
                     checkpoint::write_local_copy(disk, &made);
@@ -70,6 +70,7 @@ impl DiskTask {
             }
             Self::WriteSnapshot { checkpoint: snapshot } => {
                 let index = snapshot.index;
+                reader.reserve_for_checkpoint(snapshot.file_bytes());
                 let written = checkpoint::write_installed(disk, &snapshot);
                 let input = match written {
                     Ok(digest) => Input::SnapshotWritten { index, digest },

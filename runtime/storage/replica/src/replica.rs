@@ -134,6 +134,9 @@ impl Replica {
         out: &mut Vec<Output>,
     ) -> Result<Self, OpenError> {
         let reader = recovered.log.reader();
+        if let Some(checkpoint) = &recovered.checkpoint {
+            reader.reserve_for_checkpoint(checkpoint.file_bytes());
+        }
         let store = open_store(&recovered, options.cache_bytes)?;
         let (storage, applier) = open(options.node, recovered, &store)?;
         let checkpoints = CheckpointSchedule::new(storage.log.checkpoints(), now.mono);
@@ -466,6 +469,7 @@ impl Replica {
         }
         self.ticked_at = Some(now.mono);
         self.consensus.tick(out);
+        self.reserve_space();
         if self.is_leader {
             self.majority = self.consensus.majority_health();
             self.consensus.hand_over_from_bad_disk(self.flushes.has_failed());

@@ -177,6 +177,32 @@ fn too_many_ids_shorten_the_window() {
     assert!(publish(&mut state, TOPIC, newest, Id) && !publish(&mut state, TOPIC, newest, Id));
 }
 
+/// The reserve of a disk rests on these sizes.
+#[test]
+fn the_size_of_the_ids_includes_scheduled_ids() {
+    let mut state = with_two_topics();
+    let empty_bytes = state.encode().len() as u64;
+    let ids = names("id", 500);
+    assert!(publish(&mut state, TOPIC, &with_ids(&ids), Id));
+    schedule(&mut state, TOPIC, &with_ids(&ids));
+    assert!(state.encode().len() as u64 - empty_bytes <= state.id_bytes());
+}
+
+/// A step that many ids have made large stays large after they have expired.
+#[test]
+fn the_largest_step_of_a_purge_counts_until_it_is_purged() {
+    let mut state = with_two_topics();
+    assert!(publish(&mut state, TOPIC, &with_ids(&names("id", 500)), Id));
+    assert_eq!(state.largest_purge_step_bytes(), state.log_bytes());
+    command(&mut state, Command::Checkpoint).unwrap();
+    let index = state.applied();
+    let first_bytes = state.log_bytes();
+    advance_to(&mut state, 100 * millis(DUPLICATE_WINDOW));
+    assert_eq!(state.largest_purge_step_bytes(), first_bytes);
+    command(&mut state, Command::Purge { index }).unwrap();
+    assert_eq!(state.largest_purge_step_bytes(), state.log_bytes() - first_bytes);
+}
+
 /// Readers cannot check the crc of a section of which they get only a part.
 #[test]
 fn a_damaged_section_with_chosen_ids_is_refused() {

@@ -96,6 +96,18 @@ impl StateMachine {
             && self.topics.iter().any(|(id, topic)| topic.end > end_of(id).unwrap_or_default())
     }
 
+    /// The most bytes of entries that a replica must purge at once, because no Checkpoint entry lies between them. The
+    /// entries after the newest one count too.
+    pub fn largest_purge_step_bytes(&self) -> u64 {
+        let mut start = self.purge_points.get(self.purged).map_or(0, |base| base.log_bytes);
+        let mut largest = 0;
+        for end in self.purge_points.iter().map(|point| point.log_bytes).chain([self.log_bytes]) {
+            largest = end.saturating_sub(start).max(largest);
+            start = end;
+        }
+        largest
+    }
+
     /// The size of the entries between the last purge and a later point.
     fn size_up_to(&self, point: &PurgePoint, is_kept: impl Fn(&&TopicEnd) -> bool) -> Size {
         let base = self.purge_points.get(self.purged);

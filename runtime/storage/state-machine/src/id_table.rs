@@ -95,6 +95,11 @@ impl FingerprintIndex {
 }
 
 impl IdTable {
+    /// The size of its ids in a checkpoint.
+    pub(crate) const fn checkpoint_bytes(&self) -> usize {
+        self.queue.len() * KNOWN_ID_BYTES
+    }
+
     pub(crate) fn get(&self, fingerprint: &Fingerprint) -> Option<&KnownId> {
         self.queue.get(self.index.get(fingerprint)?)
     }

@@ -161,9 +161,11 @@ impl RecentIds {
         self.make_room();
     }
 
-    /// The memory of the ids of appended events. A checkpoint needs somewhat less for them.
-    pub(crate) const fn appended_bytes(&self) -> usize {
+    /// An upper bound for the size of all ids in a checkpoint.
+    pub(crate) const fn checkpoint_bytes(&self) -> usize {
         self.appended.n_bytes()
+            + self.scheduled.checkpoint_bytes()
+            + self.waiting.checkpoint_bytes()
     }
 
     fn insert(&mut self, id: KnownId, share: impl FnOnce() -> Share) {

@@ -120,10 +120,9 @@ impl StateMachine {
         shortened.filter(|&(topic, _)| self.topics.get(topic).is_some()).collect()
     }
 
-    /// The memory of the chosen ids of the events that were appended within the duplicate window. Each checkpoint
-    /// has them all, in somewhat fewer bytes.
-    pub const fn appended_id_bytes(&self) -> u64 {
-        self.recent_ids.appended_bytes() as u64
+    /// An upper bound for the size of the remembered ids of appended and scheduled events. Each checkpoint has them all.
+    pub const fn id_bytes(&self) -> u64 {
+        self.recent_ids.checkpoint_bytes() as u64
     }
 
     /// The topics with scheduled events after this wall time whose ids had to make room for other ids.

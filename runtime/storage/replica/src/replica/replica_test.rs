@@ -12,6 +12,7 @@ use raft::eraftpb::{EntryType, Message, MessageType};
 use tidings_log::{
     Checkpoint, Disk, Identity, LogOptions, MemoryDisk, TailRead, WriteJob, Writer, checkpoint,
 };
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{CommandReply, Effect, OffsetRange};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
@@ -180,6 +181,8 @@ struct World {
     trace: u64,
     /// The time that each sync of a log takes longer than usual.
     slow_sync_us: u64,
+    /// The reserve of the logs that are opened from now on.
+    free_bytes_kept: u64,
 }
 
 impl World {
@@ -227,6 +230,7 @@ impl World {
             leaders: BTreeMap::new(),
             trace: 0,
             slow_sync_us: 0,
+            free_bytes_kept: 0,
         };
         for idx in 0..world.nodes.len() {
             world.start(idx);
@@ -268,6 +272,7 @@ impl World {
         let options = LogOptions {
             tail_bytes_max: TAIL_BYTES,
             first_voters,
+            free_bytes_kept: self.free_bytes_kept,
             ..LogOptions::small(SEGMENT_BYTES)
         };
         let opened = tidings_log::open(disk, options, fresh);
@@ -995,6 +1000,56 @@ fn checkpoint_is_made_after_a_change_and_used_at_the_next_start() {
     world.run_for(50 * MS);
     assert_ne!(world.replica(0).state().digest(), digest, "the new term's entry is applied");
     assert_eq!(world.replica(0).state().topics().count(), 1);
+}
+
+/// Whether a lone node keeps space for a checkpoint. The question ends that reserve.
+fn has_reserve_for_checkpoint(world: &World) -> bool {
+    let reader = &world.replica(0).reader;
+    let spare_bytes = reader.spare_bytes();
+    reader.reserve_for_checkpoint(0);
+    reader.spare_bytes() > spare_bytes
+}
+
+/// A lone node with a topic, which measures its spare space and has no checkpoint.
+fn world_with_reserve() -> World {
+    let mut world = World::new(6, 1, &[1]);
+    world.run_for(50 * MS);
+    world.free_bytes_kept = 1;
+    world.crash(0);
+    world.start(0);
+    world.run_for(1_000 * MS);
+    world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.run_for(1_000 * MS);
+    assert!(!has_reserve_for_checkpoint(&world));
+    world
+}
+
+#[test]
+fn the_reserve_for_a_checkpoint_outlasts_a_restart() {
+    let mut world = world_with_reserve();
+    world.step(0, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
+    world.run_for(1_000 * MS);
+    assert_eq!(world.checkpoints, 1);
+    world.crash(0);
+    world.start(0);
+    world.run_for(1_000 * MS);
+    assert!(has_reserve_for_checkpoint(&world));
+}
+
+#[test]
+fn the_reserve_for_a_checkpoint_grows_with_the_ids() {
+    let mut world = world_with_reserve();
+    let event =
+        NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 1, headers: b"", payload: b"" };
+    let mut records = RecordsBuilder::with_capacity(0);
+    records.push_with(&event, DuplicateCheck::Id);
+    let body = records.finish(TOPIC, ProducerId::NONE, Sequence::new(0));
+    let token = Token::new(2);
+    let proposal = Proposal { token, kind: SectionKind::Records, body, may_wait: false };
+    world.step(0, Input::Propose(vec![proposal]));
+    world.run_for(1_000 * MS);
+    assert_eq!(world.checkpoints, 0);
+    assert!(has_reserve_for_checkpoint(&world));
 }
 
 /// A checkpoint that cannot be written must be followed by another checkpoint, but not at once.

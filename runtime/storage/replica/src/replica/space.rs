@@ -1,11 +1,14 @@
-//! The leader's care for disk space: admission, the shares of topics and groups, checkpoints and retention.
+//! The care for disk space: the reserve of each replica, and on the leader admission, the shares of topics and groups,
+//! checkpoints and retention.
 
 use std::time::Duration;
 
 use tidings_log::DiskSpace;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
-use tidings_types::limits::{CHECKPOINT_INTERVAL, DISK_LOW_BYTES};
+use tidings_types::limits::{
+    CHECKPOINT_EVERY_BYTES, CHECKPOINT_INTERVAL, DISK_LOW_BYTES, DUPLICATE_WINDOW_BYTES_MAX,
+};
 use tidings_types::seam::StepTime;
 
 use super::Replica;
@@ -31,6 +34,15 @@ impl Replica {
     /// The bytes by which the state of a group may grow. Only a leader knows that.
     pub fn state_room_bytes(&self, group: GroupId) -> u64 {
         self.state().state_room_bytes(group, self.majority.spare_bytes)
+    }
+
+    /// Reserves the space that remembered ids add to the next checkpoint, and to a step of a purge.
+    pub(super) fn reserve_space(&self) {
+        let id_bytes = self.state().id_bytes();
+        // The state of a restored cluster also counts the entries of the cluster before it.
+        let step_bytes = self.state().largest_purge_step_bytes().min(self.reader.log_bytes());
+        self.reader.raise_reserve_for_checkpoint(id_bytes);
+        self.reader.reserve_for_purge(further_purge_bytes(step_bytes, id_bytes));
     }
 
     /// Queues a proposal, or refuses it.
@@ -69,7 +81,7 @@ impl Replica {
         self.check_shares(now.mono);
         let n_bytes = bytes_towards_checkpoint(
             self.consensus.log().bytes_since_checkpoint(),
-            self.state().appended_id_bytes(),
+            self.state().id_bytes(),
             self.spare_bytes(),
         );
         if self.checkpoints.is_due(self.applier.changed(), n_bytes, now.mono) {
@@ -160,10 +172,17 @@ fn bytes_towards_checkpoint(log_bytes: u64, id_bytes: u64, spare_bytes: u64) -> 
     log_bytes.saturating_sub(LOG_BYTES_PER_ID_BYTE * id_bytes)
 }
 
+/// The bytes that a purge may have to copy because ids postpone checkpoints. The reserve of the log has room only for
+/// the usual step between two checkpoints, and grows with a log whose older steps are merged.
+fn further_purge_bytes(largest_step_bytes: u64, id_bytes: u64) -> u64 {
+    let postponed_bytes_max = LOG_BYTES_PER_ID_BYTE * DUPLICATE_WINDOW_BYTES_MAX as u64;
+    let postponed_bytes = largest_step_bytes.saturating_sub(CHECKPOINT_EVERY_BYTES);
+    // Even on a full disk, the next step can be as large as the ids.
+    postponed_bytes.min(postponed_bytes_max).max(id_bytes)
+}
+
 #[cfg(test)]
 mod tests {
-    use tidings_types::limits::CHECKPOINT_EVERY_BYTES;
-
     use super::*;
 
     fn is_due(log_mib: u64, id_mib: u64, spare_mib: u64) -> bool {
@@ -177,6 +196,17 @@ mod tests {
         assert!(!is_due(427, 100, 10_000));
         assert!(is_due(428, 100, 10_000));
         assert!(is_due(128, 100, 512));
+    }
+
+    #[test]
+    fn the_reserve_grows_with_a_postponed_checkpoint() {
+        let further_mib =
+            |step_mib: u64, id_mib: u64| further_purge_bytes(step_mib << 20, id_mib << 20) >> 20;
+        assert_eq!(further_mib(128, 0), 0);
+        assert_eq!(further_mib(4, 100), 100);
+        assert_eq!(further_mib(428, 100), 300);
+        assert_eq!(further_mib(428, 0), 300, "the step outlasts the ids");
+        assert_eq!(further_mib(100_000, 0), 384);
     }
 
     /// The reserve has room for one checkpoint, and a purge needs the rest of it.
