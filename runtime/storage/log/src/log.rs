@@ -144,7 +144,7 @@ impl Log {
                 self.marks.push_back((entry.index, self.appended_bytes));
             }
         }
-        self.shared.set_terms(&self.terms);
+        self.shared.put_terms(entries.iter().map(Entry::id));
         let mut job = self.next_job();
         job.entries = entries;
         job.hard_state = hard_state;

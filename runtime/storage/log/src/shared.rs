@@ -179,6 +179,12 @@ impl Shared {
         lock(&self.terms).clone_from(terms);
     }
 
+    /// Adds the terms of appended entries, which replace all later entries.
+    pub(crate) fn put_terms(&self, appended: impl Iterator<Item = EntryId>) {
+        let mut terms = lock(&self.terms);
+        appended.for_each(|id| terms.put(id));
+    }
+
     /// Whether the log has this entry, and has not replaced it.
     pub(crate) fn has_entry(&self, id: EntryId) -> bool {
         lock(&self.terms).term(id.index) == Some(id.term)
