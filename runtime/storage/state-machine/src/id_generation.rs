@@ -38,6 +38,8 @@ const BITS_SET_PER_ID: u32 = 5;
 const GENERATION_BYTES: usize = 384;
 /// The memory of an id in a tree whose nodes are as empty as they can be.
 const OPEN_ID_BYTES: usize = 48;
+/// An open generation counts for this many ids at a time, so that most ids leave the order of the shares as it is.
+const OPEN_IDS_PER_STEP: usize = 16;
 const SEALED_ID_BYTES: usize = size_of::<PackedId>() + size_of::<u64>() / IDS_PER_WORD;
 
 const _: () = assert!(OPEN_MS <= 1 << TIME_BITS, "the time of each id must fit into its bits");
@@ -46,7 +48,7 @@ const _: () = {
     let n_ids = DUPLICATE_WINDOW_IDS_PER_SECOND * OPEN_MS as usize / 1_000;
     let n_sealed = DUPLICATE_WINDOW.as_millis() as usize / OPEN_MS as usize;
     let n_bytes = n_ids * (OPEN_ID_BYTES + n_sealed * SEALED_ID_BYTES)
-        + n_topics * (1 + n_sealed) * GENERATION_BYTES;
+        + n_topics * (OPEN_IDS_PER_STEP * OPEN_ID_BYTES + (1 + n_sealed) * GENERATION_BYTES);
     assert!(n_bytes <= DUPLICATE_WINDOW_BYTES_MAX, "the promised rate must keep the whole window");
 };
 
@@ -108,7 +110,9 @@ impl Generation {
     /// The memory that it counts for, which is more than its size in a checkpoint.
     pub(crate) fn n_bytes(&self) -> usize {
         match &self.ids {
-            GenerationIds::Open(ids) => GENERATION_BYTES + ids.len() * OPEN_ID_BYTES,
+            GenerationIds::Open(ids) => {
+                GENERATION_BYTES + ids.len().next_multiple_of(OPEN_IDS_PER_STEP) * OPEN_ID_BYTES
+            }
             GenerationIds::Sealed(ids) => GENERATION_BYTES + ids.sorted.len() * SEALED_ID_BYTES,
         }
     }

@@ -51,6 +51,9 @@ impl ShareSizes {
         n_removed: usize,
         n_added: usize,
     ) {
+        if n_removed == n_added {
+            return;
+        }
         let n_before = self.of(topic);
         let was_in_share = self.topics_by_size.remove(&(share, n_before, topic));
         assert_eq!(was_in_share, n_before > 0, "a topic keeps its share");
