@@ -72,16 +72,15 @@ mod alone {
     fn money_adds_up_when_leaders_cells_and_the_broker_are_killed() {
         let mut broker = Broker::own(Kind::chosen_with_log(), "");
         let load = sized(
-            "--for 25s --rate 150 --fault kill:7s --fault kill-all:14s --ids 2000",
-            "--for 5m --rate 500 --fault kill:15s --fault kill-all:50s --ids 200000",
+            "--for 25s --rate 150 --fault kill:7s --fault kill-all:14s",
+            "--for 5m --rate 500 --fault kill:15s --fault kill-all:50s --fault pause:40s",
         );
         let flags = format!("--nodes 3 {load}");
         let (interval, n_planned) = sized((secs(10), 2), (secs(40), 7));
         let report = verify_while_broker_fails(&mut broker, &flags, interval, n_planned);
         assert_money_adds_up(&report, 6);
-        assert_eq!(n_faults(&report, &["other ids"]), 2);
         let n_with_cell = n_faults(&report, &["whole cell"]);
-        assert!(n_with_cell >= 6 && n_with_cell < n_faults(&report, &["kill"]), "{report}");
+        assert!(n_with_cell >= 3 && n_with_cell < n_faults(&report, &["kill"]), "{report}");
     }
 
     #[test]
@@ -111,7 +110,7 @@ mod alone {
     #[ignore = "broker"]
     fn money_adds_up_when_three_brokers_of_kafka_fail_in_turn() {
         let mut kafka = KafkaCluster::of_three("");
-        let load = sized("--rate 50 --ids 2000", "--rate 300 --ids 200000");
+        let load = sized("--rate 50", "--rate 300");
         let flags =
             format!("cells {} --nodes 3 --accounts 1000 --fault kill:25s {load}", kafka.url);
         kafka.fail_in_turn_during(|seconds| {

@@ -165,7 +165,7 @@ fn carry_out(
         Load::Bank(BankLoad { n_accounts, retention, has_restore, .. }) => {
             let restore = has_restore.then(|| setup::restore(&dir, history)).transpose()?;
             let cells = scenario.cells();
-            let bank = BankPlan { n_accounts, retention, restore, cells, n_ids: scenario.n_ids() };
+            let bank = BankPlan { n_accounts, retention, restore, cells };
             let ran = runtime.block_on(bank_run::run(plan, &bank, screen, signal.wait()));
             let (books, doubts) = ran.map_err(failed)?;
             output.hint("checking the books");

@@ -37,7 +37,6 @@ use crate::harness::recorder::Recorder;
 use crate::harness::schedule::{Fault, ScheduledFault, Victim};
 use crate::harness::user_command::quote_log;
 
-pub use cells::Flood;
 pub use changes::Releases;
 pub use dependencies::Dependency;
 pub use instances::ServiceSetup;
@@ -65,8 +64,6 @@ pub struct System {
     pub n_first: u16,
     /// The number of cells, or 0. They have the same size, and the nodes of each are adjacent.
     pub n_cells: u16,
-    /// One for each [`Fault::Flood`].
-    pub floods: Vec<Flood>,
     pub services: Vec<ServiceSetup>,
     pub dependencies: Vec<Dependency>,
     /// The hook that runs once the dependencies are ready.
@@ -126,7 +123,6 @@ pub(super) struct Nemesis {
     n_cells: u32,
     /// The index of the cell that the current fault is for.
     cell: u32,
-    floods: Vec<Flood>,
     services: Vec<ServiceSetup>,
     dependencies: Vec<Dependency>,
     setup: Option<Hook>,
@@ -157,7 +153,6 @@ impl Nemesis {
             n_nodes,
             n_first,
             n_cells,
-            floods,
             services,
             dependencies,
             releases,
@@ -189,7 +184,6 @@ impl Nemesis {
             n_started,
             n_cells: n_cells.max(1).into(),
             cell: 0,
-            floods,
             services,
             dependencies,
             releases,
@@ -306,11 +300,8 @@ impl Nemesis {
     ) -> Result<(), NodeFailure> {
         for &ScheduledFault { at, fault, victim } in planned {
             self.idle_until(began + at).await?;
-            self.cell = match fault {
-                Fault::Flood { .. } => 0,
-                // The seed has chosen the time.
-                _ => at.subsec_micros() % self.n_started_cells(),
-            };
+            // The seed has chosen the time.
+            self.cell = at.subsec_micros() % self.n_started_cells();
             let text = match self.find(victim).await {
                 Some(node) => {
                     let from_us = now_us();
@@ -369,7 +360,6 @@ impl Nemesis {
             Fault::Kill { down } => {
                 ("SIGKILL", self.kill_and_restart(&[node], down, "kill", acks).await?)
             }
-            Fault::Flood { kills_cell } => return self.flood(node, kills_cell).await,
             Fault::Grow => return self.grow().await,
             Fault::KillAll => return self.kill_all(acks).await,
             Fault::KillAllInstances { down } => {

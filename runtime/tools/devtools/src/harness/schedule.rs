@@ -77,9 +77,6 @@ pub enum Fault {
     Break { choice: u64, lasts: Duration },
     /// The database is down for all processes: handlers and constructors fail.
     Outage { lasts: Duration },
-    /// The leader of cell 1 is suspended while it sends, and other ids pass through cell 2 meanwhile. If its whole
-    /// cell is killed too, no node can repeat these sends before the ids have passed.
-    Flood { kills_cell: bool },
     /// The nodes of a plain cluster restart as cell 1, one after the other. Then the other cells start.
     Grow,
 }

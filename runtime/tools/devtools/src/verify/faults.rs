@@ -64,7 +64,6 @@ impl FaultKind {
             | Fault::RollBack
             | Fault::StartCanaries
             | Fault::WithdrawCanaries
-            | Fault::Flood { .. }
             | Fault::Grow => return None,
         })
     }

@@ -211,7 +211,7 @@ pub(super) struct CellsRun {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(2..=i64::from(RUN_CELLS_MAX)))]
     cells: Option<u16>,
     /// Begin with a plain cluster, make it cell 1 under load, add the other cells, and keep moving partitions
-    #[arg(long, conflicts_with = "ids")]
+    #[arg(long)]
     grow: bool,
     /// Number of nodes in each cell: 1, 3, 5, 7 or 9
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_n_nodes)]
@@ -221,9 +221,6 @@ pub(super) struct CellsRun {
     target: Role,
     #[command(flatten)]
     load: BankLoadFlags,
-    /// Twice suspend a sending node while this many other ids pass through the receiving cell
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    ids: Option<u32>,
 }
 
 /// The flags of `verify broker`.
@@ -409,11 +406,10 @@ impl From<Run> for Scenario {
                     ClusterFlags { nodes: Some(nodes), target, grow_to: None, upgrade_to: None };
                 run.on_cluster(Load::Jobs { rate }, Host::Instances(instances), cluster)
             }
-            Run::Cells(CellsRun { broker, run, cells, grow, nodes, target, load, ids }) => {
+            Run::Cells(CellsRun { broker, run, cells, grow, nodes, target, load }) => {
                 let broker = broker.into_topic();
                 let n_cells = cells.unwrap_or(if grow { 3 } else { 2 });
-                let layout =
-                    Layout::Cells { broker, n_cells, n_nodes: nodes, n_ids: ids, grows: grow };
+                let layout = Layout::Cells { broker, n_cells, n_nodes: nodes, grows: grow };
                 Self {
                     target,
                     ..run.into_scenario(Load::Bank(load.into_bank()), Host::Nodes, layout)

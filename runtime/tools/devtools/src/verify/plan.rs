@@ -172,12 +172,6 @@ fn plan_faults(
     };
     let wall = scenario.wall;
     let mut planned = schedule::plan(seed, wall, wanted);
-    if scenario.n_ids().is_some() {
-        for (at, kills_cell) in [(wall / 3, false), (wall * 2 / 3, true)] {
-            let fault = Fault::Flood { kills_cell };
-            planned.push(ScheduledFault { at, fault, victim: Victim::Leader });
-        }
-    }
     if scenario.grows_into_cells() {
         planned.push(ScheduledFault { at: wall / 10, fault: Fault::Grow, victim: Victim::Node(0) });
     }

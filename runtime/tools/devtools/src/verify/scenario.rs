@@ -92,9 +92,8 @@ pub(super) enum Layout {
     Cluster { n_nodes: Option<u16>, grow_to: Option<u16>, upgrade_to: Option<PathBuf> },
     /// Processes that share the topics of a broker, and are no cluster.
     Broker { broker: BrokerTopic, n_processes: u16 },
-    /// Clusters of `n_nodes` nodes each. `n_ids` other ids pass through the receiving cell in each flood. A run that
-    /// `grows` begins with one plain cluster.
-    Cells { broker: BrokerTopic, n_cells: u16, n_nodes: u16, n_ids: Option<u32>, grows: bool },
+    /// Clusters of `n_nodes` nodes each. A run that `grows` begins with one plain cluster.
+    Cells { broker: BrokerTopic, n_cells: u16, n_nodes: u16, grows: bool },
 }
 
 /// A broker, and the name of the run's topic there unless the run creates a new one.
@@ -144,13 +143,6 @@ impl Scenario {
         match &self.layout {
             Layout::Cluster { upgrade_to, .. } => upgrade_to.as_deref(),
             Layout::Broker { .. } | Layout::Cells { .. } => None,
-        }
-    }
-
-    pub(super) const fn n_ids(&self) -> Option<u32> {
-        match self.layout {
-            Layout::Cells { n_ids, .. } => n_ids,
-            Layout::Cluster { .. } | Layout::Broker { .. } => None,
         }
     }
 

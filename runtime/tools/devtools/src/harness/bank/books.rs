@@ -7,9 +7,6 @@ use tidings_types::cell::Cell;
 
 use crate::harness::bank::account::{Account, Posting, Receipt};
 
-/// The account in the events that only fill the window of ids. No handler gets them.
-pub(super) const NOBODY: u32 = u32::MAX;
-
 /// The observations of one cluster, after it has settled all events and fired all timers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Books {

@@ -1,53 +1,15 @@
-//! The bank on several cells: the events of a flood, and when all cells have settled.
+//! The bank on several cells: when all cells have settled.
 
-use serde_json::json;
 use tidings::Event;
 use tidings::api::NewTopic;
 use tidings::api::routes::{CreateTopic, ShowStatus};
 use tidings_client::Connection;
-use tidings_types::cell::Cell;
 use tokio::time::{Instant, sleep};
 
 use crate::harness::NoAnswer;
-use crate::harness::bank::account::{Action, Posting, Receipt};
+use crate::harness::bank::account::{Posting, Receipt};
 use crate::harness::bank::audit::first_stranded;
 use crate::harness::bank::auditor::{Auditor, PATIENCE, POLL_INTERVAL};
-use crate::harness::bank::books::NOBODY;
-use crate::harness::nemesis::Flood;
-
-const BATCH_EVENTS: usize = 250;
-const BURST_EVENTS: usize = 2_000;
-/// An event type for which the service has no handler.
-const OTHER_TYPE: &str = "bank.other.v1";
-
-/// Whether the cell owns the account as long as nothing has moved.
-fn owns(cell: &Cell, account: u32) -> bool {
-    cell.founder_of(cell.partition_of(account.to_string().as_bytes())) == cell.number
-}
-
-/// The events of the flood with this number, from 1. The burst consists of captures without a hold, which move no
-/// money; the audit still finds each that is lost or repeated.
-pub(super) fn flood(number: u64, receiver: &Cell, n_accounts: u32, n_ids: u32) -> Flood {
-    let batches = |kind: &str, n_events: usize| {
-        let keys = (0..n_accounts).filter(|account| owns(receiver, *account)).cycle();
-        // The numbers lie far above those of the load.
-        let lines = keys.zip((number << 40)..).take(n_events).map(|(key, transfer)| {
-            let account = if kind == OTHER_TYPE { NOBODY } else { key };
-            let data = Posting { account, transfer, action: Action::Capture };
-            let id = format!("{kind}-{transfer}");
-            let key = key.to_string();
-            json!({ "id": id, "type": kind, "key": key, "data": data }).to_string() + "\n"
-        });
-        lines
-            .collect::<Vec<String>>()
-            .chunks(BATCH_EVENTS)
-            .map(|it| it.concat())
-            .collect::<Vec<String>>()
-    };
-    let burst = batches(Posting::TYPE, BURST_EVENTS);
-    let others = batches(OTHER_TYPE, n_ids as usize);
-    Flood { topic: Posting::TOPIC, burst, others }
-}
 
 /// Closes the books of all cells, again and again, until no event is on its way and no topic grows. `cells` has the
 /// name and the port of each node.

@@ -39,8 +39,6 @@ pub struct BankPlan {
     pub restore: Option<Restore>,
     /// The cells of the run; empty for a plain cluster.
     pub cells: Vec<Cell>,
-    /// The number of other ids in each of the two floods.
-    pub n_ids: Option<u32>,
 }
 
 /// Executes a run, and writes its faults and publishes to its history. Returns the books of the cluster, and then
@@ -77,10 +75,7 @@ async fn all(
 ) -> Result<(), NoAnswer> {
     recorder.record_first(HistoryEvent::Run(expected(&plan)));
     let workload = Arc::new(plan.workload);
-    let mut system = plan.system;
-    if let Some((receiver, n_ids)) = bank.cells.get(1).zip(bank.n_ids) {
-        system.floods = [1, 2].map(|it| cells::flood(it, receiver, bank.n_accounts, n_ids)).into();
-    }
+    let system = plan.system;
     let n_nodes = system.n_nodes.into();
     let n_processes = system.processes.len();
     let journal = Journal::new(n_nodes, n_processes, Arc::clone(&workload), recorder.clone());

@@ -50,8 +50,7 @@ impl Transfers {
 
     /// Starts the load; the receiver reports the acknowledgements.
     ///
-    /// A posting goes to any cell that has started, whoever owns the account. Its repeats go to the same cell, so they
-    /// need not reach the owner before a flood of other ids.
+    /// A posting goes to any cell that has started, whoever owns the account. Its repeats go to the same cell.
     pub(super) fn start(
         &self,
         addresses: watch::Receiver<Vec<Address>>,

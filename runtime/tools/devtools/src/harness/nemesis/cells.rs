@@ -1,33 +1,15 @@
 //! The faults that only a run with cells has.
 
-use std::io;
 use std::time::Duration;
 
-use tidings_checker::history::HistoryEvent;
-use tidings_client::{Connection, PublishOutcome};
-use tidings_launcher::process::NodeProcess;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{Nemesis, NodeFailure, POLL_INTERVAL, READY_TIMEOUT};
+use super::{Nemesis, NodeFailure};
 use crate::harness::publish::Acks;
 
 const KILL_OF_CELL: &str = "kill with its whole cell";
 const CELL_DOWN: Duration = Duration::from_secs(1);
-/// In this time the followers of a suspended leader send the events that they hold, and cannot ack them.
-const LAST_SENDS: Duration = Duration::from_millis(100);
-/// The time for a takeover, and for the first copy of each event to arrive ahead of the other ids.
-const FIRST_COPIES: Duration = Duration::from_secs(3);
-
-/// The batches of events that one fault publishes. Cell 2 owns all their keys.
-#[derive(Debug)]
-pub struct Flood {
-    pub topic: &'static str,
-    /// The events that are published to cell 1 just before the fault, so that it has sends in flight.
-    pub burst: Vec<String>,
-    /// The events that are published to cell 2 during the fault, and push older ids out of its window.
-    pub others: Vec<String>,
-}
 
 impl Nemesis {
     /// The members of the cell with this index.
@@ -68,47 +50,5 @@ impl Nemesis {
         let all = self.members_of(self.cell);
         let returned = self.kill_and_restart(&all, CELL_DOWN, KILL_OF_CELL, acks).await?;
         Ok(format!("SIGKILL to all nodes of cell {}, {returned}", self.cell + 1))
-    }
-
-    pub(super) async fn flood(
-        &mut self,
-        sender: u32,
-        kills_cell: bool,
-    ) -> Result<String, NodeFailure> {
-        let Flood { topic, burst, others } = self.floods.pop().expect("each flood was planned");
-        self.publish(sender, topic, &burst).await?;
-        self.suspend(sender, LAST_SENDS).await?;
-        if kills_cell {
-            self.members_of(0).into_iter().try_for_each(|node| self.kill(node, KILL_OF_CELL))?;
-        }
-        sleep(FIRST_COPIES).await;
-        let receiver = *self.members_of(1).first().expect("there are at least two cells");
-        let published = self.publish(receiver, topic, &others).await;
-        if !kills_cell {
-            self.recorder.record(HistoryEvent::Resumed { node: sender });
-            self.node(sender).process.as_ref().map(NodeProcess::resume).transpose()?;
-        }
-        published?;
-        let n_ids: usize = others.iter().map(|batch| batch.lines().count()).sum();
-        self.record_fault(Some(sender), format!("absence during {n_ids} other ids"));
-        self.start_all().await?;
-        let what = if kills_cell { "SIGSTOP, then SIGKILL to its cell" } else { "SIGSTOP" };
-        Ok(format!("{}  {what}, while {n_ids} other ids pass through cell 2", self.name(sender)))
-    }
-
-    async fn publish(&mut self, node: u32, topic: &str, batches: &[String]) -> io::Result<()> {
-        let mut client = Connection::local(self.node(node).setup.port);
-        for batch in batches {
-            let deadline = Instant::now() + READY_TIMEOUT;
-            while let PublishOutcome::Refused { error } | PublishOutcome::Unknown { error } =
-                client.publish(topic, true, batch.clone()).await
-            {
-                if Instant::now() > deadline {
-                    return Err(io::Error::other(format!("a batch was not stored: {error}")));
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        }
-        Ok(())
     }
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{Applied, Audit, Rule};
 use crate::harness::bank::account::{Posting, Receipt};
-use crate::harness::bank::books::{Books, CellBooks, Move, NOBODY};
+use crate::harness::bank::books::{Books, CellBooks, Move};
 
 /// The longest that a posting may wait while its account moves, if no fault occurs.
 const MOVING_WAIT_MS_MAX: u64 = 2_000;
@@ -96,7 +96,7 @@ pub(in crate::harness::bank) fn first_stranded<'a>(
     let receipts = all.clone().flat_map(|books| &books.cell).flat_map(|cell| &cell.receipts);
     let applied: BTreeSet<_> = receipts.filter_map(|receipt| receipt.posting).collect();
     let mut stored = all.flat_map(|books| &books.log).map(|logged| logged.posting);
-    stored.find(|posting| posting.account != NOBODY && !applied.contains(posting))
+    stored.find(|posting| !applied.contains(posting))
 }
 
 /// The origin of each posting that was acknowledged or emitted.
