@@ -248,6 +248,38 @@ fn an_id_is_a_duplicate_for_as_long_as_its_event_waits() {
     assert_eq!(schedule(&mut state, TOPIC, &[EVENT]), []);
 }
 
+/// An outbox relies on its position, and a cancellation on the store. Neither may need the remembered ids.
+#[test]
+fn events_whose_ids_are_forgotten_are_not_repeated_by_an_outbox_and_can_be_cancelled() {
+    let mut state = with_two_topics();
+    let mut rows = builder(&[EVENT], Id);
+    rows.mark_scheduled();
+    let append = Command::AppendFromSource {
+        source: "shop".to_owned(),
+        after: 0,
+        through: 1,
+        bookmarks: [].into(),
+        commit_times_ms: Vec::new(),
+        sections: vec![finish(rows, TOPIC).into()],
+    };
+    command(&mut state, append.clone()).unwrap();
+    schedule(&mut state, TOPIC, &with_ids(&names("id", WAITING_MAX)));
+    advance_to(&mut state, 100 * millis(DUPLICATE_WINDOW));
+    assert_eq!(state.topics_with_forgotten_ids(0), [TOPIC]);
+    assert_eq!(command(&mut state, append), Err(Refused::SourceMoved { position: 1 }));
+
+    let events = vec![ScheduledRef {
+        topic: TOPIC,
+        key: ScheduleKey { at_ms: EVENT.time_ms, sequence: 1 },
+        id: EVENT.id.to_owned(),
+        event_bytes: EVENT.encoded_bytes() as u32,
+    }];
+    let read_at = state.applied();
+    command(&mut state, Command::RemoveScheduled { read_at, events, released: Vec::new() })
+        .unwrap();
+    assert_eq!(state.n_scheduled(), WAITING_MAX as u64);
+}
+
 #[test]
 fn a_removed_topic_frees_the_room_of_its_waiting_ids() {
     let mut state = with_two_topics();
