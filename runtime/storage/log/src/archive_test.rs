@@ -245,6 +245,8 @@ fn running_node_notices_each_missing_file() {
     {
         let node = Node::start(&before.disk.durable_copy());
         let reader = node.log.reader();
+        // IDENTITY counts as missing only together with its copy.
+        node.disk.lose("IDENTITY.copy");
         reader.check_inventory().unwrap();
         let name = node.disk.list(dir).unwrap().into_iter().find(|name| name.ends_with(suffix));
         let path = format!("{dir}/{}", name.unwrap()).trim_start_matches('/').to_owned();

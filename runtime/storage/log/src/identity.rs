@@ -17,6 +17,9 @@
 //! Segment and position are a low watermark of the durable end of the log. It is updated at each
 //! start, at each clean stop, and at the first acknowledgement in a new segment. A log that ends
 //! earlier has lost data.
+//!
+//! No peer has this file, so `IDENTITY.copy` has the same bytes. The copy is durable before the file is replaced. So it
+//! is never older than the file, and a node that starts from it forgets no start, no cut and no watermark.
 
 use std::io;
 
@@ -31,6 +34,7 @@ use crate::error::OpenError;
 use crate::small_file;
 
 pub(crate) const FILE: &str = "IDENTITY";
+const COPY: &str = "IDENTITY.copy";
 /// The layout of segments, index files, archive files and checkpoints. Other layouts are refused.
 pub(crate) const FORMAT: u32 = 1;
 /// The magic number of development builds before tidings 0.1.
@@ -49,7 +53,7 @@ impl Identity {
     /// Reads the owner of a data directory; `None` if it is new.
     ///
     /// # Errors
-    /// If the file is damaged or cannot be read.
+    /// If the file is damaged or cannot be read, and its copy does not help.
     pub fn read(disk: &dyn Disk) -> Result<Option<Self>, OpenError> {
         Ok(IdentityFile::read(disk)?.map(|file| file.identity))
     }
@@ -116,8 +120,8 @@ impl IdentityFile {
         [&MAGIC[..], &crc32c::crc32c(&bytes).to_le_bytes(), &bytes].concat()
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, OpenError> {
-        let damaged = |why| OpenError::IrreparableFile { file: FILE.to_owned(), why };
+    fn decode(name: &str, bytes: &[u8]) -> Result<Self, OpenError> {
+        let damaged = |why| OpenError::IrreparableFile { file: name.to_owned(), why };
         let (magic, rest) = bytes.split_first_chunk().ok_or(damaged("too short"))?;
         let (crc, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
         if *magic == UNRELEASED_MAGIC {
@@ -156,17 +160,35 @@ impl IdentityFile {
         Ok(Self { version, identity, known, tail_cut, first_voters })
     }
 
-    /// Reads the file; `None` if it does not exist. No peer has a copy, so one flipped bit is corrected.
+    /// Reads the file, or its copy if the file is lost, damaged or unreadable; `None` if neither exists.
     pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Self>, OpenError> {
-        let failed = |source| OpenError::Io { what: format!("reading {FILE}"), source };
-        let Some(bytes) = small_file::read(disk, FILE).map_err(failed)? else { return Ok(None) };
-        let corrected = || small_file::correct_one_bit(FILE, &bytes, |it| Self::decode(it).ok());
-        Self::decode(&bytes).or_else(|error| corrected().ok_or(error)).map(Some)
+        let original = Self::read_one(disk, FILE);
+        // A file of an unknown version is intact, and must be refused.
+        if matches!(original, Ok(Some(_)) | Err(OpenError::Version(_))) {
+            return original;
+        }
+        let copy = Self::read_one(disk, COPY);
+        if matches!(copy, Ok(Some(_))) {
+            tracing::warn!(file = FILE, "cannot use a file; reading its copy. Check the disk");
+            return copy;
+        }
+        original.and(copy)
     }
 
-    /// Writes the file atomically.
+    /// Reads one of the two files, and corrects one flipped bit.
+    fn read_one(disk: &dyn Disk, name: &str) -> Result<Option<Self>, OpenError> {
+        let failed = |source| OpenError::Io { what: format!("reading {name}"), source };
+        let Some(bytes) = small_file::read(disk, name).map_err(failed)? else { return Ok(None) };
+        let corrected =
+            || small_file::correct_one_bit(name, &bytes, |it| Self::decode(name, it).ok());
+        Self::decode(name, &bytes).or_else(|error| corrected().ok_or(error)).map(Some)
+    }
+
+    /// Writes the copy and then the file, each atomically.
     pub(crate) fn write(&self, disk: &dyn Disk) -> io::Result<()> {
-        small_file::replace(disk, "", FILE, &[&self.encode()])
+        let bytes = self.encode();
+        small_file::replace(disk, "", COPY, &[&bytes])?;
+        small_file::replace(disk, "", FILE, &[&bytes])
     }
 }
 
@@ -214,19 +236,21 @@ mod tests {
             [&MAGIC[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
         };
         for len in [9, 12, 20, 56, 84] {
-            let refused = IdentityFile::decode(&with_format(1, len)).unwrap_err();
+            let refused = IdentityFile::decode(FILE, &with_format(1, len)).unwrap_err();
             assert!(matches!(refused, OpenError::IrreparableFile { .. }), "{len}: {refused}");
         }
         for (format, len) in [(0, 88), (200, 88), (200, 12)] {
-            let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();
+            let refused = IdentityFile::decode(FILE, &with_format(format, len)).unwrap_err();
             assert!(matches!(refused, OpenError::Version(_)), "{refused}");
         }
         for at in 0..bytes.len() {
             let mut other = bytes.clone();
             other[at] ^= 0x10;
-            assert!(IdentityFile::decode(&other).is_err(), "byte {at}");
-            assert!(IdentityFile::decode(&bytes[..at]).is_err(), "{at} bytes");
+            assert!(IdentityFile::decode(FILE, &other).is_err(), "byte {at}");
+            assert!(IdentityFile::decode(FILE, &bytes[..at]).is_err(), "{at} bytes");
         }
+        assert_eq!(disk.bytes(COPY).unwrap(), bytes);
+        disk.lose(COPY);
         for bit in 0..8 * bytes.len() as u64 {
             disk.flip(FILE, bit);
             assert_eq!(IdentityFile::read(&disk).unwrap().unwrap().encode(), bytes, "bit {bit}");

@@ -660,9 +660,61 @@ fn identity_is_checked() {
 
     disk.put("IDENTITY", 0, &bytes);
     disk.put("IDENTITY", 30, &[0xEE]);
+    disk.lose("IDENTITY.copy");
     assert!(matches!(refused(&disk), OpenError::IrreparableFile { .. }));
     disk.lose("IDENTITY");
     assert!(matches!(refused(&disk), OpenError::MissingFile { beside: "log", .. }));
+}
+
+/// One of the two identity files is lost, overwritten or unreadable. The node must start as the same node, and write
+/// both again.
+#[test]
+fn either_identity_file_is_enough_for_a_start() {
+    let intact = MemoryDisk::new();
+    log_of(&intact, &[3]);
+    let expected = start(&intact.durable_copy()).unwrap().identity;
+    let assert_heals = |disk: &MemoryDisk| {
+        let opened = start(disk).unwrap();
+        assert_eq!(opened.identity, expected);
+        assert_eq!(opened.replay.count(), 3);
+        assert_eq!(disk.bytes("IDENTITY").unwrap(), disk.bytes("IDENTITY.copy").unwrap());
+    };
+    for name in ["IDENTITY", "IDENTITY.copy"] {
+        let lost = intact.durable_copy();
+        lost.lose(name);
+        assert_heals(&lost);
+
+        let overwritten = intact.durable_copy();
+        overwritten.put(name, 0, &[0xEE; 40]);
+        assert_heals(&overwritten);
+    }
+    let unreadable = intact.durable_copy();
+    unreadable.plan(Fault::on(DiskCall::Read).of("IDENTITY"));
+    assert_heals(&unreadable);
+}
+
+/// The power fails at each step of a start that cuts off a damaged tail, and then IDENTITY is lost. A node that forgot
+/// the cut could vote twice, and one that repeated an incarnation would pass for its earlier process.
+#[test]
+fn copy_of_the_identity_is_never_older_than_the_file() {
+    let damaged = MemoryDisk::new();
+    let last_batch = log_of(&damaged, &[3, 1])[1];
+    assert!(damaged.flip(&first_segment(), 8 * (last_batch.get() + 50)));
+    for n_changes in 0.. {
+        let disk = damaged.durable_copy();
+        disk.fail_after(n_changes);
+        let is_complete = start(&disk).is_ok();
+        disk.heal();
+        disk.crash();
+        let before = Identity::read(&disk).unwrap().unwrap();
+        disk.lose("IDENTITY");
+        let opened = start(&disk).unwrap();
+        assert!(opened.identity.incarnation.get() > before.incarnation.get(), "{n_changes}");
+        assert!(opened.log.tail_cut().unwrap().is_pending, "{n_changes}");
+        if is_complete {
+            return assert!(n_changes > 10);
+        }
+    }
 }
 
 /// A node that has lost acknowledged entries marks its directory and stops. The remaining log is
@@ -717,6 +769,7 @@ fn checkpoint_without_identity_is_refused() {
         disk.lose(&format!("log/{name}"));
     }
     disk.lose("IDENTITY");
+    disk.lose("IDENTITY.copy");
     assert!(matches!(refused(&disk), OpenError::MissingFile { beside: "ckpt/0", .. }));
     assert!(disk.bytes("IDENTITY").is_none());
     for name in disk.list("ckpt/0").unwrap() {

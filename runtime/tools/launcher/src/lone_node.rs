@@ -9,10 +9,10 @@ use tidings_types::id::{ClusterId, NodeId};
 use crate::error::LaunchError;
 use crate::node_lock;
 
-/// The file that makes a directory a data directory.
-pub(crate) const IDENTITY: &str = "IDENTITY";
-/// Everything that a node writes. The file that marks a data directory comes last.
-const PARTS: [&str; 19] = [
+/// Each of these files makes a directory a data directory.
+const IDENTITY_FILES: [&str; 2] = ["IDENTITY.copy", "IDENTITY"];
+/// Everything else that a node writes.
+const PARTS: [&str; 18] = [
     "log",
     "archive",
     "BALLAST",
@@ -31,8 +31,12 @@ const PARTS: [&str; 19] = [
     "SCRUBBED",
     "UNREADABLE",
     "LOCK",
-    IDENTITY,
 ];
+
+/// Whether a node has started in this directory.
+pub(crate) fn is_data_dir(dir: &Path) -> bool {
+    IDENTITY_FILES.iter().any(|name| dir.join(name).exists())
+}
 
 #[derive(Debug)]
 pub struct LoneNode {
@@ -46,7 +50,7 @@ impl LoneNode {
     /// that is `.tidings`, where `tidings serve` keeps its data.
     pub fn find(cluster_dir: &Path) -> Result<Option<Self>, LaunchError> {
         let dirs = [Some(cluster_dir), cluster_dir.parent()].into_iter().flatten();
-        let Some(dir) = dirs.into_iter().find(|dir| dir.join(IDENTITY).exists()) else {
+        let Some(dir) = dirs.into_iter().find(|dir| is_data_dir(dir)) else {
             return Ok(None);
         };
         let lock = dir.join("LOCK");
@@ -62,7 +66,8 @@ impl LoneNode {
 
     /// Moves the data to this directory. If it is interrupted, the next call moves the rest.
     pub fn move_to(&self, data_dir: &Path) -> Result<(), LaunchError> {
-        for part in PARTS {
+        // The files that mark a data directory come last.
+        for part in PARTS.into_iter().chain(IDENTITY_FILES) {
             let path = self.dir.join(part);
             if path.exists() {
                 fs::rename(&path, data_dir.join(part))
@@ -82,20 +87,23 @@ mod tests {
     fn read_models_move_with_the_log() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [from, to] = [dirs[0].path(), dirs[1].path()];
-        for path in
-            ["IDENTITY", "services/a.redb", "log/0.seg", "archive/0.events", "cluster/notes"]
-        {
+        let of_node = [
+            "IDENTITY",
+            "IDENTITY.copy",
+            "WIPED",
+            "services/a.redb",
+            "log/0.seg",
+            "archive/0.events",
+        ];
+        for path in of_node.into_iter().chain(["cluster/notes"]) {
             fs::create_dir_all(from.join(path).parent().unwrap()).unwrap();
             fs::write(from.join(path), "").unwrap();
         }
         let id = NodeId::new(1);
         let cluster = ClusterId::new([1; 16]);
         LoneNode { dir: from.to_owned(), id, cluster }.move_to(to).unwrap();
-        assert!(
-            ["IDENTITY", "services/a.redb", "log/0.seg", "archive/0.events"]
-                .iter()
-                .all(|it| to.join(it).exists())
-        );
+        assert!(of_node.iter().all(|it| to.join(it).exists()));
+        assert!(!is_data_dir(from));
         assert!(from.join("cluster/notes").exists());
     }
 }

@@ -10,7 +10,7 @@ use tidings_types::limits::DRAIN_TIMEOUT;
 
 use crate::daemon::{Daemon, Draining, Launch, StopSignal, Stopped, stop_all};
 use crate::error::LaunchError;
-use crate::lone_node::IDENTITY;
+use crate::lone_node::is_data_dir;
 use crate::name::ProcessName;
 
 /// A node that may or may not run.
@@ -43,7 +43,7 @@ impl ClusterNode {
 
     /// Whether the node has started before.
     pub fn has_data(&self) -> bool {
-        self.data_dir().join(IDENTITY).exists()
+        is_data_dir(&self.data_dir())
     }
 
     /// The node's settings, with the node as the only server of clients.

@@ -13,6 +13,8 @@ const CHECKPOINT_DIR: &str = "ckpt/0";
 const SMALL_FILES: [&str; 5] = ["IDENTITY", "WIPED", "COMPACTED", "SCRUBBED", "UNREADABLE"];
 /// The chance that the store of the first node is hit, and that the checkpoints of the second node are.
 const HARM_PERCENT: u64 = 70;
+/// The chance that a node is left with only the copy of its identity.
+const IDENTITY_LOSS_PERCENT: u64 = 30;
 
 impl Simulation {
     /// Damages a node, of which `turn` says how many nodes were damaged before it.
@@ -23,6 +25,9 @@ impl Simulation {
             if self.rng.percent(30) {
                 self.flip_any_bit(at, disk, path);
             }
+        }
+        if self.rng.aside().percent(IDENTITY_LOSS_PERCENT) {
+            self.lose_file(at, disk, "IDENTITY");
         }
         match turn {
             _ if !self.rng.percent(HARM_PERCENT) => {}
