@@ -104,8 +104,8 @@ semver() {
     # The tool would build all dependencies again for each crate and each revision.
     local -x CARGO_BUILD_BUILD_DIR=$TEST_TOOLS/semver
     if [ -z "$baseline" ] && ! baseline=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null); then
-        echo "There is no release tag, so there is nothing to compare with. To name a revision, run: semver REVISION"
-        return 0
+        # Before the first release, the API is frozen together with the fixtures.
+        baseline=$(git log -1 --format=%H -- tests/fixtures/1/files.tar.gz) || return
     fi
     options=(--baseline-rev "$baseline")
     # Only a new version number may allow a breaking change. For a pre-release the tool would skip all its checks.
