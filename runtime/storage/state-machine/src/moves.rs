@@ -50,6 +50,16 @@ impl StateMachine {
         if is_calm { Ok(()) } else { Err(MoveRefused::Moving) }
     }
 
+    /// Checks that the cluster version may rise.
+    ///
+    /// # Errors
+    /// While partitions move away, because their receiver has agreed to the present version. A cell that recovers
+    /// sends nothing, and may need the higher version for the partitions that it has got since its backup.
+    pub(crate) fn check_version_may_rise(&self) -> Result<(), MoveRefused> {
+        let is_sending = self.moves().outgoing.is_some() && self.link.recovery.is_none();
+        if is_sending { Err(MoveRefused::Moving) } else { Ok(()) }
+    }
+
     /// The topics and the groups whose data moves with a partition.
     pub fn move_catalog(&self) -> Catalog {
         let topics = self.shared_topics().map(|(id, name)| (id, name.clone())).collect();
@@ -105,7 +115,7 @@ impl StateMachine {
         }
         let catalog = self.move_catalog();
         self.check_state_is_shared(&catalog)?;
-        Ok(Offer { from: cell, epochs, catalog, is_frozen: false })
+        Ok(Offer { from: cell, version: self.version, epochs, catalog, is_frozen: false })
     }
 
     /// Checks that all events which change the state of a key move with that key.
@@ -129,11 +139,14 @@ impl StateMachine {
     ///
     /// # Errors
     /// If one of the two cells lacks something that the other has. A service that only this cell has would never get
-    /// the history, but that must not hold up frozen partitions. Also if this cell is retired.
+    /// the history, but that must not hold up frozen partitions. Also if this cell is retired, or has a lower cluster
+    /// version.
     pub fn translate_offer(&self, offer: &Offer) -> Result<Translation, MoveRefused> {
         let cell = self.cell_number();
         if self.link.retired.contains(&cell) {
             return Err(MoveRefused::Retired { cell });
+        } else if self.version < offer.version {
+            return Err(MoveRefused::NeedsUpgrade { cell, needed: offer.version });
         }
         let own = self.move_catalog();
         let translation = offer.catalog.translate(&own, cell)?;

@@ -39,6 +39,7 @@ use tidings_types::ownership::Role;
 use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
+use tidings_types::version::ClusterVersion;
 
 use crate::group::group_mut;
 use crate::link::MIRROR_CURSORS_MAX;
@@ -575,6 +576,35 @@ fn nothing_moves_to_a_cell_whose_service_would_skip_a_type() {
     let load = MoveLoad { services: [(name.clone(), paused)].into(), ..MoveLoad::default() };
     let refused = MoveRefused::NotPaused { cell: 2, service: name };
     assert_eq!(new.state.check_move_handlers(&load), Err(refused));
+}
+
+#[test]
+fn no_cell_gets_data_of_a_higher_cluster_version() {
+    let needed = ClusterVersion::new(ClusterVersion::FIRST.get() + 1);
+    let older = TestCell::new(1);
+    let mut newer = TestCell::new(2);
+    newer.state.version = needed;
+    newer.state.translate_offer(&older.state.offer_of(2, &[0].into()).unwrap()).unwrap();
+
+    let mut newer = TestCell::new(1);
+    newer.state.version = needed;
+    let offer = newer.state.offer_of(2, &[0].into()).unwrap();
+    let begin = MoveCommand::BeginImport { offer, attempt: ATTEMPT, began_ms: 0, next_offset: 0 };
+    let refused = MoveRefused::NeedsUpgrade { cell: 2, needed };
+    assert_eq!(TestCell::new(2).run_move(begin), Err(refused.into()));
+}
+
+#[test]
+fn the_cluster_version_waits_while_partitions_move_away() {
+    let raise = || Command::RaiseVersion(ClusterVersion::NEWEST);
+    let mut old = TestCell::new(1);
+    let mut new = importing(old.start());
+    assert_eq!(old.run(raise()), Err(MoveRefused::Moving.into()));
+    new.run(raise()).unwrap();
+    old.restored().run(raise()).unwrap();
+
+    old.run_move(MoveCommand::Abort).unwrap();
+    old.run(raise()).unwrap();
 }
 
 /// Gives both cells a service that has state and a schedule, and reads no shared topic.

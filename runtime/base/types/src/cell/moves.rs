@@ -9,6 +9,7 @@ use crate::filter::{EventFilter, EventFilters};
 use crate::id::{GroupId, TopicId};
 use crate::name::{GroupName, TopicName};
 use crate::retention::TopicRetention;
+use crate::version::ClusterVersion;
 
 /// What moves with some partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +123,8 @@ impl Catalog {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     pub from: u16,
+    /// The cluster version of that cell. The rows and the events that move have its formats.
+    pub version: ClusterVersion,
     /// The partitions, each with its epoch after the move.
     pub epochs: BTreeMap<u16, u32>,
     pub catalog: Catalog,
@@ -221,4 +224,9 @@ pub enum MoveRefused {
     HandingOver,
     #[error("cell {cell} is retired; give a new cell another number")]
     Retired { cell: u16 },
+    #[error(
+        "the data that would move has cluster version {needed}, which cell {cell} has not reached; finish its upgrade \
+         first"
+    )]
+    NeedsUpgrade { cell: u16, needed: ClusterVersion },
 }

@@ -122,7 +122,13 @@ impl Prospect {
         let catalog = if is_frozen { (*outgoing.catalog).clone() } else { state.move_catalog() };
         Ok(Self {
             to: outgoing.to,
-            offer: Offer { from, epochs: outgoing.epochs.clone(), catalog, is_frozen },
+            offer: Offer {
+                from,
+                version: state.version(),
+                epochs: outgoing.epochs.clone(),
+                catalog,
+                is_frozen,
+            },
             began_ms: outgoing.began_ms,
             last_attempt: moves.last_attempt,
             last_release: moves.releases.get(&outgoing.to).cloned(),

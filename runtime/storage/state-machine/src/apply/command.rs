@@ -315,6 +315,7 @@ fn execute(
         }
         Command::Purge { index } => purge::purge(state, index, effects),
         Command::RaiseVersion(version) => {
+            state.check_version_may_rise()?;
             state.version = state.version.max(version);
             Ok(CommandReply::Done)
         }
