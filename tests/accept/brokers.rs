@@ -30,3 +30,4 @@ mod read_models;
 mod restored_cells;
 mod round_trip;
 mod topics;
+mod upgrade;

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the trial release of next.patch in a copy of the sources, as target/next/tidings.
+# Builds the trial release of next.patch in a copy of the sources, as target/next/tidings. Of the brokers it has only NATS.
 #
 #   tests/upgrade/build-next.sh [PROFILE [FLAG OF CARGO]…]    the profile is release, which is the default, or dev
 set -euo pipefail
@@ -13,5 +13,5 @@ export CARGO_PROFILE_RELEASE_OPT_LEVEL=1
 copy=$CARGO_TARGET_DIR/sources
 patched=$(tree_of_sources tests/upgrade/next.patch)
 check_out "$patched" "$copy"
-(cd "$copy" && cargo build --quiet --locked --profile "$profile" --bin tidings "${@:2}")
+(cd "$copy" && cargo build --quiet --locked --profile "$profile" --package tidings-cli --features nats --bin tidings "${@:2}")
 cp "$CARGO_TARGET_DIR/${profile/dev/debug}/tidings" "$CARGO_TARGET_DIR/tidings"

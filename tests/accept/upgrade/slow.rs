@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
+use rustix::process::Signal;
 use serde_json::json;
 use tidings_types::version::ClusterVersion;
 
 use super::{fixtures, next_binary};
 use crate::harness::*;
 
-const OWN: u16 = ClusterVersion::NEWEST.get();
-const NEXT: u16 = OWN + 1;
+pub(crate) const OWN: u16 = ClusterVersion::NEWEST.get();
+pub(crate) const NEXT: u16 = OWN + 1;
 
 /// The same command with the trial release.
 fn of_next(command: &Command) -> Command {
@@ -28,18 +29,33 @@ fn checksums(folder: &Path) -> String {
     Command::new("sh").args(["-c", line]).current_dir(folder).text()
 }
 
-/// Three nodes and the group `g`, which has handled one event.
-struct Mixed {
+/// Three nodes, each of which can run either release.
+pub(crate) struct Mixed {
     processes: BTreeMap<String, Process>,
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
 }
 
 impl Mixed {
+    pub(crate) const fn of(cluster: Cluster) -> Self {
+        Self { processes: BTreeMap::new(), cluster }
+    }
+
+    /// The nodes have the group `g`, which has handled one event.
     fn start() -> Self {
         let cluster = Cluster::started(&[RELAXED]);
         cluster.publish(0).unwrap();
         cluster.printed("consume g --topic t --number 1 -- true");
-        Self { processes: BTreeMap::new(), cluster }
+        Self::of(cluster)
+    }
+
+    /// Sends SIGTERM, and waits until the node has ended.
+    pub(crate) fn stop(&mut self, node: &str) {
+        if let Some(process) = self.processes.get_mut(node) {
+            assert!(process.terminate().success());
+        } else {
+            signal(self.cluster.pid(node), Signal::TERM);
+            wait_until(secs(60), || self.cluster.stopped().contains(&node.to_owned()));
+        }
     }
 
     fn kill(&mut self, node: &str) {
@@ -61,19 +77,23 @@ impl Mixed {
         wait_until(secs(60), || self.cluster.is_ready(node));
     }
 
-    fn upgrade(&mut self, node: &str) {
+    pub(crate) fn roll_back(&mut self, node: &str) {
+        self.restart(node, self.cluster.serve(node));
+    }
+
+    pub(crate) fn upgrade(&mut self, node: &str) {
         self.restart(node, of_next(&self.cluster.serve(node)));
     }
 
     /// Upgrades a node, but holds it at the version of this release.
-    fn hold(&mut self, node: &str) {
+    pub(crate) fn hold(&mut self, node: &str) {
         let mut held = of_next(&self.cluster.serve(node));
         held.env("TIDINGS_CLUSTER__VERSION_MAX", OWN.to_string());
         self.restart(node, held);
     }
 
     #[track_caller]
-    fn wait_for_version(&self, version: u16) {
+    pub(crate) fn wait_for_version(&self, version: u16) {
         for node in NODES {
             becomes(secs(60), json!(version), || {
                 self.cluster.at(&[node]).status()["cluster_version"].clone()
@@ -105,7 +125,7 @@ fn the_new_command_waits_for_the_last_node_also_if_that_node_is_down_or_held() {
     n1.run("erase --key k --topic erased --wait --yes");
     of_next(&mixed.cluster.command("backup backups")).text();
     mixed.cluster.run("backup restore backups --data restored");
-    mixed.restart("n3", mixed.cluster.serve("n3"));
+    mixed.roll_back("n3");
     mixed.wait_for_version(OWN);
     assert_eq!(mixed.cluster.at(&["n3"]).events("t").len(), 1);
 
