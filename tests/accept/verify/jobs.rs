@@ -22,21 +22,21 @@ mod slow {
         assert_eq!(of("calls"), 100 * of("ended") + of("repeats"));
     }
 
-    /// The deploy interrupts some steps. Without it in the ledger, nothing excuses their repeats.
+    /// The deploy does not always interrupt a step, so the test adds a repeat to the ledger of a run that has passed.
     #[test]
     #[ignore = "slow"]
     fn a_repeat_without_a_fault_fails_the_run() {
         let folder = Folder::new();
         let flags = "jobs -o json --seed 1 --nodes 1 --instances 1 --for 9s --no-faults";
-        let report = verify_in(&folder, flags).json();
-        assert!(number(&report["repeats"]) > 0, "{report:#}");
+        assert_eq!(verify_in(&folder, flags).json()["verdict"], "pass");
 
         let path = ".tidings/verify/1.ledger.jsonl";
         let ledger = text_of(folder.join(path));
-        let is_fault =
-            |line: &str| serde_json::from_str::<Value>(line).is_ok_and(|it| it["entry"] == "fault");
-        let others: Vec<_> = ledger.lines().filter(|line| !is_fault(line)).collect();
-        folder.write(path, others.join("\n"));
+        let is_call = |line: &&str| {
+            serde_json::from_str::<Value>(line).is_ok_and(|it| it["entry"] == "called")
+        };
+        let call = ledger.lines().find(is_call).unwrap();
+        folder.write(path, format!("{call}\n{ledger}"));
         let mut again = verify_in(&folder, "history .tidings/verify/1.jsonl --jobs -o json");
         let report = again.exits_with(1).json();
         assert_contains(&report["violations"].to_string(), "only if it was running at a fault");
