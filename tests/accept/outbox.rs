@@ -11,6 +11,7 @@ mod designs;
 mod disasters;
 mod erasures;
 mod misleading;
+mod release;
 mod rows;
 mod shares;
 mod slow;

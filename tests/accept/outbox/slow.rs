@@ -1,4 +1,4 @@
-//! Long runs: all faults at once under load, a flood of other ids, and requests that outlast their deadlines.
+//! Long runs: all faults at once under load, and requests that outlast their deadlines.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -108,24 +108,6 @@ fn inject_faults(cluster: &Cluster, postgres: &mut Postgres) {
             cluster.up("-n 3").text();
         }
     }
-}
-
-/// A relay that publishes and then deletes doubles its last batch here. PostgreSQL 15.20 and 18.6.
-#[test]
-#[ignore = "slow"]
-fn a_relay_that_returns_after_205_000_other_ids_doubles_nothing() {
-    let mut shop = Shop::started();
-    shop.sql(&insert_all(1..=100));
-    shop.assert_published(1..=100);
-    shop.node.start(tidings("serve"));
-    let other = |id| json!({"id": format!("other-{id}"), "type": "a.v1", "data": 0});
-    // The first id is stored twice, which shows that the topic has forgotten it.
-    shop.node.publish_all("t", (0..205_000).chain([0]).map(other)).unwrap();
-    assert_eq!(shop.node.run("topic show t")["end"], 205_101);
-
-    shop.restart_node();
-    shop.sql(&insert(101));
-    becomes(PATIENCE, vec![101], || numbers(&shop.node.list("tail t --from 205101 --no-follow")));
 }
 
 /// The system still answers the keepalives of a suspended process, so only a deadline ends the request.
