@@ -55,7 +55,7 @@ impl StateMachine {
     /// # Errors
     /// While partitions move away, because their receiver has agreed to the present version. A cell that recovers
     /// sends nothing, and may need the higher version for the partitions that it has got since its backup.
-    pub(crate) fn check_version_may_rise(&self) -> Result<(), MoveRefused> {
+    pub fn check_version_may_rise(&self) -> Result<(), MoveRefused> {
         let is_sending = self.moves().outgoing.is_some() && self.link.recovery.is_none();
         if is_sending { Err(MoveRefused::Moving) } else { Ok(()) }
     }
