@@ -52,7 +52,11 @@ number!(
 impl TypeHash {
     /// The hash of a type with its version, such as `order.paid.v1`.
     pub fn of(event_type: &str) -> Self {
-        Self(xxh3_64(event_type.as_bytes()) as u32)
+        Self::of_bytes(event_type.as_bytes())
+    }
+
+    pub(crate) fn of_bytes(event_type: &[u8]) -> Self {
+        Self(xxh3_64(event_type) as u32)
     }
 }
 

@@ -28,7 +28,7 @@ use super::compression::{Compressed, compress};
 use crate::duplicate::DuplicateCheck;
 pub use crate::event::EVENT_FIXED_BYTES;
 use crate::event::{EventTiming, NewEvent};
-use crate::id::{ProducerId, Sequence, TopicId};
+use crate::id::{ProducerId, Sequence, TopicId, TypeHash};
 use crate::key::key_hash;
 use crate::limits::{COMPRESSED_BYTES_MIN, SECTION_BYTES_MAX};
 
@@ -573,6 +573,11 @@ impl Event {
         self.part(u32::from(self.id_end), self.kind_end) == kind.as_bytes()
     }
 
+    /// The hash of its type. This is faster than hashing [`kind`](Self::kind), which validates the text again.
+    pub fn type_hash(&self) -> TypeHash {
+        TypeHash::of_bytes(self.part(u32::from(self.id_end), self.kind_end))
+    }
+
     /// The ordering key; empty if the event has no key.
     pub fn key(&self) -> &[u8] {
         self.part(self.kind_end, self.key_end)
@@ -689,6 +694,12 @@ mod tests {
         golden.extend(b"\x09\0\0\0\0\0\0\0\x01\x04\x01\0\0\0\0\0it.v1kpp");
         assert_eq!(section, golden);
         assert_eq!(section[36..40], crc32c::crc32c(&section[40..]).to_le_bytes());
+    }
+
+    #[test]
+    fn type_hash_covers_only_the_type() {
+        let section = single_event(TopicId::new(1), &event("i", b"k", b"pp"));
+        assert_eq!(only_event(section).unwrap().type_hash(), TypeHash::of("t.v1"));
     }
 
     /// A run must have the same bytes as a section that never had the other events, with the checks.

@@ -51,7 +51,7 @@ impl HeldBatch {
         let events = |delivery: &Delivery| {
             let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
             let key_hash = delivery.event.key_hash;
-            let type_hash = TypeHash::of(delivery.event.kind());
+            let type_hash = delivery.event.type_hash();
             HeldEvent { topic, offset, key_hash, type_hash, epoch, attempt }
         };
         Self {

@@ -269,7 +269,7 @@ impl TrackedEvents {
         let tracked = self.get_mut(id);
         debug_assert!(tracked.is_deferred(), "an event has one payload");
         tracked.payload = Some(payload);
-        tracked.type_hash = TypeHash::of(event.kind());
+        tracked.type_hash = event.type_hash();
         tracked.n_bytes = n_bytes as u32;
         let stage = tracked.stage;
         self.payloads_mut(stage).add(n_bytes);
