@@ -115,6 +115,7 @@ struct PeerFacts {
     coverage: Coverage,
     running_end: Option<EntryId>,
     is_learner: bool,
+    /// The entries that it has sent from its log.
     n_entries: u64,
 }
 
@@ -496,7 +497,10 @@ impl Round {
         }
         let wanted = next..self.range.end;
         for entry in copy.entries.into_iter().filter(|it| wanted.contains(&it.index)) {
-            facts.n_entries += 1;
+            // A running peer also sends entries that it has given up, and a later leader may have replaced those.
+            let is_in_log =
+                |end: EntryId| copy.coverage == Coverage::Complete && entry.index <= end.index;
+            facts.n_entries += u64::from(copy.running_end.is_none_or(is_in_log));
             self.hold(entry)?;
         }
         if copy.next > next && copy.next < self.range.end {

@@ -11,6 +11,7 @@ use tidings_types::limits::SEGMENT_HEADER_BYTES;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use super::*;
+use crate::entries_copy::Coverage;
 use crate::history::checksum_after;
 use crate::storage;
 
@@ -403,6 +404,37 @@ fn purged_entries_are_cut_only_if_the_peer_is_up_to_date() {
             assert!(nodes[0].problem().contains("entries 15 to 15"));
         }
     }
+}
+
+/// The peer has given up a replaced entry 10 and the true entry 11, which has no checksum that would show that.
+#[test]
+fn entries_that_a_peer_has_given_up_do_not_count_as_its_log() {
+    let disk = disk_with(0, &history());
+    flip(&disk, &place_of(&disk, 10, 1));
+    let mut kept = history()[..11].to_vec();
+    kept[9] = Entry { index: LogIndex::new(10), ..kept[10].clone() };
+
+    let mut node = Node::start(&disk, 0, false);
+    let sent = node.step(Duration::ZERO, StartInput::Tick { peers: vec![node_id(1)] });
+    let [Output::Send { bytes, .. }] = sent.as_slice() else { panic!("{sent:?}") };
+    let Ok(RepairMessage::Request(request)) = repair_wire::decode(bytes.clone()) else {
+        panic!("it must ask its peer");
+    };
+    let Wanted::Entries(range) = request.wanted else { panic!("it must ask for entries") };
+    kept.retain(|entry| range.contains(&entry.index));
+    let copy = EntriesCopy {
+        entries: kept,
+        next: range.end,
+        coverage: Coverage::Purged,
+        running_end: Some(EntryId { index: LogIndex::new(N_ENTRIES), term: Term::new(3) }),
+        is_learner: false,
+    };
+    let reply = RepairReply { id: request.id, answer: Answer::Entries(copy) };
+    let bytes = repair_wire::encode(&RepairMessage::Reply(reply));
+    node.step(Duration::ZERO, StartInput::Message { from: node_id(1), bytes });
+
+    let node = Node::start(&disk, 0, false);
+    assert!(history().starts_with(node.running().1));
 }
 
 #[test]
