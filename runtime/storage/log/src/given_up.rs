@@ -16,13 +16,14 @@ use tidings_types::layout::frame::FrameHeader;
 use tidings_types::offset::{EntryId, LogIndex, Position};
 
 use crate::archive::Archive;
-use crate::archive_index::{self, TopicStarts};
+use crate::archive_index::{self, ArchiveIndex, TopicStarts};
 use crate::checkpoint::{self, Checkpoint};
 use crate::entry::Entry;
 use crate::error::OpenError;
 use crate::index_file::{self, unless_unreadable};
 use crate::index_rebuild::Reapply;
 use crate::kept_entries::{self, KeptName};
+use crate::options::LogOptions;
 use crate::reader::Reader;
 use crate::rewrite::Rewrite;
 use crate::section_index::{SectionIndex, SectionLocation, parse_local};
@@ -38,25 +39,63 @@ fn failed(source: io::Error) -> OpenError {
 }
 
 impl Survey {
-    /// Saves the intact entries that a rewrite leaves out, and archives their retained events, blocking on the disk. It
-    /// can be repeated.
+    /// Archives the retained events of the intact entries that a rewrite leaves out, blocking on the disk. It can be
+    /// repeated.
     ///
     /// # Errors
     /// If the disk fails or is full. The log must not be rewritten then.
-    pub fn save_given_up<S: Reapply>(
+    pub fn archive_given_up<S: Reapply>(
         &self,
         rewrite: &Rewrite,
         starts: &TopicStarts,
     ) -> Result<(), OpenError> {
-        let skipped = self.purged().next()..rewrite.base.index.next();
-        let cut = rewrite.last.next()..self.last(rewrite.base).index.next();
-        for entries in [skipped, cut].into_iter().filter(|it| !it.is_empty()) {
+        for entries in self.given_up(rewrite) {
             let mut events = self.skipped_events()?;
             self.archive_indexed(&mut events, &entries, starts)?;
             self.archive_reapplied::<S>(&mut events, &entries, starts)?;
-            self.keep(&events, entries)?;
         }
         Ok(())
+    }
+
+    /// Keeps the intact entries that a rewrite leaves out, and then [rewrites](Survey::rewrite) the log. If the disk has
+    /// no room for both, it keeps none, because the node could never start otherwise.
+    ///
+    /// # Errors
+    /// If the disk has no room for the new segments, or fails.
+    pub fn keep_and_rewrite(
+        &self,
+        options: &LogOptions,
+        rewrite: &Rewrite,
+    ) -> Result<(), OpenError> {
+        let given_up = self.given_up(rewrite);
+        let kept = given_up.iter().try_for_each(|entries| self.keep(entries.clone()));
+        match kept.and_then(|()| self.rewrite(options, rewrite)) {
+            // This error comes only before the swap is decided.
+            Err(error @ OpenError::NotEnoughSpace { .. }) if !given_up.is_empty() => {
+                tracing::warn!(%error, "no room to keep the entries that the log gives up");
+                self.remove_kept(&given_up).map_err(failed)?;
+                self.rewrite(options, rewrite)
+            }
+            result => result,
+        }
+    }
+
+    /// The entries that a rewrite skips, and those that it cuts off. No range is empty.
+    fn given_up(&self, rewrite: &Rewrite) -> Vec<Range<LogIndex>> {
+        let skipped = self.purged().next()..rewrite.base.index.next();
+        let cut = rewrite.last.next()..self.last(rewrite.base).index.next();
+        [skipped, cut].into_iter().filter(|it| !it.is_empty()).collect()
+    }
+
+    fn remove_kept(&self, ranges: &[Range<LogIndex>]) -> io::Result<()> {
+        let disk = &*self.disk;
+        let cluster = self.identity().cluster;
+        for name in ArchiveIndex::read(disk, cluster)?.kept {
+            if ranges.iter().any(|range| range.contains(&name.first)) {
+                disk.remove(&archive_index::path(cluster, name))?;
+            }
+        }
+        disk.sync_dir(archive_index::DIR)
     }
 
     /// Archives the events whose offsets are in an index file, in a checkpoint, or in the copy of the newest local part.
@@ -124,7 +163,8 @@ impl Survey {
         Ok(())
     }
 
-    fn keep(&self, events: &SkippedEvents, mut entries: Range<LogIndex>) -> Result<(), OpenError> {
+    fn keep(&self, mut entries: Range<LogIndex>) -> Result<(), OpenError> {
+        let events = self.skipped_events()?;
         while !entries.is_empty() {
             let intact = self.read_entries(entries.clone(), KEPT_FILE_BYTES)?;
             entries.start = intact.last().map_or(entries.end, |last| last.index.next());

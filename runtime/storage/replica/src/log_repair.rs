@@ -18,7 +18,7 @@
 //! stay too. The checkpoint of that peer is the last resort. A gap that is too large for the memory is treated as if
 //! running peers had purged it.
 //!
-//! The entries that the log gives up are [saved](Survey::save_given_up) first. A peer can use them only until it gives up
+//! The entries that the log gives up are [kept](Survey::keep_and_rewrite). A peer can use them only until it gives up
 //! its own entries, so peers that do not run yet get a head start.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -187,14 +187,14 @@ impl LogRepair {
         let state =
             self.base.checkpoint.as_ref().and_then(|it| StateMachine::decode(&it.state).ok());
         let starts = state.as_ref().map(topic_starts).unwrap_or_default();
-        self.survey.save_given_up::<EarlierState>(&self.rewrite, &starts)?;
+        self.survey.archive_given_up::<EarlierState>(&self.rewrite, &starts)?;
         if let Some((old_base, fetched)) = self.old_base.zip(self.base.checkpoint.as_ref()) {
             let what = "writing the checkpoint before the repaired log".to_owned();
             // After a crash before the swap, the next repair needs the old base again.
             checkpoint::write_keeping(disk, fetched, &[old_base, fetched.index])
                 .map_err(|source| OpenError::Io { what, source })?;
         }
-        self.survey.rewrite(options, &self.rewrite)?;
+        self.survey.keep_and_rewrite(options, &self.rewrite)?;
         let files = self.survey.damaged_files().map(DamagedPart::File);
         Ok(files.chain(self.missing(self.rewrite.base.index.next())).collect())
     }

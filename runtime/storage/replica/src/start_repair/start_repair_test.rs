@@ -438,6 +438,16 @@ fn entries_that_a_peer_has_given_up_do_not_count_as_its_log() {
 }
 
 #[test]
+fn log_is_cut_although_the_disk_has_no_room_to_keep_its_entries() {
+    let disks = [disk_with(0, &history()), disk_with(1, &history())];
+    purge_to_entry_18(&disks[1], 1);
+    flip(&disks[0], &place_of(&disks[0], 15, 2));
+    disks[0].set_free_bytes(SEGMENT_BYTES + 2_048);
+    assert_eq!(run(&disks, 2)[0].running().1, &history()[..14]);
+    assert_eq!(disks[0].list("archive").unwrap(), [""; 0]);
+}
+
+#[test]
 fn log_is_cut_at_once_only_if_all_peers_run() {
     for (n_nodes, is_cut) in [(2, true), (3, false)] {
         let disks = [disk_with(0, &history()), disk_with(1, &history())];
