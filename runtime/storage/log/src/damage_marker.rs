@@ -19,12 +19,12 @@ pub(crate) const RESTORING: &str = "RESTORING";
 /// Makes every later start refuse this directory. The node must be replaced by a node with a new
 /// id.
 ///
-/// A full disk may have no space for the reason. Then IDENTITY is renamed to the marker, which
+/// A full disk may have no space for the reason. Then IDENTITY or its copy is renamed to the marker, which
 /// needs no space.
 pub fn mark(disk: &dyn Disk, why: &str) -> io::Result<()> {
     small_file::replace(disk, "", FILE, &[why.as_bytes()]).or_else(|error| {
         tracing::warn!(%error, "disk full; cannot record the reason for the damage");
-        disk.rename(identity::FILE, FILE)?;
+        disk.rename(identity::FILE, FILE).or_else(|_| disk.rename(identity::COPY, FILE))?;
         disk.sync_dir("")
     })
 }

@@ -34,7 +34,7 @@ use crate::error::OpenError;
 use crate::small_file;
 
 pub(crate) const FILE: &str = "IDENTITY";
-const COPY: &str = "IDENTITY.copy";
+pub(crate) const COPY: &str = "IDENTITY.copy";
 /// The layout of segments, index files, archive files and checkpoints. Other layouts are refused.
 pub(crate) const FORMAT: u32 = 1;
 /// The magic number of development builds before tidings 0.1.

@@ -742,6 +742,19 @@ fn damage_is_marked_on_a_full_disk_too() {
     assert!(said.contains("has halted") && said.contains("Replace"), "{said}");
 }
 
+/// Without the marker, the node would start from the copy and vote again.
+#[test]
+fn damage_is_marked_on_a_full_disk_that_has_lost_its_identity_file() {
+    let disk = MemoryDisk::new();
+    log_of(&disk, &[9]);
+    disk.lose("IDENTITY");
+    disk.set_free_bytes(0);
+    damage_marker::mark(&disk, "n2 knows entry 12").unwrap();
+    disk.crash();
+    disk.set_free_bytes(1 << 30);
+    assert!(matches!(refused(&disk), OpenError::MustBeReplaced { .. }));
+}
+
 /// The node is killed before the damage marker is durable. A start that finds the marker must make
 /// it durable.
 #[test]
