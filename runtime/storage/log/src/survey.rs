@@ -205,6 +205,11 @@ impl Survey {
         missing
     }
 
+    /// Whether a hole may hide the replacement of an entry in a range.
+    pub fn has_doubtful(&self, range: Range<LogIndex>) -> bool {
+        self.found(range).any(|(_, entry)| entry.is_doubtful)
+    }
+
     /// Reads the intact entries in a range, also the doubtful ones. It stops once they have `max_bytes`.
     ///
     /// # Errors

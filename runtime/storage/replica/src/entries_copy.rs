@@ -72,6 +72,7 @@ impl EntriesCopy {
         let next = entries.last().map_or(range.end, |last| last.index.next());
         let end = survey.last(EntryId::default()).index.next();
         let coverage = if !survey.missing(range.start..next.min(end)).is_empty()
+            || survey.has_doubtful(range.start..next)
             || end < next && survey.tail_loss() == TailLoss::Entries
         {
             Coverage::Damaged

@@ -409,8 +409,9 @@ impl LogRepair {
         self.search.want(None);
     }
 
-    /// Takes the entries of a gap, if they continue the chain on both sides. An anchor without a checksum cannot confirm
-    /// that. Then the entries must be of one log that also has the anchor: logs with a common entry are equal up to it.
+    /// Takes the entries of a gap, if they continue the chain on both sides. The first checksum after the gap confirms
+    /// that. If there is none, the entries must be of one log that also has the anchor: logs with a common entry are equal
+    /// up to it.
     fn fill(
         &mut self,
         gap: Gap,
@@ -425,21 +426,37 @@ impl LogRepair {
         let peers_anchor = entries.get(&anchor.index).map(FetchedEntry::read).transpose()?;
         let is_common = is_of_one_log && peers_anchor.as_ref() == Some(&anchor);
         let mut checksum = self.checksum_before(gap.first)?;
-        for entry in
-            before_anchor.clone().map(|(_, entry)| entry.read()).chain([Ok(anchor.clone())])
-        {
+        let after_gap = self.entries_until_checksum(anchor.index)?;
+        let is_confirmed = after_gap.last().and_then(of_log).as_ref().is_some_and(has_checksum);
+        let in_gap = before_anchor.clone().map(|(_, entry)| entry.read());
+        for entry in in_gap.chain(after_gap.into_iter().map(Ok)) {
             let Some(entry) = of_log(&entry?).filter(|entry| is_chained(checksum, entry)) else {
                 return Ok(false);
             };
             checksum = checksum_after(checksum, &entry);
         }
-        let is_filled = is_common || of_log(&anchor).as_ref().is_some_and(has_checksum);
+        let is_filled = is_confirmed || is_common;
         if is_filled {
             self.rewrite
                 .fetched
                 .extend(before_anchor.map(|(&index, entry)| (index, entry.clone())));
         }
         Ok(is_filled)
+    }
+
+    /// The entries from an anchor on, up to the first that has a checksum, or else up to the next gap or the end.
+    fn entries_until_checksum(&self, anchor: LogIndex) -> Result<Vec<Entry>, OpenError> {
+        let mut entries = vec![self.entry(anchor)?];
+        let mut next = anchor.next();
+        while !entries.last().and_then(of_log).as_ref().is_some_and(has_checksum)
+            && next <= self.rewrite.last
+            && !self.survey.has_doubtful(next..next.next())
+            && let Some(entry) = self.survey.read_entries(next..next.next(), 0)?.pop()
+        {
+            entries.push(entry);
+            next = next.next();
+        }
+        Ok(entries)
     }
 
     /// The checksum of the entry before a gap. All earlier gaps must be filled.
@@ -497,10 +514,12 @@ impl Round {
         }
         let wanted = next..self.range.end;
         for entry in copy.entries.into_iter().filter(|it| wanted.contains(&it.index)) {
-            // A running peer also sends entries that it has given up, and a later leader may have replaced those.
-            let is_in_log =
-                |end: EntryId| copy.coverage == Coverage::Complete && entry.index <= end.index;
-            facts.n_entries += u64::from(copy.running_end.is_none_or(is_in_log));
+            // A peer also sends entries that it has given up, or doubts. A later leader may have replaced those.
+            let is_in_log = match copy.running_end {
+                Some(end) => copy.coverage == Coverage::Complete && entry.index <= end.index,
+                None => copy.coverage != Coverage::Damaged,
+            };
+            facts.n_entries += u64::from(is_in_log);
             self.hold(entry)?;
         }
         if copy.next > next && copy.next < self.range.end {

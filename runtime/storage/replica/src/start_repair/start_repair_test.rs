@@ -332,6 +332,19 @@ fn replaced_entry_does_not_return() {
     assert_eq!(run(&disks, 3)[0].running().1, new);
 }
 
+/// The hole of the second node hides that its entry 6 was replaced, and entry 7 has no checksum that would show that.
+#[test]
+fn doubtful_entry_of_a_waiting_peer_fills_no_hole() {
+    for new in [chain([1, 1, 1, 1, 1, 2, 3]), chain([1, 1, 1, 1, 1, 2, 3, 3])] {
+        let disks = [disk_with(0, &new), MemoryDisk::new(), disk_with(2, &new)];
+        append(&disks[1], 1, &chain([1; 7]), 5);
+        append(&disks[1], 1, &new[5..], u64::MAX);
+        disks[..2].iter().for_each(|disk| flip(disk, &place_of(disk, 6, 2)));
+        assert!(run(&disks[..2], 3).iter().all(|node| matches!(node, Node::Waiting(_))));
+        run(&disks, 3).iter().for_each(|node| assert_eq!(node.running().1, new));
+    }
+}
+
 #[test]
 fn entries_that_no_peer_has_ever_had_are_cut_only_after_all_peers_have_replied() {
     let entries = chain([1; 8]);
