@@ -1,5 +1,7 @@
-//! The care for disk space: the reserve of each replica, and on the leader admission, the shares of topics and groups,
-//! checkpoints and retention.
+//! The care for disk space.
+//!
+//! Each replica keeps a reserve. The leader also decides on admission, the shares of topics and groups, checkpoints and
+//! retention.
 
 use std::time::Duration;
 
