@@ -41,7 +41,7 @@ pub struct Survey {
     pub(crate) frames: IntactFrames,
     /// The numbers of the damaged and the missing segments.
     damaged: BTreeSet<u64>,
-    /// Whether invalid bytes follow the last durable frame, as after an unfinished write.
+    /// Whether an unfinished write may follow the last durable frame.
     is_torn: bool,
 }
 
@@ -375,7 +375,8 @@ impl Survey {
         if !is_closed && is_cut_off {
             self.add_hole(number, UNKNOWN_BYTES);
         }
-        self.is_torn = !is_closed && !is_clean;
+        // An unfinished write beyond the end of a truncated file leaves zeros too, in the place of the lost frames.
+        self.is_torn = !is_closed && (!is_clean || file.n_bytes() < segment.size);
         Ok(FramesEnd { position, is_clean: is_clean && !is_cut_off })
     }
 

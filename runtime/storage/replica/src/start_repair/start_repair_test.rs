@@ -290,6 +290,22 @@ fn lone_node_refuses_a_last_segment_that_is_truncated_within_a_frame() {
     assert!(matches!(Node::start(&disk, 0, true), Node::Refused(_)));
 }
 
+/// The node was running when the file was truncated, and its next write has only extended the file.
+#[test]
+fn last_segment_that_is_truncated_and_ends_with_zeros_counts_as_cut() {
+    let disk = MemoryDisk::new();
+    let OpenedLog { mut log, mut writer, .. } = open(&disk, 0).unwrap();
+    for entry in chain([1; 5]) {
+        writer.write(vec![log.append(vec![entry], None)]).unwrap();
+    }
+    drop(writer);
+    let place = place_of(&disk, 3, 1);
+    disk.cut(&place.path, place.at);
+    disk.open(&place.path).unwrap().set_len(place.at + 1_500).unwrap();
+    let nodes = run(&[disk], 3);
+    assert!(nodes[0].running().0.log.tail_cut().is_some_and(|cut| cut.is_pending));
+}
+
 /// Without the header, nothing says how long the file was.
 #[test]
 fn segment_that_has_lost_its_header_and_its_end_counts_as_cut() {
