@@ -9,7 +9,7 @@ use crate::payload;
 
 const FOLDERS: [&str; 5] = ["", "log", "ckpt/0", "store", "archive"];
 
-/// The events in a file, or in one entry of a segment.
+/// The events in a file, or in one entry of a segment or of a file with kept entries.
 pub(crate) struct Remains {
     pub(crate) path: String,
     pub(crate) entry: Option<LogIndex>,
@@ -19,8 +19,8 @@ pub(crate) struct Remains {
 }
 
 impl Remains {
-    pub(crate) fn is_in_segment(&self) -> bool {
-        self.path.ends_with(".seg")
+    pub(crate) fn is_among_entries(&self) -> bool {
+        self.path.ends_with(".seg") || first_kept(&self.path).is_some()
     }
 }
 
@@ -35,8 +35,13 @@ fn in_files(disk: &MemoryDisk) -> Vec<Remains> {
         for name in disk.list(folder).unwrap_or_default() {
             let path = if folder.is_empty() { name } else { format!("{folder}/{name}") };
             let bytes = disk.bytes(&path).unwrap_or_default();
-            let rest =
-                if path.ends_with(".seg") { in_frames(&path, &bytes, &mut found) } else { &bytes };
+            let rest = if path.ends_with(".seg") {
+                in_frames(&path, &bytes, &mut found)
+            } else if let Some(first) = first_kept(&path) {
+                in_kept_entries(&path, first, &bytes, &mut found)
+            } else {
+                &bytes
+            };
             let mut events: Vec<_> = payload::events_in(rest).collect();
             if let Ok((_, blocks)) = ArchiveFile::parse(bytes.into()) {
                 let archived = blocks.iter().flat_map(|block| block.events());
@@ -62,6 +67,34 @@ fn in_frames<'a>(path: &str, segment: &'a [u8], found: &mut Vec<Remains>) -> &'a
             let events = payload::events_in_entry(body);
             found.push(Remains { path: path.to_owned(), entry, is_replaced: false, events });
         }
+    }
+    rest
+}
+
+/// The first entry in a file that keeps the entries which a repair has given up. `None` for all other files.
+fn first_kept(path: &str) -> Option<LogIndex> {
+    let (name, _) = path.split_once(".entries")?;
+    let first = name.rsplit('-').nth(1)?;
+    u64::from_str_radix(first, 16).ok().map(LogIndex::new)
+}
+
+/// Adds the entries of such a file, and returns the bytes after its last entry.
+fn in_kept_entries<'a>(
+    path: &str,
+    mut index: LogIndex,
+    mut rest: &'a [u8],
+    found: &mut Vec<Remains>,
+) -> &'a [u8] {
+    const TERM_AND_KIND_BYTES: usize = 9;
+    while let Some((length, tail)) =
+        rest.get(TERM_AND_KIND_BYTES..).and_then(<[u8]>::split_first_chunk)
+        && let Some((data, tail)) = tail.split_at_checked(u32::from_le_bytes(*length) as usize)
+    {
+        let events = payload::events_in_entry(data);
+        let entry = Some(index);
+        found.push(Remains { path: path.to_owned(), entry, is_replaced: false, events });
+        index = index.next();
+        rest = tail;
     }
     rest
 }

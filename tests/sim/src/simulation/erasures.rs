@@ -122,7 +122,8 @@ impl Simulation {
             // Later entries may repeat erased events, and need another wipe.
             // After a damaged frame, the entries of the bytes are unknown.
             let is_rotten = self.node(at).is_rotten;
-            let is_unknown = |it: &Remains| is_rotten && it.entry.is_none() && it.is_in_segment();
+            let is_unknown =
+                |it: &Remains| is_rotten && it.entry.is_none() && it.is_among_entries();
             self.require(self.check_files(at, |it| it.entry <= Some(wiped) && !is_unknown(it)));
         }
     }
