@@ -466,9 +466,11 @@ mod alone {
         kafka.kill(2);
         kafka.put("source", 50..55, "");
         readers.iter().for_each(|it| it.assert_handled_at_least_once(0..55));
-        for group in ["tidings-payment", "relay"] {
-            becomes(PATIENCE, json!(0), || kafka.admin(&format!("lag source {group}")));
+        for position in ["source tidings-payment", "source relay", "source-copy tidings-payment"] {
+            becomes(PATIENCE, json!(0), || kafka.admin(&format!("lag {position}")));
         }
+        // The end of broker 2 may have repeated orders too, such as those that the relay was writing.
+        let n_earlier_repeats = readers.each_ref().map(|reader| reader.handled().len() - 55);
         if is_stopped {
             readers.iter_mut().for_each(|reader| reader.node.stop());
         }
@@ -481,14 +483,14 @@ mod alone {
         kafka.admin("elect source");
         kafka.put("source", 55..70, "");
         kafka.revive(&[1]);
-        for reader in &mut readers {
+        for (reader, n_earlier_repeats) in readers.iter_mut().zip(n_earlier_repeats) {
             if is_stopped {
                 reader.restart();
             }
             reader.assert_handled_at_least_once(0..70);
             reader.assert_shows("has lost messages at its broker");
-            let n_repeats = reader.handled().len() - 70;
-            println!("{n_repeats} repeats");
+            let n_repeats = reader.handled().len() - 70 - n_earlier_repeats;
+            println!("{n_earlier_repeats} repeats before the election, and {n_repeats} after it");
             assert!(n_repeats < 40, "the partition was read from its start");
         }
     }
