@@ -71,8 +71,10 @@ fn assert_node_exits(fault: &str, is_lasting: bool) {
 }
 
 /// Calls on one file or on all files are slow or interrupted. The node keeps acknowledging, and its
-/// probes and reads do not wait for the disk.
+/// probes and reads do not wait for the disk. It is not ready only while it names a standstill of its disk.
 fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
+    const READY: &str = "/readyz?verbose";
+
     let strace = Strace::new();
     let mut node = Node::new();
     node.start(strace.around(&demo(), fault, file.map(|file| node.data.join(file)).as_deref()));
@@ -82,12 +84,16 @@ fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
         let mut get = node.connect();
         while goes_on() {
             let began = Instant::now();
-            assert_eq!(get(path).unwrap().status, 200, "{path}");
+            let response = get(path).unwrap();
+            let body = String::from_utf8_lossy(&response.body);
+            let is_standstill = path == READY && body.contains("no write of n1 reaches the disk");
+            assert!(response.status == 200 || is_standstill, "{path}: {body}");
             assert!(began.elapsed() < secs(1), "{path} took {:?}", began.elapsed());
             sleep(millis(25));
         }
     };
-    meanwhile(["/livez", "/readyz", READ], probe, || sleep(duration));
+    meanwhile(["/livez", READY, READ], probe, || sleep(duration));
+    wait_until(secs(30), || node.connect()(READY).unwrap().status == 200);
     let requests = load.stop();
     let began = strace.first_fault();
     assert!(requests.iter().any(|request| request.is_acknowledged() && request.answered > began));
