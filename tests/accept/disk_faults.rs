@@ -92,7 +92,10 @@ fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
             sleep(millis(25));
         }
     };
-    meanwhile(["/livez", READY, READ], probe, || sleep(duration));
+    meanwhile(["/livez", READY, READ], probe, || {
+        sleep(duration);
+        wait_until(secs(60), || strace.has_struck());
+    });
     wait_until(secs(30), || node.connect()(READY).unwrap().status == 200);
     let requests = load.stop();
     let began = strace.first_fault();

@@ -45,6 +45,11 @@ impl Strace {
         tracer
     }
 
+    /// Whether a call with the fault has ended.
+    pub(crate) fn has_struck(&self) -> bool {
+        text_of(self.0.join("trace")).lines().any(is_fault)
+    }
+
     /// When the first call with the fault began.
     #[track_caller]
     pub(crate) fn first_fault(&self) -> SystemTime {
@@ -58,7 +63,7 @@ impl Strace {
             } else if line.contains(" resumed>") {
                 began = unfinished.remove(thread).unwrap_or(began);
             }
-            if line.contains("(INJECTED)") || line.contains("(DELAYED)") {
+            if is_fault(line) {
                 return UNIX_EPOCH + Duration::from_secs_f64(began.parse().unwrap());
             }
         }
@@ -120,4 +125,8 @@ impl SmallDisk {
     pub(crate) fn free(&self) {
         fs::remove_file(self.join("ballast")).unwrap();
     }
+}
+
+fn is_fault(line_of_trace: &str) -> bool {
+    line_of_trace.contains("(INJECTED)") || line_of_trace.contains("(DELAYED)")
 }
