@@ -530,7 +530,7 @@ impl Group {
         let is_timer = self.timer_topic(topics) == Some(topic);
         let timer = is_timer.then(|| only_event(row.records.clone())).flatten();
         let silent_timer = timer.filter(|event| {
-            self.is_reaction_silent(TopicOffset { topic, offset }, TypeHash::of(event.kind()))
+            self.is_reaction_silent(TopicOffset { topic, offset }, event.type_hash())
         });
         let subscription = self.subscriptions.get_mut(&topic).expect("just checked");
         subscription.note_emit(offset, row.dead_at_ms);

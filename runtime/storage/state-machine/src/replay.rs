@@ -254,7 +254,7 @@ impl ReplayMarks {
             return;
         };
         self.timers.remove(&hash);
-        let type_hash = TypeHash::of(event.kind());
+        let type_hash = event.type_hash();
         let first = other.min(offset);
         let duplicate = other.max(offset);
         if self.is_silent(first, type_hash) {

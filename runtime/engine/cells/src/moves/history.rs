@@ -44,13 +44,7 @@ struct Spot {
 impl Spot {
     fn new(place: LogPlace, position: TopicOffset, event: &Event) -> Self {
         let n_bytes = (event.encoded_bytes() + EVENT_OVERHEAD_BYTES) as u32;
-        Self {
-            place,
-            position,
-            key_hash: event.key_hash,
-            type_hash: TypeHash::of(event.kind()),
-            n_bytes,
-        }
+        Self { place, position, key_hash: event.key_hash, type_hash: event.type_hash(), n_bytes }
     }
 }
 

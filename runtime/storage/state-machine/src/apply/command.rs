@@ -11,7 +11,7 @@ use tidings_types::cron::ScheduleChange;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::Erasure;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId, TypeHash};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::command::{
     Command, DeclaredTypes, GroupStart, PoisonEvent, ReplayEmits, TopicCreator,
 };
@@ -166,9 +166,10 @@ fn execute(
             let group = dead_letter.group;
             let event = TopicOffset::new(dead_letter.topic, dead_letter.offset);
             let failed = only_event(Bytes::copy_from_slice(&dead_letter.records));
-            let is_silent = state.groups.get(&group).zip(failed).is_some_and(|(found, failed)| {
-                found.is_reaction_silent(event, TypeHash::of(failed.kind()))
-            });
+            let is_silent =
+                state.groups.get(&group).zip(failed).is_some_and(|(found, failed)| {
+                    found.is_reaction_silent(event, failed.type_hash())
+                });
             let n_before = effects.len();
             let reply = apply_dead_letter(state, dead_letter, wall_ms, is_forced, effects)?;
             if !is_silent

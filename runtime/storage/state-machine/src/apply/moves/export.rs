@@ -9,7 +9,7 @@ use tidings_types::cell::moves::{Catalog, MoveRefused, Release};
 use tidings_types::cell::{CELLS_MAX, Channel, LogPlace, partition_key};
 use tidings_types::codec;
 use tidings_types::effect::{Effect, Refused};
-use tidings_types::id::{GroupId, TopicId, TypeHash};
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::{AckRange, ack_ranges};
 use tidings_types::layout::ask_rows::rows_of;
 use tidings_types::layout::records::{Event, only_event};
@@ -219,7 +219,7 @@ fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Eff
                 last,
             ])
         };
-        let mut fate = state.settled_fate(position, TypeHash::of(event.kind()));
+        let mut fate = state.settled_fate(position, event.type_hash());
         for group in open_in(state, position) {
             let found = group_mut(&mut state.groups, group).expect("it has the event");
             let failed = found.failed(position.topic, position.offset);

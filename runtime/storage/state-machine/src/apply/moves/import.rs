@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidings_types::cell::moves::{MoveRefused, Offer, Release};
 use tidings_types::cell::{Channel, ChannelCursor, LogPlace};
 use tidings_types::effect::{Effect, Refused};
-use tidings_types::id::{GroupId, TopicId, TypeHash};
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckRange, ack_ranges};
 use tidings_types::layout::cell_command::Note;
@@ -320,7 +320,7 @@ fn adopt_marks(
     let mut successes = Vec::new();
     for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
         let offset = first.plus(idx.into());
-        let type_hash = TypeHash::of(event.kind());
+        let type_hash = event.type_hash();
         if let Some(mark) = mark_of(idx) {
             subscription.adopt_mark(offset, type_hash, mark);
         } else if settled.binary_search(&offset).is_ok() {
