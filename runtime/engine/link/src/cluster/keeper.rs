@@ -123,8 +123,8 @@ async fn watch(
     loop {
         let tick = async {
             ticks.tick().await;
-            // A node whose actor is stuck must send no pings, so that its peers give it up.
-            is_actor_stuck(network).await
+            // A node whose actor is stuck must send no pings, so that its peers give it up. The check wakes two threads.
+            !peer.has_handled_frame() && is_actor_stuck(network).await
         };
         tokio::select! {
             () = session.ended() => return peer.end("the connection was closed"),

@@ -44,6 +44,7 @@ pub(crate) struct Link {
     n_silent_ticks_max: u32,
     n_ticks_since_ping: u32,
     has_sent: bool,
+    has_handled_frame: bool,
 }
 
 /// The meaning of a received frame for the node above.
@@ -71,6 +72,7 @@ impl Link {
             n_silent_ticks_max: u32::try_from(n_ticks).expect("silence is limited to seconds"),
             n_ticks_since_ping: 0,
             has_sent: false,
+            has_handled_frame: false,
         }
     }
 
@@ -85,6 +87,11 @@ impl Link {
 
     pub(crate) fn is_from_peer(&self, frame: &Frame) -> bool {
         frame.token == self.peer_token
+    }
+
+    /// Whether [`Self::receive`] has handled a frame since the last tick.
+    pub(crate) fn has_handled_frame(&self) -> bool {
+        self.has_handled_frame
     }
 
     pub(crate) fn end_reason(&self) -> Option<&str> {
@@ -127,6 +134,7 @@ impl Link {
         if self.end_reason.is_some() || !self.is_from_peer(&frame) {
             return None;
         }
+        self.has_handled_frame = true;
         self.bytes_received += (frame.body.len() + TRAILER_BYTES) as u64;
         match frame.kind {
             Kind::Up => {
@@ -164,6 +172,7 @@ impl Link {
             self.ping(now);
         }
         self.has_sent = false;
+        self.has_handled_frame = false;
     }
 
     /// Gives the link a reason to end. The first reason counts.

@@ -155,6 +155,11 @@ impl Peer {
         self.on_link(tick).unwrap_or(false)
     }
 
+    /// Whether the PubSub actor has handled a frame of this peer since the last tick.
+    pub(crate) fn has_handled_frame(&self) -> bool {
+        self.lock().link.as_ref().is_some_and(Link::has_handled_frame)
+    }
+
     /// Waits until the link has a reason to end.
     pub(crate) async fn ending(&self) {
         while self.lock().link.as_ref().is_some_and(|link| link.end_reason().is_none()) {
