@@ -6,10 +6,10 @@ mod keyed_state;
 mod lateness;
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::thread::sleep;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -34,24 +34,46 @@ fn three_nodes_start_within_seconds() {
     }
 }
 
+/// Nearly all the time of an idle node goes into wake-ups, whose cost depends on the machine. So the test limits their
+/// number closely, and their time only loosely.
 #[test]
 #[ignore = "release"]
-fn an_idle_node_uses_less_than_one_percent_of_a_core() {
+fn an_idle_node_wakes_rarely_and_uses_little_of_a_core() {
     let cluster = Cluster::new(&[]);
     cluster.run("up -n 3 --port 0");
     let pids = NODES.map(|node| cluster.pid(node));
-    let ticks_per_second = number(&Command::new("getconf").arg("CLK_TCK").json());
-    let cpu_time = |pid| {
-        let stat = text_of(format!("/proc/{pid}/stat"));
-        let ticks = stat.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<u64>().unwrap());
-        millis(ticks.sum::<u64>() * 1_000 / ticks_per_second)
-    };
     sleep(secs(30));
-    let before = pids.map(cpu_time);
+    let before = pids.map(Activity::of_process);
     sleep(secs(60));
-    let used = [0, 1, 2].map(|idx| cpu_time(pids[idx]) - before[idx]);
-    println!("CPU time in 60 s: {used:?}");
-    assert!(used.iter().all(|used| *used < millis(600)));
+    for (before, after) in before.into_iter().zip(pids.map(Activity::of_process)) {
+        let share = (after.cpu_time - before.cpu_time).div_duration_f64(secs(60));
+        let wake_ups_per_second = (after.n_wake_ups - before.n_wake_ups) / 60;
+        println!("{:.1} % of a core, {wake_ups_per_second} wake-ups per second", 100.0 * share);
+        assert!((1..250).contains(&wake_ups_per_second));
+        assert!(share < 0.025);
+    }
+}
+
+/// What the threads of a process have done since their start.
+#[derive(Default)]
+struct Activity {
+    cpu_time: Duration,
+    n_wake_ups: u64,
+}
+
+impl Activity {
+    fn of_process(pid: u64) -> Self {
+        let mut activity = Self::default();
+        for thread in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
+            let text = text_of(thread.unwrap().path().join("schedstat"));
+            let numbers: Vec<u64> = text.split_whitespace().map(|it| it.parse().unwrap()).collect();
+            // The file of a thread that has just ended is empty.
+            let [running_ns, _waiting_ns, n_runs] = numbers[..] else { continue };
+            activity.cpu_time += Duration::from_nanos(running_ns);
+            activity.n_wake_ups += n_runs;
+        }
+        activity
+    }
 }
 
 #[test]
