@@ -71,8 +71,11 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
 def compile_binary() -> Path:
     # The profile inherits the crates that a release build leaves unoptimized, and therefore large.
     small = [*MANIFEST["profile"]["release"]["package"], *(f"tidings-{it}" for it in COLD_CRATES)]
+    # The ciphers of OpenSSL are written in assembly.
+    levels = dict.fromkeys([*small, "openssl-sys"], "z")
     # The level of tidings-cli also governs the link-time optimization, where "z" costs speed.
-    options = [f'--config=profile.dist.package.{it}.opt-level="s"' for it in small]
+    levels["tidings-cli"] = "s"
+    options = [f'--config=profile.dist.package.{it}.opt-level="{levels[it]}"' for it in levels]
     run("cargo", "build", *CRATE, "--bin=tidings", "--profile=dist", *options)
     metadata = json.loads(run("cargo", "metadata", "--format-version=1", "--no-deps"))
     return Path(metadata["target_directory"], "dist/tidings")
