@@ -184,7 +184,7 @@ macro_rules! name {
 name!(
     /// Name of a topic, dot-separated: `users`, `orders.eu`.
     ///
-    /// The name also says the [source](Self::source) of the topic's events.
+    /// The name also says whether the topic is a [copy](Self::is_copy).
     TopicName
 );
 name!(

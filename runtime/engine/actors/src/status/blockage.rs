@@ -1,6 +1,6 @@
 //! Which services of this process cannot run because handlers block their threads.
 //!
-//! [`GracePeriod`] says for how long the process then stays in their groups.
+//! `GracePeriod` says for how long the process then stays in their groups.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

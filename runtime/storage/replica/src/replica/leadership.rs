@@ -20,8 +20,8 @@ impl Replica {
         self.is_leader && self.consensus.has_leader_lease(now.mono)
     }
 
-    /// The best replica for [`Input::TransferLeadership`] that is not one of these, if this replica
-    /// leads.
+    /// The best replica for [`Input::TransferLeadership`](crate::Input::TransferLeadership) that is not one of these,
+    /// if this replica leads.
     pub fn successor(&self, except: &[NodeId]) -> Option<NodeId> {
         self.consensus.successor(except).filter(|_| self.is_leader)
     }
