@@ -112,7 +112,7 @@ impl EventSource for Permits {
     fn stop(&self) {}
 
     fn try_start(&self, _: &Delivery) -> bool {
-        self.0.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
+        self.0.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     fn reacts_to(&self, _: &Delivery) -> bool {
