@@ -62,9 +62,13 @@ impl Broker {
     }
 }
 
+/// Returns when the cells have created the stream or topic `marks`, which a plain client needs.
 pub(super) fn two_cells(kind: Kind) -> (Broker, [Node; 2]) {
     let broker = Broker::own(kind, "");
     let cells = ["1/2", "2/2"].map(|cell| broker.start_cell(cell));
+    for cell in &cells {
+        cell.bridge_becomes("cell.marks", json!({ "state": "running" }));
+    }
     (broker, cells)
 }
 
