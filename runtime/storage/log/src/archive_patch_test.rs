@@ -113,6 +113,20 @@ fn every_lost_file_becomes_a_suspect_while_running_and_at_a_start() {
     assert_eq!(ranges, Vec::from_iter((0..12).map(|it| offsets(10 * it..10 * it + 5))));
 }
 
+/// A reader that is told that the topic ends would skip the events.
+#[test]
+fn lost_events_at_the_end_of_a_topic_are_an_error_until_they_are_repaired() {
+    let peer = open(&MemoryDisk::new());
+    store(&peer, 0..10, |_| 1);
+    let reader = open(&MemoryDisk::new());
+    store(&reader, 0..5, |_| 1);
+    reader.archive().suspect_missing_events([(TOPIC, offsets(0..10))].into_iter());
+    let n_blocks = |from| reader.read(TOPIC, Offset::new(from), 1).map(|blocks| blocks.len()).ok();
+    assert_eq!([4, 5, 9, 10].map(n_blocks), [Some(1), None, None, Some(0)]);
+    assert_eq!(mend(&reader, patch(&reader, &[&peer])), Mended::Wholly);
+    assert_eq!([4, 5, 9, 10].map(n_blocks), [Some(1), Some(1), Some(1), Some(0)]);
+}
+
 /// The copy of the peer has more events than the damaged file, which would therefore win against it.
 #[test]
 fn compacted_file_is_repaired_by_a_peer_that_has_not_compacted_whenever_the_power_fails() {

@@ -36,10 +36,11 @@ pub(crate) struct EventLookup {
 }
 
 impl EventLookup {
-    /// The offset after the newest event of a topic.
+    /// The offset after the newest event of a topic, even if that event is lost and waits for a repair.
     pub(crate) fn end(&self, topic: TopicId) -> Offset {
         let archived = self.archive.files.of_topic(topic).last().map(|name| name.end);
-        self.index.end(topic).max(archived.unwrap_or_default())
+        let lost = self.archive.suspects.end_of_events(topic);
+        self.index.end(topic).max(archived.max(lost).unwrap_or_default())
     }
 
     /// The error for an offset that was not found; `None` if the topic ends there.
