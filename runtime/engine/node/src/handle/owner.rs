@@ -15,6 +15,7 @@ use tidings_types::ownership::CellFilter;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use crate::error::ReadError;
 use crate::handle::cell_calls::CellCall;
 use crate::handle::cell_question::{CellQuestion, NamedEvent};
 use crate::handle::parts::ServerParts;
@@ -170,10 +171,18 @@ impl ServerParts {
         self.name_if_foreign(stored).await
     }
 
+    /// `None` if the log has no such event. An event that cannot be read at present is waited for.
     async fn stored_event(&self, topic: &TopicName, offset: Offset) -> Option<StoredEvent> {
         let name = topic.clone();
         let topic = self.replica.read_state(move |state| state.topic_id(&name)).await.ok()??;
-        self.reader().stored_event_at(topic, offset).await.ok()?
+        loop {
+            match self.reader().stored_event_at(topic, offset).await {
+                Err(ReadError::Log { .. } | ReadError::OutOfDescriptors) => {
+                    sleep(ASK_AGAIN_AFTER).await;
+                }
+                result => return result.ok()?,
+            }
+        }
     }
 
     /// Waits a short time until a group has settled the event of another cell. `None` if it has not.
