@@ -135,6 +135,12 @@ impl Archive {
                 self.reader.shared.events().archive.suspects.add(suspect);
                 offsets.start = end;
             }
+            // After a snapshot, the archive can have newer events than the log.
+            let mut events = self.reader.shared.events();
+            let behind_log = offsets.start.max(events.index.end(topic))..offsets.end;
+            for Range { start: first, end } in events.archive.files.missing(topic, behind_log) {
+                events.archive.suspects.add(Suspect::Events { topic, first, end });
+            }
         }
     }
 

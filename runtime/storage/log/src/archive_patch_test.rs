@@ -8,7 +8,7 @@ use tidings_types::offset::Offset;
 
 use crate::archive_index::{self, DIR};
 use crate::compaction_test::{TOPIC, compact, kept, open, store, three_files};
-use crate::support_test::{index, start};
+use crate::support_test::{Model, Resumed, events, index, start, write};
 use crate::{ArchiveName, Disk, ErasureFilter, MemoryDisk, Mended, Patch, Reader, Suspect};
 
 fn offsets(range: Range<u64>) -> Range<Offset> {
@@ -125,6 +125,38 @@ fn lost_events_at_the_end_of_a_topic_are_an_error_until_they_are_repaired() {
     assert_eq!([4, 5, 9, 10].map(n_blocks), [Some(1), None, None, Some(0)]);
     assert_eq!(mend(&reader, patch(&reader, &[&peer])), Mended::Wholly);
     assert_eq!([4, 5, 9, 10].map(n_blocks), [Some(1), Some(1), Some(1), Some(0)]);
+}
+
+/// The log keeps its old events when a snapshot brings newer ones.
+#[test]
+fn lost_events_behind_those_of_the_log_become_a_suspect() {
+    let Resumed { mut model, mut log, mut writer } = Model::resume(&MemoryDisk::new());
+    let entry = events(1, &[(TOPIC.get(), 5)]);
+    write(&mut log, &mut writer, vec![entry.clone()], None).unwrap();
+    model.apply(&mut log, &entry);
+    let archive = log.reader().archive();
+    archive.suspect_missing_events([(TOPIC, offsets(0..5))].into_iter());
+    assert_eq!(archive.suspects(), []);
+    archive.suspect_missing_events([(TOPIC, offsets(0..10))].into_iter());
+    assert_eq!(Vec::from_iter(archive.suspects().iter().map(Suspect::offsets)), [offsets(5..10)]);
+}
+
+/// Otherwise a seek to their time would settle them.
+#[test]
+fn a_search_by_time_does_not_jump_over_lost_events() {
+    let reader = open(&MemoryDisk::new());
+    store(&reader, 0..10, |_| 1);
+    store(&reader, 15..25, |_| 1);
+    reader.archive().suspect_missing_events([(TOPIC, offsets(0..30))].into_iter());
+    let first_since = |ms| reader.first_stored_since(TOPIC, ms).map(|it| it.map(Offset::get)).ok();
+    assert_eq!([5, 10, 20, 25].map(first_since), [Some(Some(5)), None, Some(Some(20)), None]);
+    assert!(reader.has_stored_since(TOPIC, 25));
+
+    let peer = open(&MemoryDisk::new());
+    store(&peer, 0..30, |_| 1);
+    assert_eq!([(); 2].map(|()| mend(&reader, patch(&reader, &[&peer]))), [Mended::Wholly; 2]);
+    assert_eq!([10, 25, 30].map(first_since), [Some(Some(10)), Some(Some(25)), Some(None)]);
+    assert!(!reader.has_stored_since(TOPIC, 30));
 }
 
 /// The copy of the peer has more events than the damaged file, which would therefore win against it.

@@ -56,7 +56,7 @@ impl Reader {
     /// file must be read.
     ///
     /// # Errors
-    /// If the index file is damaged or cannot be read.
+    /// If the index file is damaged or cannot be read, or if that event may be among events that wait for a repair.
     pub fn first_stored_since(
         &self,
         topic: TopicId,

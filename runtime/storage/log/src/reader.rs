@@ -174,7 +174,17 @@ impl Reader {
                 |sections| first_stored_since(sections, since_ms),
             )
         };
-        self.wherever(find, in_archive, in_log)
+        // A repair can end during the search, so this comes first.
+        let events = self.shared.events();
+        let lost: Vec<_> = events.archive.suspects.lost_events(topic).collect();
+        let end = events.end(topic);
+        drop(events);
+        let found = self.wherever(find, in_archive, in_log)?;
+        // The times of lost events are unknown, so those just before the result may be the first.
+        match lost.into_iter().find(|lost| lost.end == found.unwrap_or(end)) {
+            Some(Range { start: first, end }) => Err(ReadError::Missing { topic, first, end }),
+            None => Ok(found),
+        }
     }
 
     /// Reads from the archive file that `find` chooses, or else from the log. Events move to other files while
@@ -254,11 +264,12 @@ impl Reader {
         Ok(found)
     }
 
-    /// Whether the files have an event of a topic that was stored at this wall time or later. Does not block.
+    /// Whether an event of a topic was stored at this wall time or later, or is lost and may have been. Does not block.
     pub fn has_stored_since(&self, topic: TopicId, since_ms: u64) -> bool {
         let events = self.shared.events();
         !matches!(events.index.locate_stored_since(topic, since_ms), EventLocation::Nothing)
             || events.archive.files.of_topic(topic).iter().any(|it| it.newest_stored_ms >= since_ms)
+            || events.archive.suspects.lost_events(topic).next().is_some()
     }
 
     /// When the newest events were stored, in milliseconds of wall time; `None` without events.

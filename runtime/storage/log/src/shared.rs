@@ -39,7 +39,7 @@ impl EventLookup {
     /// The offset after the newest event of a topic, even if that event is lost and waits for a repair.
     pub(crate) fn end(&self, topic: TopicId) -> Offset {
         let archived = self.archive.files.of_topic(topic).last().map(|name| name.end);
-        let lost = self.archive.suspects.end_of_events(topic);
+        let lost = self.archive.suspects.lost_events(topic).map(|lost| lost.end).max();
         self.index.end(topic).max(archived.max(lost).unwrap_or_default())
     }
 

@@ -59,11 +59,10 @@ impl Suspects {
         self.0.remove(&suspect);
     }
 
-    /// The offset after the newest event of a topic that is a [`Suspect::Events`].
-    pub(crate) fn end_of_events(&self, topic: TopicId) -> Option<Offset> {
+    /// The offsets of each [`Suspect::Events`] of a topic.
+    pub(crate) fn lost_events(&self, topic: TopicId) -> impl Iterator<Item = Range<Offset>> {
         let at = |offset| Suspect::Events { topic, first: offset, end: offset };
-        let of_topic = self.0.range(at(Offset::ZERO)..=at(Offset::new(u64::MAX)));
-        of_topic.map(|suspect| suspect.offsets().end).max()
+        self.0.range(at(Offset::ZERO)..=at(Offset::new(u64::MAX))).map(Suspect::offsets)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Suspect> {
