@@ -63,7 +63,7 @@ impl Cell {
         }
     }
 
-    /// The node `n1` must have the trial release, which pauses a service with its new command.
+    /// All nodes must have the trial release, which pauses a service with its new command: the leader runs the command.
     #[track_caller]
     fn assert_new_command_is_refused(&self) {
         let n1 = self.nodes.cluster.at(&["n1"]);
@@ -143,6 +143,7 @@ fn upgrade_with_a_rollback(one: &mut Cell, two: &mut Cell, next_number: &AtomicU
     two.assert_events_flow(next_number);
 
     two.restart(&["n1", "n2"], Mixed::upgrade);
+    two.restart(&["n3"], Mixed::hold);
     two.assert_new_command_is_refused();
     two.restart(&["n3"], Mixed::upgrade);
     two.nodes.wait_for_version(NEXT);
