@@ -112,7 +112,14 @@ impl<'a> Node<'a> {
 
     /// All rows of the store.
     pub(crate) fn rows(&self) -> Result<ExportedPage, Stop> {
-        Ok(self.replica().store().export(bytes::Bytes::new(), usize::MAX)?)
+        let export = |start| self.replica().store().export(start, usize::MAX);
+        let page = export(bytes::Bytes::new())?;
+        // A page ends before damage, and the read of the next page reports it.
+        if let Some(start) = page.next() {
+            export(start)?;
+            return Err(Stop::wrong("a page of rows has ended early, although no damage follows"));
+        }
+        Ok(page)
     }
 
     /// Stops cleanly.
