@@ -56,7 +56,7 @@ impl Reader {
     /// file must be read.
     ///
     /// # Errors
-    /// If the index file is damaged or cannot be read, or if that event may be among events that wait for a repair.
+    /// If the index file is damaged or cannot be read, or if lost events that wait for a repair may include the first event.
     pub fn first_stored_since(
         &self,
         topic: TopicId,

@@ -174,13 +174,13 @@ impl Reader {
                 |sections| first_stored_since(sections, since_ms),
             )
         };
-        // A repair can end during the search, so this comes first.
+        // The lost offsets are noted before the search, because their repair can end just after it has missed them.
         let events = self.shared.events();
         let lost: Vec<_> = events.archive.suspects.lost_events(topic).collect();
         let end = events.end(topic);
         drop(events);
         let found = self.wherever(find, in_archive, in_log)?;
-        // The times of lost events are unknown, so those just before the result may be the first.
+        // The times of lost events are unknown, so a lost event just before the result may be the right answer.
         match lost.into_iter().find(|lost| lost.end == found.unwrap_or(end)) {
             Some(Range { start: first, end }) => Err(ReadError::Missing { topic, first, end }),
             None => Ok(found),
@@ -264,7 +264,8 @@ impl Reader {
         Ok(found)
     }
 
-    /// Whether an event of a topic was stored at this wall time or later, or is lost and may have been. Does not block.
+    /// Whether an event of a topic was stored at this wall time or later. Also true while the topic has lost events,
+    /// because their times are unknown. Does not block.
     pub fn has_stored_since(&self, topic: TopicId, since_ms: u64) -> bool {
         let events = self.shared.events();
         !matches!(events.index.locate_stored_since(topic, since_ms), EventLocation::Nothing)

@@ -123,7 +123,8 @@ async fn watch(
     loop {
         let tick = async {
             ticks.tick().await;
-            // A node whose actor is stuck must send no pings, so that its peers give it up. The check wakes two threads.
+            // A node whose actor is stuck must send no pings, so that its peers give it up.
+            // A handled frame proves that the actor runs, and saves the wake-ups of the probe.
             !peer.has_handled_frame() && is_actor_stuck(network).await
         };
         tokio::select! {

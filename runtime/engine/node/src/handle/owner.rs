@@ -171,7 +171,7 @@ impl ServerParts {
         self.name_if_foreign(stored).await
     }
 
-    /// `None` if the log has no such event. An event that cannot be read at present is waited for.
+    /// `None` if the log has no such event. A failed read is repeated until the caller gives up.
     async fn stored_event(&self, topic: &TopicName, offset: Offset) -> Option<StoredEvent> {
         let name = topic.clone();
         let topic = self.replica.read_state(move |state| state.topic_id(&name)).await.ok()??;
