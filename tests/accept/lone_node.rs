@@ -73,8 +73,9 @@ mod alone {
     #[test]
     #[ignore = "acceptance"]
     fn a_node_is_ready_soon_whatever_the_size_of_its_log() {
-        let mut node = Node::new();
-        let empty = node.start(demo());
+        // A first start mostly waits for syncs, and these also wait for the writes of earlier tests.
+        let empty = (0..5).map(|_| Node::new().start(demo())).min().unwrap();
+        let mut node = Node::started(demo());
         node.run("topic create filling");
         let text = noise(60 * (16 << 10));
         let event = |idx: usize| json!({ "type": "filling.v1", "data": text[idx * (16 << 10)..][..16 << 10] });
