@@ -317,15 +317,18 @@ mod release {
 
         cluster.run(&format!("chaos revive {new}"));
         cluster.at(&NODES).run(&format!("node replace n3 --with {new} --timeout 60s"));
-        let retained = |node: &str| -> Vec<_> {
-            let events = cluster.at(&[node]).events("t").into_iter();
-            events.map(|event| (event["offset"].clone(), event["id"].clone())).collect()
+        let retained = |node: &str| -> Result<Vec<_>, String> {
+            let events = cluster.at(&[node]).try_list("tail t --from start --no-follow")?;
+            Ok(events.iter().map(|event| (event["offset"].clone(), event["id"].clone())).collect())
         };
-        // The last trim can come between two reads.
+        // The last trim can come between two reads, or overtake one of them.
         let n_retained = eventually(secs(120), || {
-            let old = retained("n1");
-            let new = retained(&new);
-            if old == new { Ok(new.len()) } else { Err((old.len(), new.len())) }
+            let old = retained("n1")?;
+            let new = retained(&new)?;
+            if old != new {
+                return Err(format!("n1 has {} events, and the new node {}", old.len(), new.len()));
+            }
+            Ok(new.len())
         });
         assert!(n_retained > 500, "{n_retained}");
     }

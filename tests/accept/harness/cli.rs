@@ -83,10 +83,12 @@ impl Run for Command {
 }
 
 fn result_of(command: &Command, output: &Output) -> Result<String, String> {
-    let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     if output.status.success() {
-        return Ok(out.into_owned());
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
+    // A command that fails late may have printed a whole topic, so only the end is shown.
+    let out = &output.stdout[output.stdout.len().saturating_sub(64 << 10)..];
+    let [out, err] = [out, &output.stderr].map(String::from_utf8_lossy);
     Err(format!("{command:?} ended with {}\n{out}{err}", output.status))
 }
 
