@@ -34,9 +34,7 @@ mod slow {
         for node in NODES {
             let expected = bytes("newest") * 3 / 2..=bytes("newest") * 32 / 10;
             wait_until(secs(120), || expected.contains(&archive_bytes(&cluster, node)));
-            let events = eventually(secs(60), || {
-                cluster.at(&[node]).try_list("tail prices --from start --no-follow")
-            });
+            let events = eventually(secs(60), || cluster.at(&[node]).try_events("prices"));
             let newest = events.iter().filter(|event| event["data"]["version"] == N_VERSIONS);
             assert_eq!(newest.count(), N_KEYS, "{node}");
         }

@@ -130,7 +130,7 @@ fn events_without_a_good_copy_are_named_and_given_up() {
     becomes(PATIENCE, json!(0), || cluster.run("service show all")["lag"].take());
     assert_eq!(n_handled(&cluster), 2 * N_EVENTS);
     for node in NODES {
-        let read = || cluster.at(&[node]).try_list("tail b --from start --no-follow");
+        let read = || cluster.at(&[node]).try_events("b");
         assert_eq!(eventually(PATIENCE, read), [Value::Null; 0]);
     }
     becomes(PATIENCE, [0, 1], || {

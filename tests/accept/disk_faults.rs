@@ -318,7 +318,7 @@ mod release {
         cluster.run(&format!("chaos revive {new}"));
         cluster.at(&NODES).run(&format!("node replace n3 --with {new} --timeout 60s"));
         let retained = |node: &str| -> Result<Vec<_>, String> {
-            let events = cluster.at(&[node]).try_list("tail t --from start --no-follow")?;
+            let events = cluster.at(&[node]).try_events("t")?;
             Ok(events.iter().map(|event| (event["offset"].clone(), event["id"].clone())).collect())
         };
         // The last trim can come between two reads, or overtake one of them.

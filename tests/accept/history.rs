@@ -80,7 +80,7 @@ impl Nodes {
 
     #[track_caller]
     fn wait_for_event(&self, node: &str, data: &str) {
-        let events = || self.servers[node].try_list("tail t --from start --no-follow");
+        let events = || self.servers[node].try_events("t");
         wait_until(PATIENCE, || events().is_ok_and(|all| all.iter().any(|it| it["data"] == data)));
     }
 

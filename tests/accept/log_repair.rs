@@ -49,7 +49,7 @@ fn assert_all_nodes_have_all_events(cluster: &Cluster) {
     let all: Vec<_> = (0..N_EVENTS).map(|n| json!(data(n))).collect();
     for node in NODES {
         eventually(PATIENCE, || {
-            let events = cluster.at(&[node]).try_list("tail t --from start --no-follow")?;
+            let events = cluster.at(&[node]).try_events("t")?;
             let found: Vec<_> = events.iter().map(|event| event["data"].clone()).collect();
             if found.starts_with(&all) { Ok(()) } else { Err(format!("{node} has {found:?}")) }
         });
@@ -138,7 +138,5 @@ fn a_node_says_which_entry_it_lacks_until_the_node_with_the_good_copy_starts() {
     assert!(stopped.terminate().success());
 
     let _good = start("n3");
-    becomes(PATIENCE, Some(N_EVENTS), || {
-        first.try_list("tail t --from start --no-follow").ok().map(|events| events.len())
-    });
+    becomes(PATIENCE, Some(N_EVENTS), || first.try_events("t").ok().map(|events| events.len()));
 }

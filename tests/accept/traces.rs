@@ -129,9 +129,7 @@ fn tracing_refuses_no_event_and_obeys_the_caller() {
     command.envs(collector.variables.clone());
     let mut node = Node::started(command);
     post_traced(&node, "/users", json!({"email": "ada@example.org"}), "00");
-    let mail = eventually(secs(60), || {
-        node.try_list("tail mail --from start --no-follow")?.pop().ok_or(String::new())
-    });
+    let mail = eventually(secs(60), || node.try_events("mail")?.pop().ok_or(String::new()));
     let traceparent = header(&mail, "traceparent");
     assert!(
         traceparent.starts_with(&format!("00-{TRACE}")) && traceparent.ends_with("-00"),
@@ -172,7 +170,7 @@ fn a_trace_is_sampled_completely_or_not_at_all() {
     }
     let traces_in = |topic| -> BTreeMap<String, bool> {
         let events = eventually(secs(60), || {
-            let events = node.try_list(&format!("tail {topic} --from start --no-follow"))?;
+            let events = node.try_events(topic)?;
             if events.len() == N_USERS { Ok(events) } else { Err(format!("{events:?}")) }
         });
         let contexts = events.iter().map(|event| header(event, "traceparent"));

@@ -87,7 +87,7 @@ impl Reader {
 
     /// The data of all events of a topic, which need not exist.
     fn data_of(&self, topic: &str) -> Vec<Value> {
-        let events = self.node.try_list(&format!("tail {topic} --from start --no-follow"));
+        let events = self.node.try_events(topic);
         events.unwrap_or_default().iter().map(|event| event["data"].clone()).collect()
     }
 

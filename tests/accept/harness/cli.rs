@@ -87,8 +87,9 @@ fn result_of(command: &Command, output: &Output) -> Result<String, String> {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     // A command that fails late may have printed a whole topic, so only the end is shown.
-    let out = &output.stdout[output.stdout.len().saturating_sub(64 << 10)..];
-    let [out, err] = [out, &output.stderr].map(String::from_utf8_lossy);
+    let n_skipped = output.stdout.len().saturating_sub(64 << 10);
+    let out = String::from_utf8_lossy(&output.stdout[n_skipped..]);
+    let err = String::from_utf8_lossy(&output.stderr);
     Err(format!("{command:?} ended with {}\n{out}{err}", output.status))
 }
 
@@ -136,10 +137,14 @@ pub(crate) trait Cli {
         self.try_list(words).unwrap()
     }
 
+    fn try_events(&self, topic: &str) -> Result<Vec<Value>, String> {
+        self.try_list(&format!("tail {topic} --from start --no-follow"))
+    }
+
     /// All events of a topic.
     #[track_caller]
     fn events(&self, topic: &str) -> Vec<Value> {
-        self.list(&format!("tail {topic} --from start --no-follow"))
+        self.try_events(topic).unwrap()
     }
 
     /// Publishes one event to the topic `t`.

@@ -43,7 +43,7 @@ impl Ledger {
     fn booked(&self, key: &str) -> Vec<Value> {
         let last = self.sql.value("insert into tidings.outbox (topic, type, data) values ('booked', 'mark.v1', '0') returning id");
         let events = eventually(PATIENCE, || {
-            let events = self.node.try_list("tail booked --from start --no-follow")?;
+            let events = self.node.try_events("booked")?;
             events.iter().any(|it| it["id"] == last).then_some(events).ok_or(last.clone())
         });
         events.into_iter().filter(|it| it["key"] == key).collect()

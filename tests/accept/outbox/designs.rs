@@ -86,15 +86,15 @@ fn a_suspended_relay_neither_holds_up_nor_repeats_its_batch() {
     let suspended = cluster.at(&[&leader]);
     signal(pid, Signal::STOP);
     session.run(&(insert_all(11..=20) + "select pg_advisory_unlock(1)"));
-    let read =
-        |nodes: &Servers, topic| nodes.try_list(&format!("tail {topic} --from start --no-follow"));
-    becomes(PATIENCE, Ok(Vec::from_iter(1..=20)), || read(&others, "t").map(|it| numbers(&it)));
+    becomes(PATIENCE, Ok(Vec::from_iter(1..=20)), || others.try_events("t").map(|it| numbers(&it)));
 
     signal(pid, Signal::CONT);
-    becomes(PATIENCE, Ok(20), || read(&suspended, "t").map(|it| it.len()));
+    becomes(PATIENCE, Ok(20), || suspended.try_events("t").map(|it| it.len()));
     session.run(&insert(21));
-    becomes(PATIENCE, Ok(Vec::from_iter(1..=21)), || read(&suspended, "t").map(|it| numbers(&it)));
-    assert_eq!(eventually(PATIENCE, || read(&suspended, REFUSED)).len(), 1);
+    becomes(PATIENCE, Ok(Vec::from_iter(1..=21)), || {
+        suspended.try_events("t").map(|it| numbers(&it))
+    });
+    assert_eq!(eventually(PATIENCE, || suspended.try_events(REFUSED)).len(), 1);
 }
 
 /// SQLAlchemy 2.1.10 flushes by class name, so it may insert an event before it updates the row. PostgreSQL 15.20 and

@@ -40,7 +40,7 @@ fn eight_writers_lose_double_and_reorder_nothing_under_kills_crashes_and_a_resto
 
     let session = postgres.session();
     session.run("insert into tidings.outbox (topic, type, data) values ('done', 'a.v1', '0')");
-    let read = |topic| cluster.try_list(&format!("tail {topic} --from start --no-follow"));
+    let read = |topic| cluster.try_events(topic);
     becomes(PATIENCE, Ok(1), || read("done").map(|events| events.len()));
     let events = eventually(PATIENCE, || read("t"));
     let mut published = BTreeMap::<&str, Vec<&Value>>::new();

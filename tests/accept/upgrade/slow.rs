@@ -166,9 +166,7 @@ fn after_the_last_node_the_older_release_refuses_data_and_backups_unchanged_and_
     mixed.spawn(&new, mixed.cluster.serve(&new));
     mixed.cluster.at(&NODES).wait_for_text("status", &format!("is too new for {new}"));
     mixed.upgrade(&new);
-    becomes(secs(60), Ok(1), || {
-        mixed.cluster.at(&[&new]).try_list("tail t --from start --no-follow").map(|it| it.len())
-    });
+    becomes(secs(60), Ok(1), || mixed.cluster.at(&[&new]).try_events("t").map(|it| it.len()));
 }
 
 #[test]
