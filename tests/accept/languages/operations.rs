@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use tidings_types::limits::BREAKER_EVENTS;
 
 use super::deployment::{Deployment, Language, PATIENCE, deposit, event, items, job};
 use super::hosts::errand;
@@ -96,9 +97,16 @@ pub(super) fn a_withdrawn_canary_stops_only_its_own_type_and_state(language: Lan
 pub(super) fn a_broken_process_beside_a_healthy_one_costs_no_dead_letter(language: Language) {
     let it = Deployment::on_one_node(language);
     let _processes = it.start(["blue", "broken"]);
-    it.handle("jobs", (0..100).map(|n| job(&format!("job-{n}"), "succeed")));
+    let n_runs_at = |process| processes_of(&it, "job-").iter().filter(|it| *it == process).count();
+    // A library registers its schemas after its first request, and the other process can finish a round in that time.
+    let mut n_jobs = 0;
+    wait_until(PATIENCE, || {
+        it.handle("jobs", (n_jobs..n_jobs + 100).map(|n| job(&format!("job-{n}"), "succeed")));
+        n_jobs += 100;
+        n_runs_at("broken") >= BREAKER_EVENTS
+    });
     assert_eq!(it.dead_letters(), [Value::Null; 0]);
-    assert_eq!(processes_of(&it, "job-").iter().filter(|name| *name == "blue").count(), 100);
+    assert_eq!(n_runs_at("blue"), n_jobs);
     let instances = it.get("/v1/instances");
     let broken = items(&instances).iter().find(|it| it["version"] == "broken").unwrap();
     it.wait_for_group("jobs", |it| it["backlog"]["unhealthy_members"][0]["node"] == broken["id"]);
