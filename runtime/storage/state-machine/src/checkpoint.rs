@@ -126,10 +126,27 @@ pub(crate) fn check_version(bytes: &[u8]) -> Result<&[u8], UnknownVersion> {
     Ok(rest)
 }
 
+/// The capacity of the buffer for an encoding of this size.
+///
+/// When glibc's allocator frees a block of at most 32 MiB, it keeps that much memory and more from then on, in each of
+/// its arenas. Any thread may write a checkpoint, so a node would keep hundreds of MiB. A larger block always returns to
+/// the system, and its unused part takes no memory. See `M_MMAP_THRESHOLD` in mallopt(3).
+const fn buffer_capacity(n_bytes: usize) -> usize {
+    const HARMLESS_BYTES: usize = 1 << 20;
+    const ALWAYS_MAPPED_BYTES: usize = 33 << 20;
+    match n_bytes {
+        HARMLESS_BYTES..ALWAYS_MAPPED_BYTES => ALWAYS_MAPPED_BYTES,
+        _ => n_bytes,
+    }
+}
+
 impl StateMachine {
     /// Encodes the state: the magic number, and then bincode that begins with the version.
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(&(MAGIC, self))
+        let contents = (MAGIC, self);
+        let mut bytes = Vec::with_capacity(buffer_capacity(codec::encoded_bytes(&contents)));
+        codec::encode_into(&contents, &mut bytes);
+        bytes
     }
 
     /// Decodes and validates a state from [`StateMachine::encode`].
