@@ -36,6 +36,8 @@ pub mod share;
 
 pub mod backoff;
 
+pub mod buffer;
+
 pub mod seam;
 
 pub mod codec;

@@ -18,6 +18,7 @@
 use std::io;
 
 use bytes::{BufMut, Bytes};
+use tidings_types::buffer;
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Records;
@@ -68,7 +69,7 @@ impl ArchiveFile {
         );
         let mut compressor = Compressor::new(ZSTD_LEVEL).expect("the level is valid");
         let mut table = Vec::new();
-        let mut body = Vec::new();
+        let mut body: Vec<Box<[u8]>> = Vec::new();
         let mut chunk = Vec::new();
         let mut merged = merge_gaps(blocks).peekable();
         let mut newest_ms = 0;
@@ -84,14 +85,17 @@ impl ArchiveFile {
             table.put_u32_le(compressed.len() as u32);
             table.put_u32_le(crc32c::crc32c(&compressed));
             table.put_u32_le(chunk.len() as u32);
-            body.put_slice(&compressed);
+            body.push(compressed.into());
         }
-        body.extend(KeyList::of(blocks).encode());
+        body.push(KeyList::of(blocks).encode().into());
         let topic = blocks.first().expect("a file has blocks").offset_range.topic;
         let n_chunks = (table.len() / CHUNK_HEAD_BYTES) as u32;
         let head = [[FORMAT, topic.get(), n_chunks].map(u32::to_le_bytes).concat(), table].concat();
         let start = [MAGIC, crc32c::crc32c(&head)].map(u32::to_le_bytes).concat();
-        Self::named(blocks, [start, head, body].concat().into()).expect("a file has blocks")
+        let parts = [&*start, &*head].into_iter().chain(body.iter().map(Box::as_ref));
+        let mut bytes = buffer::transient(parts.clone().map(<[u8]>::len).sum());
+        parts.for_each(|part| bytes.put_slice(part));
+        Self::named(blocks, bytes.into()).expect("a file has blocks")
     }
 
     /// Checks every byte of a file, and returns the file with its blocks.

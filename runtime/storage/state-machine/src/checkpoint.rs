@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use thiserror::Error;
-use tidings_types::codec;
 use tidings_types::erasure::ALL_ERASURES_BYTES_MAX;
 use tidings_types::limits::{
     ALL_ASKS_BYTES_MAX, ALL_BOOKMARKS_BYTES_MAX, ALL_HANDED_OVER_MAX, ALL_REQUESTS_BYTES_MAX,
@@ -21,6 +20,7 @@ use tidings_types::limits::{
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
 use tidings_types::version::{ClusterVersion, MAGIC, UnknownVersion};
+use tidings_types::{buffer, codec};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cancellations::ALL_CANCELLATIONS_BYTES_MAX;
@@ -126,25 +126,11 @@ pub(crate) fn check_version(bytes: &[u8]) -> Result<&[u8], UnknownVersion> {
     Ok(rest)
 }
 
-/// The capacity of the buffer for an encoding of this size.
-///
-/// When glibc's allocator frees a block of at most 32 MiB, it keeps that much memory and more from then on, in each of
-/// its arenas. Any thread may write a checkpoint, so a node would keep hundreds of MiB. A larger block always returns to
-/// the system, and its unused part takes no memory. See `M_MMAP_THRESHOLD` in mallopt(3).
-const fn buffer_capacity(n_bytes: usize) -> usize {
-    const HARMLESS_BYTES: usize = 1 << 20;
-    const ALWAYS_MAPPED_BYTES: usize = 33 << 20;
-    match n_bytes {
-        HARMLESS_BYTES..ALWAYS_MAPPED_BYTES => ALWAYS_MAPPED_BYTES,
-        _ => n_bytes,
-    }
-}
-
 impl StateMachine {
     /// Encodes the state: the magic number, and then bincode that begins with the version.
     pub fn encode(&self) -> Vec<u8> {
         let contents = (MAGIC, self);
-        let mut bytes = Vec::with_capacity(buffer_capacity(codec::encoded_bytes(&contents)));
+        let mut bytes = buffer::transient(codec::encoded_bytes(&contents));
         codec::encode_into(&contents, &mut bytes);
         bytes
     }
