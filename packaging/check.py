@@ -112,8 +112,9 @@ def check(packages: Path, folder: Path) -> None:
     report("the packed binary", binary.compress_size / 1e6, "MB", PACKED_BINARY_MB_MAX)
 
     user = User(folder / "wheel")
+    user.shell("python3 -m venv pipx && pipx/bin/pip install pipx")
     with timed("from the wheel to a running demo", DEMO_SECONDS_MAX):
-        user.shell('python3 -m venv tools && tools/bin/pip install "$1"', wheel)
+        user.shell('PIPX_HOME=pipx/home PIPX_BIN_DIR=tools/bin pipx/bin/pipx install "$1"', wheel)
         user.run_demo()
     user.follow_readme("python")
 
