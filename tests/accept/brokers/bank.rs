@@ -100,7 +100,9 @@ mod alone {
     #[ignore = "broker"]
     fn a_moving_account_pauses_briefly_and_other_accounts_do_not() {
         let broker = Broker::own(Kind::chosen_with_log(), "");
-        let load = sized("--for 25s --rate 50", "--for 60s --rate 300");
+        // With Kafka's JVM beside the cells, the higher rate would take all of two cores.
+        let rate = sized(50, if broker.kind == Kind::Kafka { 100 } else { 300 });
+        let load = format!("--for {}s --rate {rate}", sized(25, 60));
         let report = verify(&format!("cells {} --grow --accounts 1000 {load}", broker.url));
         assert_money_adds_up(&report, 3);
         assert!(number(&report["audits"][0]["moves"]["longest_waits"]["moving_ms"]) > 0);

@@ -15,6 +15,9 @@ use crate::harness::bank::books::{Books, CellBooks, Move};
 const MOVING_WAIT_MS_MAX: u64 = 2_000;
 /// A posting that waits longer than this has met a pause.
 pub const WAIT_MS_MAX: u64 = 500;
+/// How long an account still counts as moving after the command of its move. The new cell owns the partitions then,
+/// but it has yet to open their channels and catch up.
+const SETTLING_MS: u64 = 1_000;
 
 /// The moves of a run. Scripts rely on the names: fields are added and never renamed.
 #[derive(Debug, Default, Serialize)]
@@ -184,11 +187,11 @@ fn longest_waits(cells: &[OfCell<'_>], calls: &[Call], moves: &[Move]) -> Waits 
             let sent_ms = cell.sent_ms.get(offset).filter(|sent_ms| **sent_ms >= first_ms);
             let Some((&sent_ms, &handled_ms)) = sent_ms.zip(handled.get(posting)) else { continue };
             let partition = cell.partition_of(posting.account);
-            let met =
-                || moves.iter().filter(|it| it.began_ms <= handled_ms && sent_ms <= it.ended_ms);
-            let longest = if met().any(|it| it.partitions.contains(&partition)) {
+            let begun = || moves.iter().filter(|it| it.began_ms <= handled_ms);
+            let mut own_moves = begun().filter(|it| it.partitions.contains(&partition));
+            let longest = if own_moves.any(|it| sent_ms <= it.ended_ms + SETTLING_MS) {
                 &mut waits.moving_ms
-            } else if met().next().is_some() {
+            } else if begun().any(|it| sent_ms <= it.ended_ms) {
                 &mut waits.others_ms
             } else {
                 &mut waits.between_ms
@@ -336,5 +339,23 @@ mod tests {
         assert_eq!(broken(1, 500, false), []);
         assert_eq!(broken(1, 501, false), [Rule::NoOtherPause]);
         assert_eq!(broken(1, 9_000, true), []);
+    }
+
+    /// A debit of the partition 0 is published after the command of a move, and waits for 600 ms.
+    #[test]
+    fn an_account_counts_as_moving_until_its_move_has_settled() {
+        let waits = |partition: u16, sent_ms: u64| {
+            let mut bank = Bank::new();
+            let moves = vec![Move { partitions: vec![partition], ..Move::default() }];
+            bank.cell(1).growth = Some(Growth { moves, has_faults: false });
+            bank.now_ms = sent_ms;
+            bank.publish(1, DEBIT);
+            bank.now_ms += 600;
+            bank.handle(1, DEBIT);
+            bank.audit().moves.unwrap().longest_waits.unwrap()
+        };
+        assert_eq!(waits(0, 1_000), Waits { moving_ms: 600, ..Waits::default() });
+        assert_eq!(waits(0, 1_001), Waits { between_ms: 600, ..Waits::default() });
+        assert_eq!(waits(1, 1), Waits { between_ms: 600, ..Waits::default() });
     }
 }
