@@ -369,9 +369,8 @@ mod release {
             rates.sort_by(f64::total_cmp);
             rates[1]
         };
-        // Kafka's client only counts records that arrive in large batches. A bridge maps and stores each of them.
         let (in_min, out_min) =
-            if route.broker.kind == Kind::Kafka { (0.15, 0.2) } else { (0.4, 0.5) };
+            if route.broker.kind == Kind::Kafka { (0.3, 0.2) } else { (0.4, 0.5) };
         assert!(median(0) / median(1) >= in_min && median(2) / median(3) >= out_min);
     }
 
