@@ -54,8 +54,9 @@ BENCHMARKS = {
         peers=("Apache Kafka",),
         n_runs=1,
     ),
+    # On two cores, Kafka Streams can still get faster after the usual 100 s.
     "streams": Benchmark(
-        "{python} benches/peers/kafka.py {tidings} --only counter",
+        "{python} benches/peers/kafka.py {tidings} --only counter --warm-up 360",
         quick="--seconds 1 --warm-up 0",
         peers=("Apache Kafka",),
         n_runs=1,
