@@ -30,6 +30,8 @@ BUILD = """cargo build --locked --release --message-format=json-render-diagnosti
     --package tidings-cli --package tidings-benches --package tidings-marketplace
     --features tidings-cli/nats,tidings-cli/kafka,tidings-benches/nats
     --bin tidings --bin marketplace --bench jetstream"""
+# The share of the CPU time that the host of a virtual machine may give to other guests during a run.
+STOLEN_SHARE_MAX = 0.1
 
 
 class Benchmark(NamedTuple):
@@ -87,6 +89,19 @@ BENCHMARKS = {
 }
 
 
+class CpuTicks(NamedTuple):
+    """The time of all cores since the start of the machine."""
+
+    total: int
+    stolen: int
+
+
+def read_cpu_ticks() -> CpuTicks:
+    # The columns after the eighth, which is the stolen time, repeat parts of the first two.
+    ticks = [int(it) for it in Path("/proc/stat").read_text().split()[1:9]]
+    return CpuTicks(total=sum(ticks), stolen=ticks[-1])
+
+
 def output_of(*command: str) -> str:
     return subprocess.check_output(command, cwd=ROOT, text=True).strip()
 
@@ -132,6 +147,7 @@ def run(name: str, programs: dict[str, str], is_quick: bool) -> dict[str, list[f
     # The run must not pay for the writes that the last one has left to the kernel.
     os.sync()
     rounds = defaultdict(list)
+    before = read_cpu_ticks()
     with subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr
         for line in process.stderr:
@@ -141,6 +157,11 @@ def run(name: str, programs: dict[str, str], is_quick: bool) -> dict[str, list[f
     # A missed target has its own exit code, and is a result like any other.
     if process.returncode not in (0, 3):
         raise NotMeasured(f"it has ended with the code {process.returncode}")
+    after = read_cpu_ticks()
+    stolen_share = (after.stolen - before.stolen) / (after.total - before.total)
+    print(f"the host has taken {stolen_share:.0%} of the CPU time", flush=True)
+    if stolen_share > STOLEN_SHARE_MAX and not is_quick:
+        raise NotMeasured(f"the host has taken {stolen_share:.0%} of the CPU time; try again later")
     return rounds
 
 
