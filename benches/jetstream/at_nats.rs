@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::consumer::pull::{self, MessagesErrorKind};
 use async_nats::jetstream::{self, Context, stream};
 use futures_util::StreamExt;
 use tidings_actors::telemetry::handler_journal::now_us;
@@ -62,9 +62,17 @@ pub(crate) async fn consume(servers: &str, group: &str, n_events: usize) -> Resu
     let consumer =
         retry(async || Ok(context.create_consumer_on_stream(config.clone(), STREAM).await?))
             .await?;
-    let mut messages = consumer.stream().max_messages_per_batch(OUTSTANDING_MAX).messages().await?;
+    let start_pulling = || consumer.stream().max_messages_per_batch(OUTSTANDING_MAX).messages();
+    let mut messages = start_pulling().await?;
     println!("ready");
-    while let Some(message) = messages.next().await.transpose()? {
+    while let Some(message) = messages.next().await {
+        if message.as_ref().is_err_and(|it| it.kind() == MessagesErrorKind::NoResponders) {
+            // This server does not know the leader of the new consumer yet, and the client would not ask again.
+            sleep(Duration::from_millis(10)).await;
+            messages = start_pulling().await?;
+            continue;
+        }
+        let message = message?;
         meter.received(u64::from_le_bytes(
             *message.payload.first_chunk().ok_or("a foreign message")?,
         ));
