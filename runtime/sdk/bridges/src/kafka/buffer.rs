@@ -6,6 +6,7 @@ use std::mem;
 use tidings_types::offset::EventPosition;
 
 use super::BATCH_MESSAGES;
+use super::record::message_bytes;
 use crate::message::Message;
 use crate::topics::feed::ReadMessage;
 use crate::topics::partitions::PartitionSession;
@@ -34,7 +35,7 @@ impl Buffer {
         let at @ EventPosition { partition, offset } = message.at;
         let session = self.sessions.get(&partition).copied().unwrap_or_default();
         self.n_messages += 1;
-        self.n_bytes += message.payload.len();
+        self.n_bytes += message_bytes(&message);
         let session = PartitionSession { partition, session };
         self.batch.entry(session).or_default().push(ReadMessage { offset, message, receipt: at });
     }
@@ -55,5 +56,25 @@ impl Buffer {
         self.n_messages = 0;
         self.n_bytes = 0;
         mem::take(&mut self.batch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_headers_fill_the_buffer_like_payloads() {
+        let text = "a".repeat(BYTES_MAX);
+        let headers = vec![("name".to_owned(), text.clone())];
+        for message in [
+            Message { payload: text.clone().into(), ..Message::default() },
+            Message { key: text, ..Message::default() },
+            Message { headers, ..Message::default() },
+        ] {
+            let mut buffer = Buffer::default();
+            buffer.push(message);
+            assert!(buffer.is_full());
+        }
     }
 }

@@ -94,6 +94,13 @@ pub(super) fn with_timestamp(mut message: Message) -> Message {
     message
 }
 
+/// The size by which a message counts towards the bound of a batch. Its key and its headers can be as large as a payload.
+pub(super) fn message_bytes(message: &Message) -> usize {
+    let Message { key, headers, payload, .. } = message;
+    let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    key.len() + header_bytes + payload.len()
+}
+
 fn text_headers(own: Vec<(String, Option<Vec<u8>>)>) -> Vec<Header> {
     let is_text =
         |value: &Option<Vec<u8>>| value.as_ref().is_some_and(|it| str::from_utf8(it).is_ok());
