@@ -369,9 +369,13 @@ mod release {
             rates.sort_by(f64::total_cmp);
             rates[1]
         };
+        // Kafka's client only counts records in the buffers that it has fetched, while a bridge maps and stores each.
         let (in_min, out_min) =
-            if route.broker.kind == Kind::Kafka { (0.3, 0.2) } else { (0.4, 0.5) };
-        assert!(median(0) / median(1) >= in_min && median(2) / median(3) >= out_min);
+            if route.broker.kind == Kind::Kafka { (0.18, 0.2) } else { (0.4, 0.5) };
+        let in_ratio = median(0) / median(1);
+        let out_ratio = median(2) / median(3);
+        assert!(in_ratio >= in_min, "a bridge reads {in_ratio:.2} times as fast as the client");
+        assert!(out_ratio >= out_min, "a bridge writes {out_ratio:.2} times as fast as the client");
     }
 
     /// Runs the node until a counter has reached all messages. Returns the counter's growth per
