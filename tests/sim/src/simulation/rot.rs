@@ -21,6 +21,11 @@ const SCRUB_PAUSE_US: u64 = 700 * MS;
 const SECTOR_BYTES: u64 = 512;
 /// The most places at which one disk is damaged.
 const HARMS_MAX: u64 = 3;
+/// If all nodes are down, the chance that each log gets holes, so that each start needs the entries of another node
+/// which cannot start. Random damage hardly ever does that.
+const HOLES_PERCENT: u64 = 50;
+/// The entries of a segment that has room for the holes of all nodes.
+const HOLED_ENTRIES_MIN: usize = 12;
 
 /// One place of damage.
 #[derive(Debug)]
@@ -61,6 +66,8 @@ impl Simulation {
             return Vec::new();
         }
         let mut lost: Vec<(usize, RangeInclusive<u64>)> = Vec::new();
+        let has_holes = stopped_percent == 100 && self.rng.aside().percent(HOLES_PERCENT);
+        let choose = if has_holes { Self::choose_hole } else { Self::choose_harm };
         let n_first = self.rng.below(stores.len() as u64) as usize;
         for (turn, &at) in stores.iter().cycle().skip(n_first).take(stores.len()).enumerate() {
             let Some(disk) = self.node(at).disk.clone() else { continue };
@@ -71,7 +78,7 @@ impl Simulation {
             }
             let segments = used_segments(&disk);
             for _ in 0..=self.rng.below(HARMS_MAX) {
-                let Some(harm) = self.choose_harm(&segments) else { continue };
+                let Some(harm) = choose(self, &segments) else { continue };
                 let is_lost_elsewhere = |(other, range): &(usize, RangeInclusive<u64>)| {
                     let overlaps = |it: &RangeInclusive<u64>| {
                         it.start() <= range.end() && range.start() <= it.end()
@@ -92,6 +99,21 @@ impl Simulation {
             self.after(pause_us, SimEvent::Scrub(at));
         }
         stores
+    }
+
+    /// A flipped bit in one of the newest entries that still have intact entries after them.
+    fn choose_hole(&mut self, segments: &[UsedSegment]) -> Option<Harm> {
+        for (n_back, segment) in segments.iter().rev().enumerate() {
+            let frames = segment.frames.iter().filter(|(_, frame)| frame.kind == FrameKind::Entry);
+            let starts: Vec<_> = frames.map(|(at, _)| *at).collect();
+            if starts.len() >= HOLED_ENTRIES_MIN {
+                let at = self.rng.pick(starts.get(..starts.len() * 3 / 4)?)?;
+                let kind = HarmKind::Flip { bit: 8 * at + self.rng.below(8) };
+                let entries = segment.entries_at(&(at..=at), n_back == 0);
+                return Some(Harm { path: segment.path.clone(), kind, entries });
+            }
+        }
+        None
     }
 
     fn choose_harm(&mut self, segments: &[UsedSegment]) -> Option<Harm> {
