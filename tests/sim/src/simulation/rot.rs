@@ -21,10 +21,10 @@ const SCRUB_PAUSE_US: u64 = 700 * MS;
 const SECTOR_BYTES: u64 = 512;
 /// The most places at which one disk is damaged.
 const HARMS_MAX: u64 = 3;
-/// If all nodes are down, the chance that each log gets holes, so that each start needs the entries of another node
-/// which cannot start. Random damage hardly ever does that.
+/// If all nodes are down, the chance that every log gets holes. Each node then needs entries from a peer that cannot
+/// start either. Random damage hardly ever leads to this case.
 const HOLES_PERCENT: u64 = 50;
-/// The entries of a segment that has room for the holes of all nodes.
+/// The fewest entries that a segment needs, so that the holes of the nodes can lie in different entries.
 const HOLED_ENTRIES_MIN: usize = 12;
 
 /// One place of damage.
@@ -101,7 +101,7 @@ impl Simulation {
         stores
     }
 
-    /// A flipped bit in one of the newest entries that still have intact entries after them.
+    /// Chooses a bit to flip in an entry of the newest segment that has enough entries. Intact entries follow the hole.
     fn choose_hole(&mut self, segments: &[UsedSegment]) -> Option<Harm> {
         for (n_back, segment) in segments.iter().rev().enumerate() {
             let frames = segment.frames.iter().filter(|(_, frame)| frame.kind == FrameKind::Entry);
