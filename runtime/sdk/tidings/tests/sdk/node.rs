@@ -14,6 +14,7 @@ use tidings::axum::http::StatusCode;
 use tidings::axum::routing::post;
 use tidings::config::Config;
 use tidings::prelude::*;
+use tidings_api::ReadinessInfo;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -397,6 +398,14 @@ fn is_ready(addr: SocketAddr) -> bool {
     ask(addr, "GET", "/readyz", "text/plain", "").starts_with("HTTP/1.1 200")
 }
 
+/// The names of the checks of `/readyz` that fail.
+fn failing_checks(addr: SocketAddr) -> Vec<String> {
+    let response = ask(addr, "GET", "/readyz?verbose", "text/plain", "");
+    let (_, body) = response.split_once("\r\n\r\n").expect("a response has a body");
+    let readiness: ReadinessInfo = serde_json::from_str(body).expect("the checks are JSON");
+    readiness.checks.into_iter().filter(|it| !it.ok).map(|it| it.check).collect()
+}
+
 fn publish(addr: SocketAddr, n: usize) {
     let event =
         format!("{{\"type\":\"{}\",\"key\":\"{n}\",\"data\":{{\"to\":\"{n}\"}}}}", Greeting::TYPE);
@@ -414,13 +423,12 @@ fn progress(addr: SocketAddr) -> (u64, u64) {
     (of("term"), of("commit_index"))
 }
 
-/// Handlers that block all threads of the user's runtime must not stop probes, publishing or the
-/// replica. The test blocks all of them for 5 s and sends requests from its own thread.
+/// Handlers that block all threads of the user's runtime must not stop probes, publishing or the replica. After
+/// some seconds the node is not ready, for this reason alone. The test sends its requests from its own thread.
 #[test]
 #[ignore = "takes seconds"]
 fn blocked_handlers_do_not_block_the_node() {
     const N_THREADS: usize = 2;
-    const BLOCKED: Duration = Duration::from_secs(5);
     let services_runtime =
         Builder::new_multi_thread().worker_threads(N_THREADS).enable_all().build();
     let services_runtime = services_runtime.expect("the runtime can be created");
@@ -443,10 +451,12 @@ fn blocked_handlers_do_not_block_the_node() {
     (0..n_published).for_each(|n| publish(addr, n));
     assert!(gate.wait(TIMEOUT, |state| state.n_blocked == N_THREADS), "each thread is blocked");
     let beside = services_runtime.spawn(async {});
-    let until = Instant::now() + BLOCKED;
+    let until_not_ready = Instant::now() + TIMEOUT;
     let (term, mut commit) = progress(addr);
-    while Instant::now() < until {
-        assert!(is_ready(addr));
+    let mut failing = Vec::new();
+    while failing.is_empty() {
+        assert!(Instant::now() < until_not_ready, "the node must notice the blocked threads");
+        failing = failing_checks(addr);
         publish(addr, n_published);
         n_published += 1;
         let (term_now, commit_now) = progress(addr);
@@ -454,6 +464,7 @@ fn blocked_handlers_do_not_block_the_node() {
         commit = commit_now;
         pause();
     }
+    assert_eq!(failing, ["handlers"]);
     assert!(!beside.is_finished(), "a thread of the runtime was free");
     let is_blocked = |state: &GateState| (state.n_blocked, state.n_passed) == (N_THREADS, 0);
     assert!(gate.wait(Duration::ZERO, is_blocked), "a handler passed the gate");
