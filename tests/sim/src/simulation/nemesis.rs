@@ -13,11 +13,16 @@ const DRAIN_US: u64 = 3 * SECOND;
 const DRAIN_POLL_US: u64 = 10 * MS;
 /// Number of partitions of a flapping cut.
 const FLAPS: u64 = 4;
+/// The time by which rot is postponed while the cluster has not recovered from another fault.
+const ROT_RETRY_US: u64 = 300 * MS;
 
 impl Simulation {
     pub(crate) fn inject(&mut self, fault: Fault) {
         if self.is_calm {
             return;
+        }
+        if matches!(fault, Fault::Rot(..)) && !self.can_rot() {
+            return self.after(ROT_RETRY_US, SimEvent::Fault(fault));
         }
         self.trace.line(self.now_us, || format!("fault: {}", fault.text()));
         let hit = match fault {

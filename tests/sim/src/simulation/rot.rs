@@ -54,17 +54,16 @@ struct UsedSegment {
 }
 
 impl Simulation {
+    /// Whether all data has its copies: at least three members run, and no disk is damaged yet.
+    pub(crate) fn can_rot(&self) -> bool {
+        let stores = self.stores();
+        let is_whole = |at: &usize| self.node(*at).replica().is_some_and(|it| it.is_member());
+        stores.len() >= 3 && stores.iter().all(is_whole) && !self.has_damaged_disk()
+    }
+
     /// Damages all disks. Each node loses its power before that, with the given chance. Returns the nodes.
     pub(crate) fn rot(&mut self, stopped_percent: u64, down_us: u64) -> Vec<usize> {
         let stores = self.stores();
-        let is_whole = |at: &usize| self.node(*at).replica().is_some_and(|it| it.is_member());
-        // A repair needs room for a copy of the log.
-        if self.plan.shortage.is_some() {
-            return Vec::new();
-        }
-        if stores.len() < 3 || !stores.iter().all(is_whole) || self.has_damaged_disk() {
-            return Vec::new();
-        }
         let mut lost: Vec<(usize, RangeInclusive<u64>)> = Vec::new();
         let has_holes = stopped_percent == 100 && self.rng.aside().percent(HOLES_PERCENT);
         let choose = if has_holes { Self::choose_hole } else { Self::choose_harm };

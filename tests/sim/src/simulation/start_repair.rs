@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use tidings_log::OpenError;
 use tidings_replica::{Output, StartFailure, StartInput, StartRepair};
 use tidings_types::id::NodeId;
 
@@ -66,13 +65,6 @@ impl Simulation {
                 self.trace.line(self.now_us, || format!("{id} has repaired {parts:?}"));
                 self.stats.start_repairs += 1;
                 self.start(at);
-            }
-            // The operator cannot free space on a disk that is too small.
-            (Err(StartFailure::Log(OpenError::NotEnoughSpace { .. })), _)
-                if self.plan.shortage.is_some() =>
-            {
-                self.stats.damages += 1;
-                self.replace_node(at);
             }
             (Err(error), _) => {
                 self.trace.line(self.now_us, || format!("the repair of {id} has failed: {error}"));
