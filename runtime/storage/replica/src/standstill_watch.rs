@@ -198,8 +198,10 @@ impl StandstillWatch {
             return standstill;
         }
         let absent = voters(&facts.conf).filter(|&voter| !self.answers(voter));
+        // A replica that has lost all its entries has an empty log too, but it waits for other nodes.
+        let is_new = facts.is_log_empty && facts.awaited.is_empty();
         let first_election = Some(Standstill::new(StandstillCause::FirstElection, absent))
-            .filter(|it| facts.is_log_empty && !it.nodes.is_empty());
+            .filter(|it| is_new && !it.nodes.is_empty());
         let of_peers = notices().filter(|it| it.leader.is_none()).map(|it| it.finding.clone());
         let findings = [self.own_finding(facts), first_election].into_iter().chain(of_peers);
         let first = findings.flatten().min_by_key(|finding| finding.cause);
@@ -253,4 +255,24 @@ impl StandstillWatch {
 /// The voters. During a change, some come twice.
 fn voters(conf: &ConfState) -> impl Iterator<Item = NodeId> {
     conf.voters.iter().chain(&conf.voters_outgoing).map(|&voter| wire::node(voter))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replica_that_has_lost_all_entries_does_not_take_its_cluster_for_new() {
+        let silent = NodeId::new(3);
+        let mut watch = StandstillWatch::new(NodeId::new(1), TimeoutProfile::default());
+        watch.heard_from(NodeId::new(2));
+        let facts = Facts {
+            conf: ConfState { voters: vec![1, 2, 3], ..ConfState::default() },
+            is_log_empty: true,
+            awaited: vec![silent],
+            ..Facts::default()
+        };
+        let expected = Standstill::new(StandstillCause::Awaited, [silent]);
+        assert_eq!(watch.without_leader(&facts), expected);
+    }
 }
