@@ -53,13 +53,18 @@ pub(crate) enum Origin {
     Own,
     /// Received from a peer as a snapshot. Only valid once the log contains its Reset.
     Installed,
+    /// Left by a repair that has lost the end of the log. Only peers read it, until the log has that end again.
+    Kept,
 }
 
 impl Origin {
+    const ALL: [Self; 3] = [Self::Own, Self::Installed, Self::Kept];
+
     const fn suffix(self) -> &'static str {
         match self {
             Self::Own => "ckpt",
             Self::Installed => "snap",
+            Self::Kept => "kept",
         }
     }
 }
@@ -80,7 +85,7 @@ pub fn own_path(index: LogIndex) -> String {
 
 fn parse_name(name: &str) -> Option<(LogIndex, Origin)> {
     let (digits, suffix) = name.split_once('.')?;
-    let origin = [Origin::Own, Origin::Installed].into_iter().find(|it| it.suffix() == suffix)?;
+    let origin = Origin::ALL.into_iter().find(|it| it.suffix() == suffix)?;
     Some((LogIndex::new(u64::from_str_radix(digits, 16).ok()?), origin))
 }
 
@@ -187,8 +192,8 @@ fn prune(disk: &dyn Disk, kept: &[LogIndex]) -> io::Result<()> {
         let is_kept = match parsed {
             Some((index, _)) if kept.contains(&index) => true,
             Some((index, Origin::Own)) => index >= oldest_kept,
-            // The snapshot may still be in transfer.
-            Some((index, Origin::Installed)) => index > newest,
+            // A snapshot may still be in transfer, and a peer may need a kept checkpoint.
+            Some((index, Origin::Installed | Origin::Kept)) => index > newest,
             None => {
                 let whole = small_file::final_name(name).and_then(parse_name);
                 whole.is_some_and(|(index, from)| from == Origin::Installed && index > newest)
@@ -213,6 +218,17 @@ pub(crate) fn remove_before(disk: &dyn Disk, index: LogIndex) -> io::Result<()> 
     disk.sync_dir(DIR)
 }
 
+/// Removes the [kept](Origin::Kept) checkpoints durably.
+pub(crate) fn remove_kept(disk: &dyn Disk) -> io::Result<()> {
+    for (index, origin) in list_with_kept(disk)? {
+        if origin == Origin::Kept {
+            small_file::remove(disk, &path(index, origin))?;
+            disk.sync_dir(DIR)?;
+        }
+    }
+    Ok(())
+}
+
 /// Reads a part of a checkpoint file for a peer: at most `max_bytes` from `at`, and the size of the
 /// file. `None` if the checkpoint does not exist.
 pub fn read_part(
@@ -221,7 +237,7 @@ pub fn read_part(
     at: u64,
     max_bytes: usize,
 ) -> io::Result<Option<(Vec<u8>, u64)>> {
-    for origin in [Origin::Own, Origin::Installed] {
+    for origin in Origin::ALL {
         let file = match disk.open(&path(index, origin)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -240,15 +256,22 @@ pub fn parse(bytes: &[u8]) -> Option<Checkpoint> {
     decode(bytes)
 }
 
-/// All checkpoints, newest first.
+/// The checkpoints of this log, newest first.
 pub(crate) fn list(disk: &dyn Disk) -> io::Result<Vec<(LogIndex, Origin)>> {
+    let mut listed = list_with_kept(disk)?;
+    listed.retain(|&(_, origin)| origin != Origin::Kept);
+    Ok(listed)
+}
+
+fn list_with_kept(disk: &dyn Disk) -> io::Result<Vec<(LogIndex, Origin)>> {
     let names = disk.list(DIR)?;
     Ok(names.iter().rev().filter_map(|name| parse_name(name)).collect())
 }
 
 /// The oldest intact checkpoint of this entry or a later one, for a peer that has lost its own. It reads whole files.
 pub fn first_intact(disk: &dyn Disk, from: LogIndex) -> io::Result<Option<LogIndex>> {
-    for (index, origin) in list(disk)?.into_iter().rev().filter(|(index, _)| *index >= from) {
+    let oldest_first = list_with_kept(disk)?.into_iter().rev();
+    for (index, origin) in oldest_first.filter(|(index, _)| *index >= from) {
         if read(disk, index, origin)?.is_some() {
             return Ok(Some(index));
         }

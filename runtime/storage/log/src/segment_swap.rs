@@ -12,10 +12,11 @@ use std::io;
 
 use tidings_types::offset::{LogIndex, Position};
 
+use crate::checkpoint::{self, Origin};
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::identity::{IdentityFile, KnownEnd};
-use crate::{checkpoint, segment, small_file};
+use crate::identity::{IdentityFile, KnownEnd, TailCut};
+use crate::{segment, small_file};
 
 /// The record of a swap that is decided, next to IDENTITY.
 const FILE: &str = "SWAP";
@@ -82,14 +83,17 @@ impl SegmentSwap {
     pub(crate) fn complete(self, disk: &dyn Disk) -> Result<(), OpenError> {
         // The deciding process may have been killed before its sync.
         disk.sync_dir("").map_err(failed)?;
-        self.replace_files(disk).map_err(failed)?;
-        if let Some(identity) = IdentityFile::read(disk)? {
+        self.replace_segments(disk).map_err(failed)?;
+        let identity = IdentityFile::read(disk)?;
+        let tail_cut = identity.as_ref().and_then(|it| it.tail_cut);
+        self.retire_checkpoints(disk, tail_cut).map_err(failed)?;
+        if let Some(identity) = identity {
             IdentityFile { known: self.end, ..identity }.write(disk).map_err(failed)?;
         }
         disk.remove(FILE).and_then(|()| disk.sync_dir("")).map_err(failed)
     }
 
-    fn replace_files(self, disk: &dyn Disk) -> io::Result<()> {
+    fn replace_segments(self, disk: &dyn Disk) -> io::Result<()> {
         let new = self.first_new..=self.end.segment;
         for name in disk.list(segment::DIR)? {
             let path = format!("{}/{name}", segment::DIR);
@@ -105,10 +109,21 @@ impl SegmentSwap {
                 disk.remove(&path)?;
             }
         }
-        disk.sync_dir(segment::DIR)?;
+        disk.sync_dir(segment::DIR)
+    }
+
+    /// Takes the checkpoints with old positions out of use. A node that has lost the end of its log keeps them for its
+    /// peers: it waits for these peers, and one of them may wait for a checkpoint that no other node has.
+    fn retire_checkpoints(self, disk: &dyn Disk, tail_cut: Option<TailCut>) -> io::Result<()> {
+        let waits_for_peers = tail_cut.is_some_and(|cut| cut.is_pending);
         let checkpoints = checkpoint::list(disk)?;
         for &(index, origin) in checkpoints.iter().filter(|(index, _)| *index >= self.first_moved) {
-            disk.remove(&checkpoint::path(index, origin))?;
+            let path = checkpoint::path(index, origin);
+            if waits_for_peers {
+                disk.rename(&path, &checkpoint::path(index, Origin::Kept))?;
+            } else {
+                disk.remove(&path)?;
+            }
         }
         disk.make_dir(checkpoint::DIR)?;
         disk.sync_dir(checkpoint::DIR)

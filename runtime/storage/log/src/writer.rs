@@ -18,6 +18,7 @@ use tidings_types::limits::{SEGMENTS_PREPARED, WRITE_BYTES_MAX};
 use tidings_types::offset::{EntryId, LogIndex, Position};
 
 use crate::block::DiskSpace;
+use crate::checkpoint;
 use crate::disk::File;
 use crate::entry::Entry;
 use crate::error::WriteError;
@@ -162,6 +163,10 @@ impl Writer {
         self.writer.flush()?;
         if let Some(cut) = self.identity.tail_cut.as_mut().filter(|_| is_tail_recovered) {
             cut.is_pending = false;
+            // A failure does not stop the log, because a later checkpoint removes these files too.
+            if let Err(error) = checkpoint::remove_kept(&*self.shared.disk) {
+                tracing::warn!(%error, "cannot remove the checkpoints that were kept for peers");
+            }
         }
         // Without the number of a new segment, its loss would not be detected.
         if is_tail_recovered || self.known_segment != Some(self.writer.segment().number) {

@@ -183,7 +183,11 @@ impl Job {
         if !may_be_hole {
             return Ok(None);
         }
-        let survey = Survey::read(disk)?;
+        let survey = match Survey::read(disk) {
+            // The start could not complete an earlier repair, and its own error says why.
+            Err(tidings_log::OpenError::RepairInterrupted) => return Ok(None),
+            survey => survey?,
+        };
         match survey.base() {
             Err(tidings_log::OpenError::MissingCheckpoint { purged }) if !is_alone => {
                 Ok(Some(fetch(purged, survey)))

@@ -390,14 +390,44 @@ fn entry_without_a_good_copy_keeps_all_nodes_waiting() {
     }
 }
 
-fn purge_to_entry_18(disk: &MemoryDisk, idx: usize) {
-    let OpenedLog { mut log, mut writer, .. } = open(disk, idx).unwrap();
+fn checkpoint_entry_18(disk: &MemoryDisk, idx: usize) -> OpenedLog {
+    let mut opened = open(disk, idx).unwrap();
     let index = LogIndex::new(18);
-    log.applied(index);
-    let local = log.local_part();
+    opened.log.applied(index);
+    let local = opened.log.local_part();
     let made = Checkpoint { index, term: Term::new(2), consensus: vec![], state: vec![], local };
     checkpoint::write(disk, &made).unwrap();
-    writer.write(vec![log.purge(index)]).unwrap();
+    opened
+}
+
+fn purge_to_entry_18(disk: &MemoryDisk, idx: usize) {
+    let OpenedLog { mut log, mut writer, .. } = checkpoint_entry_18(disk, idx);
+    writer.write(vec![log.purge(LogIndex::new(18))]).unwrap();
+}
+
+/// A peer that has purged its log may have lost the only other copy of the checkpoint. The log loses either the entry of
+/// that checkpoint, or only its commit.
+#[test]
+fn log_that_has_lost_its_end_offers_its_checkpoint_until_it_has_recovered() {
+    for first_lost in [15, 19] {
+        let disk = disk_with(0, &history());
+        checkpoint_entry_18(&disk, 0);
+        let end = place_of(&disk, first_lost, 2);
+        disk.cut(&end.path, end.at);
+        let paths = disk.list("log").unwrap().into_iter().map(|name| format!("log/{name}"));
+        paths.filter(|path| *path > end.path).for_each(|path| disk.lose(&path));
+
+        let node = run(std::slice::from_ref(&disk), 3).remove(0);
+        let Node::Running(mut opened, entries) = node else { panic!("it does not run") };
+        assert_eq!(entries, history()[..first_lost as usize - 1]);
+        assert_eq!(opened.checkpoint, None);
+        let offer = || checkpoint_part(&disk, LogIndex::new(18), 0);
+        assert!(matches!(offer(), Answer::Checkpoint { index, .. } if index.get() == 18));
+
+        opened.writer.write(vec![opened.log.tail_recovered()]).unwrap();
+        disk.crash();
+        assert_eq!(offer(), Answer::NoCopy);
+    }
 }
 
 /// After a cut, no voter would have the entries from 16 on.
@@ -553,4 +583,20 @@ fn repair_survives_a_crash_at_every_step() {
             }
         }
     }
+}
+
+#[test]
+fn start_that_cannot_complete_a_repair_reports_the_error_of_the_disk() {
+    let disk = disk_with(0, &history());
+    let mark = frames(&disk).into_iter().find(|place| place.header.kind == FrameKind::Mark);
+    flip(&disk, &mark.unwrap());
+    disk.plan(Fault::on(DiskCall::Remove).of("SWAP").for_ever());
+    let Node::Waiting(mut repair) = Node::start(&disk, 0, true) else { panic!("no hole") };
+    let tick = StartInput::Tick { peers: Vec::new() };
+    repair.step(Duration::ZERO, tick, &mut Vec::new()).unwrap_err();
+
+    let Node::Refused(failure) = Node::start(&disk, 0, true) else { panic!("it is not refused") };
+    assert!(matches!(failure, StartFailure::Log(tidings_log::OpenError::Io { .. })), "{failure}");
+    disk.heal();
+    assert_whole(&Node::start(&disk, 0, true), "after the disk has recovered");
 }
