@@ -1,11 +1,14 @@
 //! The limits of the dispatcher, each under the load that reaches it.
 
+use std::ops::Range;
+
 use tidings_core::declaration::Declaration;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::{NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
-use tidings_types::layout::command::{Command, DeadReason};
+use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::limits::GROUP_IN_FLIGHT_EVENTS_MAX;
+use tidings_types::name::GroupName;
 
 use crate::backlog::WaitReason;
 use crate::dispatcher::driver_test::World;
@@ -148,6 +151,52 @@ fn events_that_wait_for_a_canary_are_not_read_again_and_again() {
         world.transfer_all();
     }
     assert!(world.started.len() >= 10, "the canary has handled events");
+}
+
+/// The events that have waited for the canary are older than one that is ready for it, so each of them goes first.
+#[test]
+fn events_that_have_waited_for_a_busy_canary_stay_within_the_cache() {
+    let mut world = World::with_nodes(7, 1, 2);
+    world.is_strict = false;
+    world.payload_bytes = 2_000;
+    world.set_pools(400_000, 10_000);
+    let group = world.groups[0];
+    let topic = world.topics[0];
+    let filters = |kinds: &[&str]| kinds.iter().map(|it| EventFilter::of_type(it)).collect();
+    let version = |kinds| Declaration { handled: Some(filters(kinds)), ..Declaration::default() };
+    let publish = |world: &mut World, kind, keys: Range<u32>| {
+        world.event_type = kind;
+        keys.for_each(|key| world.publish_keyed(topic, &[key.to_string()]));
+        while !world.reads.is_empty() {
+            world.reply_to_read(false);
+        }
+    };
+    world.command(Command::CreateGroup {
+        name: GroupName::new("a").unwrap(),
+        topics: Vec::new(),
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(filters(&["old.v1", "new.v1"])),
+        credential: None,
+    });
+    for node in [1, 2] {
+        world.declare(NodeId::new(node), group, version(&["old.v1"]));
+    }
+    world.lead();
+    world.heal();
+    world.transfer_all();
+    publish(&mut world, "new.v1", 0..400);
+    publish(&mut world, "old.v1", 400..408);
+
+    world.declare(NodeId::new(1), group, version(&["old.v1", "new.v1"]));
+    world.transfer_all();
+    world.event_type = "new.v1";
+    world.publish_keyed(topic, &["newest"]);
+    // The scan finds the newest event before the first deferred event is read.
+    world.reads.make_contiguous().reverse();
+    publish(&mut world, "old.v1", 408..409);
+    let backlog = world.dispatcher.backlog(group).unwrap();
+    assert!(backlog.payload_bytes <= backlog.payload_bytes_max, "{backlog:?}");
+    world.finish();
 }
 
 mod slow {

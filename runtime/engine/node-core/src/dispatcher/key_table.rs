@@ -667,8 +667,9 @@ impl KeyQueues {
         self.queues.get(&queue)?.first_in(class)
     }
 
-    pub(super) fn last_rank_in(&self, queue: Queue, class: PriorityClass) -> Option<u64> {
-        self.queues.get(&queue)?.in_class(class).next_back().map(|(rank, _)| rank)
+    /// The rank and the id of the last key in a class.
+    pub(super) fn last_in(&self, queue: Queue, class: PriorityClass) -> Option<(u64, KeyId)> {
+        self.queues.get(&queue)?.in_class(class).next_back()
     }
 
     pub(super) fn keys_in(
@@ -745,6 +746,15 @@ impl KeyQueues {
     pub(super) fn unbound(&self, kind: AttemptKind) -> impl Iterator<Item = Queue> {
         let routes = self.routes(kind).filter(|(route, _)| route.restriction.is_none());
         routes.map(move |(route, _)| Queue::Routed(kind, route)).chain([Queue::Ready(kind)])
+    }
+
+    /// The queues of the keys that have their payloads, and that only some versions of the service may get.
+    pub(super) fn restricted(&self) -> impl Iterator<Item = Queue> {
+        let unblocked = self.iter(Queue::ReadyAt(0)..).map(|(queue, _)| queue);
+        unblocked.take_while(|it| !it.is_blocked()).filter(|queue| match queue {
+            Queue::Routed(_, route) => route.restriction.is_some(),
+            _ => matches!(queue, Queue::ReadyFor(_) | Queue::Row(Some(_))),
+        })
     }
 
     /// The lowest rank of the keys in one class of the [unbound](Self::unbound) queues.

@@ -7,7 +7,7 @@ use tidings_core::declaration::{Batching, Declaration, Limit, Period, Rate, Tena
 use tidings_types::event::NewEvent;
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::{GroupId, TopicId, WorkerId};
-use tidings_types::layout::command::{Command, GroupStart};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::records::{Records, single_event};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, READ_AHEAD_EVENTS};
 use tidings_types::name::{GroupName, TopicName};
@@ -18,7 +18,7 @@ use crate::dispatcher::driver_test::{NODE, World};
 use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::log_scan::ScannedEvent;
 use crate::dispatcher::priority_classes::PriorityClass;
-use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::scheduler::{BatchSize, Scheduler};
 
 const HIGH: &str = "high.v1";
 const TICK: &str = "tick.v1";
@@ -290,6 +290,50 @@ fn the_retry_of_an_urgent_event_does_not_wait_for_the_backlog() {
     assert_eq!(subject.n_started(HIGH), 2);
 }
 
+/// The backlog is newer than these events, and larger than the cache.
+#[test]
+fn events_that_have_waited_for_their_handler_do_not_wait_for_the_backlog() {
+    const ADDED: &str = "added.v1";
+    for old in [with_priorities(), with_one_key_per_tenant()] {
+        let handled = filters(&[HIGH, NORMAL, LOW, ADDED]);
+        let mut subject = Subject::with_small_cache(64, old.clone());
+        subject.world.command(Command::CreateGroup {
+            name: GroupName::new("a").unwrap(),
+            topics: Vec::new(),
+            start: GroupStart::Earliest,
+            types: DeclaredTypes::Add(handled.clone()),
+            credential: None,
+        });
+        subject.publish(ADDED, 2);
+        let keys: Vec<_> = (0..8_000).map(|n| format!("tenant-{}:{n}", n % 1_000)).collect();
+        subject.publish_keys(NORMAL, &keys);
+        subject.run_for(2 * WORK_MS);
+        assert_eq!(subject.n_started(ADDED), 0);
+
+        subject.world.declare(NODE, subject.group, Declaration { handled: Some(handled), ..old });
+        subject.run_for(50 * WORK_MS);
+        assert_eq!(subject.n_started(ADDED), 2);
+        assert!(subject.n_started(NORMAL) < keys.len() / 2);
+    }
+}
+
+/// Only one of two versions handles the oldest events, and they were more than its queue could take.
+#[test]
+fn events_for_one_version_do_not_wait_for_a_newer_backlog() {
+    let old = Declaration { handled: Some(filters(&[NORMAL])), ..Declaration::default() };
+    let kinds = [vec![LOW; 300], vec![NORMAL; 600]].concat();
+    let mut scheduler = Scheduler::default();
+    let budget = Budget { payload_bytes: 40_000, n_events: 10_000 };
+    fill_within(budget, &mut scheduler, &[without_priorities(), old], &kinds);
+    let n_blocked = scheduler.n_blocked();
+    assert!(!scheduler.open_gates(), "the version has ready events");
+
+    let size = BatchSize::Adaptive { n_events: 300, n_with_last_key: 300 };
+    scheduler.take_batch(0, AttemptKind::First, PriorityClass::Normal, size);
+    scheduler.open_gates();
+    assert_eq!(scheduler.n_blocked(), n_blocked - 1);
+}
+
 #[test]
 fn an_urgent_event_gets_the_next_place_of_the_groups_concurrency() {
     let limit = Limit { concurrency: NonZeroU32::new(2), rate: None };
@@ -393,7 +437,11 @@ fn a_higher_rate_does_not_wait_for_the_interval_of_the_old_rate() {
 
 /// Gives a scheduler these members, and then events of these types. The key of each event is its offset.
 fn fill(scheduler: &mut Scheduler, members: &[Declaration], kinds: &[&str]) {
-    scheduler.start_step(0, 0, Budget { payload_bytes: 1 << 24, n_events: 10_000 });
+    fill_within(Budget { payload_bytes: 1 << 24, n_events: 10_000 }, scheduler, members, kinds);
+}
+
+fn fill_within(budget: Budget, scheduler: &mut Scheduler, members: &[Declaration], kinds: &[&str]) {
+    scheduler.start_step(0, 0, budget);
     scheduler.declare(&EventFilters::default(), &Vec::from_iter((0..).zip(members)));
     for (offset, &kind) in (0..).zip(kinds) {
         let key = format!("{offset}");

@@ -7,7 +7,7 @@
 //!   back-off ─▶ circuit breaker ─▶ poison events ─▶ tenant's limit ─▶ payload ─▶ handler ─▶ row ─▶ ready
 //! ```
 //!
-//! [`Scheduler::place`] is the only function that moves a key. Every change of an event ends with it.
+//! [`Scheduler::place`] decides where a key waits. Every change of an event ends with it.
 //! [`gates`] has the rules, [`cache`] decides which payloads are in memory, and [`batch`] takes ready
 //! events. [`routes`] says which members suit an event, and [`blame`] which failures use an attempt. [`shares`] puts
 //! events into classes, and says which class is next.
@@ -43,7 +43,7 @@ use crate::dispatcher::budget::Budget;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::{EventTypes, MemberIdx};
 use crate::dispatcher::in_flight::{InFlightBatches, Reported, SentBatch};
-use crate::dispatcher::key_table::{AttemptKind, KeyTable, Queue};
+use crate::dispatcher::key_table::{AttemptKind, KeyTable};
 use crate::dispatcher::log_scan::ScannedEvent;
 use crate::dispatcher::member_health::MemberHealth;
 use crate::dispatcher::offset_index::OffsetIndex;
@@ -88,6 +88,8 @@ pub(super) struct Scheduler {
     /// The rows in memory; `None` unless the group is stateful.
     rows: Option<rows::Rows>,
     filling: batch::Filling,
+    /// Whether a batch was taken since the gates were last opened.
+    has_delivered: bool,
     step: CurrentStep,
 }
 
@@ -209,12 +211,7 @@ impl Scheduler {
             return;
         }
         let queues = self.table.queues();
-        let unblocked = queues.iter(Queue::ReadyAt(0)..).map(|(queue, _)| queue);
-        let restricted = unblocked.take_while(|it| !it.is_blocked()).filter(|queue| match queue {
-            Queue::Routed(_, route) => route.restriction.is_some(),
-            _ => matches!(queue, Queue::ReadyFor(_) | Queue::Row(Some(_))),
-        });
-        let mut changed: Vec<_> = restricted.flat_map(|it| queues.keys(it)).collect();
+        let mut changed: Vec<_> = queues.restricted().flat_map(|it| queues.keys(it)).collect();
         self.types.update(remembered, members);
         let declarations = members.iter().map(|(_, declaration)| declaration);
         let limits = declarations.clone().map(|declaration| declaration.limit);

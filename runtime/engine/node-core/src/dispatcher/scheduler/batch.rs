@@ -167,6 +167,7 @@ impl Scheduler {
             && self.take_events(member, key, &mut batch)
         {}
         self.count_delivered(batch.ids.len(), batch.n_bytes);
+        self.has_delivered = true;
         self.class_turns.entry(kind).or_default().take(class);
         // Events for a handler of single events must not start the wait of a batch again.
         if matches!(size, BatchSize::Fixed(_)) {

@@ -40,8 +40,16 @@ const fn queues_after_handler(restriction: Restriction) -> [Queue; 4] {
 impl Scheduler {
     /// Moves a key to the queue that its next event belongs in.
     pub(super) fn place(&mut self, key: KeyId) {
+        let place = self.find_place(key);
+        if let Some(Place { queue: Queue::ReadyFor(restriction), .. }) = place {
+            self.make_room_for(restriction, key);
+        }
+        self.move_key(key, place);
+    }
+
+    /// Moves a key to a place, whose rank is one within its class. A key that must wait there gives up what others need.
+    fn move_key(&mut self, key: KeyId, mut place: Option<Place>) {
         let before = self.table.key(key).place();
-        let mut place = self.find_place(key);
         if let Some(place) = place.as_mut().filter(|place| place.queue.has_classes()) {
             place.rank = self.table.key(key).class().rank(place.rank);
         }
@@ -216,20 +224,37 @@ impl Scheduler {
         at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
     }
 
-    /// Whether an event with this rank may be ready for the members that accept its type. Each class has room for one.
-    ///
-    /// The payloads of its own key do not count. The key was let in because there was room without them, and
-    /// would otherwise lose them and be let in again for ever.
+    /// Whether an event with this rank may be ready for the members that accept its type. Each class has room for one, and
+    /// an event may take the room of a later event.
     fn has_room_for(&self, restriction: Restriction, key: KeyId, rank: u64) -> bool {
-        let queues = self.table.queues();
-        let ready = Queue::ReadyFor(restriction);
-        let n_bytes_max = self.step.budget.cache_bytes() + self.table.key(key).payload_bytes();
-        let has_room =
-            queues.len(ready) < READY_FOR_TYPE_MAX && self.events().cached().n_bytes < n_bytes_max;
         let class = self.table.key(key).class();
+        let last = || self.table.queues().last_in(Queue::ReadyFor(restriction), class);
         self.types.is_accepted(restriction)
-            && (has_room
-                || queues.last_rank_in(ready, class).is_none_or(|last| class.rank(rank) <= last))
+            && (self.has_free_room_for(restriction, key)
+                || last().is_none_or(|(last_rank, _)| class.rank(rank) <= last_rank))
+    }
+
+    /// Whether one more key may be ready for the members that accept a type.
+    ///
+    /// The payloads of that key do not count. The key was let in because there was room without them, and
+    /// would otherwise lose them and be let in again for ever.
+    fn has_free_room_for(&self, restriction: Restriction, key: KeyId) -> bool {
+        let n_bytes_max = self.step.budget.cache_bytes() + self.table.key(key).payload_bytes();
+        self.table.queues().len(Queue::ReadyFor(restriction)) < READY_FOR_TYPE_MAX
+            && self.events().cached().n_bytes < n_bytes_max
+    }
+
+    /// Sends the last ready key of a type back to its gate, if this key takes its room.
+    fn make_room_for(&mut self, restriction: Restriction, key: KeyId) {
+        let ready = Queue::ReadyFor(restriction);
+        let entering = self.table.key(key);
+        if entering.place().is_none_or(|place| place.queue != ready)
+            && !self.has_free_room_for(restriction, key)
+            && let Some((_, last)) = self.table.queues().last_in(ready, entering.class())
+            && let Some(order) = self.table.key(last).first().and_then(|id| self.get(id).order)
+        {
+            self.move_key(last, at(Queue::Handler(restriction), order.get()));
+        }
     }
 
     /// Whether the limits of the author apply to an event, as far as that is known without its
@@ -275,11 +300,15 @@ impl Scheduler {
         let n_moves_before = self.step.n_moves_left;
         self.let_pass(Queue::BackOff, |_| true);
         self.let_pass(Queue::GivenUp, |_| true);
+        let has_delivered = std::mem::take(&mut self.has_delivered);
         for queue in self.type_queues() {
             match queue {
                 Queue::Breaker(breaker) => self.open_breaker_gate(breaker),
                 Queue::Handler(restriction) => {
                     self.let_pass(queue, |this| this.wants_more_for(restriction));
+                    if has_delivered {
+                        self.let_one_pass_the_backlog(restriction);
+                    }
                 }
                 _ => {}
             }
@@ -345,6 +374,19 @@ impl Scheduler {
         let n_keys_max = if self.has_cache_room() { READY_FOR_TYPE_MAX } else { 1 };
         self.types.is_accepted(restriction)
             && (n_keys < n_keys_max || self.first_left_out(restriction).is_some())
+    }
+
+    /// Lets one key that waits for a member with this type pass, although a backlog fills the queues for reads. It may
+    /// cost a read, so it happens once for each delivery, and only while no other key holds memory for certain members.
+    fn let_one_pass_the_backlog(&mut self, restriction: Restriction) {
+        if self.step.n_moves_left > 0
+            && self.types.is_accepted(restriction)
+            && self.table.queues().restricted().next().is_none()
+            && let Some((_, key)) = self.next_in(Queue::Handler(restriction))
+        {
+            self.place(key);
+            self.step.n_moves_left -= 1;
+        }
     }
 
     /// The first key that waits for a member with this type while no key of its class is on its way there.
