@@ -3,6 +3,7 @@
 //! A node has healed when it runs, votes, and a scrub of all its files finds nothing. Until all have healed, no other
 //! fault destroys data.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -65,6 +66,7 @@ impl Simulation {
     pub(crate) fn rot(&mut self, stopped_percent: u64, down_us: u64) -> Vec<usize> {
         let stores = self.stores();
         let mut lost: Vec<(usize, RangeInclusive<u64>)> = Vec::new();
+        let spared: BTreeMap<_, _> = stores.iter().map(|&at| (at, self.last_copies(at))).collect();
         let has_holes = stopped_percent == 100 && self.rng.aside().percent(HOLES_PERCENT);
         let choose = if has_holes { Self::choose_hole } else { Self::choose_harm };
         let n_first = self.rng.below(stores.len() as u64) as usize;
@@ -78,13 +80,9 @@ impl Simulation {
             let segments = used_segments(&disk);
             for _ in 0..=self.rng.below(HARMS_MAX) {
                 let Some(harm) = choose(self, &segments) else { continue };
-                let is_lost_elsewhere = |(other, range): &(usize, RangeInclusive<u64>)| {
-                    let overlaps = |it: &RangeInclusive<u64>| {
-                        it.start() <= range.end() && range.start() <= it.end()
-                    };
-                    *other != at && harm.entries.as_ref().is_some_and(overlaps)
-                };
-                if !lost.iter().any(is_lost_elsewhere) && harm.apply(&disk) {
+                let lost_elsewhere = lost.iter().filter(|(other, _)| *other != at);
+                let mut needed = lost_elsewhere.map(|(_, entries)| entries).chain(spared.get(&at));
+                if !needed.any(|entries| harm.hits(entries)) && harm.apply(&disk) {
                     let id = self.id(at);
                     self.trace.line(self.now_us, || format!("{id} rots: {harm:?}"));
                     self.stats.harms += 1;
@@ -98,6 +96,17 @@ impl Simulation {
             self.after(pause_us, SimEvent::Scrub(at));
         }
         stores
+    }
+
+    /// The entries that no checkpoint of a node covers, while one peer lacks them and another has purged them. Their only
+    /// other copy is the state of that second peer, which may rot too. The range is usually empty.
+    fn last_copies(&self, at: usize) -> RangeInclusive<u64> {
+        let stores = self.stores();
+        let peers =
+            || stores.iter().filter(|&&it| it != at).filter_map(|&it| self.node(it).replica());
+        let on_all_peers = peers().map(|it| it.status().applied.get()).min().unwrap_or_default();
+        let purged = peers().map(|it| it.reader().purged().get()).max().unwrap_or_default();
+        on_all_peers.max(self.newest_checkpoint(at)) + 1..=purged
     }
 
     /// Chooses a bit to flip in an entry of the newest segment that has enough entries. Intact entries follow the hole.
@@ -198,6 +207,11 @@ impl Simulation {
 }
 
 impl Harm {
+    fn hits(&self, entries: &RangeInclusive<u64>) -> bool {
+        let own = self.entries.as_ref();
+        own.is_some_and(|own| own.start().max(entries.start()) <= own.end().min(entries.end()))
+    }
+
     /// Returns `false` if the file does not exist or is too short.
     fn apply(&self, disk: &SimDisk) -> bool {
         let disk = disk.memory();

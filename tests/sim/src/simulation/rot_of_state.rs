@@ -37,6 +37,13 @@ impl Simulation {
         }
     }
 
+    /// The index of the newest checkpoint that a node has written, or zero.
+    pub(crate) fn newest_checkpoint(&self, at: usize) -> u64 {
+        let names = self.node(at).disk.as_ref().and_then(|disk| disk.list(CHECKPOINT_DIR).ok());
+        let index = |name: &String| u64::from_str_radix(name.strip_suffix(".ckpt")?, 16).ok();
+        names.unwrap_or_default().iter().filter_map(index).max().unwrap_or_default()
+    }
+
     fn rot_store(&mut self, at: usize, disk: &MemoryDisk) {
         let Some(bytes) = disk.bytes(STORE_PATH) else { return };
         if self.rng.percent(30) {
