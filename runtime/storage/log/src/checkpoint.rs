@@ -15,7 +15,7 @@ use tidings_types::offset::{LogIndex, Term};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::Disk;
-use crate::identity::{FORMAT, Identity};
+use crate::identity::{FORMAT, Identity, IdentityFile};
 use crate::small_file;
 
 /// Directory of the checkpoints.
@@ -208,14 +208,25 @@ fn prune(disk: &dyn Disk, kept: &[LogIndex]) -> io::Result<()> {
 }
 
 /// Removes the checkpoints and snapshots of earlier entries durably, also unfinished ones.
+///
+/// A [kept](Origin::Kept) checkpoint that has outlived the recovery of the log goes too, whatever its index. Its entries
+/// may have been given up, and then its state is older than its index says.
 pub(crate) fn remove_before(disk: &dyn Disk, index: LogIndex) -> io::Result<()> {
     for name in disk.list(DIR)? {
         let parsed = parse_name(small_file::final_name(&name).unwrap_or(&name));
-        if parsed.is_some_and(|(found, _)| found < index) {
+        if let Some((found, origin)) = parsed
+            && (found < index || (origin == Origin::Kept && !is_end_lost(disk)?))
+        {
             small_file::remove(disk, &format!("{DIR}/{name}"))?;
         }
     }
     disk.sync_dir(DIR)
+}
+
+/// Whether the log has lost its end, and has yet to recover it.
+fn is_end_lost(disk: &dyn Disk) -> io::Result<bool> {
+    let identity = IdentityFile::read(disk).map_err(io::Error::other)?;
+    Ok(identity.and_then(|it| it.tail_cut).is_some_and(|cut| cut.is_pending))
 }
 
 /// Removes the [kept](Origin::Kept) checkpoints durably.

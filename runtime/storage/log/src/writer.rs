@@ -163,7 +163,7 @@ impl Writer {
         self.writer.flush()?;
         if let Some(cut) = self.identity.tail_cut.as_mut().filter(|_| is_tail_recovered) {
             cut.is_pending = false;
-            // A failure does not stop the log, because a later checkpoint removes these files too.
+            // A failure does not stop the log, because a wipe or a later checkpoint removes these files too.
             if let Err(error) = checkpoint::remove_kept(&*self.shared.disk) {
                 tracing::warn!(%error, "cannot remove the checkpoints that were kept for peers");
             }

@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 
 use tidings_log::disk::{DiskCall, Fault};
-use tidings_log::{Checkpoint, Entry, HardState, Identity, MemoryDisk, OpenedLog, checkpoint};
+use tidings_log::{
+    Checkpoint, Entry, HardState, Identity, MemoryDisk, OpenedLog, Rolled, checkpoint,
+};
 use tidings_types::id::{ClusterId, Incarnation};
 use tidings_types::layout::entry::{Checksum, EntryBuilder, SectionKind};
 use tidings_types::layout::frame::{FrameHeader, FrameKind};
@@ -405,29 +407,60 @@ fn purge_to_entry_18(disk: &MemoryDisk, idx: usize) {
     writer.write(vec![log.purge(LogIndex::new(18))]).unwrap();
 }
 
+/// Starts a node that has a checkpoint of entry 18, after it has lost its log from this entry on.
+fn start_without_end(disk: &MemoryDisk, first_lost: u64) -> OpenedLog {
+    checkpoint_entry_18(disk, 0);
+    let end = place_of(disk, first_lost, 2);
+    disk.cut(&end.path, end.at);
+    let paths = disk.list("log").unwrap().into_iter().map(|name| format!("log/{name}"));
+    paths.filter(|path| *path > end.path).for_each(|path| disk.lose(&path));
+
+    let node = run(std::slice::from_ref(disk), 3).remove(0);
+    let Node::Running(opened, entries) = node else { panic!("it does not run") };
+    assert_eq!(entries, history()[..first_lost as usize - 1]);
+    assert_eq!(opened.checkpoint, None);
+    *opened
+}
+
+fn offers_checkpoint_18(disk: &MemoryDisk) -> bool {
+    match checkpoint_part(disk, LogIndex::new(18), 0) {
+        Answer::Checkpoint { index, .. } if index.get() == 18 => true,
+        Answer::NoCopy => false,
+        other => panic!("{other:?}"),
+    }
+}
+
 /// A peer that has purged its log may have lost the only other copy of the checkpoint. The log loses either the entry of
 /// that checkpoint, or only its commit.
 #[test]
 fn log_that_has_lost_its_end_offers_its_checkpoint_until_it_has_recovered() {
     for first_lost in [15, 19] {
         let disk = disk_with(0, &history());
-        checkpoint_entry_18(&disk, 0);
-        let end = place_of(&disk, first_lost, 2);
-        disk.cut(&end.path, end.at);
-        let paths = disk.list("log").unwrap().into_iter().map(|name| format!("log/{name}"));
-        paths.filter(|path| *path > end.path).for_each(|path| disk.lose(&path));
-
-        let node = run(std::slice::from_ref(&disk), 3).remove(0);
-        let Node::Running(mut opened, entries) = node else { panic!("it does not run") };
-        assert_eq!(entries, history()[..first_lost as usize - 1]);
-        assert_eq!(opened.checkpoint, None);
-        let offer = || checkpoint_part(&disk, LogIndex::new(18), 0);
-        assert!(matches!(offer(), Answer::Checkpoint { index, .. } if index.get() == 18));
+        let mut opened = start_without_end(&disk, first_lost);
+        assert!(offers_checkpoint_18(&disk));
 
         opened.writer.write(vec![opened.log.tail_recovered()]).unwrap();
         disk.crash();
-        assert_eq!(offer(), Answer::NoCopy);
+        assert!(!offers_checkpoint_18(&disk));
     }
+}
+
+/// If the lost entries were given up, a later erasure can have a lower index than that checkpoint.
+#[test]
+fn wipe_removes_a_kept_checkpoint_that_the_recovery_could_not_remove() {
+    let disk = disk_with(0, &history());
+    let mut opened = start_without_end(&disk, 15);
+    let reader = opened.log.reader();
+    let wipe = || assert!(reader.finish_wipe(LogIndex::new(14), Rolled::default()).unwrap());
+    wipe();
+    assert!(offers_checkpoint_18(&disk), "a peer may still need it");
+
+    disk.plan(Fault::on(DiskCall::Remove).of(".kept"));
+    opened.writer.write(vec![opened.log.tail_recovered()]).unwrap();
+    assert!(offers_checkpoint_18(&disk));
+    wipe();
+    disk.crash();
+    assert!(!offers_checkpoint_18(&disk));
 }
 
 /// After a cut, no voter would have the entries from 16 on.
