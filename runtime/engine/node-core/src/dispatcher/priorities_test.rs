@@ -24,6 +24,8 @@ const HIGH: &str = "high.v1";
 const TICK: &str = "tick.v1";
 const NORMAL: &str = "normal.v1";
 const LOW: &str = "low.v1";
+/// A type that only a later version handles.
+const ADDED: &str = "added.v1";
 /// The time that a handler takes.
 const WORK_MS: u64 = 100;
 const STEP_MS: u64 = 10;
@@ -71,6 +73,7 @@ struct Subject {
     /// The type whose first attempts fail.
     flaky: &'static str,
     starts: Vec<Start>,
+    n_reads: usize,
 }
 
 impl Subject {
@@ -108,7 +111,30 @@ impl Subject {
         let mut topics = types.topics().clone();
         topics.insert(ticks, tick_topic);
         types.set_topics(&topics);
-        Self { world, group, ticks, n_workers, slow: "", slow_ms: 0, flaky: "", starts: Vec::new() }
+        Self {
+            world,
+            group,
+            ticks,
+            n_workers,
+            slow: "",
+            slow_ms: 0,
+            flaky: "",
+            starts: Vec::new(),
+            n_reads: 0,
+        }
+    }
+
+    /// Makes the events of [`ADDED`] wait for their handler, and returns the version that has it.
+    fn announce_added_type(&mut self, old: Declaration) -> Declaration {
+        let handled = filters(&[HIGH, NORMAL, LOW, ADDED]);
+        self.world.command(Command::CreateGroup {
+            name: GroupName::new("a").unwrap(),
+            topics: Vec::new(),
+            start: GroupStart::Earliest,
+            types: DeclaredTypes::Add(handled.clone()),
+            credential: None,
+        });
+        Declaration { handled: Some(handled), ..old }
     }
 
     fn publish_to(&mut self, topic: TopicId, kind: &'static str, keys: &[String]) {
@@ -142,6 +168,7 @@ impl Subject {
         let worker_key = (NODE, self.group, worker);
         while !self.world.reads.is_empty() {
             self.world.reply_to_read(false);
+            self.n_reads += 1;
         }
         if let Some(running) = self.world.workers[&worker_key].batches.running() {
             let kind = running.delivery.event.kind();
@@ -293,28 +320,39 @@ fn the_retry_of_an_urgent_event_does_not_wait_for_the_backlog() {
 /// The backlog is newer than these events, and larger than the cache.
 #[test]
 fn events_that_have_waited_for_their_handler_do_not_wait_for_the_backlog() {
-    const ADDED: &str = "added.v1";
     for old in [with_priorities(), with_one_key_per_tenant()] {
-        let handled = filters(&[HIGH, NORMAL, LOW, ADDED]);
         let mut subject = Subject::with_small_cache(64, old.clone());
-        subject.world.command(Command::CreateGroup {
-            name: GroupName::new("a").unwrap(),
-            topics: Vec::new(),
-            start: GroupStart::Earliest,
-            types: DeclaredTypes::Add(handled.clone()),
-            credential: None,
-        });
+        let new = subject.announce_added_type(old);
         subject.publish(ADDED, 2);
         let keys: Vec<_> = (0..8_000).map(|n| format!("tenant-{}:{n}", n % 1_000)).collect();
         subject.publish_keys(NORMAL, &keys);
         subject.run_for(2 * WORK_MS);
         assert_eq!(subject.n_started(ADDED), 0);
 
-        subject.world.declare(NODE, subject.group, Declaration { handled: Some(handled), ..old });
+        subject.world.declare(NODE, subject.group, new);
         subject.run_for(50 * WORK_MS);
         assert_eq!(subject.n_started(ADDED), 2);
         assert!(subject.n_started(NORMAL) < keys.len() / 2);
     }
+}
+
+/// The events of a slow key leave the cache no room for blocked keys.
+#[test]
+fn events_that_have_waited_for_their_handler_share_their_reads() {
+    let mut subject = Subject::with_small_cache(64, with_priorities());
+    subject.slow = LOW;
+    subject.slow_ms = HOUR_MS;
+    let new = subject.announce_added_type(with_priorities());
+    subject.publish_keys(LOW, &vec!["slow".to_owned(); 1_000]);
+    subject.publish(ADDED, 1_000);
+    subject.publish(NORMAL, 4_000);
+    subject.run_for(2 * WORK_MS);
+
+    subject.n_reads = 0;
+    subject.world.declare(NODE, subject.group, new);
+    subject.run_for(40 * WORK_MS);
+    assert_eq!(subject.n_started(ADDED), 1_000);
+    assert!(subject.n_reads < 200, "{} reads", subject.n_reads);
 }
 
 /// Only one of two versions handles the oldest events, and they were more than its queue could take.

@@ -159,7 +159,7 @@ impl Scheduler {
         let key = self.get(id).key;
         let found = self.table.key(key);
         let is_first = found.first() == Some(id);
-        let is_blocked = found.is_blocked();
+        let is_blocked = found.is_blocked() && !(is_first && self.has_got_its_handler(id, event));
         if found.first_deferred() != Some(id) {
             return;
         }
@@ -179,6 +179,15 @@ impl Scheduler {
         if is_first && (has_room || !is_blocked) {
             self.place(key);
         }
+    }
+
+    /// Whether an event still waits for a handler that all members have by now. Only the event tells its type, so its key
+    /// would otherwise need a read of its own to find that out.
+    fn has_got_its_handler(&self, id: TrackedId, event: &Event) -> bool {
+        let tracked = self.get(id);
+        let place = self.table.key(tracked.key).place();
+        place.is_some_and(|it| matches!(it.queue, Queue::Handler(_)))
+            && self.types.restriction(tracked.topic, event).is_none()
     }
 
     /// Evicts the payloads of a key that was blocked, if the cache is crowded. It keeps its payloads only if other keys

@@ -47,7 +47,8 @@ impl Scheduler {
         self.move_key(key, place);
     }
 
-    /// Moves a key to a place, whose rank is one within its class. A key that must wait there gives up what others need.
+    /// Moves a key to a place. The rank of that place counts within the key's class. If the key is blocked there, it
+    /// gives up its permit, its turns and its row.
     fn move_key(&mut self, key: KeyId, mut place: Option<Place>) {
         let before = self.table.key(key).place();
         if let Some(place) = place.as_mut().filter(|place| place.queue.has_classes()) {
