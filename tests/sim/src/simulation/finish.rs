@@ -238,12 +238,15 @@ impl Simulation {
 
     /// Checks that stores with the same last write have the same rows. Returns why the rows cannot be read.
     pub(crate) fn compare_rows(&mut self, at: usize) -> Option<StoreError> {
-        let page = match self.node(at).store()?.rows.export(Bytes::new(), usize::MAX) {
+        let rows = &self.node(at).store()?.rows;
+        let page = match rows.export(Bytes::new(), usize::MAX) {
             Ok(page) => page,
             Err(error) => return Some(error),
         };
-        if page.next().is_some() {
-            assert!(self.node(at).is_rotten, "the rows of a run fit into one page");
+        if let Some(next) = page.next() {
+            // A page also ends early after a failed sync, because the store then reads nothing more from its file.
+            let is_unreadable = self.node(at).is_rotten || rows.export(next, usize::MAX).is_err();
+            assert!(is_unreadable, "the rows of a run fit into one page");
             return Some(StoreError::Damaged { why: "only its first rows can be read".to_owned() });
         }
         let index = page.last_write.index.get();
