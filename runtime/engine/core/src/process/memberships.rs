@@ -45,8 +45,15 @@ struct Membership<R> {
 enum State {
     /// The next attempt is due at this time.
     Outside(Duration),
-    /// The command is in flight with this token. It counts as lost after this time.
-    Joining(Token, Duration),
+    /// The command is in flight, and was perhaps repeated because its reply is late.
+    Joining {
+        /// The token of the first attempt.
+        first: Token,
+        /// The token of the newest attempt.
+        newest: Token,
+        /// The time at which the command is repeated.
+        repeat_at: Duration,
+    },
     Joined,
     /// The service has stopped. The next attempt to leave the group is due at this time.
     Leaving(Duration),
@@ -194,7 +201,7 @@ impl<R> GroupMemberships<R> {
     /// A group to join now, and the known number of removals.
     pub(crate) fn next_due(&self, now: Duration) -> Option<(GroupId, u32)> {
         let is_due = |membership: &Membership<R>| match membership.state {
-            State::Outside(at) | State::Joining(_, at) => at <= now,
+            State::Outside(at) | State::Joining { repeat_at: at, .. } => at <= now,
             State::Joined | State::Leaving(_) | State::Blocked(_) => false,
         };
         let due = self.0.iter().find(|(_, membership)| is_due(membership));
@@ -203,7 +210,12 @@ impl<R> GroupMemberships<R> {
 
     pub(crate) fn joining(&mut self, group: GroupId, token: Token, now: Duration) {
         if let Some(membership) = self.0.get_mut(&group) {
-            membership.state = State::Joining(token, now + REPLY_TIMEOUT);
+            let first = match membership.state {
+                State::Joining { first, .. } => first,
+                _ => token,
+            };
+            membership.state =
+                State::Joining { first, newest: token, repeat_at: now + REPLY_TIMEOUT };
         }
     }
 
@@ -237,7 +249,16 @@ impl<R> GroupMemberships<R> {
         now: Duration,
     ) -> JoinOutcome<R> {
         let Some(membership) = self.0.get_mut(&group) else { return JoinOutcome::Nothing };
-        if !matches!(membership.state, State::Joining(newest, _) if newest == token) {
+        let State::Joining { first, newest, .. } = membership.state else {
+            return JoinOutcome::Nothing;
+        };
+        // All attempts have the same command, so the leader's decision on any of them counts. Under an overload, every
+        // reply may come after the next attempt.
+        let counts = match result {
+            Ok(_) | Err(CommandFailure::Refused(_)) => token >= first,
+            Err(CommandFailure::NotProposed | CommandFailure::Unknown) => token == newest,
+        };
+        if !counts {
             return JoinOutcome::Nothing;
         }
         membership.state = State::Outside(now + RETRY_INTERVAL);
@@ -269,5 +290,59 @@ impl<R> GroupMemberships<R> {
             }
             Err(_) => JoinOutcome::Nothing,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GROUP: GroupId = GroupId::new(1);
+    const FIRST: Token = Token::new(1);
+    const SECOND: Token = Token::new(2);
+    const DONE: CommandResult = Ok(CommandReply::Done);
+
+    /// A process that has repeated its command, because the leader takes longer than the timeout for a commit.
+    fn after_two_attempts() -> GroupMemberships<()> {
+        let mut memberships = GroupMemberships::new();
+        memberships.add(GROUP, Declaration::default(), ());
+        memberships.joining(GROUP, FIRST, Duration::ZERO);
+        assert_eq!(memberships.next_due(REPLY_TIMEOUT), Some((GROUP, 0)));
+        memberships.joining(GROUP, SECOND, REPLY_TIMEOUT);
+        memberships
+    }
+
+    #[test]
+    fn a_late_reply_starts_the_service_once() {
+        let mut memberships = after_two_attempts();
+        let mut reply_to = |token| memberships.replied(GROUP, token, &DONE, REPLY_TIMEOUT);
+        assert!(matches!(reply_to(FIRST), JoinOutcome::Up { .. }));
+        assert!(matches!(reply_to(SECOND), JoinOutcome::Nothing));
+        assert!(!memberships.is_changing());
+    }
+
+    #[test]
+    fn a_late_refusal_tells_of_a_removal() {
+        let refused = Err(CommandFailure::Refused(Refused::OutdatedJoin { n_removals: 1 }));
+        let outcome = after_two_attempts().replied(GROUP, FIRST, &refused, REPLY_TIMEOUT);
+        assert!(matches!(outcome, JoinOutcome::Removed { n_removals: 1 }));
+    }
+
+    #[test]
+    fn the_loss_of_an_earlier_attempt_does_not_end_the_newest() {
+        let mut memberships = after_two_attempts();
+        memberships.replied(GROUP, FIRST, &Err(CommandFailure::Unknown), REPLY_TIMEOUT);
+        let outcome = memberships.replied(GROUP, SECOND, &DONE, REPLY_TIMEOUT);
+        assert!(matches!(outcome, JoinOutcome::Up { .. }));
+    }
+
+    #[test]
+    fn a_reply_from_before_a_removal_does_not_count() {
+        let mut memberships = after_two_attempts();
+        memberships.removed(GROUP, 1);
+        memberships.joining(GROUP, Token::new(3), REPLY_TIMEOUT);
+        let outcome = memberships.replied(GROUP, SECOND, &DONE, REPLY_TIMEOUT);
+        assert!(matches!(outcome, JoinOutcome::Nothing));
+        assert!(memberships.is_changing());
     }
 }
