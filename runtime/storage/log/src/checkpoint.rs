@@ -226,7 +226,7 @@ pub(crate) fn remove_before(disk: &dyn Disk, index: LogIndex) -> io::Result<()> 
 /// Whether the log has lost its end, and has yet to recover it.
 fn is_end_lost(disk: &dyn Disk) -> io::Result<bool> {
     let identity = IdentityFile::read(disk).map_err(io::Error::other)?;
-    Ok(identity.and_then(|it| it.tail_cut).is_some_and(|cut| cut.is_pending))
+    Ok(identity.is_some_and(|it| it.has_pending_cut()))
 }
 
 /// Removes the [kept](Origin::Kept) checkpoints durably.

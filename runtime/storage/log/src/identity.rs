@@ -97,6 +97,11 @@ pub(crate) struct IdentityFile {
 }
 
 impl IdentityFile {
+    /// Whether the log has lost its end, and has yet to recover it.
+    pub(crate) fn has_pending_cut(&self) -> bool {
+        self.tail_cut.is_some_and(|cut| cut.is_pending)
+    }
+
     /// Whether a pending cut [needs a peer](TailCut::needs_peer).
     pub(crate) fn needs_peer(&self) -> bool {
         self.tail_cut.is_some_and(|cut| cut.is_pending && cut.needs_peer)
@@ -113,7 +118,7 @@ impl IdentityFile {
         bytes.put_u64_le(known.durable.get());
         bytes.put_u64_le(tail_cut.map_or(0, |cut| cut.incarnation.get()));
         bytes.put_u64_le(tail_cut.map_or(0, |cut| cut.last.get()));
-        bytes.put_u16_le(tail_cut.is_some_and(|cut| cut.is_pending).into());
+        bytes.put_u16_le(self.has_pending_cut().into());
         bytes.put_u16_le(tail_cut.is_some_and(|cut| cut.needs_peer).into());
         bytes.put_u32_le(u32::try_from(first_voters.len()).expect("node ids have 32 bits"));
         first_voters.iter().for_each(|voter| bytes.put_u32_le(voter.get()));

@@ -15,7 +15,7 @@ use tidings_types::offset::{LogIndex, Position};
 use crate::checkpoint::{self, Origin};
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::identity::{IdentityFile, KnownEnd, TailCut};
+use crate::identity::{IdentityFile, KnownEnd};
 use crate::{segment, small_file};
 
 /// The record of a swap that is decided, next to IDENTITY.
@@ -85,8 +85,8 @@ impl SegmentSwap {
         disk.sync_dir("").map_err(failed)?;
         self.replace_segments(disk).map_err(failed)?;
         let identity = IdentityFile::read(disk)?;
-        let tail_cut = identity.as_ref().and_then(|it| it.tail_cut);
-        self.retire_checkpoints(disk, tail_cut).map_err(failed)?;
+        let is_end_lost = identity.as_ref().is_some_and(IdentityFile::has_pending_cut);
+        self.retire_checkpoints(disk, is_end_lost).map_err(failed)?;
         if let Some(identity) = identity {
             IdentityFile { known: self.end, ..identity }.write(disk).map_err(failed)?;
         }
@@ -114,12 +114,11 @@ impl SegmentSwap {
 
     /// Takes the checkpoints with old positions out of use. A node that has lost the end of its log keeps them for its
     /// peers: it waits for these peers, and one of them may wait for a checkpoint that no other node has.
-    fn retire_checkpoints(self, disk: &dyn Disk, tail_cut: Option<TailCut>) -> io::Result<()> {
-        let waits_for_peers = tail_cut.is_some_and(|cut| cut.is_pending);
+    fn retire_checkpoints(self, disk: &dyn Disk, is_end_lost: bool) -> io::Result<()> {
         let checkpoints = checkpoint::list(disk)?;
         for &(index, origin) in checkpoints.iter().filter(|(index, _)| *index >= self.first_moved) {
             let path = checkpoint::path(index, origin);
-            if waits_for_peers {
+            if is_end_lost {
                 disk.rename(&path, &checkpoint::path(index, Origin::Kept))?;
             } else {
                 disk.remove(&path)?;

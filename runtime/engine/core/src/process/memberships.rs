@@ -23,7 +23,7 @@ use crate::message::{CommandFailure, CommandResult};
 
 /// Time between two attempts to join.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The time after which a reply counts as lost.
+/// The time without a reply after which a command is repeated.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]

@@ -407,7 +407,7 @@ fn purge_to_entry_18(disk: &MemoryDisk, idx: usize) {
     writer.write(vec![log.purge(LogIndex::new(18))]).unwrap();
 }
 
-/// Starts a node that has a checkpoint of entry 18, after it has lost its log from this entry on.
+/// Starts a node that has a checkpoint of entry 18, after it has lost its log from `first_lost` on.
 fn start_without_end(disk: &MemoryDisk, first_lost: u64) -> OpenedLog {
     checkpoint_entry_18(disk, 0);
     let end = place_of(disk, first_lost, 2);

@@ -158,11 +158,11 @@ impl Scheduler {
         self.update_class(id, event);
         let key = self.get(id).key;
         let found = self.table.key(key);
-        let is_first = found.first() == Some(id);
-        let is_blocked = found.is_blocked() && !(is_first && self.has_got_its_handler(id, event));
         if found.first_deferred() != Some(id) {
             return;
         }
+        let is_first = found.first() == Some(id);
+        let is_blocked = found.is_blocked() && !(is_first && self.has_got_its_handler(id, event));
         let has_room = if is_blocked {
             self.has_room_for_blocked()
         } else if is_first {
@@ -181,8 +181,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether an event still waits for a handler that all members have by now. Only the event tells its type, so its key
-    /// would otherwise need a read of its own to find that out.
+    /// Whether all members have by now the handler for which an event has waited. Only the event tells its type, so its
+    /// key would otherwise need a read of its own to find that out.
     fn has_got_its_handler(&self, id: TrackedId, event: &Event) -> bool {
         let tracked = self.get(id);
         let place = self.table.key(tracked.key).place();
