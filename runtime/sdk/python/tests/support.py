@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -69,6 +69,19 @@ async def until(condition: Callable[[], object], pause: float = 0.01) -> None:
     async with asyncio.timeout(60):
         while not condition():
             await asyncio.sleep(pause)
+
+
+async def unanswered(ask: Callable[[], Awaitable[object]]) -> tidings.AskTimeout:
+    """Repeats an ask with an id and a short timeout until it is stored, also on a busy node."""
+    async with asyncio.timeout(60):
+        while True:
+            try:
+                reply = await ask()
+            except tidings.Unavailable:
+                continue
+            except tidings.AskTimeout as timeout:
+                return timeout
+            raise AssertionError(f"the ask has got the reply {reply!r}")
 
 
 async def operate(node: TestNode, method: str, path: str, body: object = None) -> Any:

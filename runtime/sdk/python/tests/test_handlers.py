@@ -8,7 +8,7 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from pydantic import BaseModel, ConfigDict
-from support import ONCE, Add, Done, Job, operate
+from support import ONCE, Add, Done, Job, operate, unanswered
 
 import tidings
 from tidings import AnyEvent, Batch, Cx, RawEvent, Service
@@ -147,12 +147,12 @@ async def test_each_request_gets_its_own_answer(tidings_node: StartNode) -> None
         return None
 
     node = await tidings_node(service, finder)
-    with pytest.raises(tidings.AskTimeout, match="is stored") as timeout:
-        await node.ask(service, Add(), timeout=0.2)
+    timeout = await unanswered(lambda: node.ask(service, Add(), id="first", timeout=0.2))
+    assert "is stored" in str(timeout)
     may_answer.set()
     counts = await asyncio.gather(*(node.ask(service, Add()) for _ in range(20)))
     assert sorted(counts) == list(range(2, 22))
-    assert await node.ask(service, Add(), id=timeout.value.event_id) == 1
+    assert await node.ask(service, Add(), id=timeout.event_id) == 1
     assert await node.ask(finder, Find()) is None
     with pytest.raises(tidings.NoReply):
         await node.ask(service, Add(key="silent"))

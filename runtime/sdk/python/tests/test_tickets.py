@@ -8,7 +8,7 @@ from typing import assert_type
 import pytest
 from msgspec import Raw
 from pydantic import BaseModel, ValidationError
-from support import ONCE
+from support import ONCE, unanswered
 
 import tidings
 from tidings import Batch, Cx, RawEvent, Service, Ticket
@@ -167,6 +167,6 @@ async def test_a_timeout_in_a_test_names_the_group_without_a_right(tidings_node:
     node = await tidings_node(carts, strangers)
     asking = asyncio.create_task(node.ask(carts, Checkout(cart="a"), id="1"))
     await node.wait_until_settled()
-    with pytest.raises(tidings.AskTimeout, match="strangers: 1 event retrying"):
-        await node.ask(carts, Checkout(cart="a"), id="1", timeout=0.2)
+    timeout = await unanswered(lambda: node.ask(carts, Checkout(cart="a"), id="1", timeout=0.2))
+    assert "strangers: 1 event retrying" in str(timeout)
     asking.cancel()

@@ -2,15 +2,37 @@
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { Fatal, RetryIn, type Ticket, event, isTicket, map, service } from "tidings";
+import {
+  AskError,
+  Fatal,
+  RequestError,
+  RetryIn,
+  type Ticket,
+  event,
+  isTicket,
+  map,
+  service,
+} from "tidings";
 import { testNode } from "tidings/testing";
 import { z } from "zod";
-import { Add, COUNT, recordingLogger } from "./support.mts";
+import { Add, COUNT, recordingLogger, until } from "./support.mts";
 
 const node = await testNode({ logger: recordingLogger() });
 after(() => node.stop());
 
 const CountTicket = z.custom<Ticket<number>>(isTicket);
+
+/** Repeats an ask with an id and a short timeout until it is stored, for which a busy node needs longer. */
+async function unanswered(ask: () => Promise<unknown>): Promise<AskError> {
+  let result: unknown;
+  await until(async () => {
+    result = await ask().catch((error) => error);
+    return !(result instanceof RequestError && result.isTransient);
+  });
+  assert.ok(result instanceof AskError, String(result));
+  assert.equal(result.outcome, "pending");
+  return result;
+}
 
 test("another service replies to a ticket, until it expires", async () => {
   const Own = Add.in("deferred");
@@ -28,10 +50,9 @@ test("another service replies to a ticket, until it expires", async () => {
   await node.start(front, back);
   assert.equal(await node.ask(front, Own, { key: "a", by: 2 }), 4);
 
-  const pending = await node
-    .ask(front, Own, { key: "a", by: -1 }, { timeout: 100 })
-    .catch((error) => error);
-  assert.equal(pending.outcome, "pending");
+  const pending = await unanswered(() =>
+    node.ask(front, Own, { key: "a", by: -1 }, { id: "late", timeout: 100 }),
+  );
   await node.advance("61m");
   await assert.rejects(node.waitForReply(front, Own, pending), { outcome: "expired" });
   await node.advance("1h");
@@ -57,9 +78,9 @@ test("the clock waits for a running ask, and a timeout names the failing group",
   await Promise.all([assert.rejects(expiring, { outcome: "expired" }), node.advance("2m")]);
 
   const ask = () => node.ask(silent, Own, { key: "b", by: -1 }, { id: "closed", timeout: 100 });
-  await assert.rejects(ask(), { outcome: "pending" });
+  await unanswered(ask);
   await node.settle();
-  await assert.rejects(ask(), /silent: .*the bank is closed/);
+  assert.match((await unanswered(ask)).message, /silent: .*the bank is closed/);
 });
 
 test("answers come as one event, and an answer after the timeout as a late one", async () => {

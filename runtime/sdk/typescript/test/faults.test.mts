@@ -32,7 +32,7 @@ function startBlocking(t: TestContext, node: ScriptedNode, variables: object = {
   return child;
 }
 
-suite("faults", { concurrency: true }, () => {
+suite("faults", () => {
   test("a publish and a service pass a node that hangs and a proxy's 502", async (t) => {
     const [hanging, proxy, node] = await Promise.all([
       ScriptedNode.listen(t),

@@ -35,7 +35,7 @@ function reportsTo(node: ScriptedNode, lease: string | undefined) {
   return node.requests.filter(({ path }) => path === `/v1/leases/${lease}`).map(({ body }) => body);
 }
 
-suite("long jobs", { concurrency: true }, () => {
+suite("long jobs", () => {
   test("a request for a lease has the priorities, the rates and the time to drain", async (t) => {
     const node = await ScriptedNode.listen(t);
     const limitPerKeyPrefix = { separator: "/", perHour: 5 };

@@ -66,7 +66,7 @@ async function scripted(t: TestContext, stored: Record<string, unknown>, version
 
 const DELIVERED = { state: { version: 1, revision: "r", maps: { open: 1 } } };
 
-suite("maps", { concurrency: true }, () => {
+suite("maps", () => {
   test("reads equal a model, while earlier calls commit at any time", async () => {
     // JavaScript would put the emoji before U+FFFF.
     const names = ["", "a", "a\0", "ab", "b", "__proto__", "\ud7ff", "\uffff", "😀", "\u{10ffff}"];

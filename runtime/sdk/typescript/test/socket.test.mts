@@ -51,7 +51,7 @@ async function nginx(t: TestContext, locations: string) {
   return url;
 }
 
-suite("the socket", { concurrency: true }, () => {
+suite("the socket", () => {
   test("requests share one socket, and a slow one holds up no other", async (t) => {
     const { node, client } = await connected(t);
     const slow = publish(client, "slow");

@@ -30,7 +30,7 @@ async function outcomeOf(node: ScriptedNode, fields: object = {}) {
   return node.outcomes.at(-1);
 }
 
-suite("steps", { concurrency: true }, () => {
+suite("steps", () => {
   test("a step has the key and the input hash that all languages compute", async (t) => {
     const input = {
       "😀": [1.0, 1e21, -0],

@@ -41,7 +41,7 @@ function item(index: number, outcome: string, fields: object = {}): object {
   return { index, ...request, outcome, ...fields };
 }
 
-suite("tickets and asks", { concurrency: true }, () => {
+suite("tickets and asks", () => {
   test("only the call's own ticket defers a reply that is a string", async (t) => {
     const node = await ScriptedNode.listen(t);
     const foreign = `${testTicket()}.5`;
@@ -166,12 +166,17 @@ suite("tickets and asks", { concurrency: true }, () => {
 
   test("a caller learns that its ticket has expired, or that the table is full", async (t) => {
     const node = await ScriptedNode.listen(t);
+    // The pause would end after the timeout, so the client gives up at once.
+    const full = {
+      code: "T0000",
+      retry: "same",
+      detail: "too many open requests",
+      retry_after_ms: 3_600_000,
+    };
     node.intercept = ({ body }) =>
-      body.key === "full"
-        ? problem(429, "too many open requests")
-        : [200, { offset: 0, outcome: "expired" }];
+      body.key === "full" ? [429, full] : [200, { offset: 0, outcome: "expired" }];
     const client = new Client({ server: node.url });
-    const ask = (key: string) => client.ask("counter", Add, { key, by: 1 }, { timeout: 200 });
+    const ask = (key: string) => client.ask("counter", Add, { key, by: 1 }, { timeout: "1m" });
     await assert.rejects(ask("a"), { name: "AskError", outcome: "expired" });
     await assert.rejects(ask("full"), { status: 429, message: /too many open requests/ });
   });
