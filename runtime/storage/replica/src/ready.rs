@@ -76,6 +76,8 @@ pub(crate) struct Consensus {
     writes: PendingWrites,
     /// The job that writes the current term, unless that term is from before the start.
     term_job: Option<u64>,
+    /// The entry of the store's newest row when this replica entered its term.
+    stored_before_term: EntryId,
     syncs: SyncTimes,
     /// The term in which this replica has last begun to pass leadership on for a slow disk, and when.
     slow_hand_over: Option<(Term, Duration)>,
@@ -154,6 +156,7 @@ impl Consensus {
             node: options.node,
             writes,
             term_job: None,
+            stored_before_term: EntryId::default(),
             syncs: SyncTimes::new(options.timeouts),
             slow_hand_over: None,
             store,
@@ -368,6 +371,9 @@ impl Consensus {
         );
         assert_eq!(self.history().last(), last.get(), "the history ends where the log ends");
         self.raft.advance_append_async(ready);
+        if is_new_term {
+            self.stored_before_term = self.store().newest();
+        }
 
         match &job {
             Some(job) if is_new_term => self.term_job = Some(job.id),

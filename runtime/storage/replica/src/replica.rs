@@ -514,6 +514,9 @@ impl Replica {
             self.settle_role(now, out);
             self.settle_change(out);
             self.snapshots.settle(self.applier.state(), &mut self.consensus, out);
+            if self.snapshots.is_sending() && self.consensus.commit_stored_rows() {
+                continue;
+            }
             self.settle_wipe(now, out);
             self.repair_rows(now, out);
             self.flushes.settle(&mut self.consensus, now.mono, out);

@@ -69,6 +69,33 @@ fn new_node_gets_the_rows_with_its_snapshot() {
     assert_eq!(rows(&world, 3), rows(&world, leader));
 }
 
+/// The leader cannot read its rows before it has applied their entries, and its only follower cannot help to commit
+/// these entries before it has the rows.
+#[test]
+fn leader_whose_rows_are_ahead_of_its_commit_index_sends_its_snapshot() {
+    let (mut world, leader) = world_with_topic(3, &[1, 2, 3]);
+    let behind = (leader + 1) % 3;
+    let lost = (leader + 2) % 3;
+    world.crash(behind);
+    schedule(&mut world, 100..110);
+    world.run_for(2_000 * MS);
+    purge(&mut world);
+    world.run_for(3_000 * MS);
+    schedule(&mut world, 110..111);
+    let expected = rows(&world, leader);
+    // The rows reach the file before their commit index is durable, as they do on a full disk.
+    world.replica(leader).store().freeze();
+    world.replica(leader).store().flush().unwrap();
+    [leader, lost].into_iter().for_each(|idx| world.crash_after(idx, 0));
+    [leader, behind].into_iter().for_each(|idx| world.start(idx));
+    let restarted = world.replica(leader);
+    assert!(restarted.consensus.committed() < restarted.store().newest().index);
+
+    world.run_for(5_000 * MS);
+    assert_eq!((world.leader(), world.n_restored), (Some(leader), 1));
+    assert_eq!(rows(&world, behind), expected);
+}
+
 #[test]
 fn check_accepts_a_node_that_has_stopped_between_the_rows_and_their_snapshot() {
     let (mut world, leader) = world_with_topic(4, &[1, 2, 3]);
