@@ -8,6 +8,7 @@ use tidings_cells::link::Link;
 use tidings_state_machine::StateMachine;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::cell::Way;
+use tidings_types::codec;
 use tidings_types::effect::{Accepted, CommandReply, Effect, Refused};
 use tidings_types::erasure::KeyDigest;
 use tidings_types::id::{GroupId, NodeId};
@@ -20,7 +21,7 @@ use tidings_types::ownership::Role;
 use tidings_types::store::{StoreWrite, Table};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::cells::bank::{Account, BANK, GUEST, Section, TOPICS};
+use crate::cells::bank::{Account, BANK, GUEST, Order, Section, TOPICS};
 use crate::cells::cell_log::CellLog;
 use crate::cells::dispatcher::{Dispatcher, Job, Turn};
 use crate::cells::env::Env;
@@ -355,6 +356,12 @@ impl Cluster {
                 Answer::Replied(json) if *json == *id => env.stats.answers += 1,
                 // A ticket names a position, at which the restored cell has another event.
                 Answer::Expired if env.stats.restores > 0 => env.stats.expired_tickets += 1,
+                // If a move has asked for such a ticket, the caller learns of its loss before the deadline.
+                Answer::Unavailable
+                    if env.stats.restores > 0 && takes_ticket(request.payload()) =>
+                {
+                    env.stats.expired_tickets += 1
+                }
                 Answer::Unavailable if ledger.may_lose_answer(request.key(), env) => {
                     env.stats.lost_answers += 1
                 }
@@ -363,6 +370,10 @@ impl Cluster {
             false
         });
     }
+}
+
+fn takes_ticket(order: &[u8]) -> bool {
+    matches!(codec::decode(order), Ok(Order::Application { .. }))
 }
 
 fn describe(section: &Section) -> String {
