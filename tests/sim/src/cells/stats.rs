@@ -22,7 +22,7 @@ counts! {
     /// Answers that asks have got.
     ask_answers,
     tickets,
-    /// Tickets that have expired, because a restored cell had given them out.
+    /// Tickets that have expired or become unavailable, because a restored cell had given them out.
     expired_tickets,
     /// Requests that have lost their answers, because a restore has crossed a move of their keys.
     lost_answers,

@@ -34,15 +34,15 @@ impl Consensus {
         self.is_leader() && progress.is_some_and(|it| it.state == ProgressState::Snapshot)
     }
 
-    /// Raises the commit index of a leader to the newest row that it had before its election. Returns whether the index
-    /// has risen.
+    /// Raises the commit index of a leader to the entry of the newest row that it had before its campaign. Returns
+    /// whether the index has risen.
     ///
     /// The store has only rows of committed entries. But after a snapshot, a repair or a flush on a full disk, they can
     /// be ahead of the commit index, and then cannot be read for a snapshot. A new leader must not wait for its first
     /// commit, which may need the follower that waits for this snapshot.
     ///
-    /// Rows that a repair has brought since then do not count. They may have been committed in a later term, and the
-    /// leader of a term in between would take this commit for a fork.
+    /// Rows that a repair has brought since the campaign began do not count. They may have been committed in a later
+    /// term, and the leader of a term in between would take this commit for a fork.
     pub(crate) fn commit_stored_rows(&mut self) -> bool {
         assert!(self.is_leader(), "only a leader sends snapshots");
         let EntryId { index, term } = self.stored_before_term;

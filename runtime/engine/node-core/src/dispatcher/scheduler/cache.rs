@@ -181,7 +181,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether all members have by now the handler for which an event has waited. Only the event tells its type, so its
+    /// Whether all members now have the handler for which an event has waited. Only the event tells its type, so its
     /// key would otherwise need a read of its own to find that out.
     fn has_got_its_handler(&self, id: TrackedId, event: &Event) -> bool {
         let tracked = self.get(id);
