@@ -8,7 +8,7 @@ use tidings_types::answer::Answer;
 use tidings_types::ask::{AnswerItem, AnswersPage, AskedRequest};
 use tidings_types::name::{GroupName, TopicName};
 
-use crate::fields::{null_as_default, present};
+use crate::fields::{is_false, null_as_default, present};
 use crate::open_enum::open_enum;
 use crate::payload::json_text;
 
@@ -31,9 +31,9 @@ pub struct ReplyLaterRequest {
 pub struct TicketReplyRequest {
     /// The `ticket` of a leased event, to which `.` and the deadline in milliseconds since 1970 may be appended.
     pub ticket: String,
-    /// Any JSON of at most 64 KiB.
-    #[cfg_attr(feature = "openapi", schema(value_type = serde_json::Value))]
-    pub reply: Box<RawValue>,
+    /// Any JSON of at most 64 KiB. The default is `null`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub reply: Option<Box<RawValue>>,
 }
 
 /// Requests whose answers return to the key of the handled event, as one event.
@@ -48,9 +48,12 @@ pub struct AskRequest {
     /// The time after which missing answers count as timeouts. The cluster waits at most 90 days.
     pub timeout_ms: u64,
     /// Any JSON of at most 64 KiB, which returns with the answers.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub context: Option<Box<RawValue>>,
+    /// Instead of `context`: returns the JSON value `null` with the answers.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub context_is_null: bool,
     /// The number of events in `emit` that precede its requests; by default all of them.
     pub n_emitted_before: Option<usize>,
     #[serde(default, deserialize_with = "null_as_default")]

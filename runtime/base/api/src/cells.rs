@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::fields::null_as_default;
+use crate::fields::{empty_as_none, null_as_default};
 use crate::open_enum::open_enum;
 
 /// The place of a cluster among the cells, and its backlogs.
@@ -73,6 +73,7 @@ pub struct MoveRequest {
     /// The number of the cell that gets the partitions.
     pub to: u16,
     /// These partitions, whichever cells own them.
+    #[serde(default, deserialize_with = "empty_as_none")]
     pub partitions: Option<Vec<u16>>,
     /// This many partitions of the asked cell. Only a dry run takes it, and names the partitions that it has chosen, so
     /// that a repeated request cannot move further partitions.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::credential::{Permissions, Role, TopicPattern};
 use tidings_types::name::{CredentialName, GroupName};
 
-use crate::fields::null_as_default;
+use crate::fields::{is_false, null_as_default};
 use crate::open_enum::open_enum;
 
 /// A credential, without its secret.
@@ -167,9 +167,12 @@ pub struct RotateRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewExpiry {
-    /// How long it is valid from now, and after each rotation. `None` means until it is revoked.
+    /// How long it is valid from now, and after each rotation.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1))]
     pub expires_in_ms: Option<NonZeroU64>,
+    /// Instead of `expires_in_ms`: keeps the credential valid until it is revoked. One of the two is required.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub cancel_expiry: bool,
 }
 
 impl NewCredential {

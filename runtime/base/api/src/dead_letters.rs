@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use tidings_types::layout::dead_letter::DeadReason;
 
 use crate::events::{AttemptInfo, EventInfo, EventRef};
-use crate::fields::{null_as_default, present};
+use crate::fields::{is_false, null_as_default};
 use crate::open_enum::open_enum;
 use crate::steps::{StepInfo, StepsChoice};
 
@@ -162,14 +162,17 @@ pub struct SelectionRequest {
     pub limit: Option<NonZeroU32>,
 }
 
-/// The replacement payload of a dead letter: any JSON including `null`, or any bytes.
+/// The replacement payload of a dead letter: any JSON, or any bytes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewPayload {
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
+    /// Instead of `data`: replaces the payload with the JSON value `null`.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub data_is_null: bool,
     pub data_base64: Option<String>,
     /// Required if the dead letter has steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use tidings_types::layout::entries::{Entry, Revision};
 use tidings_types::layout::row::MapTotals;
 
-use crate::fields::{null_as_default, present};
+use crate::fields::{empty_as_none, null_as_default, present};
 
 /// The changes of one map of the key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -23,7 +23,10 @@ pub struct MapChangeRequest {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, serde_json::Value>))]
     pub set: BTreeMap<String, Box<RawValue>>,
-    /// The names of the entries that are removed. None of them may be in `set`.
+    /// The entries to set to the JSON value `null`, for clients that omit nulls from `set`.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub set_null: Vec<String>,
+    /// The names of the entries that are removed. None of them may be in `set` or `set_null`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub remove: Vec<String>,
 }
@@ -35,7 +38,8 @@ pub struct MapChangeRequest {
 pub struct EntriesRequest {
     pub key: String,
     pub map: String,
-    /// At most 1,000 names. The page has the entries that exist, in this order.
+    /// At most 1,000 names. The page has the entries that exist, in this order. An empty list counts as absent.
+    #[serde(default, deserialize_with = "empty_as_none")]
     pub names: Option<Vec<String>>,
     /// The smallest name.
     pub from: Option<String>,

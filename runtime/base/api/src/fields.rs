@@ -1,4 +1,7 @@
 //! Conventions that the fields of all requests follow.
+//!
+//! Generated clients send `null`, an empty collection or nothing for a field that was never set, so all three must mean
+//! the same. Clearing something takes its own field, and so does a JSON `null` that differs from "no value".
 
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -25,7 +28,19 @@ pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + D
     Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// For `deserialize_with` on `data`, where `null` is a payload and not an absent field.
+/// For `deserialize_with` on an optional list: many clients write `[]` for "not set".
+pub(crate) fn empty_as_none<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<Vec<T>>, D::Error> {
+    Ok(Option::<Vec<T>>::deserialize(from)?.filter(|items| !items.is_empty()))
+}
+
+/// For `skip_serializing_if` on a flag.
+pub(crate) const fn is_false(flag: &bool) -> bool {
+    !*flag
+}
+
+/// For `deserialize_with` on a response field in which `null` is a value. Never use it in a request.
 pub(crate) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Option<T>, D::Error> {

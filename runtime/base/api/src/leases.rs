@@ -12,7 +12,7 @@ use crate::cancellations::EventPlace;
 use crate::dead_letters::DeadLetterReason;
 use crate::entries::MapChangeRequest;
 use crate::events::EventInfo;
-use crate::fields::{null_as_default, present};
+use crate::fields::{is_false, null_as_default};
 use crate::plan::PlanRequest;
 use crate::work::ReportedRunning;
 
@@ -245,9 +245,12 @@ pub struct ReportedOutcome {
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<EmittedEvent>))]
     pub emit: Vec<Box<RawValue>>,
     /// Only with `ack`: the answer for a caller that waits with `reply_from`.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub reply: Option<Box<RawValue>>,
+    /// Instead of `reply`: replies with the JSON value `null`.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub reply_is_null: bool,
     /// Only with `ack`, and not with `reply`: keeps the request open for a reply to its ticket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reply_later: Option<ReplyLaterRequest>,
@@ -265,25 +268,35 @@ pub struct ReportedOutcome {
     )]
     pub maps: BTreeMap<String, MapChangeRequest>,
     /// Only with `ack`: the new state of the key.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub state: Option<Box<RawValue>>,
+    /// Instead of `state`: stores the JSON value `null` as the state.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub state_is_null: bool,
     /// Only with `ack`: deletes the state, and the earlier timers and entries of the key.
     #[serde(default, deserialize_with = "null_as_default")]
     pub delete_state: bool,
-    /// Only with `ack`: sets timers by name, in milliseconds from now. `null` cancels a timer.
+    /// Only with `ack`: sets timers by name, in milliseconds from now.
     #[serde(default, deserialize_with = "null_as_default")]
-    pub timers: BTreeMap<String, Option<u64>>,
-    /// Only with `ack`: deletes the state, the timers and the entries after this time. `null` cancels the expiry.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
-    pub expire_in_ms: Option<Option<u64>>,
+    pub timers: BTreeMap<String, u64>,
+    /// Only with `ack`: cancels these timers. None of them may be in `timers`.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub cancel_timers: Vec<String>,
+    /// Only with `ack`: deletes the state, the timers and the entries after this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expire_in_ms: Option<u64>,
+    /// Only with `ack`, and not with `expire_in_ms`: cancels the key's expiry.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub cancel_expiry: bool,
     /// How long the handler ran. Fast handlers get longer runs.
     pub duration_us: Option<u64>,
-    /// The recorded steps that a successful handler has not reached, of which operators are told. An empty list says
-    /// that the handler has never opened its steps.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unreached_steps: Option<Vec<String>>,
+    /// The recorded steps that a successful handler did not reach. Operators see a warning.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub unreached_steps: Vec<String>,
+    /// Whether a successful handler never opened its recorded steps. Operators see a warning.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub steps_unopened: bool,
 }
 
 impl ReportedOutcome {
@@ -298,25 +311,33 @@ impl ReportedOutcome {
             delay_ms: None,
             emit: Vec::new(),
             reply: None,
+            reply_is_null: false,
             reply_later: None,
             ticket_replies: Vec::new(),
             asks: Vec::new(),
             maps: BTreeMap::new(),
             state: None,
+            state_is_null: false,
             delete_state: false,
             timers: BTreeMap::new(),
+            cancel_timers: Vec::new(),
             expire_in_ms: None,
+            cancel_expiry: false,
             duration_us: None,
-            unreached_steps: None,
+            unreached_steps: Vec::new(),
+            steps_unopened: false,
         }
     }
 
     /// Whether it changes the state, the timers or the entries of its key.
     pub fn changes_state(&self) -> bool {
         self.state.is_some()
+            || self.state_is_null
             || self.delete_state
             || !self.timers.is_empty()
+            || !self.cancel_timers.is_empty()
             || self.expire_in_ms.is_some()
+            || self.cancel_expiry
             || !self.maps.is_empty()
     }
 
@@ -325,6 +346,7 @@ impl ReportedOutcome {
         self.changes_state()
             || !self.emit.is_empty()
             || self.reply.is_some()
+            || self.reply_is_null
             || self.reply_later.is_some()
             || !self.ticket_replies.is_empty()
             || !self.asks.is_empty()

@@ -39,13 +39,8 @@ pub struct EventBody<'a> {
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<(String, String)>>))]
     pub headers: Option<HeaderPairs<'a>>,
-    /// The payload, which is any JSON value. Either this field or `data_base64` is required.
-    #[serde(
-        borrow,
-        default,
-        deserialize_with = "present",
-        skip_serializing_if = "Option::is_none"
-    )]
+    /// The payload, which is any JSON value. Without this field and `data_base64`, the payload is `null`.
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<&'a RawValue>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::fields::{is_false, null_as_default};
 use crate::open_enum::open_enum;
 
 /// A cron schedule, which publishes an event, its *tick*, at each due time.
@@ -76,4 +77,7 @@ pub struct NewSchedule {
     /// The data of each tick, which is any JSON. By default, each tick has the data `name`, `due` and `due_ms`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
+    /// Instead of `data`: gives each tick the JSON value `null`.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub data_is_null: bool,
 }

@@ -8,7 +8,7 @@ use tidings_types::layout::row::{Row, RowTimer};
 
 use crate::asks::AskInfo;
 use crate::entries::MapInfo;
-use crate::fields::null_as_default;
+use crate::fields::{is_false, null_as_default};
 use crate::text::time_text;
 
 /// The keyed state of a stateful group, in total.
@@ -214,8 +214,11 @@ pub struct KeyQuery {
 #[serde(deny_unknown_fields)]
 pub struct NewState {
     /// The new state: any JSON of at most 256 KiB. It is stored as it is sent.
-    #[cfg_attr(feature = "openapi", schema(value_type = Value))]
-    pub state: Box<RawValue>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
+    pub state: Option<Box<RawValue>>,
+    /// Instead of `state`: stores the JSON value `null`. One of the two is required.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub state_is_null: bool,
     /// The version of the state's type. The default is the stored version, or else 1.
     pub version: Option<u32>,
 }

@@ -95,7 +95,7 @@ pub struct RecordStepRequest {
     pub step: NewStep,
 }
 
-/// A step to record. It has either `result` or `error`.
+/// A step to record. It succeeded unless it has an `error`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -105,8 +105,8 @@ pub struct NewStep {
     /// The first 16 hex digits of SHA-256 of the step's input as canonical JSON, if it has an input.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input_hash: Option<String>,
-    /// The value of a step that has succeeded: any JSON of at most 256 KiB, including `null`.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    /// The value of a step that has succeeded: any JSON of at most 256 KiB. The default is `null`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,
     /// The text of a step that has failed for good.

@@ -34,7 +34,7 @@ use crate::params::{demand_json, query};
 use crate::problem::Problem;
 
 /// The fields of queries and bodies that are recorded. A new field stays out until it is known to have no data.
-const RECORDED: &str = "age all all_cells bytes cell compact consume cron dead_letter_bytes delete_state \
+const RECORDED: &str = "age all all_cells bytes cancel_expiry cell compact consume cron dead_letter_bytes delete_state \
     discard_unhandled dry_run emit_again events expires_in_ms force groups keep_newest keep_old_ms \
     keep_state limit name nodes offset offsets overrun own owner partition partitions publish publish_rate role since \
     state_bytes successor this_cell to topic topics type until where zone";

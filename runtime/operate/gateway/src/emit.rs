@@ -33,6 +33,7 @@ use tokio::task::coop::consume_budget;
 use crate::caller::{Action, Caller};
 use crate::event_check::{check_events, warnings};
 use crate::event_request::{json_problem, read_one};
+use crate::payload::value_or_null;
 use crate::problem::Problem;
 
 /// The handler call that an ack ends.
@@ -63,7 +64,7 @@ impl Emitted {
     /// Checks and encodes the parts of an ack. It changes nothing in the cluster.
     pub(crate) async fn of(ack: &ReportedOutcome, call: HandlerCall<'_>) -> Result<Self, Problem> {
         let mut emitted = Self::default();
-        if let Some(json) = &ack.reply {
+        if let Some(json) = value_or_null("reply", ack.reply.as_deref(), ack.reply_is_null)? {
             emitted.reply(json, call).map_err(|it| call.blame(it, "the reply"))?;
         }
         if let Some(later) = &ack.reply_later {
@@ -131,6 +132,7 @@ impl Emitted {
         TicketReplyRequest { ticket, reply }: &TicketReplyRequest,
         call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
+        let reply = reply.as_deref().unwrap_or(RawValue::NULL);
         let dropped = match Ticket::parse(ticket).map_err(bad_ticket) {
             Ok(None) => return Ok(()),
             Ok(Some(ticket)) if !ticket.is_expired(call.node.wall_ms()) => {
@@ -173,7 +175,9 @@ impl Emitted {
         let ids = self.ids.get_or_insert_with(|| call.derived_ids());
         let timeout = Duration::from_millis(ask.timeout_ms);
         self.asks.begin(&request_type, timeout, ids, &call.asking(&propagated))?;
-        if let Some(context) = &ask.context {
+        if let Some(context) =
+            value_or_null("context", ask.context.as_deref(), ask.context_is_null)?
+        {
             self.asks.set_context(context.get().as_bytes().to_vec())?;
         }
         for (number, json) in (1..).zip(&ask.requests) {

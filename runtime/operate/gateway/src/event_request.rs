@@ -347,7 +347,6 @@ mod tests {
             "[]",
             "7",
             "{}",
-            r#"{"type":"a"}"#,
             r#"{"data":1}"#,
             r#"{"type":7,"data":1}"#,
             r#"{"type":"a","data":1,"tpye":1}"#,
@@ -383,7 +382,7 @@ mod tests {
             (1..11).collect::<Vec<_>>()
         );
 
-        for (bad, status) in [("{\"type\":", 400), ("{\"type\":\"a\"}", 422), ("x", 400)] {
+        for (bad, status) in [("{\"type\":", 400), ("{\"data\":1}", 422), ("x", 400)] {
             lines[6] = bad;
             let problem = read_lines(lines.join("\n").as_bytes()).unwrap_err();
             assert_eq!(problem.status(), status, "{bad}");

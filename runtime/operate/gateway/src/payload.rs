@@ -13,10 +13,29 @@ use tidings_api::json;
 
 use crate::problem::Problem;
 
-/// The bytes to store.
+/// Combines an optional JSON field with its flag `{field}_is_null`, which stands for the value `null`.
 ///
 /// # Errors
-/// If neither field is there, the two contradict each other, `data_base64` is not base64, or no
+/// If both are set.
+pub(crate) fn value_or_null<'a>(
+    field: &str,
+    value: Option<&'a RawValue>,
+    is_null: bool,
+) -> Result<Option<&'a RawValue>, Problem> {
+    if !is_null {
+        return Ok(value);
+    }
+    if value.is_some() {
+        let detail = format!("{field} and {field}_is_null are both set; send only one of them");
+        return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
+    }
+    Ok(Some(RawValue::NULL))
+}
+
+/// The bytes to store, which are `null` if both fields are absent.
+///
+/// # Errors
+/// If the fields contradict each other, `data_base64` is not base64, or no
 /// consumer can decode `data`.
 pub(crate) fn payload<'a>(
     data: Option<&'a RawValue>,
@@ -25,7 +44,7 @@ pub(crate) fn payload<'a>(
     let wrong_shape = |detail: &str| Problem::new(error_codes::WRONG_SHAPE, detail);
     let data = data.map(RawValue::get);
     let Some(encoded) = data_base64 else {
-        let data = data.ok_or_else(|| wrong_shape("missing field `data` or `data_base64`"))?;
+        let data = data.unwrap_or("null");
         json::check(data).map_err(|error| {
             Problem::new(error_codes::BAD_EVENT, format!("data cannot be decoded: {error}"))
         })?;
@@ -35,7 +54,7 @@ pub(crate) fn payload<'a>(
         .decode(encoded)
         .map_err(|error| wrong_shape(&format!("data_base64 is not base64: {error}")))?;
     // A user who edits `data` of an event that also has `data_base64` must not get the old bytes.
-    if data.is_some_and(|data| data != "null" && !tokens(data.as_bytes()).eq(tokens(&bytes))) {
+    if data.is_some_and(|data| !tokens(data.as_bytes()).eq(tokens(&bytes))) {
         return Err(wrong_shape("data and data_base64 differ: leave out one of them"));
     }
     Ok(bytes.into())
@@ -65,7 +84,7 @@ mod tests {
     #[test]
     fn edited_data_is_not_overruled_by_old_bytes() {
         let bytes = "{\n \"a\\\\\": \"b\\\" c\"\n}\n";
-        for same in ["null", r#"{"a\\":"b\" c"}"#, r#"{ "a\\" : "b\" c" }"#] {
+        for same in [r#"{"a\\":"b\" c"}"#, r#"{ "a\\" : "b\" c" }"#] {
             assert_eq!(stored(same, bytes), Some(bytes.into()), "{same}");
         }
         for edited in ["{}", r#"{"a\\":"b\"c"}"#, r#"{"a\\":"b\" d"}"#] {

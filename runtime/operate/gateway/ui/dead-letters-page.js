@@ -176,7 +176,11 @@ function letterView(letter) {
   const redrive = () =>
     run(
       async () => {
-        if (isEdited) await request('PUT', path, { data: new JsonText(draft.payload), steps });
+        if (isEdited) {
+          const data = new JsonText(draft.payload);
+          const isNull = draft.payload.trim() === 'null';
+          await request('PUT', path, { data, data_is_null: isNull, steps });
+        }
         const result = await inSteps(`/v1/groups/${group}/dead/redrive`, one, 'redriven');
         Object.assign(editor, { path: '', isDone: true });
         location.hash = '#/dead';

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, RootModel
 from support import ONCE, Add, Done, Job, operate, unanswered
 
 import tidings
@@ -127,6 +127,31 @@ async def test_a_new_version_upgrades_state_and_keeps_timers(tidings_node: Start
         await node.state(old, "a")
     await node.advance(days=2)
     assert await node.state(new, "a") is None
+
+
+async def test_a_null_state_and_cancellations_reach_the_node(tidings_node: StartNode) -> None:
+    service = Service(
+        "nulls", state=RootModel[int | None], initial=lambda: RootModel[int | None](0)
+    )
+
+    @service.on
+    async def add(add: Add, cx: Cx) -> None:
+        cx.state.root = add.by or None
+        cx.set_timer("close", timedelta(days=1))
+        cx.expire_in(timedelta(days=2))
+        if not add.by:
+            cx.cancel_timer("close")
+            cx.cancel_expiry()
+
+    @service.timer("close")
+    async def close(timer: tidings.Timer, cx: Cx) -> None:
+        cx.state.root = -1
+
+    node = await tidings_node(service)
+    await node.publish(Add(by=1))
+    await node.publish(Add(by=0))
+    await node.advance(days=3)
+    assert await node.state(service, "a") == RootModel[int | None](None)
 
 
 async def test_each_request_gets_its_own_answer(tidings_node: StartNode) -> None:

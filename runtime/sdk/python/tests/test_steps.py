@@ -65,7 +65,7 @@ class World:
             if outcome["outcome"] == "retry":
                 outcome = await leases.handle(Job(), attempt=2)
         assert outcome["outcome"] != "retry", outcome
-        self.is_unreached_reported = "unreached_steps" in outcome
+        self.is_unreached_reported = "unreached_steps" in outcome or "steps_unopened" in outcome
         error: str | None = outcome.get("error")
         return error
 

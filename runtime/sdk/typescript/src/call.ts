@@ -258,8 +258,9 @@ export class Call implements CallView {
   #ack({ event, effects, state, writes, usedSteps }: Delivery): Outcome {
     const outcome: Outcome = { outcome: "ack", ...effects };
     if (event.has_steps && !event.given_up) {
-      const unreached = usedSteps ? usedSteps.unreached : [];
+      const unreached = usedSteps?.unreached;
       if (unreached) outcome.unreached_steps = unreached;
+      if (!usedSteps) outcome.steps_unopened = true;
     }
     if (!this.#stateBefore) return outcome;
     const maps = writes?.encode();

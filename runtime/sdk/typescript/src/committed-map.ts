@@ -47,13 +47,13 @@ export class ClientMap<Name, Value, State>
     const bounds = this.type.boundsOf(range);
     const limit = Math.min(limitOf(range), PAGE_ITEMS_MAX);
     const selection = isEmpty(bounds)
-      ? { names: [] }
+      ? { limit: 0 }
       : { ...bounds, reverse: range.reverse ?? false, limit: Math.max(limit, 1) };
     const page = await this.#source.read({ ...selection, with_state: true });
     return {
       state: page.state ? this.#source.decodeState(page.state) : undefined,
       entries: page.entries.slice(0, limit).map((entry) => this.decode(entry)),
-      hasMore: page.more || page.entries.length > limit,
+      hasMore: !isEmpty(bounds) && (page.more || page.entries.length > limit),
       size: page.count,
     };
   }

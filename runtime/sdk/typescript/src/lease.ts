@@ -13,6 +13,7 @@ import {
   type Place,
   type ReportResponse,
   type RunningEvent,
+  encodeOutcome,
   isAt,
   route,
 } from "./protocol.js";
@@ -358,7 +359,7 @@ export class Lease implements RunOwner {
         topic,
         offset,
         duration_us: durationUs,
-        ...(isVoid ? RELEASE : outcome),
+        ...(isVoid ? RELEASE : encodeOutcome(outcome)),
       });
       if (this.#queue.length > 1) nBytes += utf8Length(json);
       if (outcomes.length > 0 && (nBytes > REPORT_BYTES_MAX || this.#isReportingSingly)) break;

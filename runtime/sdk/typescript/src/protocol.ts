@@ -246,8 +246,27 @@ export interface Outcome extends Effects {
   error?: string;
   delay_ms?: number;
   trace?: string;
-  /** An empty list says that the handler has never opened its steps. */
   unreached_steps?: string[];
+  steps_unopened?: true;
+}
+
+/** An outcome as it is sent. A node treats `null` as absent, so null values and cancellations use their own fields. */
+export function encodeOutcome(outcome: Outcome): object {
+  const fields: Record<string, unknown> = { ...outcome };
+  if (outcome.state === null) fields.state_is_null = true;
+  if (outcome.reply === null) fields.reply_is_null = true;
+  if (outcome.expire_in_ms === null) fields.cancel_expiry = true;
+  if (outcome.timers) {
+    const timers = Object.entries(outcome.timers);
+    fields.timers = Object.fromEntries(timers.filter(([, delay]) => delay !== null));
+    fields.cancel_timers = timers.filter(([, delay]) => delay === null).map(([name]) => name);
+  }
+  if (outcome.asks) {
+    fields.asks = outcome.asks.map((ask) =>
+      ask.context === null ? { ...ask, context_is_null: true } : ask,
+    );
+  }
+  return fields;
 }
 
 export interface ReportResponse {

@@ -91,6 +91,24 @@ test("timers, delays and the expiry follow the clock of the node", async () => {
   );
 });
 
+test("a null state, a null reply and a cancelled expiry reach the node", async () => {
+  const data = z.object({ key: z.string(), to: z.number().nullable() });
+  const Put = event({ topic: "nulls", type: "put.v1", key: "key", data, reply: z.null() });
+  const nulls = service("nulls", { state: z.number().nullable(), initial: () => 0 }).on(
+    Put,
+    ({ to }, cx) => {
+      cx.state = to;
+      if (to === null) cx.cancelExpiry();
+      else cx.expireIn("1m");
+      return null;
+    },
+  );
+  await node.start(nulls);
+  for (const to of [1, null]) assert.equal(await node.ask("nulls", Put, { key: "a", to }), null);
+  await node.advance("2m");
+  assert.equal(await node.state(nulls, "a"), null);
+});
+
 test("a new version upgrades the state, to a date and a large integer", async () => {
   const Own = Add.in("versions");
   const old = await node.start(

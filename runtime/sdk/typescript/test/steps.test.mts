@@ -204,7 +204,7 @@ suite("steps", () => {
       recorded("renamed", { started_ms: 5, attempt: 2 }),
     ];
     assert.deepEqual((await outcomeOf(node, { has_steps: true })).unreached_steps, ["renamed"]);
-    assert.deepEqual((await outcomeOf(node, { has_steps: true })).unreached_steps, []);
+    assert.deepEqual((await outcomeOf(node, { has_steps: true })).steps_unopened, true);
     assert.equal((await outcomeOf(node)).unreached_steps, undefined);
   });
 

@@ -214,6 +214,7 @@ suite("tickets and asks", () => {
         n_emitted_before: 1,
         requests: [request],
         context: null,
+        context_is_null: true,
       },
       { type: Add.type, timeout_ms: 5, n_emitted_before: 2, requests: [] },
     ]);

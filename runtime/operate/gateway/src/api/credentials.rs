@@ -16,6 +16,7 @@ use tidings_api::{
 use tidings_types::credential::Permissions;
 
 use crate::api::{Api, ApiResult, Call, Reply, json, ok};
+use crate::consumer::wrong;
 use crate::identity::Identity;
 use crate::params::credential;
 use crate::problem::Problem;
@@ -63,7 +64,10 @@ pub(crate) async fn set_permissions(
 
 pub(crate) async fn set_expiry(api: Api, call: Call<SetExpiry>) -> ApiResult<CredentialInfo> {
     let name = credential(call.path.name)?;
-    let NewExpiry { expires_in_ms } = api.read_json(call.request).await?;
+    let NewExpiry { expires_in_ms, cancel_expiry } = api.read_json(call.request).await?;
+    if expires_in_ms.is_some() == cancel_expiry {
+        return Err(wrong("send exactly one of expires_in_ms and cancel_expiry"));
+    }
     ok(&api.admin().set_expiry(&name, lifetime(expires_in_ms)?).await?)
 }
 
@@ -81,8 +85,7 @@ pub(crate) async fn revoke(api: Api, call: Call<RevokeCredential>) -> ApiResult<
 fn lifetime(expires_in_ms: Option<NonZeroU64>) -> Result<Option<Duration>, Problem> {
     let Some(lifetime_ms) = expires_in_ms.map(NonZeroU64::get) else { return Ok(None) };
     if lifetime_ms > LIFETIME_MS_MAX {
-        let detail =
-            format!("expires_in_ms is {lifetime_ms}; choose 1 to {LIFETIME_MS_MAX}, or null");
+        let detail = format!("expires_in_ms is {lifetime_ms}; choose 1 to {LIFETIME_MS_MAX}");
         return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
     }
     Ok(Some(Duration::from_millis(lifetime_ms)))

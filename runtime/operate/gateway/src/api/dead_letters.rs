@@ -1,5 +1,6 @@
 //! `/v1/dead` and `/v1/groups/{group}/dead`: list, edit, redrive and discard dead letters.
 
+use std::borrow::Cow;
 use std::num::NonZeroU32;
 
 use tidings_admin::{
@@ -11,18 +12,19 @@ use tidings_api::routes::{
 };
 use tidings_api::{
     DeadLetterConditions, DeadLetterInfo, DeadLetterList, DeadLetterQuery, DiscardInfo, EventRef,
-    HasBody, RedriveInfo, SelectionRequest,
+    HasBody, NewPayload, RedriveInfo, SelectionRequest,
 };
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
 use crate::api::{Api, ApiResult, Call, Incoming, ok, ok_cleared, ok_for};
+use crate::consumer::wrong;
 use crate::identity::Identity;
 use crate::limits::BODY_BYTES_MAX;
 use crate::limits::{DEAD_LETTERS_MAX, PAGE_BYTES_MAX};
 use crate::page::append;
 use crate::params::{field, group, position, topic};
-use crate::payload::payload;
+use crate::payload::{payload, value_or_null};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
@@ -122,8 +124,17 @@ pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<Dead
     // A group keeps its dead letters when its credential loses their topic.
     let clearance = call.request.identity().clear_topic(&of)?;
     let new = api.read_json_up_to(call.request, BODY_BYTES_MAX).await?;
-    let payload = payload(new.data.as_deref(), new.data_base64.as_deref())?;
+    let payload = edited_payload(&new)?;
     ok_cleared(clearance, &api.admin().edit_dead_letter(&name, &of, at, &payload, new.steps).await?)
+}
+
+/// Unlike a publish, an edit overwrites data, so its payload has no default.
+fn edited_payload(new: &NewPayload) -> Result<Cow<'_, [u8]>, Problem> {
+    let data = value_or_null("data", new.data.as_deref(), new.data_is_null)?;
+    if data.is_none() && new.data_base64.is_none() {
+        return Err(wrong("the new payload is missing; send data, data_base64 or data_is_null"));
+    }
+    payload(data, new.data_base64.as_deref())
 }
 
 pub(crate) fn event_positions(
@@ -240,14 +251,15 @@ mod tests {
     #[test]
     fn an_edit_has_one_payload() {
         let edit = |body: &str| {
-            let new: tidings_api::NewPayload = serde_json::from_str(body).unwrap();
-            payload(new.data.as_deref(), new.data_base64.as_deref()).map(Vec::from)
+            let new: NewPayload = serde_json::from_str(body).unwrap();
+            edited_payload(&new).map(Vec::from)
         };
         assert_eq!(edit(r#"{"data":{"a": 1}}"#).unwrap(), br#"{"a": 1}"#);
-        assert_eq!(edit(r#"{"data":null}"#).unwrap(), b"null");
+        assert_eq!(edit(r#"{"data_is_null":true}"#).unwrap(), b"null");
         assert_eq!(edit(r#"{"data_base64":"AAE="}"#).unwrap(), [0, 1]);
         for bad in [
             "{}",
+            r#"{"data":null}"#,
             r#"{"data":1e400}"#,
             r#"{"data":1,"data_base64":"AA=="}"#,
             r#"{"data_base64":"?"}"#,

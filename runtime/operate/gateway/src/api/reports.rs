@@ -15,8 +15,8 @@ use tidings_actors::service::steps::note_unreached;
 use tidings_api::error_codes;
 use tidings_api::routes::Report;
 use tidings_api::{
-    EventPlace, LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome,
-    ReportedRunning,
+    EventPlace, LeaseStateInfo, MapChangeRequest, OutcomeKind, RefusedAckInfo, ReportRequest,
+    ReportedOutcome, ReportedRunning,
 };
 use tidings_node::http_consumers::{
     Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome, RunningHandler,
@@ -31,6 +31,7 @@ use crate::caller::Caller;
 use crate::consumer::{check_mistakes, within, wrong};
 use crate::emit::{Emitted, HandlerCall};
 use crate::limits::{REPORT_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
+use crate::payload::value_or_null;
 use crate::problem::Problem;
 
 /// An outcome with its event, which has this index in its lease.
@@ -63,7 +64,8 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
     let mut unreached = Vec::new();
     let now_ms = api.handle().wall_ms();
     for Checked { idx, event, mut body, emitted } in checked {
-        if let Some(names) = body.unreached_steps.take().filter(|_| event.delivery.has_steps()) {
+        let names = mem::take(&mut body.unreached_steps);
+        if event.delivery.has_steps() && (body.steps_unopened || !names.is_empty()) {
             unreached.push((event, names));
         }
         let duration = body.duration_us.map(Duration::from_micros);
@@ -198,10 +200,13 @@ fn check_fields(
     let plan = &consumer.plan;
     within("delay_ms", body.delay_ms.unwrap_or_default(), RETRY_DELAY_MS)?;
     // A handler may cancel all timers and set as many new timers.
-    within("the length of timers", body.timers.len() as u64, 0..=2 * KEY_TIMERS_MAX as u64)?;
-    let sets_timer = body.timers.values().any(Option::is_some);
-    let sets_and_removes =
-        body.maps.values().any(|map| map.remove.iter().any(|name| map.set.contains_key(name)));
+    let n_timers = body.timers.len() + body.cancel_timers.len();
+    within(
+        "the length of timers and cancel_timers",
+        n_timers as u64,
+        0..=2 * KEY_TIMERS_MAX as u64,
+    )?;
+    let state = value_or_null("state", body.state.as_deref(), body.state_is_null)?;
     let mistakes = [
         (
             body.delay_ms.is_some() && body.outcome != OutcomeKind::Retry,
@@ -223,21 +228,36 @@ fn check_fields(
             body.changes_state() && event.delivery.given_up.is_some(),
             "a reaction to a dead letter cannot change state, timers or maps",
         ),
+        (state.is_some() && body.delete_state, "an ack cannot have both state and delete_state"),
         (
-            body.state.is_some() && body.delete_state,
-            "an ack cannot have both state and delete_state",
-        ),
-        (
-            body.reply.is_some() && body.reply_later.is_some(),
+            (body.reply.is_some() || body.reply_is_null) && body.reply_later.is_some(),
             "an ack cannot have both reply and reply_later",
         ),
-        (sets_and_removes, "an ack cannot both set and remove an entry"),
         (
-            sets_timer && !plan.handles_timers(),
+            body.maps.values().any(has_conflict),
+            "an entry can be in only one of set, set_null and remove",
+        ),
+        (
+            body.cancel_timers.iter().any(|name| body.timers.contains_key(name)),
+            "an ack cannot both set and cancel a timer",
+        ),
+        (
+            body.expire_in_ms.is_some() && body.cancel_expiry,
+            "an ack cannot have both expire_in_ms and cancel_expiry",
+        ),
+        (
+            !body.timers.is_empty() && !plan.handles_timers(),
             "the handler has set a timer, but the plan has no handler of timers",
         ),
     ];
     check_mistakes(&mistakes)
+}
+
+/// Whether a map entry is changed in two different ways.
+fn has_conflict(change: &MapChangeRequest) -> bool {
+    let nulls: BTreeSet<_> = change.set_null.iter().collect();
+    change.set.keys().any(|name| nulls.contains(name))
+        || change.remove.iter().any(|name| change.set.contains_key(name) || nulls.contains(name))
 }
 
 fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outcome {
@@ -265,14 +285,14 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
     if body.delete_state {
         edits.push(RowEdit::Delete);
     }
-    for (name, delay_ms) in body.timers {
-        edits.push(match delay_ms.map(due) {
-            Some(due_ms) => RowEdit::SetTimer { name, due_ms },
-            None => RowEdit::CancelTimer { name },
-        });
+    for name in body.cancel_timers {
+        edits.push(RowEdit::CancelTimer { name });
     }
-    if let Some(delay_ms) = body.expire_in_ms {
-        edits.push(RowEdit::SetExpiry { due_ms: delay_ms.map(due) });
+    for (name, delay_ms) in body.timers {
+        edits.push(RowEdit::SetTimer { name, due_ms: due(delay_ms) });
+    }
+    if body.expire_in_ms.is_some() || body.cancel_expiry {
+        edits.push(RowEdit::SetExpiry { due_ms: body.expire_in_ms.map(due) });
     }
     for (map, change) in body.maps {
         if change.clear {
@@ -285,8 +305,12 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
         for (name, json) in change.set {
             edits.entries.set(&map, name, Some(Entry { version, json: into_bytes(json) }));
         }
+        for name in change.set_null {
+            edits.entries.set(&map, name, Some(Entry { version, json: "null".into() }));
+        }
     }
-    Ack { emitted, state: body.state.map(into_bytes), edits }
+    let state = if body.state_is_null { Some("null".into()) } else { body.state.map(into_bytes) };
+    Ack { emitted, state, edits }
 }
 
 pub(super) fn into_bytes(json: Box<RawValue>) -> Bytes {

@@ -12,6 +12,7 @@ use crate::api::{Api, ApiResult, Call, ok_for};
 use crate::consumer::wrong;
 use crate::event_check::check_events;
 use crate::params::{field, schedule};
+use crate::payload::value_or_null;
 
 pub(crate) async fn list(api: Api, call: Call<ListSchedules>) -> ApiResult<Vec<ScheduleInfo>> {
     ok_for(&call.request.identity(), api.admin().schedules().await?)
@@ -26,7 +27,9 @@ pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<Schedule
     let name = schedule(call.path.name)?;
     let node = api.handle();
     let identity = call.request.identity();
-    let NewSchedule { cron, zone, topic, kind, key, data } = api.read_json(call.request).await?;
+    let NewSchedule { cron, zone, topic, kind, key, data, data_is_null } =
+        api.read_json(call.request).await?;
+    let data = value_or_null("data", data.as_deref(), data_is_null)?;
     if name.short() != name.as_str() {
         let reason = "a name with a dot belongs to a service; change the schedule in its code, or choose another name";
         return Err(ScheduleRefused::invalid(name.as_str(), &reason).into());

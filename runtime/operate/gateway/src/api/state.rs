@@ -21,8 +21,10 @@ use tidings_types::offset::Offset;
 use tidings_types::share::Share;
 
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared};
+use crate::consumer::wrong;
 use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, WAITING_REQUESTS_MAX};
 use crate::params::group;
+use crate::payload::value_or_null;
 use crate::problem::Problem;
 
 pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateInfo> {
@@ -61,7 +63,10 @@ fn event(parameter: &str, text: &str) -> Result<AwaitedEvent, Problem> {
 pub(crate) async fn set(api: Api, call: Call<SetState>) -> ApiResult<StateEditInfo> {
     let name = group(call.path.group)?;
     let audit = call.request.audit();
-    let NewState { state, version } = api.read_json(call.request).await?;
+    let NewState { state, state_is_null, version } = api.read_json(call.request).await?;
+    let Some(state) = value_or_null("state", state.as_deref(), state_is_null)? else {
+        return Err(wrong("the new state is missing; send state or state_is_null"));
+    };
     ok(&api.admin().set_state(&name, &call.query.key, state.get(), version, audit).await?)
 }
 

@@ -46,7 +46,8 @@ fn parse_step(step: NewStep) -> Result<Step, Problem> {
     let result = match (result, error) {
         (Some(json), None) => StepResult::Value(into_bytes(json)),
         (None, Some(text)) => StepResult::Failed(text),
-        _ => return Err(wrong("a step must have either result or error")),
+        (None, None) => StepResult::Value("null".into()),
+        (Some(_), Some(_)) => return Err(wrong("a step cannot have both result and error")),
     };
     let input_hash = input_hash.as_deref().map(parse_hash).transpose()?;
     Ok(Step { name, input_hash, result, started_ms, duration_ms, attempt: 0 })
@@ -79,7 +80,6 @@ mod tests {
     #[test]
     fn a_step_has_one_result_and_a_whole_hash() {
         for bad in [
-            r#""input_hash": null"#,
             r#""result": 1, "error": "declined""#,
             r#""result": 1, "input_hash": "ff""#,
             r#""result": 1, "input_hash": "+0000000000000ff""#,

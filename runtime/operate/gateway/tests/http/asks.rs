@@ -39,7 +39,7 @@ fn all_outcomes_return_as_one_event_and_only_their_group_reads_them() {
     mail.lease().report(json!({"emit": [plain(1), plain(2)], "asks": [ask]}));
     for (wants_reply, fields) in [
         (false, json!({})),
-        (true, json!({"reply": null})),
+        (true, json!({"reply_is_null": true})),
         (true, json!({})),
         (true, json!({"outcome": "dead_letter", "error": "sold out"})),
         (false, json!({})),

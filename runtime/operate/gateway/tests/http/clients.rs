@@ -200,7 +200,7 @@ fn a_run_keeps_the_order_and_the_state_of_a_key_whatever_its_client_reports() {
     let lease = client.lease();
     assert_eq!(column(&lease, "state"), json!([{"version": 1}, null, null]));
     let set = |state: u64| json!({"outcome": "ack", "state": state});
-    let forbidden = json!({"outcome": "ack", "state": 2, "emit": [{"topic": "a", "type": "a"}]});
+    let forbidden = json!({"outcome": "ack", "state": 2, "emit": [{"topic": "a", "data": 1}]});
     assert_eq!(client.report(&lease, [(2, set(3))])["open"], 2);
     let answer = client.report(&lease, [(2, set(3)), (1, forbidden), (0, set(1))]);
     assert_eq!([&answer["open"], &answer["refused"][0]["offset"]], [0, 13]);
@@ -247,7 +247,7 @@ fn a_timer_comes_unless_an_earlier_event_cancels_it_and_an_expiry_deletes_the_st
     wait_for(&node, "/v1/topics/tidings.timers.mail/events", |page| page["next"] == 2);
     let lease = client.lease();
     assert_eq!(column(&lease, "type"), json!(["a.v1"]));
-    client.report_all(&lease, &json!({"outcome": "ack", "timers": {"cancelled": null}}));
+    client.report_all(&lease, &json!({"outcome": "ack", "cancel_timers": ["cancelled"]}));
     let lease = client.lease();
     assert_eq!(lease["events"][0]["data"]["name"], "kept");
     assert_eq!(column(&lease, "state"), json!([{"version": 1, "value": 1}]));

@@ -13,7 +13,8 @@ use crate::served;
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 
 fn expire_in(node: &Served, name: &str, lifetime_ms: Option<u64>) -> Value {
-    let body = json!({"expires_in_ms": lifetime_ms}).to_string();
+    let body =
+        json!({"expires_in_ms": lifetime_ms, "cancel_expiry": lifetime_ms.is_none()}).to_string();
     let path = format!("/v1/credentials/{name}/expiry");
     node.ask("PUT", &path, "content-type: application/json\r\n", &body).json()
 }

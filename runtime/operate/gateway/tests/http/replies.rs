@@ -45,7 +45,11 @@ fn each_outcome_reaches_the_callers_at_every_node() {
     create_group(&nodes[0]);
     for (id, outcome, expected) in [
         ("a", json!({"outcome": "ack", "reply": [7]}), r#""outcome":"replied","reply":[7]}"#),
-        ("b", json!({"outcome": "ack", "reply": null}), r#""outcome":"replied","reply":null}"#),
+        (
+            "b",
+            json!({"outcome": "ack", "reply_is_null": true}),
+            r#""outcome":"replied","reply":null}"#,
+        ),
         ("c", json!({"outcome": "ack"}), r#""outcome":"no_reply"}"#),
         ("d", json!({"outcome": "dead_letter", "error": "no"}), r#""dead_letter","error":"no"}"#),
     ] {

@@ -118,7 +118,7 @@ class Caller:
                 cx._steps.check_awaited()
                 cx._ack.unreached_steps = cx._steps.unreached() or None
             elif delivery.has_steps:
-                cx._ack.unreached_steps = []
+                cx._ack.steps_unopened = True
             if state_type:
                 _store_state(state_type, before, cx)
             return cx._ack

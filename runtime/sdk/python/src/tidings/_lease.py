@@ -331,6 +331,8 @@ class Lease:
         self, outcomes: list[Outcome], transport: Transport, is_lazy: bool = False
     ) -> None:
         """Halves a report that is too large or refused, until the outcome at fault is alone."""
+        for outcome in outcomes:
+            outcome.flag_nulls()
         report = Report(outcomes)
         if len(self.outcomes) < self._n_events:
             report.running = [it for run in self._runs for it in run.running_for(self)]

@@ -3,7 +3,7 @@
 from base64 import b64decode
 from typing import Literal, TypeAlias
 
-from msgspec import UNSET, Raw, Struct, UnsetType, field
+from msgspec import Raw, Struct, field
 
 from .errors import Refused
 from .failure import FinalError
@@ -14,6 +14,7 @@ TIMER_TOPIC_PREFIX = "tidings.timers."
 TICK_TOPIC_PREFIX = "tidings.schedules."
 
 ABSENT = Raw()
+_NULL = Raw(b"null")
 
 # The topic and the offset of an event.
 Place: TypeAlias = tuple[str, int]
@@ -260,11 +261,20 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     maps: dict[str, MapWrites] | None = None
     state: Raw | None = None
     delete_state: bool = False
-    timers: dict[str, int | None] | None = None
-    expire_in_ms: int | UnsetType | None = UNSET
+    timers: dict[str, int] | None = None
+    cancel_timers: list[str] | None = None
+    expire_in_ms: int | None = None
+    cancel_expiry: bool = False
     trace: str | None = None
-    # An empty list says that the handler has never opened its steps.
     unreached_steps: list[str] | None = None
+    steps_unopened: bool = False
+    reply_is_null: bool = False
+    state_is_null: bool = False
+
+    def flag_nulls(self) -> None:
+        """Marks the values that are `null`, which a node would otherwise treat as absent."""
+        self.reply_is_null = self.reply == _NULL
+        self.state_is_null = self.state == _NULL
 
 
 class Progress(Struct, omit_defaults=True, gc=False):

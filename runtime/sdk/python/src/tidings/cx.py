@@ -525,7 +525,9 @@ class Cx(Generic[State, Db]):
         The answers to open asks still come.
         """
         ack = self._stateful_ack()
-        ack.delete_state, ack.timers, ack.expire_in_ms = True, None, msgspec.UNSET
+        ack.delete_state = True
+        ack.timers = ack.cancel_timers = ack.expire_in_ms = None
+        ack.cancel_expiry = False
         self._drafts.clear()
 
     def set_timer(self, name: str, delay: Duration) -> None:
@@ -538,11 +540,15 @@ class Cx(Generic[State, Db]):
 
     def expire_in(self, delay: Duration) -> None:
         """Deletes the state, entries and timers of this key after `delay`, without a handler."""
-        self._stateful_ack().expire_in_ms = millis(delay)
+        ack = self._stateful_ack()
+        ack.expire_in_ms = millis(delay)
+        ack.cancel_expiry = False
 
     def cancel_expiry(self) -> None:
         """Undoes `expire_in`."""
-        self._stateful_ack().expire_in_ms = None
+        ack = self._stateful_ack()
+        ack.expire_in_ms = None
+        ack.cancel_expiry = True
 
     def _begin_steps(self) -> Steps:
         if isinstance(self, Item) or self._delivery.given_up:
@@ -581,7 +587,15 @@ class Cx(Generic[State, Db]):
             raise Unstorable(f"the name of a timer must have 1 to {_TIMER_NAME_BYTES_MAX} bytes")
         if delay_ms is not None and not self._scope.handles_timer(name):
             raise Unstorable(f"{self.service} has no handler for the timer {name!r}")
-        ack.timers = {**(ack.timers or {}), name: delay_ms}
+        timers = ack.timers or {}
+        cancelled = [other for other in ack.cancel_timers or () if other != name]
+        if delay_ms is None:
+            timers.pop(name, None)
+            cancelled.append(name)
+        else:
+            timers[name] = delay_ms
+        ack.timers = timers or None
+        ack.cancel_timers = cancelled or None
 
     def _set_reply(self, event: object, reply: object) -> None:
         """`None` is a reply only if the type of the request allows it."""

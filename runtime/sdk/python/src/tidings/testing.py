@@ -460,7 +460,8 @@ class TestCx(Cx[State, Db]):
     @property
     def timers(self) -> dict[str, timedelta | None]:
         """The delay of each timer that was set, and `None` for each timer that was cancelled."""
-        return {name: _delay(ms) for name, ms in (self._ack.timers or {}).items()}
+        delays = {name: _delay(ms) for name, ms in (self._ack.timers or {}).items()}
+        return delays | dict.fromkeys(self._ack.cancel_timers or ())
 
     @property
     def expiry(self) -> timedelta | None:

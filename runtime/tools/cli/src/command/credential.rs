@@ -190,7 +190,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             change(context, &name, |now| Ok(Permissions { publish_rate, ..now })).await?;
         }
         Command::Expire { name, lifetime: Lifetime(expires_in_ms) } => {
-            let request = SetExpiry::request(name.as_str(), &NewExpiry { expires_in_ms });
+            let expiry = NewExpiry { expires_in_ms, cancel_expiry: expires_in_ms.is_none() };
+            let request = SetExpiry::request(name.as_str(), &expiry);
             output.one(&client.call(request).await?, |changed| match &changed.expires_at {
                 Some(time) => format!("credential {name} expires at {time}"),
                 None => format!("credential {name} is valid until it is revoked"),

@@ -282,7 +282,9 @@ fn edit_body(
     if is_base64 {
         // The `base64` command wraps its lines.
         let text: String = given(payload)?.split_ascii_whitespace().collect();
-        return Ok(NewPayload { data: None, data_base64: Some(text), steps });
+        return Ok(NewPayload { data: None, data_is_null: false, data_base64: Some(text), steps });
     }
-    Ok(NewPayload { data: Some(content(payload)?), data_base64: None, steps })
+    let data = content(payload)?;
+    let data_is_null = data.get() == "null";
+    Ok(NewPayload { data: Some(data), data_is_null, data_base64: None, steps })
 }

@@ -76,7 +76,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&next_command(&schedule)]);
         }
         Command::Set { name, cron, zone, topic, kind, key, data } => {
-            let body = NewSchedule { cron, zone, topic, kind, key, data };
+            let data_is_null = data.as_ref().is_some_and(|data| data.get() == "null");
+            let body = NewSchedule { cron, zone, topic, kind, key, data, data_is_null };
             let schedule = server.call(SetSchedule::request(&name, &body)).await?;
             output.one(&schedule, details)?;
             output.next(&[&next_command(&schedule)]);

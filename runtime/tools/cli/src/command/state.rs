@@ -108,7 +108,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Answers(args) => answers::run(&client, output, &args).await?,
         Command::Set { key, json, version } => {
             let query = KeyQuery { key: key.key.clone() };
-            let body = NewState { state: read_state(json)?, version };
+            let state = read_state(json)?;
+            let state_is_null = state.get() == "null";
+            let body = NewState { state: Some(state), state_is_null, version };
             let done = client.call(SetState::request(&key.group, &query, &body)).await?;
             output.one(&done, |StateEditInfo { key, version, existed }| {
                 let how = if *existed { "replaced" } else { "created" };
