@@ -453,6 +453,9 @@ pub struct BridgeConfig {
     pub topic: String,
     /// Event type of messages that name no type.
     pub r#type: String,
+    /// Whether the messages are a stream processor's results, whose inherited attributes are ignored.
+    #[serde(with = "value")]
+    pub derived: bool,
     /// Name of the consumer at the broker; empty: made from the name of the bridge.
     pub group: String,
     /// Whether missing streams, topics or queues are created at the broker.

@@ -190,6 +190,7 @@ fn validate_mapping(bridge: &BridgeConfig, check: Check<'_>) {
     let has_registry = !bridge.registry.url.is_empty();
     let only_reading = "only bridges that read have it; a bridge writes each payload as it is";
     let reads = bridge.write.is_empty();
+    check("derived", reads || !bridge.derived, only_reading.to_owned());
     check("format", reads || !has_format, only_reading.to_owned());
     check("registry.url", reads || !has_registry, only_reading.to_owned());
     for (key, locations) in [

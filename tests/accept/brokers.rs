@@ -18,6 +18,7 @@ mod erase;
 mod fixtures;
 mod formats;
 mod kafka_cluster;
+mod kafka_streams;
 mod launcher;
 mod marketplace;
 mod moves;

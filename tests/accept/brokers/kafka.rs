@@ -144,7 +144,8 @@ impl KafkaCluster {
     }
 }
 
-fn kafka(action: &str) -> Command {
+/// The command for an action of `kafka.py`.
+pub(super) fn kafka(action: &str) -> Command {
     let mut command = python("");
     command.arg(in_repository("tests/kafka/kafka.py")).arg(action);
     command

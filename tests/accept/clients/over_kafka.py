@@ -46,7 +46,7 @@ def check_plain_records():
         for number, (key, value) in enumerate(contents)
     ]
     for record, found in zip(records, sorted(pass_through(records), key=lambda it: it.timestamp())):
-        plain = [header for header in found.headers() if not header[0].startswith("ce_")]
+        plain = [header for header in found.headers() if not header[0].startswith(("ce_", "tidings-checksum"))]
         read = {"key": found.key(), "value": found.value(), "headers": sorted(plain, key=lambda it: it[0])}
         expected = {**record, "headers": sorted([*headers, ("tidings-topic", b"orders")], key=lambda it: it[0])}
         assert {**read, "timestamp": found.timestamp()[1]} == expected, (read, expected)

@@ -40,6 +40,7 @@ async def main():
     for sent, found in zip(PLAIN, await pass_through(PLAIN)):
         plain = {name: value for name, value in found.headers.items() if not name.startswith(("ce-", "Nats-Msg-Id"))}
         assert plain.pop("tidings-topic") == "orders", found
+        del plain["tidings-checksum"]
         assert (found.subject, Message(plain, found.data)) == ("target.source.k", sent), found
     print(f"NATS, nats-py: {len(PLAIN)} messages keep payload and headers")
     await client.close()

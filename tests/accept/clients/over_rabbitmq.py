@@ -68,6 +68,7 @@ def check_plain_message():
     found, body = pass_through(sent, gzip.compress(b"{}"))
     found.headers = {k: v for k, v in found.headers.items() if not k.startswith(("ce-", "cloudEvents_"))}
     assert found.headers.pop("tidings-topic") == "orders"
+    del found.headers["tidings-checksum"]
     # Comparing the encoded properties also compares the types of the values.
     for properties in (sent, found):
         properties.headers = dict(sorted(properties.headers.items()))

@@ -10,7 +10,7 @@ pub enum DuplicateCheck {
     Off = 0,
     /// If id and [source](crate::layout::headers::SOURCE) are equal. The publisher has chosen the id.
     Id = 1,
-    /// If type, key and payload are equal too. This is for ids that may have been reused.
+    /// If type, key, broker keys and payload are equal too. This is for ids that may have been reused.
     Content = 2,
     /// If the time is equal too.
     ContentAndTime = 3,

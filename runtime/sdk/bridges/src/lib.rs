@@ -29,7 +29,13 @@
 mod properties;
 
 #[cfg(any(test, feature = "_client"))]
+mod lineage;
+
+#[cfg(any(test, feature = "_client"))]
 mod message;
+
+#[cfg(test)]
+mod lineage_test;
 
 #[cfg(any(feature = "_client", feature = "postgres"))]
 mod backoff;

@@ -30,6 +30,7 @@ use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::kind_without_version;
 use tidings_types::layout::headers::{self, KAFKA_KEY, KEY_ENCODING};
 
+use crate::lineage::Lineage;
 use crate::mapping::content::{Content, Parts, key_fields, key_of};
 use crate::mapping::debezium::Changes;
 use crate::mapping::json::Json;
@@ -119,7 +120,8 @@ impl<'a> Mapping<'a> {
         }
         let usual_key = || {
             let defaults = Defaults { kind: &self.kind, source: &self.source };
-            let mut events = Received::all(content.message, &self.binding, defaults);
+            let mut events =
+                Received::all(&self.with_lineage(content.message), &self.binding, defaults);
             events.pop().filter(|_| events.is_empty()).map(|only| only.fields.key)
         };
         match self.config.format {
@@ -189,14 +191,14 @@ impl<'a> Mapping<'a> {
         Ok((!self.config.key_from.is_empty()).then(|| key_of(fields)))
     }
 
-    /// The message with the key and the payload of its event, unless both are unchanged.
+    /// The message with the key, payload and lineage of its event, unless all are unchanged.
     fn rewritten(&self, content: &Content<'_>, parts: &Parts) -> Option<Message> {
         let decoded = content.value.is_decoded.then_some(&content.value.bytes);
         let payload = parts.payload.as_ref().map(Json::bytes).or(decoded);
-        if payload.is_none() && parts.overrides.key.is_none() {
+        if payload.is_none() && parts.overrides.key.is_none() && !self.config.derived {
             return None;
         }
-        let mut message = content.message.clone();
+        let mut message = self.with_lineage(content.message);
         if let Some(payload) = payload {
             message.payload = payload.clone();
             // A schema can describe a whole CloudEvent, which is still an envelope when it is decoded.
@@ -213,6 +215,12 @@ impl<'a> Mapping<'a> {
             remove_headers(&mut message.headers, |(name, _)| names.contains(&name.as_str()));
         }
         Some(message)
+    }
+
+    /// A copy of the message to which the setting `derived` applies.
+    fn with_lineage(&self, message: &Message) -> Message {
+        let lineage = if self.config.derived { Lineage::Derived } else { message.lineage };
+        Message { lineage, ..message.clone() }
     }
 
     fn describes_payload(&self, header: &str) -> bool {

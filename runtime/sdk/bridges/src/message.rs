@@ -5,6 +5,8 @@
 //! are not text headers as headers with its name in front, such as `amqp-reply-to`. Other brokers carry
 //! those headers like any header.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use tidings_api::time_text;
 use tidings_cloudevents::attribute::{ID, KEY, SOURCE, TIME, TYPE};
@@ -14,12 +16,14 @@ use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 use tidings_types::offset::EventPosition;
 
+use crate::lineage::{CHECKSUM, Checksum, Lineage, Wire};
+
 /// The header with the topic from which a message was sent. Its attributes are the publisher's, and can claim anything.
 pub(crate) const TOPIC: &str = "tidings-topic";
 
 /// Whether only tidings sets this header. Some readers ignore the case of names.
 fn is_reserved(name: &str) -> bool {
-    TOPIC.eq_ignore_ascii_case(name)
+    TOPIC.eq_ignore_ascii_case(name) || CHECKSUM.eq_ignore_ascii_case(name)
 }
 
 /// A message as a broker stores it.
@@ -34,11 +38,13 @@ pub(crate) struct Message {
     pub(crate) id: Option<String>,
     /// Whether the attribute `id` does not identify this message, as in the firings of a repeating schedule.
     pub(crate) is_id_shared: bool,
+    /// Whether a received message has inherited its attributes from another message.
+    pub(crate) lineage: Lineage,
     /// For a message that is sent, if a different event can have the same id: a hash of what tells the two apart.
     pub(crate) content_hash: Option<u64>,
     /// The source within which the id of a message that is sent is unique.
     pub(crate) source: String,
-    /// The type that the broker's own property names.
+    /// The type that the broker's own property names, or the event type of a message that is sent.
     pub(crate) kind: Option<String>,
     /// Subject, key or routing key.
     pub(crate) key: String,
@@ -60,12 +66,19 @@ impl Message {
     /// The message with which an event of this topic is sent.
     pub(crate) fn of(event: &NewEvent<'_>, topic: &str, binding: &Binding) -> Self {
         let event = CloudEvent::of(event, topic);
-        let [id, source, key] =
-            [ID, SOURCE, KEY].map(|name| event.attribute(name).unwrap_or_default().to_owned());
+        let [id, source, key, kind] = [ID, SOURCE, KEY, TYPE]
+            .map(|name| event.attribute(name).unwrap_or_default().to_owned());
         let (mut headers, payload) = binding.write(event);
         headers.retain(|(name, _)| !is_reserved(name));
         headers.push((TOPIC.to_owned(), topic.to_owned()));
-        Self { id: Some(id), source, key, headers, payload, ..Self::default() }
+        Self { id: Some(id), source, kind: Some(kind), key, headers, payload, ..Self::default() }
+    }
+
+    /// The [`CHECKSUM`] of a message that is sent. `broker_id` is its `Nats-Msg-Id` or `message-id`, or empty.
+    pub(crate) fn checksum(&self, wire: Wire<'_>, broker_id: &str) -> String {
+        let id = self.id.as_deref().unwrap_or_default();
+        let kind = self.kind.as_deref().unwrap_or_default();
+        Checksum::encode(wire, broker_id, id, kind, &self.key)
     }
 
     /// The value of the first header with this name.
@@ -120,6 +133,7 @@ impl Received {
         binding: &Binding,
         defaults: Defaults<'_>,
     ) -> Vec<Self> {
+        let message = &*without_inherited_properties(message, binding);
         let events = match binding.read(&message.headers, &message.payload) {
             Ok(events) => events,
             Err(error) => return vec![Self::refused(message, error.to_string())],
@@ -132,6 +146,7 @@ impl Received {
             return vec![Self::refused(message, error.to_string())];
         }
         let receive = |(mut event, number): (CloudEvent, usize)| {
+            message.lineage.remove_inherited_attributes(&mut event);
             if message.is_id_shared || overrides.id.is_some() {
                 event.attributes.remove(ID);
             }
@@ -210,8 +225,8 @@ impl Received {
     }
 
     /// The check by which the log recognizes a repeat of this event. An equal id is not enough: senders reuse ids, and
-    /// positions repeat in a stream that was created again. Headers are not compared, because a broker may add some
-    /// when it delivers again.
+    /// positions repeat in a stream that was created again. Of the headers, only the source and the broker key are compared,
+    /// because a broker may add others when it delivers again.
     pub(crate) const fn duplicate_check(&self) -> DuplicateCheck {
         self.duplicate_check
     }
@@ -227,6 +242,31 @@ impl Received {
     }
 }
 
+/// The message without the broker ID, broker type and content type that it inherited.
+fn without_inherited_properties<'a>(message: &'a Message, binding: &Binding) -> Cow<'a, Message> {
+    let lineage = message.lineage;
+    if matches!(lineage, Lineage::Foreign | Lineage::Original) {
+        return Cow::Borrowed(message);
+    }
+    let mut message = message.clone();
+    if lineage.is_broker_id_inherited(message.id.as_deref()) {
+        message.id = None;
+    }
+    if lineage.is_new_event() {
+        if lineage.is_type_inherited(message.kind.as_deref()) {
+            message.kind = None;
+        }
+        // Read as an envelope, a plain result would lose its payload.
+        if !str::from_utf8(&message.payload).is_ok_and(|text| text.contains("\"specversion\"")) {
+            message.headers.retain(|(name, value)| {
+                !(name.eq_ignore_ascii_case(binding.content_type)
+                    && value.starts_with("application/cloudevents"))
+            });
+        }
+    }
+    Cow::Owned(message)
+}
+
 /// Gives an event the attributes that it lacks. Where an attribute overrules the broker's own key or id,
 /// a header keeps that value for the way out.
 fn complete(event: &mut CloudEvent, message: &Message, binding: &Binding, defaults: Defaults<'_>) {
@@ -237,8 +277,11 @@ fn complete(event: &mut CloudEvent, message: &Message, binding: &Binding, defaul
     // An empty `partitionkey` says that the event has no key.
     event.attributes.entry(KEY.to_owned()).or_insert_with(|| message.key.clone());
     let own_id = message.id.as_ref().filter(|id| !id.is_empty());
+    // The subject of an original follows from its key. Any other subject may be all that tells two messages apart.
+    let subject_header = (message.lineage != Lineage::Original).then_some(headers::NATS_SUBJECT);
+    let key_header = binding.key_header.or(subject_header);
     for (attribute, own, header) in
-        [(KEY, Some(&message.key), binding.key_header), (ID, own_id, binding.id_header)]
+        [(KEY, Some(&message.key), key_header), (ID, own_id, binding.id_header)]
     {
         if let Some((own, header)) = own.zip(header)
             && event.attributes.get(attribute) != Some(own)

@@ -28,6 +28,7 @@ use tracing::debug;
 
 use crate::bookmarks::Extent;
 use crate::broker::{Bridge, BrokerError, Reader, Resume};
+use crate::lineage::{Lineage, Wire};
 use crate::message::Message;
 
 mod channels;
@@ -572,6 +573,7 @@ fn new_message(
         at: EventPosition::new(0, sequence),
         id,
         is_id_shared,
+        lineage: Lineage::of(&headers, Wire { address: subject, key: b"", payload: &payload }),
         key: subject.to_owned(),
         time_ms,
         headers,

@@ -359,7 +359,10 @@ fn content_hash(event: &Event) -> Option<u64> {
     };
     let mut hash = Xxh3::new();
     hash.update(&time_ms.to_le_bytes());
-    for part in [event.kind().as_bytes(), event.key(), event.payload()] {
+    for part in [event.kind().as_bytes(), event.key(), event.payload()]
+        .into_iter()
+        .chain(event.broker_keys())
+    {
         hash.update(&(part.len() as u64).to_le_bytes());
         hash.update(part);
     }

@@ -86,7 +86,13 @@ impl Fingerprint {
         let id = event.id().as_bytes();
         let source = event.header(SOURCE).unwrap_or_default();
         let fields = [id, source.as_bytes(), time].into_iter().chain(content.iter().copied());
-        let hash = fields.fold(event.check as u64, |seed, field| xxh3_64_with_seed(field, seed));
+        let mut hash =
+            fields.fold(event.check as u64, |seed, field| xxh3_64_with_seed(field, seed));
+        if event.check != DuplicateCheck::Id {
+            for key in event.broker_keys() {
+                hash = xxh3_64_with_seed(key, hash);
+            }
+        }
         let topic = records.topic;
         let is_scheduled = records.is_scheduled();
         Some(Self { id_hash: xxh3_64(id), topic, is_scheduled, emitter, hash })

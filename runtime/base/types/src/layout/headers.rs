@@ -35,6 +35,10 @@ pub const CAUSE: &str = "causationid";
 pub const SOURCE: &str = "source";
 /// Header with the key of a record at Kafka, if that is not the key of its event.
 pub const KAFKA_KEY: &str = "kafka-key";
+/// Header with the subject of another program's NATS message, if that is not the key of its event.
+pub const NATS_SUBJECT: &str = "nats-subject";
+/// The headers that keep a message's own key at each kind of broker.
+pub const BROKER_KEYS: [&str; 3] = [KAFKA_KEY, NATS_SUBJECT, "amqp-routing-key"];
 /// Header that says how a binary key of Kafka has become text.
 pub const KEY_ENCODING: &str = "kafka-key-encoding";
 /// The only value of [`KEY_ENCODING`].
@@ -344,6 +348,13 @@ impl Event {
     pub fn header(&self, name: &str) -> Option<&str> {
         let (_, value) = raw_pairs(self.headers()).find(|pair| pair.0 == name.as_bytes())?;
         str::from_utf8(value).ok()
+    }
+
+    /// The values of its [`BROKER_KEYS`]. Messages that inherited the same attributes may differ only in these.
+    pub fn broker_keys(&self) -> impl Iterator<Item = &[u8]> {
+        raw_pairs(self.headers())
+            .filter(|(name, _)| BROKER_KEYS.iter().any(|key| key.as_bytes() == *name))
+            .map(|(_, value)| value)
     }
 
     /// Where the original of the event is stored; `None` unless the event is a copy.

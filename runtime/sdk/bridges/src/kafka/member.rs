@@ -22,6 +22,7 @@ use super::cursor::{Arrival, Cursor};
 use super::record::Record;
 use super::{REQUEST_TIMEOUT, Reports, consumer_config, unreachable};
 use crate::broker::{Bridge, BrokerError};
+use crate::lineage::{Lineage, Wire};
 use crate::message::Message;
 
 /// How often a consumer stores its positions without new messages; see [`Cursor::to_commit`].
@@ -270,5 +271,11 @@ pub(super) fn to_message(message: &BorrowedMessage<'_>) -> Message {
     let offset = message.offset();
     let position = format!("kafka:{topic}:{partition}:{offset}");
     let at = EventPosition::new(partition.unsigned_abs(), offset.unsigned_abs());
-    Message { position, at, error, ..record.into_message() }
+    let wire = Wire {
+        address: topic,
+        key: message.key().unwrap_or_default(),
+        payload: message.payload().unwrap_or_default(),
+    };
+    let message = record.into_message();
+    Message { position, at, error, lineage: Lineage::of(&message.headers, wire), ..message }
 }

@@ -12,6 +12,7 @@ use tidings_api::payload::TOMBSTONE;
 use tidings_cloudevents::{Binding, Header};
 use tidings_types::layout::headers::{HEX, KEY_ENCODING};
 
+use crate::lineage::Wire;
 use crate::marks::{BASE64, HEADER_TYPES, HeaderTypes, NULL, from_hex, types_header, types_of};
 use crate::message::Message;
 
@@ -31,6 +32,15 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// The parts that the checksum covers if the record is in this topic.
+    pub(super) fn wire<'a>(&'a self, topic: &'a str) -> Wire<'a> {
+        Wire {
+            address: topic,
+            key: self.key.as_deref().unwrap_or_default(),
+            payload: self.payload.as_deref().unwrap_or_default(),
+        }
+    }
+
     pub(super) fn into_message(self) -> Message {
         let mut headers = text_headers(self.headers);
         let mut mark = |name: &str, value: &str| headers.push((name.to_owned(), value.to_owned()));

@@ -26,6 +26,7 @@ use crate::backoff::wall_ms;
 use crate::broker::{
     Bridge, BrokerError, InFlight, Stored, Writer, by_key, in_batch_order, send_by_key,
 };
+use crate::lineage::CHECKSUM;
 use crate::message::Message;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -205,7 +206,10 @@ impl KafkaWriter {
         if self.has_failed.load(Ordering::Relaxed) {
             return Err(BrokerError::NotSent);
         }
-        let Record { key, payload, time_ms, headers } = Record::of(message);
+        let record = Record::of(message);
+        let checksum = message.checksum(record.wire(&self.topic), "");
+        let Record { key, payload, time_ms, mut headers } = record;
+        headers.push((CHECKSUM.to_owned(), Some(checksum.into_bytes())));
         let headers = headers.iter().fold(OwnedHeaders::new(), |headers, (name, value)| {
             headers.insert(Header { key: name, value: value.as_deref() })
         });

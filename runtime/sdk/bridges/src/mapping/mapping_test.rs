@@ -344,3 +344,14 @@ fn settings_name_the_columns_that_an_outbox_lacks() {
     config.payload_from = Some(at("/after/body"));
     assert_eq!(shown(&only(&config, came)), ["shop.v1", "ada", "[1]"]);
 }
+
+#[test]
+fn a_derived_message_ignores_the_attributes_of_a_foreign_input() {
+    let config =
+        BridgeConfig { derived: true, r#type: "item.v1".to_owned(), ..BridgeConfig::default() };
+    let inherited = [("ce_id", "e1"), ("ce_type", "order.v1"), ("ce_partitionkey", "ada")];
+    let event = only(&config, message("pen", "1", &inherited));
+    assert_eq!(shown(&event), ["item.v1", "pen", "1"]);
+    assert_eq!(event.fields.id, event.position);
+    assert_eq!(header_names(&event), ["causationid", "source"]);
+}

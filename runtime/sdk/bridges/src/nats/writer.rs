@@ -24,6 +24,7 @@ use super::streams::{count_partitions, create_stream, find_stream};
 use super::target::Target;
 use super::{ID, MARKER};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
+use crate::lineage::{CHECKSUM, Wire};
 use crate::message::{Message, TOPIC};
 
 /// The header with the id of an atomic batch. The server stores the messages with one batch id once the last message
@@ -241,6 +242,13 @@ impl NatsWriter {
         let mut headers = HeaderMap::new();
         let mut n_bytes = MESSAGE_FIXED_BYTES;
         let id = self.unique_id(message);
+        let mut subject = self.subject.clone();
+        if let Some(partition) = self.partition_of(message) {
+            subject.push_str(&format!(".{partition}"));
+        }
+        let subject = format!("{subject}.{}", subject_of(&message.key));
+        let wire = Wire { address: &subject, key: b"", payload: &message.payload };
+        let checksum = message.checksum(wire, &id);
         // Otherwise, readers would take the subject for the key.
         let is_binary = || message.header(EVENT_ID).is_some();
         let no_key = (message.key.is_empty() && is_binary()).then_some((KEY, ""));
@@ -251,7 +259,9 @@ impl NatsWriter {
         };
         let others = message.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let others = others.filter(|(name, _)| !is_instruction(name));
-        for (name, value) in others.chain([(ID, id.as_str())]).chain(no_key) {
+        for (name, value) in
+            others.chain([(ID, id.as_str()), (CHECKSUM, checksum.as_str())]).chain(no_key)
+        {
             let (Ok(valid_name), Ok(valid_value)) =
                 (name.parse::<HeaderName>(), value.parse::<HeaderValue>())
             else {
@@ -262,11 +272,6 @@ impl NatsWriter {
             n_bytes += HEADER_FIXED_BYTES + name.len() + value.len();
             headers.append(valid_name, valid_value);
         }
-        let mut subject = self.subject.clone();
-        if let Some(partition) = self.partition_of(message) {
-            subject.push_str(&format!(".{partition}"));
-        }
-        let subject = format!("{subject}.{}", subject_of(&message.key));
         n_bytes += subject.len() + message.payload.len();
         if let Some(max) = bytes_max.filter(|max| n_bytes > *max) {
             let reason =

@@ -14,6 +14,7 @@ use tidings_config::quantity::TIME_MS_MAX;
 
 use super::values;
 use crate::backoff::wall_ms;
+use crate::lineage::{CHECKSUM, Lineage, Wire};
 use crate::message::Message;
 
 const BINDING: Binding = Binding::RABBITMQ;
@@ -71,8 +72,11 @@ pub(super) fn to_message(delivery: Delivery, position: String) -> Message {
     let own = texts.into_iter().chain(others);
     headers.extend(own.filter_map(|(name, value)| Some((name.to_owned(), value?))));
     let time_ms = properties.timestamp().and_then(timestamp_ms);
+    let wire = Wire { address: delivery.routing_key.as_str(), key: b"", payload: &delivery.data };
+    let lineage = Lineage::of(&headers, wire);
     Message {
         position,
+        lineage,
         id: text(properties.message_id()),
         kind: text(properties.kind()).filter(|kind| !kind.is_empty() && kind != AMQP_1_BODY),
         key: delivery.routing_key.to_string(),
@@ -170,6 +174,10 @@ pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicPr
             );
         }
     }
+    let routing_key = routing_key_of(message);
+    let wire = Wire { address: routing_key.as_str(), key: b"", payload: &message.payload };
+    let checksum = message.checksum(wire, id.unwrap_or_default());
+    table.insert(CHECKSUM.into(), AMQPValue::LongString(checksum.as_str().into()));
     let encoded = gen_field_table(&table)(Vec::<u8>::new().into());
     n_bytes += encoded.map_err(|error| format!("headers cannot be encoded: {error}"))?.write.len();
     if frame_max > 0 && n_bytes > frame_max as usize {
@@ -220,6 +228,8 @@ mod tests {
         let key = routing_key_of(&message);
         assert!(key.len() <= 255 && !key.as_str().contains('\0'));
         let mut read = delivered(key.as_str(), properties_of(&message, 0).unwrap());
+        assert_eq!(read.lineage, Lineage::Original);
+        read.headers.retain(|(name, _)| name != CHECKSUM);
         read.headers.sort_unstable();
         assert_eq!((read.id, read.headers), (message.id, message.headers));
         assert_eq!(read.payload, message.payload);
@@ -329,7 +339,7 @@ mod tests {
             let left = properties_of(&message, 0).unwrap();
             let mut headers = left.headers().clone().unwrap().inner().clone();
             headers.retain(|name, _| {
-                let is_added = BINDING.attribute(name.as_str()).is_some() || name.as_str() == crate::message::TOPIC;
+                let is_added = BINDING.attribute(name.as_str()).is_some() || [crate::message::TOPIC, CHECKSUM].contains(&name.as_str());
                 table.contains_key(name.as_str()) || !is_added
             });
             prop_assert_eq!(left.with_headers(headers.into()), came);
