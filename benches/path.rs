@@ -388,6 +388,8 @@ impl Replicated {
                 ranges,
                 failed_attempts: Vec::new(),
                 ignored: Vec::new(),
+                skipped: Vec::new(),
+                handled_types: Vec::new(),
                 are_gaps: false,
             };
             entry(SectionKind::Acks, &acks.encode())

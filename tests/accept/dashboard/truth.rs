@@ -152,7 +152,7 @@ fn an_ignored_event_is_never_called_handled() {
     });
 }
 
-/// After the discard, the log says `settled`, just as it does for a handled event.
+/// The outcome must outlive the discarded dead letter.
 #[test]
 #[ignore = "acceptance"]
 fn an_event_that_an_operator_gave_up_is_never_called_handled() {
@@ -165,8 +165,8 @@ fn an_event_that_an_operator_gave_up_is_never_called_handled() {
         browser.wait_for_text("notifications: given up by an operator");
         demo.printed("dead discard notifications users@0");
         browser.open(&demo.page(&format!("/events/{id}")), WIDE);
-        browser.wait_for_text("settled by notifications, outcome unknown; handled by ");
-        browser.picture("event-unknown");
+        browser.wait_for_text("dead-lettered in notifications; handled by ");
+        browser.picture("event-discarded");
     });
 }
 

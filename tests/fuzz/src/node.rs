@@ -193,7 +193,16 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         next: NextAttempt::At(9_000),
         message,
     }];
-    let acks = Acks { group, topic, ranges, failed_attempts, ignored: Vec::new(), are_gaps: false };
+    let acks = Acks {
+        group,
+        topic,
+        ranges,
+        failed_attempts,
+        ignored: Vec::new(),
+        skipped: Vec::new(),
+        handled_types: Vec::new(),
+        are_gaps: false,
+    };
     let emitted = RecordsBuilder::with_capacity(0);
     let emitted = emitted.finish(TopicId::new(2), ProducerId::NONE, Sequence::new(0));
     let offset = Offset::new(4);

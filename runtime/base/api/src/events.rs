@@ -434,22 +434,22 @@ pub struct DuplicateInfo {
 }
 
 open_enum! {
-    /// How a group settled an event. The log only records that it did; the rest comes from the attempts
-    /// that the leader remembers.
+    /// How a service settled an event. This comes from replicated state, so it survives failovers and restarts.
     pub enum SettledAs {
         /// A handler finished it.
         Handled = "handled",
-        /// A handler ran and chose to skip it.
+        /// A handler chose to skip it, or a seek skipped it after it had failed.
         Skipped = "skipped",
-        /// The group had no handler for its type.
+        /// The service had no handler for its type.
         Ignored = "ignored",
-        /// No attempt is remembered, and the program that runs the group now has no handler for its type.
-        ProbablyIgnored = "probably_ignored",
-        /// No successful attempt is remembered. It may also have been discarded, or passed by a seek.
-        Unknown = "unknown",
-        /// It was cancelled. The log knows that of the latest cancellations of a group.
+        /// It became a dead letter, which has since been removed.
+        DeadLettered = "dead_lettered",
         Cancelled = "cancelled",
-        /// No successful attempt is remembered, and its key belongs to another cell, which knows its outcome.
+        /// The service started after it, or a seek passed it.
+        NeverDelivered = "never_delivered",
+        /// The service no longer remembers this outcome.
+        Unknown = "unknown",
+        /// Its key belongs to another cell, which knows its outcome.
         OtherCell = "other_cell",
     }
 }

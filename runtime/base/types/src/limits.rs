@@ -260,6 +260,9 @@ pub const REPLAY_TIMERS_MAX: usize = 10_000;
 /// The ranges, types and timers that all subscriptions remember for replays. They are part of the checkpoint, where they take
 /// at most 5 MB.
 pub const ALL_REPLAY_MARKS_MAX: usize = 250_000;
+/// The separate ranges of skipped, dead-lettered and cancelled events that all subscriptions remember in order to report
+/// outcomes. Each takes about three bytes in a checkpoint.
+pub const ALL_EXCEPTION_RANGES_MAX: usize = 250_000;
 /// The quota of a group for its dead letters and redriven events.
 pub const GROUP_DEAD_LETTER_BYTES_DEFAULT: u64 = 4 << 30;
 /// The quota that a dead letter holds besides its event, enough for the longest error text.

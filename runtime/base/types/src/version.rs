@@ -9,9 +9,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The magic number of formats and handshakes that have no other. Development builds before tidings 0.1 lack it, so
-/// their numbers never pass for the versions of releases.
-pub const MAGIC: [u8; 4] = *b"TDGS";
+/// The magic number of formats and handshakes that have no other. Development builds before tidings 0.1 lack it or have
+/// another one, so their numbers never pass for the versions of releases.
+pub const MAGIC: [u8; 4] = *b"TDG1";
 
 /// A number that rises with each release that changes a format or the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -241,17 +241,6 @@ impl ClusterView {
         self.leader().and_then(|view| view.deliveries.get(group)).cloned().unwrap_or_default()
     }
 
-    /// Whether processes run the group, and none of them has a handler for this event type.
-    pub(crate) fn ignores(&self, group: &str, kind: &str) -> bool {
-        let mut services = self.places(group).map(|place| place.service).peekable();
-        let lacks_handler = |service: &ServiceSummary| {
-            service.handled.as_ref().is_some_and(|it| {
-                it.with_type(Some(kind)).is_empty() && it.with_type(None).is_empty()
-            })
-        };
-        services.peek().is_some() && services.all(lacks_handler)
-    }
-
     /// Which running nodes and instances handle an event type of a group, and which ignore it.
     pub(crate) fn event_type(&self, group: &str, filter: &EventFilter) -> EventTypeInfo {
         let topic = filter.topic.to_string();

@@ -134,7 +134,7 @@ function toneOf(groups) {
   if (has('dead')) return 'bad';
   if (has('retrying') || has('paused')) return 'warn';
   if (groups.some((group) => group.state !== 'settled')) return 'soft';
-  return has('handled') && !has('unknown') ? 'good' : 'soft';
+  return has('handled') && !has('unknown') && !has('dead_lettered') ? 'good' : 'soft';
 }
 
 /** For example "retrying in mail; handled by billing and dispatch". Passive groups are named only if all are passive. */
@@ -143,8 +143,8 @@ function resultText(groups) {
   const describe = (alike) => {
     const areAll = alike.length === groups.length && groups.length > 2;
     const who = areAll ? `all ${groups.length} services` : list(alike.map((group) => group.group));
-    const { name, text } = resultOf(alike[0]);
-    return `${text} ${prepositionOf(alike[0])} ${who}${name === 'unknown' ? ', outcome unknown' : ''}`;
+    const { text } = resultOf(alike[0]);
+    return `${text} ${prepositionOf(alike[0])} ${who}`;
   };
   const named = groups.every(isPassive) ? groups : groups.filter((group) => !isPassive(group));
   const byResult = Map.groupBy(named.toSorted(byAttention), (group) => resultOf(group).name);

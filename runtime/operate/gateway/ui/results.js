@@ -11,29 +11,27 @@ const RESULTS = {
   running: { text: 'running' },
   pending: { text: 'pending' },
   redriven: { text: 'redriven' },
+  dead_lettered: { text: 'dead-lettered', help: 'The dead letter was since removed.' },
   cancelled: { text: 'cancelled' },
   not_subscribed: { text: 'not subscribed' },
-  unknown: {
-    text: 'settled',
-    help: 'It is not known whether a handler finished the event: the leader remembers only its newest 100,000 attempts.',
+  unknown: { text: 'outcome unknown', help: 'The service no longer remembers this outcome.' },
+  never_delivered: {
+    text: 'never delivered',
+    preposition: 'to',
+    help: 'The service started after this event, or a seek passed it.',
   },
   skipped: {
     text: 'skipped',
     isPassive: true,
-    help: 'The handler ran and chose to skip the event.',
+    help: 'The handler skipped the event, or a seek did after it had failed.',
   },
   ignored: { text: 'ignored', isPassive: true, help: 'The service had no handler for this type.' },
-  probably_ignored: {
-    text: 'probably ignored',
-    isPassive: true,
-    help: 'No attempt is remembered, and the service has no handler for this type now.',
-  },
   other_cell: {
     text: 'left to another cell',
     isPassive: true,
     help: 'Its key belongs to another cell, which knows what has become of it.',
   },
-  handled: { text: 'handled' },
+  handled: { text: 'handled', preposition: 'by' },
 };
 
 /** The result of an entry in the `groups` of a delivery history, as { name, text, tone, help, isPassive }. A passive group did nothing. */
@@ -44,7 +42,7 @@ export function resultOf(group) {
 
 /** The word between a result and its service: "handled by mail", but "running in mail". */
 export const prepositionOf = (group) =>
-  group.state === 'settled' && group.settled_as !== 'cancelled' ? 'by' : 'in';
+  resultOf(group).preposition ?? (isPassive(group) ? 'by' : 'in');
 
 /** Sorts the groups that need most attention first. */
 export function byAttention(a, b) {

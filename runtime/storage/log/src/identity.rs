@@ -37,8 +37,8 @@ pub(crate) const FILE: &str = "IDENTITY";
 pub(crate) const COPY: &str = "IDENTITY.copy";
 /// The layout of segments, index files, archive files and checkpoints. Other layouts are refused.
 pub(crate) const FORMAT: u32 = 1;
-/// The magic number of development builds before tidings 0.1.
-const UNRELEASED_MAGIC: [u8; 4] = *b"TIDN";
+/// The magic numbers of development builds before tidings 0.1.
+const UNRELEASED_MAGICS: [[u8; 4]; 2] = [*b"TIDN", *b"TDGS"];
 
 /// Owner of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +129,7 @@ impl IdentityFile {
         let damaged = |why| OpenError::IrreparableFile { file: name.to_owned(), why };
         let (magic, rest) = bytes.split_first_chunk().ok_or(damaged("too short"))?;
         let (crc, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
-        if *magic == UNRELEASED_MAGIC {
+        if UNRELEASED_MAGICS.contains(magic) {
             return Err(UnknownVersion::Unreleased.into());
         }
         if *magic != MAGIC {
@@ -232,7 +232,7 @@ mod tests {
         golden.extend([7; 16]);
         [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));
-        assert_eq!(bytes[..4], *b"TDGS");
+        assert_eq!(bytes[..4], *b"TDG1");
         assert_eq!(bytes[8..], golden);
 
         let with_format = |format: u8, len: usize| {

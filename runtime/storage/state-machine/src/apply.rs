@@ -63,7 +63,7 @@ use tidings_types::effect::{
 use tidings_types::event::EventTiming;
 use tidings_types::id::{GroupId, ProducerId, TopicId};
 use tidings_types::layout::Malformed;
-use tidings_types::layout::acks::{AckRange, Acks, IgnoredEvent, cut_message};
+use tidings_types::layout::acks::{AckRange, Acks, cut_message};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryData, SectionKind};
@@ -169,6 +169,7 @@ impl StateMachine {
         self.forget_old_answers();
         if index.get().is_multiple_of(LIMIT_EVERY_ENTRIES) {
             self.limit_replay_marks();
+            self.limit_exceptions();
         }
         // After all sections: a purge deletes the entry with the events of all its sections.
         if effects.iter().skip(n_before).any(|effect| *effect == Effect::Checkpoint) {
@@ -401,22 +402,18 @@ fn apply_acks(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let acks = Acks::parse(body).map_err(|_| Refused::Malformed)?;
-    let Acks { group, topic, ranges, failed_attempts, ignored, are_gaps } = acks;
     let StateMachine { groups, topics, quota, ts_ms, .. } = state;
-    let mut found = group_mut(groups, group).ok();
+    let mut found = group_mut(groups, acks.group).ok();
+    if let Some(found) = &mut found {
+        found.note_acks(&acks, topics, quota);
+    }
+    let Acks { group, topic, ranges, failed_attempts, are_gaps, .. } = acks;
     if are_gaps && let Some(found) = &mut found {
         let are_first = found.count_gaps(topic, &ranges);
         // Other groups want only the newest event of each key, and erased events must leave no trace.
         let compacts = topics.get(topic).is_some_and(|it| it.retention.compacts);
         if are_first && compacts && found.state.is_some() {
             effects.push(Effect::MissedCompacted { group, topic });
-        }
-    }
-    if let Some(found) = &mut found {
-        for IgnoredEvent { offset, type_hash } in ignored {
-            if found.check_open(topic, offset, topics).is_ok() {
-                found.note_ignored(TopicOffset { topic, offset }, type_hash, quota);
-            }
         }
     }
     for range in ranges {

@@ -181,6 +181,8 @@ impl Cluster {
             ranges,
             failed_attempts: Vec::new(),
             ignored: Vec::new(),
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
             are_gaps: false,
         };
         self.apply(SectionKind::Acks, &acks.encode());

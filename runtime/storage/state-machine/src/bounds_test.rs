@@ -48,6 +48,8 @@ fn error_texts_of_failed_attempts_are_limited() {
             ranges: Vec::new(),
             failed_attempts,
             ignored: Vec::new(),
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
             are_gaps: false,
         };
         apply(state, SectionKind::Acks, &acks.encode());
@@ -264,6 +266,8 @@ mod slow {
                 ranges,
                 failed_attempts: Vec::new(),
                 ignored: Vec::new(),
+                skipped: Vec::new(),
+                handled_types: Vec::new(),
                 are_gaps: false,
             };
             apply(&mut state, SectionKind::Acks, &acks.encode());

@@ -236,13 +236,13 @@ mod tests {
     /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
     fn encoding_never_changes_within_a_version() {
-        assert_eq!(StateMachine::new().encode(), [&b"TDGS\x01\0"[..], &[0; 521]].concat());
+        assert_eq!(StateMachine::new().encode(), [&b"TDG1\x01\0"[..], &[0; 521]].concat());
         assert_eq!(xxh3_64(&sample().encode()[6..]), 0xfc61fb3cd42cd60a);
     }
 
     #[test]
     fn a_state_of_a_newer_version_is_not_taken_for_damage() {
-        let refused = StateMachine::decode(b"TDGS\xE8\x03and fields of that version");
+        let refused = StateMachine::decode(b"TDG1\xE8\x03and fields of that version");
         assert_eq!(refused, Err(DecodeError::Version(UnknownVersion::Newer(1_000))));
     }
 

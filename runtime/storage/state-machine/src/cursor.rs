@@ -82,6 +82,29 @@ impl Cursor {
         debug_assert!(!self.is_acked(self.floor), "the event at the ack floor is not settled");
     }
 
+    /// Removes offsets from a cursor that serves as a set.
+    pub(crate) fn remove(&mut self, Range { start, end }: Range<Offset>) {
+        if end <= start {
+            return;
+        }
+        // Cut off everything that overlaps, then put back the part beyond `end`.
+        let mut cut_until = self.floor;
+        self.floor = self.floor.min(start);
+        if let Some(left) = self.range_at(start)
+            && left.start < start
+            && start < left.end
+        {
+            self.ranges.insert(left.start, start);
+            self.n_acked_above -= left.end.since(start);
+            cut_until = left.end;
+        }
+        while let Some((cut, cut_end)) = self.ranges.pop_first_in(start..end) {
+            self.n_acked_above -= cut_end.since(cut);
+            cut_until = cut_end;
+        }
+        self.ack(end..cut_until);
+    }
+
     /// Number of settled events above the ack floor.
     pub(crate) const fn n_acked_above(&self) -> u64 {
         self.n_acked_above

@@ -16,7 +16,9 @@ use tidings_types::effect::{
 use tidings_types::filter::EventFilters;
 use tidings_types::hand_over::HandedOverEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId, TypeHash};
-use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
+use tidings_types::layout::acks::{
+    AckRange, Acks, Exception, FailedAttempt, FailureClass, IgnoredEvent, NextAttempt,
+};
 use tidings_types::layout::command::{PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
@@ -29,6 +31,7 @@ use crate::balances::Balances;
 use crate::cancellations::Cancellations;
 use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
+use crate::exceptions::Exceptions;
 use crate::large_states::LargeStates;
 use crate::quota::Quota;
 use crate::step_table::StepTable;
@@ -133,8 +136,11 @@ impl Group {
     pub(crate) fn subscribe(&mut self, topic: TopicId, floor: Offset) -> u64 {
         let mut cursor = self.left_topics.remove(&topic).unwrap_or(Cursor::new(Offset::ZERO));
         let n_skipped = floor.get() - cursor.n_acked_in(Offset::ZERO..floor);
+        let exceptions = Exceptions::unknown(cursor.clone());
         cursor.ack(Offset::ZERO..floor);
-        self.subscriptions.insert(topic, Subscription::new(cursor));
+        let mut subscription = Subscription::new(cursor);
+        subscription.exceptions = exceptions;
+        self.subscriptions.insert(topic, subscription);
         n_skipped
     }
 
@@ -294,12 +300,69 @@ impl Group {
     pub(crate) fn settle_unhandled(
         &mut self,
         TopicOffset { topic, offset }: TopicOffset,
+        exception: Exception,
         quota: &mut Quota,
     ) {
         self.drop_redriven(topic, offset, quota);
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
         subscription.marks.note_unhandled(offset);
+        subscription.exceptions.set(offset, exception);
         subscription.settle(offset..offset.next(), quota);
+    }
+
+    /// Records why an event is settled without being handled.
+    pub(crate) fn note_exception(&mut self, event: TopicOffset, exception: Exception) {
+        if let Some(subscription) = self.subscriptions.get_mut(&event.topic) {
+            subscription.exceptions.set(event.offset, exception);
+        }
+    }
+
+    /// Records how the open events in an acks section ended. The caller then settles them.
+    pub(crate) fn note_acks(&mut self, acks: &Acks, topics: &Topics, quota: &mut Quota) {
+        let topic = acks.topic;
+        // Ignored events come first, because they decide which types have their own marks.
+        for &IgnoredEvent { offset, type_hash } in &acks.ignored {
+            if self.check_open(topic, offset, topics).is_ok() {
+                self.note_ignored(TopicOffset { topic, offset }, type_hash, quota);
+            }
+        }
+        self.note_acked_ranges(acks, topics.end(topic));
+        for &offset in &acks.skipped {
+            if self.check_open(topic, offset, topics).is_ok() {
+                self.note_exception(TopicOffset { topic, offset }, Exception::Skipped);
+            }
+        }
+    }
+
+    fn note_acked_ranges(&mut self, acks: &Acks, topic_end: Offset) {
+        let Some(subscription) = self.subscriptions.get_mut(&acks.topic) else { return };
+        let ranges =
+            acks.ranges.iter().map(|range| range.start..range.start.plus(range.len.into()));
+        let ranges = ranges.filter(|range| range.end <= topic_end);
+        if acks.are_gaps {
+            // A node that has not compacted these events yet can still show them.
+            for range in ranges {
+                subscription.exceptions.set_all(range, Exception::Unknown);
+            }
+            return;
+        }
+        let mut types = acks.handled_types.clone();
+        types.retain(|&type_hash| subscription.marks.tracks(type_hash));
+        let exceptions_end = subscription.exceptions.end();
+        // Usually no record contradicts a success, so no event needs a look.
+        if types.is_empty() && acks.ranges.iter().all(|range| range.start >= exceptions_end) {
+            return;
+        }
+        let ignored: BTreeSet<Offset> = acks.ignored.iter().map(|event| event.offset).collect();
+        for range in ranges {
+            for offset in (range.start.get()..range.end.get()).map(Offset::new) {
+                let is_open = !subscription.cursor().is_acked(offset)
+                    || self.dead_letters.is_redriven(acks.topic, offset);
+                if is_open && !ignored.contains(&offset) {
+                    subscription.note_success(offset, &types);
+                }
+            }
+        }
     }
 
     /// Notes that an event is about to be acked although its type has no handler, so that it emits in a replay.
@@ -312,6 +375,7 @@ impl Group {
         if self.dead_letters.is_redriven(topic, offset) {
             // It keeps the mark of its dead letter, which the ack would take for a successful redrive.
             self.drop_redriven(topic, offset, quota);
+            self.note_exception(TopicOffset { topic, offset }, Exception::Ignored);
         } else if let Some(subscription) = self.subscriptions.get_mut(&topic) {
             subscription.note_ignored(offset, type_hash);
         }
@@ -326,7 +390,7 @@ impl Group {
     ) {
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
         subscription.note_emit(offset, wall_ms);
-        subscription.marks.note_success(offset, type_hash);
+        subscription.note_success(offset, &[type_hash]);
     }
 
     /// Whether the events that a handler emits for this event are left out, because it has succeeded before a seek.
@@ -537,7 +601,7 @@ impl Group {
         if let Some(event) = silent_timer {
             subscription.marks.note_timer(&event, offset);
         }
-        self.settle_unhandled(TopicOffset { topic, offset }, quota);
+        self.settle_unhandled(TopicOffset { topic, offset }, Exception::DeadLettered, quota);
         Ok(row)
     }
 

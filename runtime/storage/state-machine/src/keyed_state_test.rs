@@ -6,6 +6,7 @@ use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId, TypeHash};
+use tidings_types::layout::acks::AckKind;
 use tidings_types::layout::command::{
     Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
 };
@@ -310,7 +311,7 @@ fn ignored_event_does_not_split_a_silent_run() {
     command(&mut state, Command::ResetState { group: GROUP, emits: ReplayEmits::Once }).unwrap();
     let epoch = state.groups().next().unwrap().epoch;
     let mut run = transaction("a", &[0, 1], Bytes::new(), row(&[]));
-    run.events[1].is_ignored = true;
+    run.events[1].kind = AckKind::Ignored;
     let effects = apply(&mut state, SectionKind::KeyTransactions, &section(epoch, vec![run]));
     assert!(matches!(effects[..], [Effect::Write(_), Effect::Settled { .. }]));
 }

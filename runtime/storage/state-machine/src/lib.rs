@@ -33,6 +33,8 @@ mod quota;
 
 mod replay;
 
+mod exceptions;
+
 mod subscription;
 
 mod step_table;
@@ -203,6 +205,9 @@ mod replay_test;
 
 #[cfg(test)]
 mod replay_model_test;
+
+#[cfg(test)]
+mod exceptions_test;
 
 #[cfg(test)]
 mod schemas_test;

@@ -499,6 +499,8 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
                 ranges: ranges.iter().map(range).collect(),
                 failed_attempts: failures.iter().map(failed_attempt).collect(),
                 ignored: Vec::new(),
+                skipped: Vec::new(),
+                handled_types: Vec::new(),
                 are_gaps: false,
             };
             (SectionKind::Acks, acks.encode())
@@ -528,6 +530,8 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
                 ranges,
                 failed_attempts: Vec::new(),
                 ignored: Vec::new(),
+                skipped: Vec::new(),
+                handled_types: Vec::new(),
                 are_gaps: false,
             };
             (SectionKind::Acks, acks.encode())
@@ -1036,7 +1040,7 @@ proptest! {
         entries in entries(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), 1_u8..), 32),
     ) {
-        let _ = StateMachine::decode(&[b"TDGS\x01\0", &bytes[..]].concat());
+        let _ = StateMachine::decode(&[b"TDG1\x01\0", &bytes[..]].concat());
         let whole = compare(entries, &mut |_| {}).encode();
         for (at, flip) in flips {
             let mut flipped = whole.clone();

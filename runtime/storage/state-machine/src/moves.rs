@@ -240,12 +240,18 @@ impl StateMachine {
     /// What has become of an event, apart from the groups that have yet to settle it.
     pub fn settled_fate(&self, position: TopicOffset, type_hash: TypeHash) -> Fate {
         let TopicOffset { topic, offset } = position;
-        let mark_of = |group: GroupId| {
-            let found = self.groups.get(&group)?.subscriptions.get(&topic)?;
-            Some((group, found.marks.mark_of(offset, type_hash, found.cursor())?))
-        };
-        let marks = self.lasting_readers(topic).filter_map(mark_of).collect();
-        Fate { marks, answer: self.kept_answer(position), ..Fate::default() }
+        let mut fate = Fate { answer: self.kept_answer(position), ..Fate::default() };
+        for group in self.lasting_readers(topic) {
+            let found = self.groups.get(&group).and_then(|found| found.subscriptions.get(&topic));
+            let Some(found) = found else { continue };
+            if let Some(mark) = found.marks.mark_of(offset, type_hash, found.cursor()) {
+                fate.marks.insert(group, mark);
+            }
+            if let Some(exception) = found.exceptions.get(offset) {
+                fate.exceptions.insert(group, exception);
+            }
+        }
+        fate
     }
 
     /// The answer that a caller gets who repeats the request at this position.

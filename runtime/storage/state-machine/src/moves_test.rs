@@ -15,7 +15,9 @@ use tidings_types::effect::{Effect, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId, TypeHash};
-use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
+use tidings_types::layout::acks::{
+    AckRange, Acks, Exception, FailedAttempt, FailureClass, NextAttempt,
+};
 use tidings_types::layout::ask::NewAsk;
 use tidings_types::layout::cell_command::{CellCommand, Mirrored, Received};
 use tidings_types::layout::command::{
@@ -170,6 +172,8 @@ impl TestCell {
             ranges,
             failed_attempts: vec![],
             ignored: Vec::new(),
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
             are_gaps: false,
         };
         self.apply(SectionKind::Acks, &acks.encode());
@@ -345,6 +349,8 @@ fn an_open_event_goes_on_in_the_new_cell_only() {
         ranges: vec![],
         failed_attempts: vec![failed],
         ignored: Vec::new(),
+        skipped: Vec::new(),
+        handled_types: Vec::new(),
         are_gaps: false,
     };
     old.apply(SectionKind::Acks, &acks.encode());
@@ -366,7 +372,11 @@ fn an_event_that_has_never_succeeded_emits_in_a_replay_in_the_new_cell() {
     old.publish(&event(MOVING, "handled"));
     old.publish(&event(MOVING, "cancelled"));
     old.ack(0);
-    group_mut(&mut old.state.groups, GROUP).unwrap().settle_unhandled(at(1), &mut old.state.quota);
+    group_mut(&mut old.state.groups, GROUP).unwrap().settle_unhandled(
+        at(1),
+        Exception::Cancelled,
+        &mut old.state.quota,
+    );
 
     let new = move_with(&mut old, &[1, 0]);
     let n_silent =

@@ -89,11 +89,10 @@ pub(crate) struct ReplayMarks {
 struct TypeMarks {
     /// Replaces [`ReplayMarks::handled`], and outweighs `ignored`.
     handled: Cursor,
-    /// The events that were ignored since the latest seek. A plain ack names no type, so a range can also contain a
-    /// success that has emitted nothing, and so has nothing to repeat.
+    /// The events that were ignored since the latest seek.
     ignored: Cursor,
-    /// No event from this offset on has emitted since the latest seek, so a range of `ignored` may begin here.
-    emitted_until: Offset,
+    /// No event from this offset on has succeeded since the latest seek, so a range of `ignored` may begin here.
+    succeeded_until: Offset,
 }
 
 impl ReplayMarks {
@@ -127,6 +126,11 @@ impl ReplayMarks {
         !self.types.is_empty()
     }
 
+    /// Whether this type has its own marks.
+    pub(crate) fn tracks(&self, type_hash: TypeHash) -> bool {
+        self.types.contains_key(&type_hash)
+    }
+
     /// The number of handled events. It includes the ignored ones, because only the log knows the type at an offset.
     pub(crate) fn n_handled_in(&self, offsets: Range<Offset>) -> u64 {
         self.handled.n_acked_in(offsets)
@@ -142,7 +146,7 @@ impl ReplayMarks {
         self.is_replayed(offset) && self.reacted.is_acked(offset)
     }
 
-    /// The mark with which an event moves to another cell, at the position `settled`.
+    /// An event's mark at the position `settled`. A settled event without a mark reached a handler that acked it.
     pub(crate) fn mark_of(
         &self,
         offset: Offset,
@@ -203,18 +207,18 @@ impl ReplayMarks {
         let of_type = self.types.entry(type_hash).or_insert_with(|| TypeMarks {
             handled: self.handled.clone(),
             ignored: Cursor::new(Offset::ZERO),
-            emitted_until: settled.end(),
+            succeeded_until: settled.end(),
         });
-        of_type.ignored.ack(of_type.emitted_until.min(offset)..offset.next());
+        of_type.ignored.ack(of_type.succeeded_until.min(offset)..offset.next());
         if let Some(end) = excess_end(&of_type.ignored) {
             self.forget_below(end);
         }
     }
 
-    /// Notes a success that may have emitted events.
+    /// Notes a success. If the event has another type, that changes no event's mark.
     pub(crate) fn note_success(&mut self, offset: Offset, type_hash: TypeHash) {
         let Some(of_type) = self.types.get_mut(&type_hash) else { return };
-        of_type.emitted_until = of_type.emitted_until.max(offset.next());
+        of_type.succeeded_until = of_type.succeeded_until.max(offset.next());
         // The next seek finds all other successes in the cursor.
         if of_type.ignored.is_acked(offset) || self.unhandled.is_acked(offset) {
             of_type.handled.ack(offset..offset.next());
@@ -305,7 +309,7 @@ impl ReplayMarks {
             add(&mut unhandled, &of_type.ignored.ranges());
             add(&mut of_type.handled, &unhandled.gaps(end));
             of_type.ignored = Cursor::new(Offset::ZERO);
-            of_type.emitted_until = to;
+            of_type.succeeded_until = to;
         }
         marks.forget_below(start);
         marks.silent_until = match emits {
@@ -318,7 +322,7 @@ impl ReplayMarks {
     /// Validates decoded marks on a topic that ends at `end`.
     pub(crate) fn is_sound(&self, end: Offset) -> bool {
         self.sets().all(|set| set.is_sound(end))
-            && self.types.values().all(|it| it.emitted_until <= end)
+            && self.types.values().all(|it| it.succeeded_until <= end)
             && self.known_from <= end
             && self.silent_until <= end
             && self.timers.values().all(|&offset| offset < end)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::{ProducerId, Sequence, TopicId, TypeHash};
-use tidings_types::layout::acks::{Acks, IgnoredEvent, ack_ranges};
+use tidings_types::layout::acks::{AckKind, Acks, Exception, IgnoredEvent, ack_ranges};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::entry::SectionKind;
@@ -117,7 +117,7 @@ impl World {
             Op::Cancel { pick } => {
                 for idx in self.unsettled(&[pick]) {
                     let found = group_mut(&mut self.state.groups, GROUP).unwrap();
-                    found.settle_unhandled(at(idx), &mut self.state.quota);
+                    found.settle_unhandled(at(idx), Exception::Cancelled, &mut self.state.quota);
                 }
             }
             Op::Seek { pick, emits } => {
@@ -177,7 +177,8 @@ impl World {
         let outcome = |&idx: &usize| {
             let kind = self.events[idx].kind;
             let type_hash = TypeHash::of(TYPES[kind]);
-            SettledEvent { position: at(idx), type_hash, is_ignored: !version[kind] }
+            let kind = if version[kind] { AckKind::Handled } else { AckKind::Ignored };
+            SettledEvent { position: at(idx), type_hash, kind }
         };
         let outcomes: Vec<_> = delivered.iter().map(outcome).collect();
         let effects =
@@ -190,7 +191,7 @@ impl World {
                 |it| matches!(it, Effect::Accepted(it) if it.records.n_events as usize == idx + 1),
             );
             let event = &mut self.events[idx];
-            if outcome.is_ignored {
+            if outcome.is_ignored() {
                 assert!(!emits);
             } else if !event.has_emitted || self.emits == ReplayEmits::Again {
                 assert!(emits, "the event at {idx} has lost its emitted events");
@@ -205,11 +206,11 @@ impl World {
     fn emitted(&self, event: &SettledEvent) -> Vec<Bytes> {
         let n_events = event.position.offset.get() as u32 + 1;
         let section = || records(self.output, n_events, ProducerId::NONE, Sequence::new(0));
-        (!event.is_ignored).then(section).into_iter().collect()
+        (!event.is_ignored()).then(section).into_iter().collect()
     }
 
     fn commit(&mut self, outcomes: &[SettledEvent]) -> Vec<Effect> {
-        let ignored = outcomes.iter().filter(|it| it.is_ignored);
+        let ignored = outcomes.iter().filter(|it| it.is_ignored());
         let ignored: Vec<_> = ignored
             .map(|it| IgnoredEvent { offset: it.position.offset, type_hash: it.type_hash })
             .collect();
@@ -220,10 +221,12 @@ impl World {
             ranges: ack_ranges(&mut offsets),
             failed_attempts: Vec::new(),
             ignored,
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
             are_gaps: false,
         };
         let mut effects = apply(&mut self.state, SectionKind::Acks, &acks.encode());
-        for event in outcomes.iter().filter(|it| !it.is_ignored) {
+        for event in outcomes.iter().filter(|it| !it.is_ignored()) {
             let transaction = Transaction {
                 group: GROUP,
                 topic: TOPIC,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{ProducerId, Sequence, TypeHash};
-use tidings_types::layout::acks::{Acks, IgnoredEvent, ack_ranges};
+use tidings_types::layout::acks::{Acks, Exception, IgnoredEvent, ack_ranges};
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, ReplayEmits};
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
@@ -167,7 +167,7 @@ fn silent_seek_is_refused_where_the_marks_are_forgotten() {
     }
     let found = group_mut(&mut state.groups, GROUP).unwrap();
     for number in 0..n_ranges {
-        found.settle_unhandled(at(2 * number + 1), &mut state.quota);
+        found.settle_unhandled(at(2 * number + 1), Exception::Cancelled, &mut state.quota);
     }
     ack(&mut state, 0, n_events as u32);
 
@@ -188,6 +188,8 @@ fn ignore(state: &mut StateMachine, offsets: impl Iterator<Item = u64>, type_has
         ranges: ack_ranges(&mut offsets),
         failed_attempts: Vec::new(),
         ignored,
+        skipped: Vec::new(),
+        handled_types: Vec::new(),
         are_gaps: false,
     };
     apply(state, SectionKind::Acks, &acks.encode());
@@ -252,7 +254,7 @@ fn marks_of_all_groups_are_limited_together() {
     for group in Vec::from_iter(state.groups.keys().copied()) {
         let found = group_mut(&mut state.groups, group).unwrap();
         for number in 0..n_ranges {
-            found.settle_unhandled(at(2 * number + 1), &mut state.quota);
+            found.settle_unhandled(at(2 * number + 1), Exception::Cancelled, &mut state.quota);
         }
     }
     assert_eq!(state.n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(0));

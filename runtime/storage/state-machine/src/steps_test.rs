@@ -67,6 +67,8 @@ fn acks(ranges: Vec<AckRange>, failed_attempts: Vec<FailedAttempt>) -> Bytes {
         ranges,
         failed_attempts,
         ignored: Vec::new(),
+        skipped: Vec::new(),
+        handled_types: Vec::new(),
         are_gaps: false,
     }
     .encode()

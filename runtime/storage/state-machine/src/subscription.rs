@@ -8,13 +8,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::{FailedEvent, FailureRecord, SubscriptionSnapshot};
 use tidings_types::id::{TopicId, TypeHash};
-use tidings_types::layout::acks::{FailedAttempt, NextAttempt};
+use tidings_types::layout::acks::{Exception, FailedAttempt, NextAttempt};
 use tidings_types::layout::records::Records;
 use tidings_types::layout::transfer::ReplayMark;
 use tidings_types::offset::Offset;
 
 use crate::chunked_map::ChunkedMap;
 use crate::cursor::Cursor;
+use crate::exceptions::Exceptions;
 use crate::quota::Quota;
 use crate::replay::ReplayMarks;
 
@@ -27,6 +28,7 @@ pub(crate) struct Subscription {
     n_paused: usize,
     pub(crate) missing: MissingEvents,
     pub(crate) marks: ReplayMarks,
+    pub(crate) exceptions: Exceptions,
 }
 
 /// The events of a topic that were removed before a group reached them.
@@ -62,6 +64,7 @@ impl Subscription {
     pub(crate) fn new(cursor: Cursor) -> Self {
         Self {
             marks: ReplayMarks::new(cursor.clone()),
+            exceptions: Exceptions::default(),
             cursor,
             failed: ChunkedMap::new(),
             n_paused: 0,
@@ -99,8 +102,35 @@ impl Subscription {
 
     /// Notes that an event is about to be acked without a handler. A repeated ack says nothing.
     pub(crate) fn note_ignored(&mut self, offset: Offset, type_hash: TypeHash) {
-        if !self.cursor.is_acked(offset) {
-            self.marks.note_ignored(offset, type_hash, &self.cursor);
+        if self.cursor.is_acked(offset) {
+            return;
+        }
+        self.marks.note_ignored(offset, type_hash, &self.cursor);
+        if !self.marks.tracks(type_hash) || self.exceptions.get(offset).is_some() {
+            self.exceptions.set(offset, Exception::Ignored);
+        }
+    }
+
+    /// Notes that a handler acked an open event, which has one of these types.
+    pub(crate) fn note_success(&mut self, offset: Offset, types: &[TypeHash]) {
+        for &type_hash in types {
+            self.marks.note_success(offset, type_hash);
+        }
+        if self.exceptions.get(offset).is_some() {
+            self.exceptions.clear(offset..offset.next());
+        }
+    }
+
+    /// How a settled event ended; `None` if it was handled.
+    pub(crate) fn exception_of(&self, offset: Offset, type_hash: TypeHash) -> Option<Exception> {
+        if let Some(exception) = self.exceptions.get(offset) {
+            return Some(exception);
+        }
+        match self.marks.mark_of(offset, type_hash, &self.cursor)? {
+            ReplayMark::Unhandled => Some(Exception::NeverDelivered),
+            ReplayMark::Ignored => Some(Exception::Ignored),
+            ReplayMark::Forgotten => Some(Exception::Unknown),
+            ReplayMark::Silent => None,
         }
     }
 
@@ -125,7 +155,12 @@ impl Subscription {
     /// Moves the position: earlier events are settled, later events are not. Deletes all failed
     /// attempts.
     pub(crate) fn seek(&mut self, to: Offset, quota: &mut Quota) {
-        self.failed.iter().for_each(|(_, failed)| quota.release_message(&failed.message));
+        for (offset, failed) in self.failed.iter() {
+            quota.release_message(&failed.message);
+            if offset < to {
+                self.exceptions.set(offset, Exception::Skipped);
+            }
+        }
         self.cursor = Cursor::new(to);
         self.failed = ChunkedMap::new();
         self.n_paused = 0;
@@ -218,6 +253,7 @@ impl Subscription {
         self.cursor.floor() >= events.start
             && self.cursor.is_sound(events.end)
             && self.marks.is_sound(events.end)
+            && self.exceptions.end() <= events.end
             && self.failed.iter().all(is_sound)
             && self.failed.iter().filter(|(_, failed)| failed.is_paused()).count() == self.n_paused
     }

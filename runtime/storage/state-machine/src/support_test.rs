@@ -129,6 +129,8 @@ pub(super) fn ack(state: &mut StateMachine, start: u64, len: u32) {
         ranges,
         failed_attempts: Vec::new(),
         ignored: Vec::new(),
+        skipped: Vec::new(),
+        handled_types: Vec::new(),
         are_gaps: false,
     };
     apply(state, SectionKind::Acks, &acks.encode());

@@ -10,8 +10,8 @@ use tidings_types::credential::Credential;
 use tidings_types::cron::ScheduleRefused;
 use tidings_types::effect::RedrivenEvent;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, InstanceNonce, NodeId, ProcessId, TopicId};
-use tidings_types::layout::acks::{AckRange, NextAttempt};
+use tidings_types::id::{GroupId, InstanceNonce, NodeId, ProcessId, TopicId, TypeHash};
+use tidings_types::layout::acks::{AckRange, Exception, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName, groups_named};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
@@ -429,6 +429,22 @@ impl StateMachine {
             n_uncounted: failures.n_uncounted,
             next: failures.next,
             message: failed.map_or(String::new(), |failed| failed.message.as_ref().to_owned()),
+        }
+    }
+
+    /// How a [settled](EventState::Settled) event of this type ended in a group; `None` if it was handled. Every
+    /// replica gives the same answer. It means nothing for an event that the group's cell filter rejects.
+    pub fn exception_of(
+        &self,
+        group: GroupId,
+        event: TopicOffset,
+        type_hash: TypeHash,
+    ) -> Option<Exception> {
+        match self.groups.get(&group).and_then(|group| group.subscriptions.get(&event.topic)) {
+            Some(subscription) if self.retained_start(event.topic) <= Some(event.offset) => {
+                subscription.exception_of(event.offset, type_hash)
+            }
+            _ => Some(Exception::Unknown),
         }
     }
 

@@ -419,6 +419,8 @@ impl Attempt<'_> {
             ranges,
             failed_attempts,
             ignored: Vec::new(),
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
             are_gaps: false,
         }
         .into()

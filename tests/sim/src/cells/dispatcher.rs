@@ -185,6 +185,8 @@ impl Group {
                     ranges,
                     failed_attempts: Vec::new(),
                     ignored: Vec::new(),
+                    skipped: Vec::new(),
+                    handled_types: Vec::new(),
                     are_gaps: false,
                 };
                 turn.proposals.push((None, acks.into()));

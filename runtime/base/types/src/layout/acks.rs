@@ -1,11 +1,13 @@
 //! An acks section: outcomes of one group for events of one topic.
 //!
 //! ```text
-//!   group u32 · topic u32 · n_ranges u32 · n_failures u32 · n_ignored u32 · are gaps u8
+//!   group u32 · topic u32 · n_ranges u32 · n_failures u32 · n_ignored u32 · n_skipped u32 · n_types u32 · are gaps u8
 //!   range    start u64 · len u32                                            (n_ranges times)
 //!   failure  offset u64 · epoch u32 · class u8 · is counted u8 · next attempt u64
 //!            message len u16 · message                                      (n_failures times)
 //!   ignored  offset u64 · type hash u32                                     (n_ignored times)
+//!   skipped  offset u64                                                     (n_skipped times)
+//!   type     type hash u32                                                  (n_types times)
 //! ```
 //!
 //! Ranges contain successful events. A failure says how its event continues: see [`NextAttempt`].
@@ -223,6 +225,33 @@ pub struct FailedAttempt {
     pub message: String,
 }
 
+/// Why an event is acked. The numbers are persisted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum AckKind {
+    /// Its handler succeeded.
+    Handled = 0,
+    /// Its type had no handler.
+    Ignored = 1,
+    /// Its handler chose to skip it.
+    Skipped = 2,
+}
+
+/// How a group settled an event without handling it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Exception {
+    /// Its handler skipped it, or a seek did after it had failed.
+    Skipped,
+    /// Its type had no handler.
+    Ignored,
+    DeadLettered,
+    Cancelled,
+    /// The group started after it, or a seek passed it.
+    NeverDelivered,
+    /// The group no longer knows. The event may have been handled.
+    Unknown,
+}
+
 /// An event that is acked although no handler has got it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IgnoredEvent {
@@ -240,14 +269,21 @@ pub struct Acks {
     pub failed_attempts: Vec<FailedAttempt>,
     /// The events of the ranges whose type had no handler.
     pub ignored: Vec<IgnoredEvent>,
+    /// The events in the ranges that their handlers skipped.
+    pub skipped: Vec<Offset>,
+    /// The distinct types of the acked events that reached a handler.
+    pub handled_types: Vec<TypeHash>,
     /// Whether the events of the ranges were compacted or erased, so that no handler has got them.
     pub are_gaps: bool,
 }
 
 impl Acks {
     pub fn encode(&self) -> Bytes {
-        let n_bytes =
-            21 + (self.ranges.len() + self.ignored.len()) * 12 + self.failed_attempts.len() * 64;
+        let n_bytes = 29
+            + (self.ranges.len() + self.ignored.len()) * 12
+            + self.skipped.len() * 8
+            + self.handled_types.len() * 4
+            + self.failed_attempts.len() * 64;
         let mut bytes = BytesMut::with_capacity(n_bytes);
         let length = |n| u32::try_from(n).expect("limits bound the number of outcomes");
         bytes.put_u32_le(self.group.get());
@@ -255,6 +291,8 @@ impl Acks {
         bytes.put_u32_le(length(self.ranges.len()));
         bytes.put_u32_le(length(self.failed_attempts.len()));
         bytes.put_u32_le(length(self.ignored.len()));
+        bytes.put_u32_le(length(self.skipped.len()));
+        bytes.put_u32_le(length(self.handled_types.len()));
         bytes.put_u8(self.are_gaps.into());
         for range in &self.ranges {
             bytes.put_u64_le(range.start.get());
@@ -274,6 +312,12 @@ impl Acks {
             bytes.put_u64_le(offset.get());
             bytes.put_u32_le(type_hash.get());
         }
+        for offset in &self.skipped {
+            bytes.put_u64_le(offset.get());
+        }
+        for type_hash in &self.handled_types {
+            bytes.put_u32_le(type_hash.get());
+        }
         bytes.freeze()
     }
 
@@ -284,6 +328,8 @@ impl Acks {
         let n_ranges = reader.u32()?;
         let n_failures = reader.u32()?;
         let n_ignored = reader.u32()?;
+        let n_skipped = reader.u32()?;
+        let n_types = reader.u32()?;
         let are_gaps = read_flag(&mut reader)?;
         let mut ranges = Vec::new();
         for _ in 0..n_ranges {
@@ -304,8 +350,25 @@ impl Acks {
             let offset = Offset::new(reader.u64()?);
             ignored.push(IgnoredEvent { offset, type_hash: TypeHash::new(reader.u32()?) });
         }
+        let mut skipped = Vec::new();
+        for _ in 0..n_skipped {
+            skipped.push(Offset::new(reader.u64()?));
+        }
+        let mut handled_types = Vec::new();
+        for _ in 0..n_types {
+            handled_types.push(TypeHash::new(reader.u32()?));
+        }
         reader.end()?;
-        Ok(Self { group, topic, ranges, failed_attempts, ignored, are_gaps })
+        Ok(Self {
+            group,
+            topic,
+            ranges,
+            failed_attempts,
+            ignored,
+            skipped,
+            handled_types,
+            are_gaps,
+        })
     }
 }
 
@@ -359,16 +422,18 @@ mod tests {
                 message: message.to_owned(),
             }],
             ignored: vec![IgnoredEvent { offset: Offset::new(4), type_hash: TypeHash::new(9) }],
+            skipped: vec![Offset::new(6)],
+            handled_types: vec![TypeHash::new(7)],
             are_gaps: true,
         }
     }
 
     #[test]
     fn acks_have_their_golden_bytes() {
-        let golden =
-            b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\x03\0\0\0\0\0\0\0\x04\0\0\0\
+        let golden = b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\
+            \x03\0\0\0\0\0\0\0\x04\0\0\0\
             \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x08\0\0\0\0\0\0\0\x02\0no\
-            \x04\0\0\0\0\0\0\0\x09\0\0\0";
+            \x04\0\0\0\0\0\0\0\x09\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0";
         assert_eq!(sample("no").encode(), &golden[..]);
         assert_eq!(Acks::parse(Bytes::from_static(golden)), Ok(sample("no")));
     }

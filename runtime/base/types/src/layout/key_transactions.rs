@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   group u32 · epoch u32 · transactions up to the end, each:
-//!     key len u16 · key · n_events u16 · (topic u32 · offset u64 · type hash u32 · is ignored u8) …
+//!     key len u16 · key · n_events u16 · (topic u32 · offset u64 · type hash u32 · ack kind u8) …
 //!     writes u8 · [old len u32 · n_timers u8 · old timer … · row len u32 · row · [change of entries]]
 //!     n_emitted u16 · (len u32 · records section without producer and sequence) …
 //! ```
@@ -14,7 +14,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::acks::read_flag;
+use super::acks::AckKind;
 use super::byte_reader::{ByteReader, Malformed};
 use super::entries::EntryWrites;
 use super::entry_change::{EntryChange, EntryTotals, maps_after};
@@ -55,20 +55,30 @@ pub struct KeyTransaction {
 pub struct SettledEvent {
     pub position: TopicOffset,
     pub type_hash: TypeHash,
-    /// Whether its type had no handler.
-    pub is_ignored: bool,
+    pub kind: AckKind,
 }
 
 impl SettledEvent {
     /// An event whose handler has succeeded.
     pub const fn handled(position: TopicOffset, type_hash: TypeHash) -> Self {
-        Self { position, type_hash, is_ignored: false }
+        Self { position, type_hash, kind: AckKind::Handled }
+    }
+
+    /// Whether its type had no handler.
+    pub const fn is_ignored(&self) -> bool {
+        matches!(self.kind, AckKind::Ignored)
     }
 
     fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
         let position = TopicOffset::new(TopicId::new(reader.u32()?), Offset::new(reader.u64()?));
         let type_hash = TypeHash::new(reader.u32()?);
-        Ok(Self { position, type_hash, is_ignored: read_flag(reader)? })
+        let kind = match reader.u8()? {
+            0 => AckKind::Handled,
+            1 => AckKind::Ignored,
+            2 => AckKind::Skipped,
+            _ => return Err(reader.malformed("unknown ack kind")),
+        };
+        Ok(Self { position, type_hash, kind })
     }
 }
 
@@ -174,11 +184,11 @@ impl KeyTransaction {
         bytes.put_u16_le(short(self.key.len()));
         bytes.put_slice(&self.key);
         bytes.put_u16_le(short(self.events.len()));
-        for &SettledEvent { position, type_hash, is_ignored } in &self.events {
+        for &SettledEvent { position, type_hash, kind } in &self.events {
             bytes.put_u32_le(position.topic.get());
             bytes.put_u64_le(position.offset.get());
             bytes.put_u32_le(type_hash.get());
-            bytes.put_u8(is_ignored.into());
+            bytes.put_u8(kind as u8);
         }
         bytes.put_u8(self.write.as_ref().map_or(0, |write| 1 + u8::from(write.entries.is_some())));
         if let Some(RowWrite { old_bytes, old_timers, row, entries }) = &self.write {
@@ -268,7 +278,7 @@ mod tests {
             events: vec![SettledEvent {
                 position: TopicOffset::new(TopicId::new(3), Offset::new(4)),
                 type_hash: TypeHash::new(9),
-                is_ignored: true,
+                kind: AckKind::Ignored,
             }],
             write: Some(RowWrite {
                 old_bytes: 5,

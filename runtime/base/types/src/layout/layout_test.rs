@@ -90,6 +90,8 @@ fn acks() -> impl Strategy<Value = Acks> {
             ranges,
             failed_attempts,
             ignored: Vec::new(),
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
             are_gaps: false,
         },
     )

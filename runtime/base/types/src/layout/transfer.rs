@@ -17,7 +17,7 @@ use crate::cell::{Cell, ChannelCursor, LogPlace, PLACEHOLDER_TYPE, partition_key
 use crate::codec;
 use crate::event::NewEvent;
 use crate::id::{GroupId, TopicId};
-use crate::layout::acks::FailureRecord;
+use crate::layout::acks::{Exception, FailureRecord};
 use crate::layout::cancellation::CancelledTimer;
 use crate::layout::complete_ask::HashedKey;
 use crate::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
@@ -209,6 +209,8 @@ pub struct Fate {
     pub open: Vec<OpenDelivery>,
     /// What the groups know of it for replays. A group without a mark has handled it, or has yet to get it.
     pub marks: BTreeMap<GroupId, ReplayMark>,
+    /// How groups settled it without handling it, where their marks do not say.
+    pub exceptions: BTreeMap<GroupId, Exception>,
     /// Whether it is a request for whose answer the old cell waits.
     pub is_awaited: bool,
     /// The answer for a caller who repeats it.

@@ -143,6 +143,10 @@ impl Arrivals {
         }
         let marks = fate.marks.iter();
         fate.marks = marks.filter_map(|(&group, &mark)| Some((self.group(group)?, mark))).collect();
+        let exceptions = fate.exceptions.iter();
+        fate.exceptions = exceptions
+            .filter_map(|(&group, &exception)| Some((self.group(group)?, exception)))
+            .collect();
         if let Some(dead_letter) = &mut fate.dead_letter {
             dead_letter.group = self.group(dead_letter.group)?;
             let row = &mut dead_letter.row;

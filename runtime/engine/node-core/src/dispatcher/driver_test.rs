@@ -987,6 +987,8 @@ impl World {
             ranges,
             failed_attempts: Vec::new(),
             ignored: Vec::new(),
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
             are_gaps: false,
         }
         .encode();
@@ -1023,6 +1025,8 @@ impl World {
             ranges: Vec::new(),
             failed_attempts,
             ignored: Vec::new(),
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
             are_gaps: false,
         };
         entry.push(SectionKind::Acks, &acks.encode());

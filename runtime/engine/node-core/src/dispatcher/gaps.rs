@@ -75,6 +75,8 @@ impl Gaps {
                     ranges,
                     failed_attempts: Vec::new(),
                     ignored: Vec::new(),
+                    skipped: Vec::new(),
+                    handled_types: Vec::new(),
                     are_gaps: cause == SkipCause::Gap,
                 };
                 let body = acks.encode();

@@ -32,6 +32,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::Token;
 use tidings_types::key::key_hash;
+use tidings_types::layout::acks::AckKind;
 use tidings_types::layout::cancellation::CancelledTimer;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::entries::store_key;
@@ -398,7 +399,11 @@ fn transaction_of<'a>(
         events.push(SettledEvent {
             position: tracked.address(),
             type_hash: tracked.type_hash,
-            is_ignored: held.result == DeliveryResult::Ignored,
+            kind: match held.result {
+                DeliveryResult::Ignored => AckKind::Ignored,
+                DeliveryResult::Skipped { .. } => AckKind::Skipped,
+                _ => AckKind::Handled,
+            },
         });
         if let DeliveryResult::DoneEmitting(sections) = &held.result {
             emitted.extend_from_slice(sections);

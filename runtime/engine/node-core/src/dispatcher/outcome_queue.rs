@@ -14,18 +14,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{
-    Acks, FailedAttempt, FailureClass, IgnoredEvent, NextAttempt, ack_ranges, cut_message,
+    AckKind, Acks, FailedAttempt, FailureClass, NextAttempt, ack_ranges, cut_message,
 };
 use tidings_types::layout::command::{DeadLetter, DeadReason};
 use tidings_types::layout::records::{emitted_bytes, single_event};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{SECTION_BYTES_MAX, TRANSACTION_BYTES_MAX};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::GroupEpoch;
 use tidings_types::stack_trace::StackTrace;
 
 use crate::dispatcher::held_trace::TraceBudget;
 use crate::dispatcher::pending_proposals::{
-    LOST_PAUSE_MS, PendingDeadLetter, PendingFailure, PendingOutcomes, PendingTransaction,
+    AckedEvents, LOST_PAUSE_MS, PendingDeadLetter, PendingFailure, PendingOutcomes,
+    PendingTransaction,
 };
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::step::StepContext;
@@ -74,9 +75,7 @@ pub(super) struct OutcomeQueue {
 /// Acks and failed attempts of one topic.
 #[derive(Debug, Default)]
 struct PendingAcks {
-    done: Vec<Offset>,
-    /// Those of `done` that had no handler.
-    ignored: Vec<IgnoredEvent>,
+    acked: AckedEvents,
     failures: Vec<PendingFailure>,
 }
 
@@ -100,18 +99,11 @@ impl OutcomeQueue {
         }
     }
 
-    pub(super) fn succeed(&mut self, id: TrackedId, scheduler: &mut Scheduler) {
+    /// Queues the ack of an event that emitted nothing.
+    pub(super) fn ack(&mut self, id: TrackedId, kind: AckKind, scheduler: &mut Scheduler) {
         scheduler.await_commit(id, Stage::Done);
         let tracked = scheduler.get(id);
-        self.pending_acks(tracked.topic).done.push(tracked.offset);
-    }
-
-    /// Queues the ack of an event whose type has no handler.
-    pub(super) fn ignore(&mut self, id: TrackedId, scheduler: &mut Scheduler) {
-        self.succeed(id, scheduler);
-        let tracked = scheduler.get(id);
-        let ignored = IgnoredEvent { offset: tracked.offset, type_hash: tracked.type_hash };
-        self.pending_acks(tracked.topic).ignored.push(ignored);
+        self.pending_acks(tracked.topic).acked.add(tracked.offset, tracked.type_hash, kind);
     }
 
     /// Queues the success of an event whose handler has emitted events. They are published in one transaction with the
@@ -319,7 +311,7 @@ impl OutcomeQueue {
     fn propose_acks(
         &mut self,
         topic: TopicId,
-        PendingAcks { mut done, ignored, mut failures }: PendingAcks,
+        PendingAcks { mut acked, mut failures }: PendingAcks,
         scheduler: &Scheduler,
         step: &mut StepContext<'_>,
     ) {
@@ -331,25 +323,24 @@ impl OutcomeQueue {
         for pending in &mut failures {
             pending.failed_attempt.epoch = self.epoch;
         }
-        if done.is_empty() && failures.is_empty() {
+        if acked.offsets.is_empty() && failures.is_empty() {
             return;
         }
         self.n_acks_in_flight += 1;
         let acks = Acks {
             group: step.group,
             topic,
-            ranges: ack_ranges(&mut done),
+            ranges: ack_ranges(&mut acked.offsets),
             failed_attempts: failures
                 .iter()
                 .map(|pending| pending.failed_attempt.clone())
                 .collect(),
-            ignored: ignored.clone(),
+            ignored: acked.ignored.clone(),
+            skipped: acked.skipped.clone(),
+            handled_types: acked.handled_types.clone(),
             are_gaps: false,
         };
-        step.propose_outcomes(
-            PendingOutcomes::Acks { topic, done, ignored, failures },
-            acks.encode(),
-        );
+        step.propose_outcomes(PendingOutcomes::Acks { topic, acked, failures }, acks.encode());
     }
 
     /// Sets the epoch, after the members have changed. Outcomes stay valid, but the log refuses outcomes that were
@@ -420,10 +411,9 @@ impl OutcomeQueue {
     /// refuses the repeat, which settles the event.
     pub(super) fn proposal_lost(&mut self, mut pending: PendingOutcomes, now_ms: u64) {
         self.propose_after_ms = now_ms + LOST_PAUSE_MS;
-        if let PendingOutcomes::Acks { topic, done, ignored, failures } = &mut pending {
+        if let PendingOutcomes::Acks { topic, acked, failures } = &mut pending {
             let pending_acks = self.acks.entry(*topic).or_default();
-            pending_acks.done.append(done);
-            pending_acks.ignored.append(ignored);
+            pending_acks.acked.append(acked);
             pending_acks.failures.splice(..0, failures.drain(..));
         }
         self.proposal_ended(&pending);

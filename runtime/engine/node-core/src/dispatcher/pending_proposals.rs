@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tidings_types::id::{GroupId, Token, TopicId};
-use tidings_types::layout::acks::{Acks, FailedAttempt, IgnoredEvent};
+use tidings_types::id::{GroupId, Token, TopicId, TypeHash};
+use tidings_types::layout::acks::{AckKind, Acks, FailedAttempt, IgnoredEvent};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::OUTCOMES_DELAY_MAX;
@@ -46,14 +46,52 @@ pub(super) enum PendingProposal {
     Filtered(Acks),
 }
 
+/// The acked events of one topic. [`Acks`] explains the fields.
+#[derive(Debug, Default)]
+pub(super) struct AckedEvents {
+    pub(super) offsets: Vec<Offset>,
+    pub(super) ignored: Vec<IgnoredEvent>,
+    pub(super) skipped: Vec<Offset>,
+    pub(super) handled_types: Vec<TypeHash>,
+}
+
+impl AckedEvents {
+    pub(super) fn add(&mut self, offset: Offset, type_hash: TypeHash, kind: AckKind) {
+        self.offsets.push(offset);
+        match kind {
+            AckKind::Handled => self.add_handled_type(type_hash),
+            AckKind::Ignored => self.ignored.push(IgnoredEvent { offset, type_hash }),
+            AckKind::Skipped => {
+                self.add_handled_type(type_hash);
+                self.skipped.push(offset);
+            }
+        }
+    }
+
+    /// Moves all events out of `other`.
+    pub(super) fn append(&mut self, other: &mut Self) {
+        self.offsets.append(&mut other.offsets);
+        self.ignored.append(&mut other.ignored);
+        self.skipped.append(&mut other.skipped);
+        for type_hash in other.handled_types.drain(..) {
+            self.add_handled_type(type_hash);
+        }
+    }
+
+    fn add_handled_type(&mut self, type_hash: TypeHash) {
+        if let Err(idx) = self.handled_types.binary_search(&type_hash) {
+            self.handled_types.insert(idx, type_hash);
+        }
+    }
+}
+
 /// The content of a proposal of the [outcome queue](crate::dispatcher::outcome_queue).
 #[derive(Debug)]
 pub(super) enum PendingOutcomes {
     /// Acks and failed attempts of one topic.
     Acks {
         topic: TopicId,
-        done: Vec<Offset>,
-        ignored: Vec<IgnoredEvent>,
+        acked: AckedEvents,
         failures: Vec<PendingFailure>,
     },
     Transaction(PendingTransaction),

@@ -5,6 +5,7 @@ pub mod search;
 mod shown;
 
 use std::collections::BTreeSet;
+use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
@@ -195,11 +196,27 @@ impl EventReader {
         offset: Offset,
     ) -> Result<Option<StoredEvent>, ReadError> {
         let blocks = self.blocks(topic, offset, 1).await?;
-        Ok(blocks.iter().find_map(|block| {
-            let event = block.event(offset)?;
-            let place = LogPlace { index: block.index, at: block.at };
-            Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, place, event })
-        }))
+        Ok(stored_event_in(&blocks, topic, offset))
+    }
+
+    /// The retained events at these offsets. Events in the same block share one read.
+    pub async fn stored_events_at(
+        &self,
+        topic: TopicId,
+        offsets: &BTreeSet<Offset>,
+    ) -> Result<Vec<StoredEvent>, ReadError> {
+        let mut events = Vec::new();
+        let mut blocks = Vec::<Block>::new();
+        for &offset in offsets {
+            if blocks.last().is_none_or(|block| offset >= block.end()) {
+                blocks = match self.blocks(topic, offset, 1).await {
+                    Err(ReadError::BelowStart { .. }) => continue,
+                    blocks => blocks?,
+                };
+            }
+            events.extend(stored_event_in(&blocks, topic, offset));
+        }
+        Ok(events)
     }
 
     /// When the event at this offset was stored; in a gap, about when the gap ends. `None` at the end of the topic.
@@ -416,4 +433,12 @@ mod tests {
         let error = read_error("users".to_owned(), None, failed);
         assert_eq!(error.to_string(), "log cannot be read: reading failed: no disk");
     }
+}
+
+fn stored_event_in(blocks: &[Block], topic: TopicId, offset: Offset) -> Option<StoredEvent> {
+    blocks.iter().find_map(|block| {
+        let event = block.event(offset)?;
+        let place = LogPlace { index: block.index, at: block.at };
+        Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, place, event })
+    })
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tidings_api::{CauseInfo, ChainEventInfo, ChainInfo, SettledAs, time_text};
+use tidings_api::{CauseInfo, ChainEventInfo, ChainInfo, time_text};
 use tidings_node::storage::reader::StoredEvent;
 use tidings_node::storage::reader::search::{LOOKUP_MAX, Span};
 use tidings_types::layout::records::Event;
@@ -290,22 +290,9 @@ impl Admin {
                     stored_ms.get(index).map_or(0, |&at| stored.stored_ms.saturating_sub(at));
                 CauseInfo { index, group: group.to_owned(), after_ms }
             });
-            // No attempt may be remembered, but an emitted event proves that a handler has succeeded.
-            if let Some(CauseInfo { index, group, .. }) = &cause
-                && let Some(cause) = infos.get_mut(*index)
-                && let Some(group) = cause.groups.iter_mut().find(|it| it.group == *group)
-                && group.settled_as == Some(SettledAs::Unknown)
-            {
-                group.settled_as = Some(SettledAs::Handled);
-            }
             stored_ms.push(stored.stored_ms);
             infos.push(self.chain_event_info(stored, cause, &events).await?);
         }
-        let mut deliveries = Vec::new();
-        for ChainEventInfo { kind, groups, .. } in &mut infos {
-            deliveries.extend(groups.iter_mut().map(|group| (kind.as_str(), group)));
-        }
-        self.mark_probably_ignored(deliveries).await?;
         Ok(ChainInfo { events: infos, gaps: gaps.into_iter().collect() })
     }
 

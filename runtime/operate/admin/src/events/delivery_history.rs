@@ -7,10 +7,9 @@ use std::mem;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tidings_actors::error::CallError;
 use tidings_api::{
-    AttemptInfo, AttemptOutcome, DeliveryHistoryInfo, DeliveryState, DuplicateInfo, EventInfo,
-    GroupDeliveryInfo, RelatedEventInfo, SettledAs, StepInfo, time_text,
+    AttemptInfo, DeliveryHistoryInfo, DeliveryState, DuplicateInfo, EventInfo, GroupDeliveryInfo,
+    RelatedEventInfo, SettledAs, StepInfo, time_text,
 };
 use tidings_node::error::ReadError;
 use tidings_node::handle::reports::Scope;
@@ -18,14 +17,13 @@ use tidings_node::storage::reader::StoredEvent;
 use tidings_node::storage::reader::search::LOOKUP_MAX;
 use tidings_node_core::work::UnsettledEvent;
 use tidings_state_machine::{EventState, StateMachine};
-use tidings_types::cell::{PLACEHOLDER_TYPE, SENDER_GROUP, Way};
+use tidings_types::cell::PLACEHOLDER_TYPE;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::acks::NextAttempt;
+use tidings_types::layout::acks::{Exception, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterKey;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::offset::{Offset, TopicOffset};
-use tidings_types::ownership::Role;
 use tidings_types::seam::millis;
 use tidings_types::step::Step;
 
@@ -51,7 +49,7 @@ const MOVED_SEARCH_MAX: Duration = Duration::from_millis(200);
 const EMITTED_EVENTS_MAX: usize = 100;
 
 const FORGOTTEN_NOTE: &str =
-    "some attempts are not known: the leader remembers the newest 100,000 since its start";
+    "some attempt timings are missing: only the current leader's recent attempts are kept";
 
 const INCOMPLETE_NOTE: &str = "the search for related events ran out of time and is incomplete";
 
@@ -120,7 +118,7 @@ impl Admin {
         Ok((found, groups))
     }
 
-    /// Corrects the deliveries of an event that is settled only because another cell has or had its key.
+    /// Finds an event's dead letters that moved here from another cell, and so have offsets of their own.
     async fn follow_moves(
         &self,
         found: &mut StoredEvent,
@@ -133,21 +131,12 @@ impl Admin {
         };
         let Some(ownership) = self.node.read_state(query).await? else { return Ok(()) };
         let tenure = ownership.tenure_of(&found.event);
-        let is_here = matches!(tenure.role, Role::Arriving | Role::Owned | Role::Frozen);
-        // Only read models get it.
-        let is_mirrored = found.event.way() == Way::Mirrored;
-        let may_have_moved = tenure.epoch > 0 && found.event.is_from_broker();
+        if tenure.epoch == 0 || !found.event.is_from_broker() {
+            return Ok(());
+        }
         let mut has_dead_letter = groups.iter().any(|it| it.state == DeliveryState::Dead);
         for info in groups {
-            if info.settled_as != Some(SettledAs::Unknown) || info.group == SENDER_GROUP {
-                continue;
-            }
-            if is_mirrored && service_of(&info.group).1.is_some() {
-                continue;
-            }
-            if !is_here || is_mirrored {
-                info.settled_as = Some(SettledAs::OtherCell);
-            } else if may_have_moved
+            if matches!(info.settled_as, Some(SettledAs::DeadLettered | SettledAs::Unknown))
                 && let Some(offset) =
                     self.find_moved_dead_letter(&info.group, found, offset).await?
             {
@@ -194,8 +183,6 @@ impl Admin {
         with_related: bool,
     ) -> Result<DeliveryHistoryInfo, FindError> {
         let (found, mut groups) = self.deliveries_of(found, true).await?;
-        let kind = found.event.kind();
-        self.mark_probably_ignored(groups.iter_mut().map(|group| (kind, group)).collect()).await?;
         let mut caused_by = None;
         let mut is_complete = true;
         if with_related {
@@ -214,27 +201,6 @@ impl Admin {
             note: note(&groups, is_complete),
             groups,
         })
-    }
-
-    /// Where no attempt is remembered, the handlers that a group has now are the best evidence.
-    /// Each delivery comes with the type of its event.
-    pub(super) async fn mark_probably_ignored(
-        &self,
-        mut deliveries: Vec<(&str, &mut GroupDeliveryInfo)>,
-    ) -> Result<(), CallError> {
-        deliveries.retain(|(_, group)| {
-            group.settled_as == Some(SettledAs::Unknown) && group.attempt_history.is_empty()
-        });
-        if !deliveries.is_empty() {
-            let groups = deliveries.iter().map(|(_, group)| group.group.clone()).collect();
-            let view = self.view_of(Scope::Groups(groups)).await?;
-            for (kind, group) in deliveries {
-                if view.ignores(&group.group, kind) {
-                    group.settled_as = Some(SettledAs::ProbablyIgnored);
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Recent attempts of one group on an event, as recorded by this process.
@@ -260,11 +226,13 @@ impl Admin {
         with_steps: bool,
     ) -> Result<Vec<GroupDeliveryInfo>, FindError> {
         let event = TopicOffset::new(found.topic, found.offset);
-        let recorded = self.node.read_state(move |state| recorded(state, event)).await?;
+        let stored = found.clone();
+        let recorded = self.node.read_state(move |state| recorded(state, &stored)).await?;
         let attempts = self.attempts_on(found);
         let mut groups = Vec::with_capacity(recorded.len());
-        for Recorded { group, name, state, mut steps, cancelled } in recorded {
+        for Recorded { group, name, state, settled_as, mut steps, cancelled } in recorded {
             let mut info = self.group_delivery_info(name, &state, attempts_of(group, &attempts));
+            info.settled_as = settled_as;
             if matches!(state, EventState::Waiting { .. } | EventState::Redriven) {
                 self.add_activity(&mut info, group, found).await?;
             } else if let Some(cancelled) = cancelled {
@@ -331,12 +299,10 @@ impl Admin {
         event_state: &EventState,
         attempts: Vec<AttemptInfo>,
     ) -> GroupDeliveryInfo {
-        let outcomes = attempts.iter().map(|attempt| &attempt.outcome);
         let mut info = GroupDeliveryInfo {
             service: service_of(&group).0.to_owned(),
             group,
             state: delivery_state(event_state),
-            settled_as: matches!(event_state, EventState::Settled).then(|| settled_as(outcomes)),
             attempt_history: attempts,
             ..GroupDeliveryInfo::default()
         };
@@ -432,25 +398,28 @@ pub(super) fn delivery_state(state: &EventState) -> DeliveryState {
     }
 }
 
-/// How an event was settled, as far as the outcomes of its attempts show it, oldest first. An event that was delivered
-/// several times is handled if any of its attempts handled it.
-pub(super) fn settled_as<'a>(outcomes: impl Iterator<Item = &'a AttemptOutcome>) -> SettledAs {
-    let mut how = SettledAs::Unknown;
-    for outcome in outcomes {
-        how = match outcome {
-            AttemptOutcome::Done => return SettledAs::Handled,
-            AttemptOutcome::Skipped => SettledAs::Skipped,
-            AttemptOutcome::Ignored => SettledAs::Ignored,
-            _ => SettledAs::Unknown,
-        };
+/// How a group settled an event, according to the replicated state.
+pub(super) fn settled_as(state: &StateMachine, group: GroupId, stored: &StoredEvent) -> SettledAs {
+    let StoredEvent { topic, offset, place, ref event, .. } = *stored;
+    if state.cell_filter_of(group, topic).is_some_and(|filter| !filter.accepts(event, place)) {
+        return SettledAs::OtherCell;
     }
-    how
+    match state.exception_of(group, TopicOffset::new(topic, offset), event.type_hash()) {
+        None => SettledAs::Handled,
+        Some(Exception::Skipped) => SettledAs::Skipped,
+        Some(Exception::Ignored) => SettledAs::Ignored,
+        Some(Exception::DeadLettered) => SettledAs::DeadLettered,
+        Some(Exception::Cancelled) => SettledAs::Cancelled,
+        Some(Exception::NeverDelivered) => SettledAs::NeverDelivered,
+        Some(Exception::Unknown) => SettledAs::Unknown,
+    }
 }
 
 /// What a history lacks, and why. It is empty if nothing is missing.
 fn note(groups: &[GroupDeliveryInfo], is_complete: bool) -> String {
     let lacks_attempts = groups.iter().any(|group| {
-        matches!(group.settled_as, Some(SettledAs::Unknown | SettledAs::ProbablyIgnored))
+        let has_run = matches!(group.settled_as, Some(SettledAs::Handled | SettledAs::Skipped));
+        (has_run && group.attempt_history.is_empty())
             || group.attempt_history.len() < group.failed_attempts as usize
     });
     let notes =
@@ -463,6 +432,7 @@ struct Recorded {
     group: GroupId,
     name: String,
     state: EventState,
+    settled_as: Option<SettledAs>,
     steps: Vec<Step>,
     cancelled: Option<Cancelled>,
 }
@@ -473,12 +443,18 @@ struct Cancelled {
     steps: Vec<Step>,
 }
 
-fn recorded(state: &StateMachine, event: TopicOffset) -> Vec<Recorded> {
+fn recorded(state: &StateMachine, stored: &StoredEvent) -> Vec<Recorded> {
+    let event = TopicOffset::new(stored.topic, stored.offset);
     let of_group = |group| {
+        let event_state = state.event_state(group, event.topic, event.offset);
         Some(Recorded {
             group,
             name: state.group_topics(group)?.0.to_string(),
-            state: state.event_state(group, event.topic, event.offset),
+            settled_as: match event_state {
+                EventState::Settled => Some(settled_as(state, group, stored)),
+                _ => None,
+            },
+            state: event_state,
             steps: state.steps_of(group, event).to_vec(),
             cancelled: state.cancellation_of(group, event).map(|it| Cancelled {
                 at_ms: it.cancelled_ms,

@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidings_api::{DeliveryState, EventResultsInfo, GroupResultInfo, SettledAs};
+use tidings_node::storage::reader::StoredEvent;
 use tidings_state_machine::{EventState, GroupView, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::{TopicName, service_of};
-use tidings_types::offset::{EventPosition, Offset, TopicOffset};
+use tidings_types::offset::{EventPosition, Offset};
 
 use crate::admin::Admin;
 use crate::dead_letters::rows::Scope;
@@ -20,7 +21,8 @@ use crate::events::delivery_history::{delivery_state, settled_as};
 struct GroupStates {
     group: GroupView,
     states: Vec<(Offset, EventState)>,
-    cancelled: BTreeSet<Offset>,
+    /// Valid for the settled events only.
+    outcomes: BTreeMap<Offset, SettledAs>,
 }
 
 impl Admin {
@@ -34,18 +36,12 @@ impl Admin {
         offsets: BTreeSet<Offset>,
     ) -> Result<Vec<EventResultsInfo>, FindError> {
         let topic = self.reader.topic(topic).await?.id;
-        let mut outcomes: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let attempts = self
-            .recorder
-            .attempts
-            .newest(usize::MAX, |it| it.topic == topic && offsets.contains(&it.offset));
-        for attempt in attempts.into_iter().rev() {
-            outcomes.entry((attempt.group, attempt.offset)).or_default().push(attempt.outcome);
-        }
+        let events = self.reader.stored_events_at(topic, &offsets).await?;
         let mut results: BTreeMap<_, _> = offsets.iter().map(|&it| (it, Vec::new())).collect();
         let wanted = offsets.clone();
-        let groups = self.node.read_state(move |state| group_states(state, topic, &wanted)).await?;
-        for GroupStates { group, states, cancelled } in groups {
+        let groups =
+            self.node.read_state(move |state| group_states(state, topic, &wanted, &events)).await?;
+        for GroupStates { group, states, mut outcomes } in groups {
             let dead = self.dead_among(&group, topic, &offsets).await?;
             let has_unsettled = states.iter().any(|(_, state)| *state != EventState::Settled);
             let running = if has_unsettled {
@@ -60,11 +56,8 @@ impl Admin {
                     _ if running.contains(&offset) => DeliveryState::Running,
                     _ => delivery_state(&event_state),
                 };
-                let how = if cancelled.contains(&offset) {
-                    SettledAs::Cancelled
-                } else {
-                    settled_as(outcomes.get(&(group.id, offset)).into_iter().flatten())
-                };
+                // An event that is no longer retained has no outcome.
+                let how = outcomes.remove(&offset).unwrap_or(SettledAs::Unknown);
                 results.entry(offset).or_default().push(GroupResultInfo {
                     group: group.name.to_string(),
                     service: service_of(group.name.as_str()).0.to_owned(),
@@ -118,14 +111,16 @@ fn group_states(
     state: &StateMachine,
     topic: TopicId,
     offsets: &BTreeSet<Offset>,
+    events: &[StoredEvent],
 ) -> Vec<GroupStates> {
     let of_group = |id| {
-        let is_cancelled =
-            |offset: &Offset| state.cancellation_of(id, TopicOffset::new(topic, *offset)).is_some();
         Some(GroupStates {
             group: state.group_by_id(id)?,
             states: offsets.iter().map(|&it| (it, state.event_state(id, topic, it))).collect(),
-            cancelled: offsets.iter().copied().filter(is_cancelled).collect(),
+            outcomes: events
+                .iter()
+                .map(|event| (event.offset, settled_as(state, id, event)))
+                .collect(),
         })
     };
     state.readers(topic).filter_map(of_group).collect()

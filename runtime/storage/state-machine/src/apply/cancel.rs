@@ -8,7 +8,7 @@ use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::acks::ack_ranges;
+use tidings_types::layout::acks::{Exception, ack_ranges};
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent, CancelledTimer};
 use tidings_types::limits::{
     ALL_CANCELLED_TIMERS_MAX, ALL_TYPES_MAX, KEPT_CANCELLATION_BYTES_MAX, KEY_BYTES_MAX,
@@ -95,7 +95,7 @@ pub(super) fn cancel(
         if is_trimmed(event, &state.topics) {
             steps = Vec::new();
         }
-        found.settle_unhandled(event, &mut state.quota);
+        found.settle_unhandled(event, Exception::Cancelled, &mut state.quota);
         let cancelled_ms = state.wall_ms;
         let by = by.clone();
         found.cancellations.add(Cancellation { event, cancelled_ms, by, key_hash, steps });

@@ -6,6 +6,7 @@ use tidings_types::answer::Answer;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::{Erasure, ErasureScope};
 use tidings_types::id::GroupId;
+use tidings_types::layout::acks::Exception;
 use tidings_types::offset::{LogIndex, TopicOffset};
 
 use super::{cancel, pending_cancellations, settled};
@@ -41,6 +42,7 @@ pub(super) fn skip(
                 let found = Arc::make_mut(group);
                 // No effect may have them.
                 found.take_steps(TopicOffset { topic, offset }, quota);
+                found.note_exception(TopicOffset { topic, offset }, Exception::Cancelled);
                 found.settle(topic, offset..offset.next(), quota);
                 effects.push(settled(id, topic, offset, false));
             }

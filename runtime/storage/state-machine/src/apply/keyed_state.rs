@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tidings_types::attachment::Attachment;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::acks::ack_ranges;
+use tidings_types::layout::acks::{AckKind, Exception, ack_ranges};
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::layout::key_transactions::{
     EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
@@ -86,13 +86,16 @@ pub(super) fn apply_key_transactions(
     found.cancellations.timers = cancelled_timers;
     found.handles_own_events = handles_own_events;
     // A success is noted only for a type that has its own marks, so the ignored events come first.
-    for event in settled.iter().filter(|it| it.is_ignored) {
+    for event in settled.iter().filter(|it| it.is_ignored()) {
         found.note_ignored(event.position, event.type_hash, &mut state.quota);
     }
     let mut by_topic: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
-    for SettledEvent { position, type_hash, is_ignored } in settled {
-        if !is_ignored {
+    for SettledEvent { position, type_hash, kind } in settled {
+        if kind != AckKind::Ignored {
             found.note_success(position, type_hash, state.wall_ms);
+        }
+        if kind == AckKind::Skipped {
+            found.note_exception(position, Exception::Skipped);
         }
         by_topic.entry(position.topic).or_default().push(position.offset);
     }
@@ -136,7 +139,7 @@ fn without_repeats(
     events: &[SettledEvent],
     emitted: Vec<Records>,
 ) -> Option<Vec<Records>> {
-    let handled = || events.iter().filter(|it| !it.is_ignored);
+    let handled = || events.iter().filter(|it| !it.is_ignored());
     let is_silent = |event: &SettledEvent| found.is_silent(event.position, event.type_hash);
     if emitted.is_empty() || !handled().any(is_silent) {
         return Some(emitted);

@@ -1,15 +1,16 @@
-//! What the [marks of replays](crate::replay) allow a seek, and the limit of the marks of all groups.
+//! What the [marks of replays](crate::replay) allow a seek, and the limits on marks and exceptions.
 
 use std::sync::Arc;
 
 use tidings_types::ask::is_answers_type;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::ReplayEmits;
-use tidings_types::limits::ALL_REPLAY_MARKS_MAX;
+use tidings_types::limits::{ALL_EXCEPTION_RANGES_MAX, ALL_REPLAY_MARKS_MAX};
 use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::replay::{RepeatingReplay, SilenceRefused};
 use crate::state::StateMachine;
+use crate::subscription::Subscription;
 
 impl StateMachine {
     /// The number of offsets from `to` on whose events would be silent after a seek there, unless they were ignored.
@@ -66,13 +67,35 @@ impl StateMachine {
     /// If all subscriptions together have too many marks, cuts the largest of them to an equal share. The events whose marks
     /// are forgotten emit again.
     pub(crate) fn limit_replay_marks(&mut self) {
+        self.limit_subscriptions(
+            ALL_REPLAY_MARKS_MAX,
+            |subscription| subscription.marks.n_marks(),
+            |subscription, share| subscription.marks.shrink_to(share),
+        );
+    }
+
+    /// The same for exceptions. Forgotten outcomes read as unknown.
+    pub(crate) fn limit_exceptions(&mut self) {
+        self.limit_subscriptions(
+            ALL_EXCEPTION_RANGES_MAX,
+            |subscription| subscription.exceptions.n_ranges(),
+            |subscription, share| subscription.exceptions.shrink_to(share),
+        );
+    }
+
+    fn limit_subscriptions(
+        &mut self,
+        total_max: usize,
+        size_of: fn(&Subscription) -> usize,
+        shrink: fn(&mut Subscription, usize),
+    ) {
         let subscriptions = self.groups.values().flat_map(|group| group.subscriptions.values());
-        let sizes = subscriptions.map(|it| it.marks.n_marks()).filter(|&n_marks| n_marks > 0);
-        let Some(share) = largest_share(sizes.collect(), ALL_REPLAY_MARKS_MAX) else { return };
+        let sizes = subscriptions.map(size_of).filter(|&size| size > 0);
+        let Some(share) = largest_share(sizes.collect(), total_max) else { return };
         for group in self.groups.values_mut() {
-            if group.subscriptions.values().any(|it| it.marks.n_marks() > share) {
+            if group.subscriptions.values().any(|subscription| size_of(subscription) > share) {
                 for subscription in Arc::make_mut(group).subscriptions.values_mut() {
-                    subscription.marks.shrink_to(share);
+                    shrink(subscription, share);
                 }
             }
         }

@@ -101,10 +101,11 @@ fn word_for(history: &GroupDeliveryInfo) -> &str {
         Some(SettledAs::Skipped) => "skipped",
         Some(SettledAs::OtherCell) => "left to another cell (ask the cell that owns its key)",
         Some(SettledAs::Ignored) => "ignored (no handler for this type)",
-        Some(SettledAs::ProbablyIgnored) => {
-            "probably ignored (no attempt is remembered, and it has no handler for this type now)"
+        Some(SettledAs::DeadLettered) => "dead-lettered (the dead letter was since removed)",
+        Some(SettledAs::NeverDelivered) => {
+            "never delivered (the service started later, or a seek passed it)"
         }
-        Some(SettledAs::Unknown) => "settled (it is not known whether a handler finished it)",
+        Some(SettledAs::Unknown) => "unknown (the service no longer remembers this outcome)",
     }
 }
 
@@ -165,8 +166,8 @@ mod tests {
         assert_eq!(settled(SettledAs::Handled), "mail: handled");
         assert_eq!(settled(SettledAs::Skipped), "mail: skipped");
         assert_eq!(settled(SettledAs::Ignored), "mail: ignored (no handler for this type)");
-        for forgotten in [SettledAs::ProbablyIgnored, SettledAs::Unknown] {
-            let shown = settled(forgotten);
+        for unhandled in [SettledAs::DeadLettered, SettledAs::NeverDelivered, SettledAs::Unknown] {
+            let shown = settled(unhandled);
             assert!(!shown.contains("handled"), "{shown}");
         }
         assert_eq!(line("retrying", None, 1), "mail: retrying, 1 failed attempt");

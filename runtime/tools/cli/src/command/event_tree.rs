@@ -61,11 +61,13 @@ fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
     match group.settled_as.as_ref()? {
         SettledAs::Skipped => Some("skipped"),
         SettledAs::Ignored => Some("ignored"),
-        SettledAs::ProbablyIgnored => Some("probably ignored"),
         SettledAs::OtherCell => Some("left to another cell"),
-        SettledAs::Handled | SettledAs::Cancelled | SettledAs::Unknown | SettledAs::Other(_) => {
-            None
-        }
+        SettledAs::Handled
+        | SettledAs::DeadLettered
+        | SettledAs::NeverDelivered
+        | SettledAs::Cancelled
+        | SettledAs::Unknown
+        | SettledAs::Other(_) => None,
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidings_core::session::BadMessage;
 use tidings_core::worker_batches::{BatchReport, DeliveryResult, Outcome};
 use tidings_types::id::WorkerId;
-use tidings_types::layout::acks::{FailureClass, NextAttempt};
+use tidings_types::layout::acks::{AckKind, FailureClass, NextAttempt};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::BREAKER_PROBE_INTERVAL;
 use tidings_types::seam::millis;
@@ -125,10 +125,11 @@ impl GroupDispatcher {
             DeliveryResult::DoneEmitting(emitted) if !emitted.is_empty() => {
                 outcome_queue.succeed_emitting(id, emitted.clone(), scheduler, step);
             }
-            DeliveryResult::Done
-            | DeliveryResult::DoneEmitting(_)
-            | DeliveryResult::Skipped { .. } => outcome_queue.succeed(id, scheduler),
-            DeliveryResult::Ignored => outcome_queue.ignore(id, scheduler),
+            DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => {
+                outcome_queue.ack(id, AckKind::Handled, scheduler)
+            }
+            DeliveryResult::Skipped { .. } => outcome_queue.ack(id, AckKind::Skipped, scheduler),
+            DeliveryResult::Ignored => outcome_queue.ack(id, AckKind::Ignored, scheduler),
             DeliveryResult::Retry { after, class, message } => {
                 let next = NextAttempt::after(step.now_ms, millis(*after));
                 outcome_queue.fail(id, *class, message, next, is_counted, scheduler);

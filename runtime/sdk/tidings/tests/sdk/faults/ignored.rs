@@ -55,11 +55,10 @@ async fn settled_as(node: &TestNode, ids: &[String]) -> Vec<Option<SettledAs>> {
     all
 }
 
-/// The history must tell handled, skipped and ignored events apart. After a restart it must not guess
-/// that an event was handled.
+/// The history must tell handled, skipped and ignored events apart, also after a restart.
 #[tokio::test(start_paused = true)]
 async fn the_history_says_how_an_event_was_settled() {
-    use SettledAs::{Handled, Ignored, ProbablyIgnored, Skipped, Unknown};
+    use SettledAs::{Handled, Ignored, Skipped};
     let node = TestNode::start(|| Billing).await;
     let ids = [
         node.publish(Booked::Paid).await.id.to_string(),
@@ -70,7 +69,7 @@ async fn the_history_says_how_an_event_was_settled() {
     assert_eq!(settled_as(&node, &ids).await, [Handled, Skipped, Ignored].map(Some));
 
     let node = TestNode::builder().service(|| Billing).start_on(node.stop().await).await;
-    assert_eq!(settled_as(&node, &ids).await, [Unknown, Unknown, ProbablyIgnored].map(Some));
+    assert_eq!(settled_as(&node, &ids).await, [Handled, Skipped, Ignored].map(Some));
 }
 
 /// Ten ignored events for each handled one must change neither the handler's time nor its rate, on any

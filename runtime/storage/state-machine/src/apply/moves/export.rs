@@ -10,7 +10,7 @@ use tidings_types::cell::{CELLS_MAX, Channel, LogPlace, partition_key};
 use tidings_types::codec;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::acks::{AckRange, ack_ranges};
+use tidings_types::layout::acks::{AckRange, Exception, ack_ranges};
 use tidings_types::layout::ask_rows::rows_of;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::layout::transfer::{
@@ -296,6 +296,10 @@ impl Settled {
         }
         for ((group, topic), mut offsets) in self.0 {
             let found = group_mut(&mut state.groups, group).expect("it has the events");
+            for &offset in &offsets {
+                // Only the new cell will know.
+                found.note_exception(TopicOffset { topic, offset }, Exception::Unknown);
+            }
             for range in ack_ranges(&mut offsets) {
                 found.settle(
                     topic,

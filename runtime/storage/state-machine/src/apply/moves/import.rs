@@ -11,7 +11,7 @@ use tidings_types::cell::{Channel, ChannelCursor, LogPlace};
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;
-use tidings_types::layout::acks::{AckRange, ack_ranges};
+use tidings_types::layout::acks::{AckRange, Exception, ack_ranges};
 use tidings_types::layout::cell_command::Note;
 use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::layout::headers::SOURCE;
@@ -282,6 +282,13 @@ fn append(
             let subscription = found.subscriptions.get_mut(&topic).expect("it reads the topic");
             let mark_of = |idx: u32| of_section.get(&idx)?.fate.marks.get(&group).copied();
             adopt_marks(subscription, records, first, mark_of, &offsets);
+            for (&idx, placed) in &of_section {
+                if let Some(&exception) = placed.fate.exceptions.get(&group)
+                    && idx < records.n_events
+                {
+                    subscription.exceptions.set(first.plus(idx.into()), exception);
+                }
+            }
             for range in ack_ranges(&mut offsets) {
                 found.settle(
                     topic,
@@ -435,6 +442,7 @@ fn add_dead_letter(
     let Some(row) = added else { return };
     if let Some(subscription) = found.subscriptions.get_mut(&position.topic) {
         subscription.marks.note_unhandled(position.offset);
+        subscription.exceptions.set(position.offset, Exception::DeadLettered);
     }
     effects.push(dead_letters::put(group, &row));
     if is_redriven {
