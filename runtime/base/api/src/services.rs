@@ -62,7 +62,7 @@ open_enum! {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChildInfo {
-    /// The name of the child: `worker 3`, or `task` and its name.
+    /// The name of the child: `worker 3`, or `task` or `actor` and its name.
     pub name: String,
     pub restart: RestartPolicy,
     pub state: ChildState,

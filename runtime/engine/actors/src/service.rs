@@ -1,6 +1,7 @@
 //! A service as its process sees it: its description, its policies, and the events that its handlers take.
 
 pub mod asks;
+pub mod child_actor;
 mod event_source;
 pub mod headers;
 pub(crate) mod policy;
@@ -11,5 +12,5 @@ pub(crate) mod worker_events;
 
 pub use event_source::EventSource;
 pub use policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
-pub use spec::{Handler, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec, new_handler};
+pub use spec::{ActorSpec, Handler, SpawnActor, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec, new_handler};
 pub use worker_events::{WorkerEvents, WorkerParts};

@@ -12,6 +12,7 @@ use tidings_actors::delivery::progress::ProgressReporter;
 use tidings_types::seam::millis;
 
 use crate::codec::to_json;
+use crate::actor::ChildActor;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
@@ -243,6 +244,12 @@ impl BatchCx {
             emitted.reply(|| encode(reply), metadata, &self.context);
         }
         Ok(())
+    }
+
+    /// The service's child actor of this type. See [`Cx::actor`](crate::cx::Cx::actor).
+    pub fn actor<A: ractor::Actor>(&self) -> ChildActor<A> {
+        let attempts = self.item_outcomes.iter().map(|item| item.metadata.attempt());
+        ChildActor::for_attempt(&self.context.actors, attempts.max().unwrap_or(1))
     }
 
     /// Publishes events at once, whatever the result of the handler.

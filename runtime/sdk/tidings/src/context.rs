@@ -8,10 +8,12 @@ use std::time::{Duration, SystemTime};
 
 use tidings_actors::delivery::progress::ProgressSink;
 use tidings_actors::service;
+use tidings_actors::service::child_actor::{ActorSlot, CallMode};
 use tidings_actors::telemetry::handler_journal::HandlerJournal;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 
+use crate::actor::ChildActor;
 use crate::publish::Publisher;
 use crate::step_probe::StepProbe;
 
@@ -26,6 +28,7 @@ pub struct ServiceContext {
     data_dir: PathBuf,
     publisher: Publisher,
     probes: Probes,
+    pub(crate) actors: Arc<[Arc<ActorSlot>]>,
     pub(crate) progress: ProgressSink,
     /// The headers that the plan passes on to emitted events.
     propagated: Arc<[&'static str]>,
@@ -51,6 +54,7 @@ impl ServiceContext {
             data_dir: context.data_dir.clone(),
             publisher: Publisher::new(context.handle.clone(), service),
             probes,
+actors: Arc::clone(&context.actors),
             progress: context.progress.clone(),
             propagated: Arc::default(),
             answer_handlers: Arc::default(),
@@ -95,6 +99,12 @@ impl ServiceContext {
     /// Publishes events at once, whatever the result of a handler.
     pub const fn publisher(&self) -> &Publisher {
         &self.publisher
+    }
+
+    /// The service's [child actor](crate::actor) of this type, for tasks and other actors. Its calls take turns.
+    /// Handlers use [`Cx::actor`](crate::cx::Cx::actor).
+    pub fn actor<A: ractor::Actor>(&self) -> ChildActor<A> {
+        ChildActor::find(&self.actors, CallMode::Alone)
     }
 
     /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it

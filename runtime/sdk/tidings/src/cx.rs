@@ -20,6 +20,7 @@ use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_actors::service::steps::StepLog;
 use tidings_types::seam::millis;
 
+use crate::actor::ChildActor;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
@@ -129,6 +130,11 @@ impl Cx {
 
     fn due_ms(&self, delay: Duration) -> u64 {
         self.context.publisher().wall_ms().saturating_add(millis(delay))
+    }
+
+    /// The service's [child actor](crate::actor) of this type, which [`Plan::actor`](crate::plan::Plan::actor) added.
+    pub fn actor<A: ractor::Actor>(&self) -> ChildActor<A> {
+        ChildActor::for_attempt(&self.context.actors, self.attempt())
     }
 
     /// The publisher, for events that are published immediately, whatever the result of this handler call.

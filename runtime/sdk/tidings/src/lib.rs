@@ -145,6 +145,8 @@ pub mod metadata;
 
 mod step_probe;
 
+pub mod actor;
+
 pub mod context;
 
 pub mod reply;
@@ -239,6 +241,11 @@ pub mod prelude;
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/start/rust.md")]
 struct Guide;
+
+/// Makes the tests run the page on ractor actors.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/ractor.md")]
+struct Ractor;
 
 /// Makes the tests cover the start on Kafka.
 #[cfg(doctest)]
@@ -374,6 +381,7 @@ pub use axum;
 pub use error::{Error, Result};
 pub use event::Event;
 pub use node::Node;
+pub use ractor;
 #[cfg(feature = "projection")]
 pub use redb;
 pub use tidings_derive::Event;

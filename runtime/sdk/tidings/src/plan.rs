@@ -1,12 +1,13 @@
 //! The plan of a service: its event types, workers and tasks, and how it handles failures.
 
+use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::cluster::BoxFuture;
-use tidings_actors::service::TaskSpec;
+use tidings_actors::service::{ActorSpec, SpawnActor, TaskSpec};
 use tidings_core::declaration::{Batching, Declaration, TenantLimit};
 use tidings_types::ask::ANSWERS_TYPE_PREFIX;
 use tidings_types::credential::TopicPattern;
@@ -54,6 +55,7 @@ pub struct Plan<S> {
     /// The limits for each tenant, each with the character that ends a tenant's prefix.
     pub(crate) tenant_limits: Vec<(char, Limit)>,
     pub(crate) batching: Option<Batching>,
+    pub(crate) actors: Vec<ActorSpec>,
     pub(crate) tasks: Vec<TaskSpec>,
     pub(crate) strategy: Strategy,
     pub(crate) escalate_after: Option<Duration>,
@@ -88,6 +90,7 @@ impl<S> Plan<S> {
             limits: Vec::new(),
             tenant_limits: Vec::new(),
             batching: None,
+actors: Vec::new(),
             tasks: Vec::new(),
             strategy: Strategy::OneForOne,
             escalate_after: None,
@@ -448,9 +451,30 @@ impl<S> Plan<S> {
         self
     }
 
-    /// Which other tasks and workers restart when one crashes. Default: none.
+    /// Runs a plain ractor actor as a supervised child, one in each process. See [`actor`](crate::actor).
     ///
-    /// Their order is: tasks as in the plan, then workers. A worker finishes its
+    /// `new_actor` returns the actor and its start arguments, and runs for each incarnation. `name` appears in
+    /// `tidings service tree`. Handlers find the actor by its type, so a plan can have one actor of each type.
+    ///
+    /// After a crash during a call, the actor restarts at once. After any other crash it restarts with a back-off of at
+    /// most 10 s. On shutdown it stops after the workers, and has 5 s to run `post_stop`.
+    #[must_use]
+    pub fn actor<A: ractor::Actor>(
+        mut self,
+        name: &'static str,
+        new_actor: impl Fn(ServiceContext) -> (A, A::Arguments) + Send + Sync + 'static,
+    ) -> Self {
+        let spawn: SpawnActor = Arc::new(move |env, supervisor| {
+            let (actor, arguments) = new_actor(ServiceContext::new(env, Probes::default()));
+            Box::pin(async move { A::spawn_linked(None, actor, arguments, supervisor).await.map(drop) })
+        });
+        self.actors.push(ActorSpec { name, actor_type: TypeId::of::<A>(), spawn });
+        self
+    }
+
+    /// Which other actors, tasks and workers restart when one crashes. Default: none.
+    ///
+    /// Their order is: actors and then tasks as in the plan, then workers. A worker finishes its
     /// running event before it restarts.
     #[must_use]
     pub const fn strategy(mut self, strategy: Strategy) -> Self {

@@ -161,6 +161,14 @@ pub enum PlanError {
         /// Name of the tasks.
         task: &'static str,
     },
+    /// Two actors have the same name or the same type.
+    #[error("service {group}: actor {actor:?} repeats another actor's name or type; handlers find an actor by its type")]
+    ActorTwice {
+        /// Name of the service.
+        group: &'static str,
+        /// Name of the second actor.
+        actor: &'static str,
+    },
     /// The plan has too many tasks.
     #[error("service {group}: {n_tasks} tasks exceed the limit of {SERVICE_TASKS_MAX}")]
     TooManyTasks {
@@ -319,6 +327,7 @@ where
     }
     check_handlers(&plan)?;
     check_tasks(&plan)?;
+    check_actors(&plan)?;
     check_types(&plan)?;
     check_limits(&plan)?;
     check_batching(&plan)?;
@@ -339,6 +348,7 @@ where
         is_broadcast: plan.is_broadcast,
         workers: plan.workers,
         tasks: plan.tasks.clone(),
+actors: plan.actors.clone(),
         strategy: plan.strategy,
         escalate_after: plan.escalate_after,
         policy: lookup(Arc::clone(&plan)),
@@ -414,6 +424,16 @@ fn check_database<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
         Some((_, conflict)) => Err(PlanError::BesideDatabase { group: S::GROUP, conflict }),
         None => Ok(()),
     }
+}
+
+fn check_actors<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+    for (idx, actor) in plan.actors.iter().enumerate() {
+        let mut earlier = plan.actors.iter().take(idx);
+        if earlier.any(|other| other.name == actor.name || other.actor_type == actor.actor_type) {
+            return Err(PlanError::ActorTwice { group: S::GROUP, actor: actor.name });
+        }
+    }
+    Ok(())
 }
 
 fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {

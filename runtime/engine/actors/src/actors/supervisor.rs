@@ -1,6 +1,6 @@
 //! The supervisor of one service: joins its group, then starts and restarts its children.
 //!
-//! The children are the service's tasks, followed by its workers.
+//! The children are the service's own actors, then its tasks, then its workers.
 //!
 //! - Owns: the children; [`Supervision`] decides which of them to start and stop.
 //! - Receives from: its process, its own timers, and ractor when a child ends.
@@ -85,7 +85,7 @@ pub(crate) struct State {
 struct JoinedService {
     group: Option<GroupId>,
     supervision: Supervision,
-    /// In start order: tasks, then workers.
+    /// In start order: actors, tasks, then workers.
     children: Vec<Child>,
     /// The index of each child that has an actor.
     idx_by_actor: HashMap<ActorId, usize>,
@@ -240,10 +240,12 @@ impl SupervisorActor {
             let input = member::Input::UsesReadModels { group };
             self.process().pubsub().tell(Input::Member(input));
         }
+        let actors = self.spec.actors.iter().zip(self.context.env.actors.iter());
+        let actors = actors.map(|(spec, slot)| Child::actor(spec.clone(), Arc::clone(slot)));
         let tasks = self.spec.tasks.iter().cloned().map(Child::task);
         let workers =
             |group| (0..n_workers).map(move |idx| self.context.new_worker(&self.spec, group, idx));
-        let children: Vec<Child> = tasks.chain(group.into_iter().flat_map(workers)).collect();
+        let children: Vec<Child> = actors.chain(tasks).chain(group.into_iter().flat_map(workers)).collect();
         let restarts: Vec<_> = children.iter().map(Child::restart).collect();
         self.show(state, |status| {
             status.children = children.iter().map(new_status).collect();
@@ -297,6 +299,8 @@ impl SupervisorActor {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
             match action {
+                // `stop_actors` does this once the workers have finished.
+                SupervisorAction::Stop(idx) if idx < self.spec.actors.len() => {}
                 SupervisorAction::Stop(idx) => self.request_stop(state, idx),
                 SupervisorAction::Start { idx, after, ticket } if after.is_zero() => {
                     let mut more = Vec::new();
@@ -309,6 +313,7 @@ impl SupervisorActor {
                 SupervisorAction::Escalate(idx) => self.escalate(state, idx),
             }
         }
+        self.stop_actors(state);
         self.follow_health(myself, state);
         let is_over = |joined: &JoinedService| joined.supervision.is_over();
         if !state.shut_down_ports.is_empty() && state.joined.as_ref().is_none_or(is_over) {
@@ -322,7 +327,7 @@ impl SupervisorActor {
     /// Shows the health of the service. While it is down, other processes get its partitions at a broker.
     fn follow_health(&self, myself: &ActorRef<Msg>, state: &mut State) {
         let Some(joined) = &mut state.joined else { return };
-        let health = joined.supervision.health(self.spec.tasks.len());
+        let health = joined.supervision.health(self.spec.first_worker());
         let before = std::mem::replace(&mut joined.health, health);
         if health == Health::Healthy && before != health {
             info!(group = %state.name, "service has recovered");
@@ -366,7 +371,7 @@ impl SupervisorActor {
         match child.start(context, myself.get_cell(), on_up).await {
             Ok(actor) => {
                 idx_by_actor.insert(actor, idx);
-                if idx < self.spec.tasks.len() {
+                if idx < self.spec.first_worker() {
                     myself.send_after(supervision.probation(idx), move || Msg::ChildUp(actor));
                 }
                 let inbox = child.inbox();
@@ -436,6 +441,17 @@ impl SupervisorActor {
                 status.crashed_keys = key_hashes;
             }
         });
+    }
+
+    /// Stops the child actors that must stop, each after all later children, which may still be calling it.
+    fn stop_actors(&self, state: &State) {
+        let Some(JoinedService { supervision, children, .. }) = &state.joined else { return };
+        let is_ending = |idx| supervision.is_ending(idx);
+        if let Some(last) = (0..self.spec.actors.len()).rfind(|&idx| is_ending(idx))
+            && !(last + 1..children.len()).any(is_ending)
+        {
+            self.request_stop(state, last);
+        }
     }
 
     fn request_stop(&self, state: &State, idx: usize) {

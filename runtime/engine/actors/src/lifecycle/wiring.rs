@@ -35,6 +35,7 @@ use crate::monitors::blocked_handlers::BlockedHandlerMonitor;
 use crate::monitors::{catch_up, leave_while_blocked, report_hangs};
 use crate::process::{ProcessHandle, ProcessParts, Profile, Runtimes};
 use crate::publish::{RawPublisher, TopicStore};
+use crate::service::child_actor::ActorSlot;
 use crate::service::policy::PolicyLookup;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
 use crate::status::condition::Condition;
@@ -208,7 +209,9 @@ async fn supervise(
     seed: u64,
 ) -> ActorRef<supervisor::Msg> {
     let profile = process.profile();
+    let slots = spec.actors.iter().map(|actor| ActorSlot::new(actor.name, actor.actor_type));
     let env = ServiceEnv {
+actors: slots.map(Arc::new).collect(),
         progress: ProgressSink::default(),
         group: spec.group_on(profile.owner),
         node: process.id(),

@@ -1,11 +1,13 @@
 //! Type-erased description of a service: its topics, workers, tasks and handlers.
 
+use std::any::TypeId;
 use std::fmt;
 use std::future::ready;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ractor::ActorCell;
 use tidings_core::declaration::Declaration;
 use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::cell::SENDER_GROUP;
@@ -18,6 +20,7 @@ use crate::cluster::BoxFuture;
 use crate::delivery::progress::ProgressSink;
 use crate::process::ProcessHandle;
 use crate::publish::RawPublisher;
+use crate::service::child_actor::{ActorSlot, SpawningActor};
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, PolicyLookup};
 use crate::service::worker_events::WorkerEvents;
@@ -61,6 +64,19 @@ pub struct TaskSpec {
     pub run: NewTask,
 }
 
+/// Spawns a user's actor, linked to the given supervisor.
+pub type SpawnActor = Arc<dyn Fn(&ServiceEnv, ActorCell) -> SpawningActor + Send + Sync>;
+
+/// A user's own ractor actor, which runs beside the workers and is supervised like them.
+#[derive(Clone)]
+pub struct ActorSpec {
+    /// Name shown to operators.
+    pub name: &'static str,
+    /// The type that implements `Actor`. Handlers find the actor by it.
+    pub actor_type: TypeId,
+    pub spawn: SpawnActor,
+}
+
 /// The parts of its process that a service can use.
 #[derive(Clone, Debug)]
 pub struct ServiceEnv {
@@ -74,6 +90,8 @@ pub struct ServiceEnv {
     pub handle: ProcessHandle,
     /// Takes the progress of the handlers of a worker. A task has none.
     pub progress: ProgressSink,
+    /// One slot for each of [`ServiceSpec::actors`].
+    pub actors: Arc<[Arc<ActorSlot>]>,
 }
 
 /// Description of a service for the process that runs it.
@@ -93,6 +111,8 @@ pub struct ServiceSpec {
     pub is_broadcast: bool,
     /// Number of workers in this process.
     pub workers: usize,
+    /// Child actors, which start first and stop last.
+    pub actors: Vec<ActorSpec>,
     /// Tasks, which start before the workers.
     pub tasks: Vec<TaskSpec>,
     /// Which other children restart when one crashes.
@@ -121,6 +141,7 @@ impl ServiceSpec {
             is_broadcast: false,
             workers: 0,
             tasks: vec![task],
+actors: Vec::new(),
             strategy: Strategy::OneForOne,
             escalate_after: None,
             new_handler: Arc::new(|_| unreachable!("a service without workers has no handler")),
@@ -129,6 +150,11 @@ impl ServiceSpec {
             pausing_topics: Vec::new(),
             source: None,
         }
+    }
+
+    /// The first worker's index among the supervisor's children.
+    pub(crate) const fn first_worker(&self) -> usize {
+        self.actors.len() + self.tasks.len()
     }
 
     /// Whether it subscribes to topics, by name or through a pattern.

@@ -1,4 +1,4 @@
-//! One child of a service's supervisor: a worker or a task, across its restarts.
+//! One child of a service's supervisor: a worker, a task or an actor, across its restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +13,17 @@ use tidings_types::stack_trace::StackTrace;
 use tokio::sync::Notify;
 use tracing::error;
 
+use crate::actors::host::HostActor;
 use crate::actors::task::TaskActor;
 use crate::actors::worker::WorkerActor;
 use crate::delivery::handler_panic::HandlerPanic;
 use crate::delivery::worker_inbox::WorkerInbox;
 use crate::messages::pubsub_client::PubSubClient;
-use crate::service::spec::{NewHandler, ServiceEnv, TaskSpec};
+use crate::service::child_actor::ActorSlot;
+use crate::service::spec::{ActorSpec, NewHandler, ServiceEnv, TaskSpec};
 use crate::service::worker_events::WorkerParts;
 
-/// A worker or a task.
+/// A worker, a task or a user's actor.
 pub(crate) struct Child {
     actor: Option<ActorCell>,
     n_incarnations: u64,
@@ -31,6 +33,7 @@ pub(crate) struct Child {
 enum ChildKind {
     Worker(Box<WorkerRole>),
     Task(TaskSpec),
+    Actor { spec: ActorSpec, slot: Arc<ActorSlot> },
 }
 
 struct WorkerRole {
@@ -65,17 +68,22 @@ impl Child {
         Self { actor: None, n_incarnations: 0, kind: ChildKind::Task(spec) }
     }
 
+    pub(crate) const fn actor(spec: ActorSpec, slot: Arc<ActorSlot>) -> Self {
+        Self { actor: None, n_incarnations: 0, kind: ChildKind::Actor { spec, slot } }
+    }
+
     /// The name shown to operators, such as `worker 0` or `task inbox`.
     pub(crate) fn name(&self) -> String {
         match &self.kind {
             ChildKind::Worker(role) => format!("worker {}", role.parts.worker.get()),
             ChildKind::Task(spec) => format!("task {}", spec.name),
+ChildKind::Actor { spec, .. } => format!("actor {}", spec.name),
         }
     }
 
     pub(crate) const fn restart(&self) -> Restart {
         match &self.kind {
-            ChildKind::Worker(_) => Restart::Permanent,
+            ChildKind::Worker(_) | ChildKind::Actor { .. } => Restart::Permanent,
             ChildKind::Task(spec) => spec.restart,
         }
     }
@@ -88,7 +96,7 @@ impl Child {
     pub(crate) fn inbox(&self) -> Option<Arc<WorkerInbox>> {
         match &self.kind {
             ChildKind::Worker(role) => Some(Arc::clone(&role.parts.inbox)),
-            ChildKind::Task(_) => None,
+            ChildKind::Task(_) | ChildKind::Actor { .. } => None,
         }
     }
 
@@ -123,13 +131,18 @@ impl Child {
                 let (actor, _) = Actor::spawn_linked(None, task, (), supervisor).await?;
                 self.actor = Some(actor.get_cell());
             }
+ChildKind::Actor { spec, slot } => {
+let host = HostActor { spec: spec.clone(), slot: Arc::clone(slot), context };
+let (actor, _) = Actor::spawn_linked(None, host, (), supervisor).await?;
+self.actor = Some(actor.get_cell());
+}
         }
         self.n_incarnations += 1;
         Ok(self.actor.as_ref().expect("it has just started").get_id())
     }
 
     /// Requests the child to stop. A task stops at its next await point. A worker stops after its
-    /// running event, or after all events in its inbox if `may_finish` is set.
+    /// running event, or after all events in its inbox if `may_finish` is set. An actor stops after its current message.
     pub(crate) fn request_stop(&self, may_finish: bool) {
         let Some(actor) = &self.actor else { return };
         match &self.kind {
@@ -142,7 +155,8 @@ impl Child {
                 // mailbox.
                 let _ = actor.drain();
             }
-            ChildKind::Task(_) => actor.kill(),
+            ChildKind::Actor { slot, .. } if slot.actor().is_some() => actor.stop(None),
+ChildKind::Task(_) | ChildKind::Actor { .. } => actor.kill(),
         }
     }
 
@@ -156,7 +170,14 @@ impl Child {
         pubsub: &PubSubClient,
     ) -> ChildExit {
         self.actor = None;
-        let exit_reason = if has_crashed { ExitReason::Crashed } else { ExitReason::Done };
+        let mut exit_reason = if has_crashed { ExitReason::Crashed } else { ExitReason::Done };
+if let ChildKind::Actor { slot, .. } = &self.kind {
+let n_failed_calls = slot.exited(reason);
+if n_failed_calls > 0 {
+// The callers' events back off, so the actor need not.
+exit_reason = ExitReason::OverEvent;
+}
+}
         let ChildKind::Worker(role) = &self.kind else {
             return ChildExit { exit_reason, culprit: None, key_hashes: Vec::new() };
         };
