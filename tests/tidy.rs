@@ -57,7 +57,12 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
     (
         "ractor::",
         "the handles of tidings-actors",
-        &["runtime/engine/link/", "runtime/engine/actors/", "runtime/engine/node/", "runtime/sdk/tidings/"],
+        &[
+            "runtime/engine/link/",
+            "runtime/engine/actors/",
+            "runtime/engine/node/",
+            "runtime/sdk/tidings/",
+        ],
     ),
     (
         "env::var",

@@ -186,10 +186,10 @@ routes! {
         ListErasures() = GET "/v1/erasures" for Viewer, query ErasureQuery => 200, json ErasureList;
     }
     "services" {
-        /// List the supervision trees of this node.
+        /// Show the cluster's supervision tree: each service's supervisor on each node and instance.
         ListServices() = GET "/v1/services" for Viewer => 200, json Vec<ServiceInfo>;
-        /// Show the supervision tree of a service.
-        ShowService(group) = GET "/v1/services/{group}" for Viewer => 200, json ServiceInfo;
+        /// Show one service's supervisors on all nodes and instances.
+        ShowService(group) = GET "/v1/services/{group}" for Viewer => 200, json Vec<ServiceInfo>;
         /// Restart a service on all nodes and instances, and end the leases of its HTTP clients.
         RestartService(group) = POST "/v1/services/{group}/restart" for GroupOwner, body Empty => 200, json RestartInfo;
         /// List the service instances.

@@ -1,11 +1,11 @@
-//! Services of one node: supervisors with their workers and tasks.
+//! The supervision tree: supervisors with their workers, tasks and actors.
 
 use serde::{Deserialize, Serialize};
 
 use crate::events::is_zero;
 use crate::open_enum::open_enum;
 
-/// A service on one node: a supervisor and its children.
+/// A service on one node or instance: a supervisor and its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -24,9 +24,9 @@ pub struct ServiceInfo {
     pub restarts: u64,
     /// Workers whose handler is running.
     pub busy: u32,
-    /// Tasks and workers, in start order. If there are more than 64 workers, these are the 64 that
+    /// Actors, tasks and workers, in start order. If there are more than 64 workers, these are the 64 that
     /// stand out most: workers that are blocked, do not run, have crashed, or have run their event
-    /// longest.
+    /// longest. An instance lists only the workers that have crashed or have run their event longest.
     pub children: Vec<ChildInfo>,
     /// Workers that `children` leaves out.
     pub omitted: u32,
@@ -46,6 +46,8 @@ open_enum! {
         Draining = "draining",
         /// It has given up, or its group was deleted.
         Stopped = "stopped",
+        /// Its node or instance does not answer, so its children are unknown.
+        Unreachable = "unreachable",
     }
 }
 
@@ -58,7 +60,7 @@ open_enum! {
     }
 }
 
-/// A worker or a task.
+/// A worker, a task or an actor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChildInfo {
@@ -78,6 +80,13 @@ pub struct ChildInfo {
     pub running: Option<RunningInfo>,
     /// How long its handler has been blocking its thread, in milliseconds.
     pub blocked_ms: Option<u64>,
+}
+
+impl ChildInfo {
+    /// Whether it runs handlers.
+    pub fn is_worker(&self) -> bool {
+        !self.name.starts_with("task ") && !self.name.starts_with("actor ")
+    }
 }
 
 open_enum! {

@@ -12,5 +12,8 @@ pub(crate) mod worker_events;
 
 pub use event_source::EventSource;
 pub use policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
-pub use spec::{ActorSpec, Handler, SpawnActor, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec, new_handler};
+pub use spec::{
+    ActorSpec, Handler, NewHandler, NewTask, ServiceEnv, ServiceSpec, SpawnActor, TaskSpec,
+    new_handler,
+};
 pub use worker_events::{WorkerEvents, WorkerParts};

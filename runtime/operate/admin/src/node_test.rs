@@ -125,7 +125,7 @@ pub(crate) fn service_with<H: Handler + 'static>(
     let retry = RetryPolicy { attempts: 4, ..RetryPolicy::default() };
     ServiceSpec {
         tasks: Vec::new(),
-actors: Vec::new(),
+        actors: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
         group: group(),

@@ -21,8 +21,8 @@ pub(crate) enum Question {
     View(Scope),
     /// The recent incidents of the node.
     Incidents,
-    /// The supervision tree of a service, or `null` if the node does not run the service.
-    ServiceTree(GroupName),
+    /// The node's supervisors, for one service or for all.
+    Supervisors(Option<GroupName>),
     /// Restarts a service. The answer has the node and the instances that restart it.
     RestartService(GroupName),
     /// Lets the node finish its events and hand over.
@@ -46,7 +46,7 @@ impl Admin {
         Some(match question.ok()? {
             Question::View(scope) => json(&self.local_view(&scope).await.ok()?),
             Question::Incidents => json(&self.own_incidents()),
-            Question::ServiceTree(name) => json(&self.reports.service_tree(&name)),
+            Question::Supervisors(name) => json(&self.own_supervisors(name.as_ref())),
             Question::RestartService(name) => json(&self.control.restart_service(&name)),
             Question::ForgetErased => json(&self.forget_erased().await),
             Question::Cell(asked) => Box::pin(self.answer_cell(*asked)).await?,

@@ -68,7 +68,7 @@ async fn no_query_about_one_thing_asks_for_everything() {
         admin.topic_types(Some(&topic)).await.unwrap();
         admin.bridges().await.unwrap();
         admin.unsubscribe(&group(), &topic, true).await.unwrap_err();
-        admin.find_service(&GroupName::new("missing").unwrap()).await.unwrap_err();
+        admin.supervision_tree(Some(&GroupName::new("missing").unwrap())).await.unwrap_err();
         let known = format!("{:?}", admin.peer_views);
         assert!(known.contains("readers") && !known.contains("unrelated"), "{known}");
     }

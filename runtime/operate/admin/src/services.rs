@@ -1,13 +1,13 @@
 //! Services: their supervision trees, and restarting them.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidings_actors::error::CallError;
-use tidings_actors::status::summary::CallSummary;
+use tidings_actors::status::summary::{CallSummary, ServiceSummary};
 use tidings_api::{
     ChildInfo, ChildState, InstanceState, RestartInfo, RestartPolicy, RunningInfo, ServiceInfo,
+    ServiceState,
 };
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{EventState, StateMachine};
@@ -19,6 +19,7 @@ use crate::admin::Admin;
 use crate::error::FindError;
 use crate::question::Question;
 use crate::view::instance::InstanceView;
+use crate::view::{ClusterView, LocalView};
 
 /// Time limit of a question about a service. A node shows or restarts its services at once, so a node that needs longer
 /// is suspended or stuck.
@@ -32,58 +33,92 @@ impl Admin {
         self.reports.service_trees()
     }
 
-    /// The supervision tree of a service. If this process does not run the service, the tree comes
-    /// from the node with the lowest number that runs it. A broadcast service is also found by its
-    /// plain name. If only instances run the service, the busiest of them is shown, with only
-    /// the workers whose events have run longest.
-    ///
-    /// # Errors
-    /// If no process that can be reached runs it.
-    pub async fn find_service(&self, group: &GroupName) -> Result<ServiceInfo, FindError> {
-        if let Some(service) = self.reports.service_tree(group) {
-            return Ok(service);
+    /// This node's supervisors, for one service or for all.
+    pub(crate) fn own_supervisors(&self, name: Option<&GroupName>) -> Vec<ServiceInfo> {
+        match name {
+            Some(name) => self.reports.service_tree(name).into_iter().collect(),
+            None => self.services(),
         }
-        let question = Question::ServiceTree(group.clone());
-        let others = self.control.ask_admins::<Option<ServiceInfo>>(&question, PEER_TIMEOUT).await;
-        if let Some(service) = others.into_values().flatten().next() {
-            return Ok(service);
-        }
-        let found = self.service_of_instance(group).await?;
-        found.ok_or_else(|| FindError::NotFound { what: format!("running service {group}") })
     }
 
-    /// The service of a group in the busiest linked instance, as far as its report describes it.
-    async fn service_of_instance(
+    /// The supervisors on all nodes and instances, ordered by service. `name` selects one service. A process that does not
+    /// answer is listed as unreachable, with the services that it was last known to run.
+    ///
+    /// # Errors
+    /// If no process runs the named service, or this node does not reply.
+    pub async fn supervision_tree(
         &self,
-        name: &GroupName,
-    ) -> Result<Option<ServiceInfo>, CallError> {
-        let view = self.view_of(Scope::group(name)).await?;
-        let is_named = |group: &str| [group, service_of(group).0].contains(&name.as_str());
-        let busiest = view
-            .instances
-            .iter()
-            .filter(|it| it.info.state != InstanceState::Lost)
-            .filter_map(|InstanceView { info, services, .. }| {
-                let (group, service) = services.iter().find(|(group, _)| is_named(group))?;
-                Some((info, group, service))
-            })
-            .min_by_key(|(_, _, service)| Reverse(service.calls.len()));
-        let Some((info, group, service)) = busiest else { return Ok(None) };
+        name: Option<&GroupName>,
+    ) -> Result<Vec<ServiceInfo>, FindError> {
+        let question = Question::Supervisors(name.cloned());
+        let mut answers: BTreeMap<NodeId, Vec<ServiceInfo>> =
+            self.control.ask_admins(&question, PEER_TIMEOUT).await;
+        answers.insert(self.node.id(), self.own_supervisors(name));
+        let view = self.view_of(name.map_or(Scope::Everything, Scope::group)).await?;
+        let is_wanted = |group: &str| {
+            name.is_none_or(|name| [group, service_of(group).0].contains(&name.as_str()))
+        };
+
+        let mut tree = Vec::new();
+        for LocalView { node, services, .. } in &view.nodes {
+            if let Some(answer) = node.name.parse().ok().and_then(|id| answers.remove(&id)) {
+                tree.extend(answer);
+                continue;
+            }
+            for group in services.keys().filter(|group| is_wanted(group)) {
+                tree.push(unreachable_supervisor(group, &node.name));
+            }
+        }
+        for InstanceView { info, services, .. } in &view.instances {
+            for (group, service) in services.iter().filter(|(group, _)| is_wanted(group)) {
+                tree.push(if info.state == InstanceState::Lost {
+                    unreachable_supervisor(group, &info.id)
+                } else {
+                    self.instance_supervisor(&view, group, &info.id, service).await?
+                });
+            }
+        }
+        if let Some(name) = name
+            && tree.is_empty()
+        {
+            return Err(FindError::NotFound { what: format!("running service {name}") });
+        }
+        tree.sort_by(|a, b| service_of(&a.group).0.cmp(service_of(&b.group).0));
+        Ok(tree)
+    }
+
+    /// A supervisor in an instance, as far as the instance's last report describes it.
+    async fn instance_supervisor(
+        &self,
+        view: &ClusterView,
+        group: &str,
+        instance: &str,
+        service: &ServiceSummary,
+    ) -> Result<ServiceInfo, CallError> {
         let age_ms = self.node.wall_ms().saturating_sub(service.since_ms);
-        let children = self.busy_workers(group, &service.calls, age_ms).await?;
-        Ok(Some(ServiceInfo {
-            group: group.clone(),
-            node: info.id.clone(),
+        let busy_workers = self.busy_workers(group, &service.calls, age_ms).await?;
+        let n_busy = view.busy(group, instance).max(busy_workers.len() as u32);
+        let mut children = service.children.clone();
+        for busy in busy_workers {
+            match children.iter_mut().find(|child| child.name == busy.name) {
+                Some(child) => child.running = busy.running,
+                None => children.push(busy),
+            }
+        }
+        let n_listed = children.iter().filter(|child| child.is_worker()).count();
+        Ok(ServiceInfo {
+            group: group.to_owned(),
+            node: instance.to_owned(),
             state: service.state.clone(),
             since_ms: age_ms,
             reason: service.reason.clone(),
             workers: service.workers,
+            strategy: service.strategy.clone(),
             restarts: service.restarts,
-            busy: view.busy(group, &info.id).max(children.len() as u32),
-            omitted: service.workers.saturating_sub(children.len() as u32),
+            busy: n_busy,
+            omitted: service.workers.saturating_sub(n_listed as u32),
             children,
-            ..ServiceInfo::default()
-        }))
+        })
     }
 
     /// The workers with the first of these calls. An instance is not trusted, so a call counts only if its event is
@@ -94,6 +129,9 @@ impl Admin {
         calls: &[CallSummary],
         age_ms: u64,
     ) -> Result<Vec<ChildInfo>, CallError> {
+        if calls.is_empty() {
+            return Ok(Vec::new());
+        }
         let name = group.to_owned();
         let mut calls = calls.to_vec();
         let query = move |state: &StateMachine| {
@@ -152,5 +190,14 @@ impl Admin {
         }
         let nodes = nodes.iter().map(ToString::to_string).collect();
         Ok(RestartInfo { service: name.to_string(), nodes })
+    }
+}
+
+fn unreachable_supervisor(group: &str, process: &str) -> ServiceInfo {
+    ServiceInfo {
+        group: group.to_owned(),
+        node: process.to_owned(),
+        state: ServiceState::Unreachable,
+        ..ServiceInfo::default()
     }
 }

@@ -81,6 +81,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "steps-view.js",
         "store.js",
         "topics-page.js",
+        "tree-view.js",
         "types-view.js",
         "work-view.js",
         "code.woff2",

@@ -8,6 +8,7 @@ import { instancesView } from './instances-view.js';
 import { workersView } from './map-view.js';
 import { linkOf, problemView, toneOf } from './problems.js';
 import { get, runsOnlyInInstances, services, state } from './store.js';
+import { treeView } from './tree-view.js';
 
 export function clusterPage() {
   const { nodes, instances, cell } = state.tick;
@@ -40,7 +41,7 @@ export function clusterPage() {
     instancesView(instances),
     h(
       'div.columns',
-      h(
+      h('div', h(
         'section',
         h('h2', 'Workers by node'),
         onNodes.length
@@ -89,7 +90,7 @@ export function clusterPage() {
                 ? 'All services run in instances.'
                 : 'No service runs inside a node.',
             ),
-      ),
+      ), treeView()),
       h(
         'div',
         recordView(

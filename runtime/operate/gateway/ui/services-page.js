@@ -26,13 +26,12 @@ import { schedulesView } from './schedules-view.js';
 import {
   colour,
   get,
-  isInstance,
   isInternal,
-  runsOnlyInInstances,
   services,
   state,
   stateOf,
 } from './store.js';
+import { treeView } from './tree-view.js';
 import { workView } from './work-view.js';
 
 const IGNORED_HELP = 'no handler for the type';
@@ -205,7 +204,7 @@ export function servicePage(name) {
         subscriptionsView(service),
         typesView(service),
       ),
-      treeView(service),
+      treeView(service.name),
     ),
     keysView(service),
     schedulesView((it) => it.group === service.name),
@@ -354,121 +353,6 @@ function subscriptionsView(service) {
       ),
     ),
   );
-}
-
-/** The supervision tree of the node that answers, and the workers of all other nodes and of instances. */
-function treeView(service) {
-  const trees = service.groups
-    .filter((group) => !runsOnlyInInstances({ places: group.workers_by_node }))
-    .map((group) => get(`/v1/services/${group.name}`, 1500).value)
-    .filter((tree) => tree?.strategy);
-  const elsewhere = service.places.filter(
-    (place) => !trees.some((tree) => tree.node === place.node),
-  );
-  return h(
-    'section',
-    h('h2', 'Workers'),
-    trees.map((tree) =>
-      h(
-        'div',
-        { key: tree.group },
-        h(
-          'p',
-          h('b', tree.node),
-          h(
-            'span.soft',
-            ` supervisor, ${tree.strategy.replaceAll('_', ' ')}, ${count(tree.restarts, 'restart')}`,
-          ),
-        ),
-        h(
-          'ul.tree',
-          [...fold(tree.children)].map(([key, children]) =>
-            h(
-              'li',
-              { key },
-              h('span', children.length > 1 ? `${children.length} workers` : children[0].name),
-              h(
-                'span',
-                {
-                  class:
-                    children[0].state !== 'running' ? 'bad' : children[0].running ? '' : 'soft',
-                },
-                children[0].running ? h('b', 'busy') : children[0].state,
-              ),
-              h(
-                'span.soft',
-                children.length > 1 && children[0].running ? null : describe(children[0]),
-              ),
-            ),
-          ),
-        ),
-        tree.omitted
-          ? h('p.soft', `${count(tree.omitted, 'more worker')}; ${tree.busy} of all are busy`)
-          : null,
-      ),
-    ),
-    elsewhere.map((place) =>
-      h(
-        'p',
-        { key: place.node },
-        h('b', place.node),
-        ' ',
-        workersView(service, [place], false),
-        h('span', { class: place.state === 'running' ? 'soft' : 'bad' }, ` ${place.state}`),
-        place.busy ? `, ${number(place.busy)} of ${number(place.running)} busy` : null,
-      ),
-    ),
-    !trees.length && !elsewhere.length
-      ? h('p.soft', 'No node or instance runs this service.')
-      : null,
-    !elsewhere.every(isInstance) && trees.length
-      ? h('p.soft', `Open another node to see what its workers do. This is ${trees[0].node}.`)
-      : null,
-  );
-}
-
-/** Busy workers that have a line of their own: those that have run their event longest. */
-const BUSY_SHOWN = 8;
-
-/** Idle workers share one line, and so do many busy ones, so that an unusual one stands out. */
-function fold(children) {
-  const longest = children
-    .filter((child) => child.running)
-    .toSorted((a, b) => b.running.running_ms - a.running.running_ms)
-    .slice(0, BUSY_SHOWN);
-  const isPlain = (child) =>
-    !longest.includes(child) &&
-    !(child.blocked_ms > 1000) &&
-    !child.restarts &&
-    child.name.startsWith('worker');
-  return Map.groupBy(children, (child) =>
-    isPlain(child) ? `${child.state} ${Boolean(child.running)}` : child.name,
-  );
-}
-
-function describe({
-  name,
-  running,
-  blocked_ms: blocked,
-  restarts,
-  last_reason: reason,
-  state: childState,
-  since_ms: sinceMs,
-}) {
-  return [
-    running
-      ? h(
-          'a',
-          { href: eventLink(running) },
-          `handles ${position(running.topic, running)} for ${duration(running.running_ms)}`,
-        )
-      : childState === 'running'
-        ? `${name.startsWith('worker') ? 'idle, ' : ''}up for ${age(sinceMs)}`
-        : '',
-    blocked > 1000 ? h('span.warn', ` blocks its thread for ${age(blocked)}`) : null,
-    restarts ? `, ${count(restarts, 'restart')}` : null,
-    reason ? `, last: ${reason}` : null,
-  ];
 }
 
 /** The topic of the timers of a service also has the answers to its asks. */

@@ -65,7 +65,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         is_broadcast: false,
         workers: W::WORKERS,
         tasks: Vec::new(),
-actors: Vec::new(),
+        actors: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
         new_handler: node_handler(move |_, _| Sender::<W>::new(Arc::clone(&bridge), connection())),

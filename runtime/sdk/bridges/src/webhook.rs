@@ -98,7 +98,7 @@ fn spec_for(
         is_broadcast: false,
         workers: config.concurrency.into(),
         tasks: Vec::new(),
-actors: Vec::new(),
+        actors: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
         new_handler: node_handler(move |node, env| {

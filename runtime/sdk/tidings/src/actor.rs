@@ -57,7 +57,9 @@ impl<A: Actor> ChildActor<A> {
     ) -> Result<T, Failure> {
         let Some(slot) = &self.slot else {
             let actor = type_name::<A>();
-            return Err(format!("this service has no actor {actor}; add it with `Plan::actor`").into());
+            return Err(
+                format!("this service has no actor {actor}; add it with `Plan::actor`").into()
+            );
         };
         slot.call(self.mode, message).await.map_err(|error| match error {
             NoReply::NotRunning { .. } => Failure::unavailable(error),

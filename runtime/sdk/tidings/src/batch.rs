@@ -11,8 +11,8 @@ use serde::Serialize;
 use tidings_actors::delivery::progress::ProgressReporter;
 use tidings_types::seam::millis;
 
-use crate::codec::to_json;
 use crate::actor::ChildActor;
+use crate::codec::to_json;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;

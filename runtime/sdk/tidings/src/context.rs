@@ -54,7 +54,7 @@ impl ServiceContext {
             data_dir: context.data_dir.clone(),
             publisher: Publisher::new(context.handle.clone(), service),
             probes,
-actors: Arc::clone(&context.actors),
+            actors: Arc::clone(&context.actors),
             progress: context.progress.clone(),
             propagated: Arc::default(),
             answer_handlers: Arc::default(),

@@ -90,7 +90,7 @@ impl<S> Plan<S> {
             limits: Vec::new(),
             tenant_limits: Vec::new(),
             batching: None,
-actors: Vec::new(),
+            actors: Vec::new(),
             tasks: Vec::new(),
             strategy: Strategy::OneForOne,
             escalate_after: None,
@@ -466,7 +466,9 @@ actors: Vec::new(),
     ) -> Self {
         let spawn: SpawnActor = Arc::new(move |env, supervisor| {
             let (actor, arguments) = new_actor(ServiceContext::new(env, Probes::default()));
-            Box::pin(async move { A::spawn_linked(None, actor, arguments, supervisor).await.map(drop) })
+            Box::pin(
+                async move { A::spawn_linked(None, actor, arguments, supervisor).await.map(drop) },
+            )
         });
         self.actors.push(ActorSpec { name, actor_type: TypeId::of::<A>(), spawn });
         self

@@ -162,7 +162,9 @@ pub enum PlanError {
         task: &'static str,
     },
     /// Two actors have the same name or the same type.
-    #[error("service {group}: actor {actor:?} repeats another actor's name or type; handlers find an actor by its type")]
+    #[error(
+        "service {group}: actor {actor:?} repeats another actor's name or type; handlers find an actor by its type"
+    )]
     ActorTwice {
         /// Name of the service.
         group: &'static str,
@@ -348,7 +350,7 @@ where
         is_broadcast: plan.is_broadcast,
         workers: plan.workers,
         tasks: plan.tasks.clone(),
-actors: plan.actors.clone(),
+        actors: plan.actors.clone(),
         strategy: plan.strategy,
         escalate_after: plan.escalate_after,
         policy: lookup(Arc::clone(&plan)),

@@ -37,7 +37,11 @@ impl Actor for HostActor {
         Ok(())
     }
 
-    async fn post_start(&self, myself: ActorRef<Msg>, (): &mut ()) -> Result<(), ActorProcessingErr> {
+    async fn post_start(
+        &self,
+        myself: ActorRef<Msg>,
+        (): &mut (),
+    ) -> Result<(), ActorProcessingErr> {
         match (self.spec.spawn)(&self.context, myself.get_cell()).await {
             Err(SpawnErr::StartupFailed(error)) => Err(error),
             result => Ok(result?),

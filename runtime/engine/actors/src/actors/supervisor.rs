@@ -245,7 +245,8 @@ impl SupervisorActor {
         let tasks = self.spec.tasks.iter().cloned().map(Child::task);
         let workers =
             |group| (0..n_workers).map(move |idx| self.context.new_worker(&self.spec, group, idx));
-        let children: Vec<Child> = actors.chain(tasks).chain(group.into_iter().flat_map(workers)).collect();
+        let children: Vec<Child> =
+            actors.chain(tasks).chain(group.into_iter().flat_map(workers)).collect();
         let restarts: Vec<_> = children.iter().map(Child::restart).collect();
         self.show(state, |status| {
             status.children = children.iter().map(new_status).collect();

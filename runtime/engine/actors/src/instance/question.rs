@@ -91,6 +91,11 @@ impl InstanceReport {
         for failures in self.services.values_mut().flat_map(|service| &mut service.undecodable) {
             failures.last_error = ERASED_TEXT.to_owned();
         }
+        for child in self.services.values_mut().flat_map(|service| &mut service.children) {
+            if let Some(reason) = &mut child.last_reason {
+                *reason = ERASED_TEXT.to_owned();
+            }
+        }
         for call in self.services.values_mut().flat_map(|service| &mut service.calls) {
             call.step = None;
             if let Some(progress) = &mut call.progress {
@@ -99,13 +104,14 @@ impl InstanceReport {
         }
     }
 
-    /// Drops the youngest calls of the services until the report fits into a question.
+    /// Drops the services' youngest calls and last children until the report fits into a question.
     pub(crate) fn fit_calls(&mut self) {
-        while self.services.values().any(|service| !service.calls.is_empty())
+        while self.services.values().any(|service| service.calls.len() + service.children.len() > 0)
             && serde_json::to_vec(&*self).is_ok_and(|json| json.len() > REPORT_BYTES_AIM)
         {
             for service in self.services.values_mut() {
                 service.calls.truncate(service.calls.len() / 2);
+                service.children.truncate(service.children.len() / 2);
             }
         }
     }

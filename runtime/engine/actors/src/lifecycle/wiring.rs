@@ -211,7 +211,7 @@ async fn supervise(
     let profile = process.profile();
     let slots = spec.actors.iter().map(|actor| ActorSlot::new(actor.name, actor.actor_type));
     let env = ServiceEnv {
-actors: slots.map(Arc::new).collect(),
+        actors: slots.map(Arc::new).collect(),
         progress: ProgressSink::default(),
         group: spec.group_on(profile.owner),
         node: process.id(),

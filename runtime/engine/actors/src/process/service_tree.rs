@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use tidings_api::{ChildInfo, RunningInfo, ServiceInfo};
+use tidings_api::{ChildInfo, RestartPolicy, RestartStrategy, RunningInfo, ServiceInfo};
 use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
 use tidings_types::name::GroupName;
@@ -11,7 +11,7 @@ use tidings_types::seam::millis;
 
 use crate::process::ProcessHandle;
 use crate::status::registry::{ChildState, ChildStatus, ServiceStatus};
-use tidings_api::{RestartPolicy, RestartStrategy};
+use crate::status::summary::SUMMARY_CHILDREN_MAX;
 
 /// Workers that a tree lists. The dashboard asks for the trees again and again.
 const LISTED_WORKERS_MAX: usize = 64;
@@ -44,16 +44,25 @@ impl ProcessHandle {
             since_ms: millis(now.saturating_sub(service.since)),
             workers: service.n_workers,
             reason: service.reason.clone(),
-            strategy: match service.strategy {
-                Strategy::OneForOne => RestartStrategy::OneForOne,
-                Strategy::OneForAll => RestartStrategy::OneForAll,
-                Strategy::RestForOne => RestartStrategy::RestForOne,
-            },
+            strategy: restart_strategy(service.strategy),
             restarts: service.n_restarts,
             busy: workers.iter().filter_map(running_since).count() as u32,
             omitted: (n_children - children.len()) as u32,
             children,
         }
+    }
+
+    /// The children that an instance reports: all but the workers that have never crashed.
+    pub(super) fn reported_children(&self, service: &ServiceStatus) -> Vec<ChildInfo> {
+        if !self.id().is_instance() {
+            return Vec::new();
+        }
+        let now = self.now();
+        let is_plain_worker =
+            |child: &ChildStatus| child.inbox.is_some() && child.last_reason.is_none();
+        let notable = service.children.iter().filter(|child| !is_plain_worker(child));
+        let without_event = |child| ChildInfo { running: None, ..self.child_info(child, now) };
+        notable.take(SUMMARY_CHILDREN_MAX).map(without_event).collect()
     }
 
     fn child_info(&self, child: &ChildStatus, now: Duration) -> ChildInfo {
@@ -88,6 +97,14 @@ impl ProcessHandle {
             }),
             blocked_ms: inbox.and_then(|inbox| inbox.blocked_for(now)).map(millis),
         }
+    }
+}
+
+pub(super) const fn restart_strategy(strategy: Strategy) -> RestartStrategy {
+    match strategy {
+        Strategy::OneForOne => RestartStrategy::OneForOne,
+        Strategy::OneForAll => RestartStrategy::OneForAll,
+        Strategy::RestForOne => RestartStrategy::RestForOne,
     }
 }
 

@@ -8,6 +8,7 @@ use tidings_types::seam::millis;
 
 use crate::delivery::activity::{Activity, RunningCall};
 use crate::process::ProcessHandle;
+use crate::process::service_tree::restart_strategy;
 use crate::status::registry::{ChildState, ServiceState, ServiceStatus};
 use crate::status::summary::{CallSummary, SUMMARY_CALLS_MAX, ServiceSummary};
 
@@ -47,6 +48,8 @@ impl ProcessHandle {
                     .map(|since| millis(now.saturating_sub(since))),
                 undecodable: service.decode_failures.list(),
                 calls: calls(service, now, wall_ms),
+                strategy: restart_strategy(service.strategy),
+                children: self.reported_children(service),
             };
             (group.to_string(), summary)
         };

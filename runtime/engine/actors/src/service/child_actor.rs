@@ -136,8 +136,12 @@ impl ActorSlot {
     }
 
     pub(crate) fn started(&self, actor: ActorCell, host: ActorCell) {
-        let incarnation =
-            Incarnation { actor, host, n_calls: AtomicUsize::new(0), exit: watch::Sender::new(None) };
+        let incarnation = Incarnation {
+            actor,
+            host,
+            n_calls: AtomicUsize::new(0),
+            exit: watch::Sender::new(None),
+        };
         self.current.send_replace(Some(Arc::new(incarnation)));
     }
 
@@ -160,7 +164,8 @@ impl Call {
         let restart_if_stuck = async {
             caller.closed().await;
             sleep(ABANDONED_CALL_GRACE).await;
-            let reason = format!("stuck: no reply {ABANDONED_CALL_GRACE:?} after its caller gave up");
+            let reason =
+                format!("stuck: no reply {ABANDONED_CALL_GRACE:?} after its caller gave up");
             self.incarnation.host.stop(Some(reason));
             self.incarnation.actor.kill();
             wait_for_supervisor(&self.incarnation.exit).await;

@@ -141,7 +141,7 @@ impl ServiceSpec {
             is_broadcast: false,
             workers: 0,
             tasks: vec![task],
-actors: Vec::new(),
+            actors: Vec::new(),
             strategy: Strategy::OneForOne,
             escalate_after: None,
             new_handler: Arc::new(|_| unreachable!("a service without workers has no handler")),

@@ -1,12 +1,16 @@
 //! The state of one service, as nodes and instances report it.
 
 use serde::{Deserialize, Serialize};
-use tidings_api::{BlockedHandlerInfo, ProgressInfo, ServiceState, UndecodableInfo};
+use tidings_api::{
+    BlockedHandlerInfo, ChildInfo, ProgressInfo, RestartStrategy, ServiceState, UndecodableInfo,
+};
 use tidings_types::filter::EventFilters;
 use tidings_types::offset::TopicOffset;
 
 /// The most calls that the summary of a service describes.
 pub const SUMMARY_CALLS_MAX: usize = 512;
+/// The most children that a service's summary describes.
+pub const SUMMARY_CHILDREN_MAX: usize = 64;
 
 /// The service of a group in one process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -32,6 +36,10 @@ pub struct ServiceSummary {
     /// The calls that have run longest, the longest first. Brief calls without progress are left out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub calls: Vec<CallSummary>,
+    pub strategy: RestartStrategy,
+    /// An instance's actors, tasks and crashed workers, without their current events. Nodes are asked for theirs instead.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub children: Vec<ChildInfo>,
 }
 
 /// An event whose handler runs.

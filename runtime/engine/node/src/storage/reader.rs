@@ -5,7 +5,6 @@ pub mod search;
 mod shown;
 
 use std::collections::BTreeSet;
-use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
@@ -414,6 +413,14 @@ fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEve
     })
 }
 
+fn stored_event_in(blocks: &[Block], topic: TopicId, offset: Offset) -> Option<StoredEvent> {
+    blocks.iter().find_map(|block| {
+        let event = block.event(offset)?;
+        let place = LogPlace { index: block.index, at: block.at };
+        Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, place, event })
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -433,12 +440,4 @@ mod tests {
         let error = read_error("users".to_owned(), None, failed);
         assert_eq!(error.to_string(), "log cannot be read: reading failed: no disk");
     }
-}
-
-fn stored_event_in(blocks: &[Block], topic: TopicId, offset: Offset) -> Option<StoredEvent> {
-    blocks.iter().find_map(|block| {
-        let event = block.event(offset)?;
-        let place = LogPlace { index: block.index, at: block.at };
-        Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, place, event })
-    })
 }

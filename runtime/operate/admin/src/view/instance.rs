@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use tidings_actors::delivery::activity::Activity;
 use tidings_actors::instance::question::InstanceReport;
-use tidings_actors::status::summary::{CallSummary, SUMMARY_CALLS_MAX, ServiceSummary};
+use tidings_actors::status::summary::{
+    CallSummary, SUMMARY_CALLS_MAX, SUMMARY_CHILDREN_MAX, ServiceSummary,
+};
 use tidings_api::{
-    BlockedHandlerInfo, InstanceInfo, InstanceServiceInfo, InstanceState, ServiceState,
+    BlockedHandlerInfo, ChildInfo, InstanceInfo, InstanceServiceInfo, InstanceState, ServiceState,
     UndecodableInfo, printable, time_text,
 };
 use tidings_node::handle::reports::Scope;
@@ -191,7 +193,7 @@ fn publishers(
 
 fn checked_service(service: &ServiceSummary) -> ServiceSummary {
     let state = match &service.state {
-        ServiceState::Other(_) => ServiceState::Starting,
+        ServiceState::Unreachable | ServiceState::Other(_) => ServiceState::Starting,
         known => known.clone(),
     };
     let filters = |filters: &EventFilters| filters.iter().take(GROUP_TYPES_MAX).cloned().collect();
@@ -223,6 +225,19 @@ fn checked_service(service: &ServiceSummary) -> ServiceSummary {
         catching_up_ms: service.catching_up_ms,
         undecodable: service.undecodable.iter().take(GROUP_TYPES_MAX).map(undecodable).collect(),
         calls: service.calls.iter().take(SUMMARY_CALLS_MAX).map(checked_call).collect(),
+        strategy: name(service.strategy.as_str()).as_str().into(),
+        children: service.children.iter().take(SUMMARY_CHILDREN_MAX).map(checked_child).collect(),
+    }
+}
+
+fn checked_child(child: &ChildInfo) -> ChildInfo {
+    ChildInfo {
+        name: name(&child.name),
+        restart: name(child.restart.as_str()).as_str().into(),
+        state: name(child.state.as_str()).as_str().into(),
+        last_reason: child.last_reason.as_deref().map(message),
+        running: None,
+        ..*child
     }
 }
 

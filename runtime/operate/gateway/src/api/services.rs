@@ -7,13 +7,12 @@ use crate::api::{Api, ApiResult, Call, ok, ok_for};
 use crate::params::group;
 
 pub(crate) async fn list(api: Api, call: Call<ListServices>) -> ApiResult<Vec<ServiceInfo>> {
-    ok_for(&call.request.identity(), api.admin().services())
+    ok_for(&call.request.identity(), api.admin().supervision_tree(None).await?)
 }
 
-/// The service that runs for a group, on this node or else on another node.
-pub(crate) async fn show(api: Api, call: Call<ShowService>) -> ApiResult<ServiceInfo> {
+pub(crate) async fn show(api: Api, call: Call<ShowService>) -> ApiResult<Vec<ServiceInfo>> {
     let name = group(call.path.group)?;
-    ok_for(&call.request.identity(), api.admin().find_service(&name).await?)
+    ok_for(&call.request.identity(), api.admin().supervision_tree(Some(&name)).await?)
 }
 
 pub(crate) async fn restart(api: Api, call: Call<RestartService>) -> ApiResult<RestartInfo> {

@@ -70,8 +70,8 @@ fn any_node_shows_the_tree_of_a_service() {
         // A node that does not answer in time is left out, so a busy machine needs more tries.
         let tree = (0..5).map(|_| node.get(&path)).find(|tree| tree.status == 200);
         let tree = tree.unwrap_or_else(|| node.get(&path)).json();
-        assert_eq!(tree["node"], "n1", "{tree}");
-        assert!(tree["children"].is_array(), "{tree}");
+        assert_eq!(tree[0]["node"], "n1", "{tree}");
+        assert!(tree[0]["children"].is_array(), "{tree}");
         assert_eq!(node.get("/v1/services/nothing").code(), "T0301");
     }
 }

@@ -309,7 +309,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
     let retry = RetryPolicy { min: Duration::from_millis(1), ..RetryPolicy::default() };
     ServiceSpec {
         tasks: Vec::new(),
-actors: Vec::new(),
+        actors: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
         group: GroupName::new("readers").unwrap(),

@@ -43,7 +43,7 @@ fn a_leased_event_runs_and_its_key_waits_for_it() {
     assert_eq!((&group["state"], &group["progress"]), (&json!("running"), &progress));
     assert_eq!(history["note"], "");
     let tree = node.get("/v1/services/mail").json();
-    assert_eq!(tree["children"][0]["running"]["offset"], 0, "{tree}");
+    assert_eq!(tree[0]["children"][0]["running"]["offset"], 0, "{tree}");
 
     assert_eq!(node.post(&lease, &ack(0)).status, 200);
     let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));

@@ -138,7 +138,7 @@ fn group_line(group: &GroupDeliveryInfo) -> String {
 }
 
 /// A line, and below it these branches.
-fn tree(line: String, branches: Vec<Vec<String>>) -> Vec<String> {
+pub(super) fn tree(line: String, branches: Vec<Vec<String>>) -> Vec<String> {
     let mut lines = vec![line];
     let n_branches = branches.len();
     for (number, branch) in (1..).zip(branches) {

@@ -4,13 +4,17 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use tidings::api::routes::{ListServices, RestartService, ShowService};
-use tidings::api::{ChildInfo, Empty, RestartInfo, RestartPolicy, ServiceInfo};
+use tidings::api::{
+    ChildInfo, ChildState, Empty, RestartInfo, RestartPolicy, ServiceInfo, ServiceState, printable,
+};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
+use tidings_types::name::service_of;
 use tidings_types::offset::EventPosition;
 
+use crate::command::event_tree::tree as branch;
 use crate::command::{group, instance, work};
 
 #[derive(Debug, Subcommand)]
@@ -19,9 +23,9 @@ pub(crate) enum Command {
     Group(group::Command),
     /// List the events that run, with their progress, and those that wait, have failed or are done
     Work(work::Args),
-    /// Show services with their tasks and workers, current events and last crashes
+    /// Show the cluster's supervision tree, with current events and last crashes
     Tree {
-        /// Only this service; from another node or an instance if this node does not run it
+        /// Show only this service
         #[arg(value_name = "SERVICE")]
         group: Option<String>,
     },
@@ -51,14 +55,14 @@ async fn show_tree(context: &Context, group: Option<String>) -> Result<(), CliEr
     let server = context.client()?;
     let output = &context.output;
     let services: Vec<ServiceInfo> = match group {
-        Some(group) => vec![server.call(ShowService::request(&group)).await?],
+        Some(group) => server.call(ShowService::request(&group)).await?,
         None => server.call(ListServices::request()).await?,
     };
     output.one(&services, |services| tree(services))?;
     match services.iter().find(|service| service.reason.is_some()) {
         Some(_) => output.next(&["tidings status"]),
         None if services.is_empty() => {
-            output.hint("no services run on this node");
+            output.hint("no services are running");
             output.next(&["tidings service instances"]);
         }
         None => output.next(&["tidings service ls"]),
@@ -74,32 +78,59 @@ async fn restart(context: &Context, group: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-fn tree(services: &[ServiceInfo]) -> String {
-    services.iter().map(of_service).collect::<Vec<_>>().join("\n")
+/// Draws the supervisors, which are ordered by service, as one tree.
+fn tree(supervisors: &[ServiceInfo]) -> String {
+    let mut services = Vec::new();
+    for of_service in supervisors.chunk_by(|a, b| service_name(a) == service_name(b)) {
+        let name = of_service.first().map_or("", service_name);
+        let restarts = count_noun(of_service.iter().map(|one| one.restarts).sum(), "restart");
+        services.push(branch(
+            format!("{name}   {restarts}"),
+            of_service.iter().map(of_supervisor).collect(),
+        ));
+    }
+    branch("cluster".to_owned(), services).join("\n")
 }
 
-fn of_service(service: &ServiceInfo) -> String {
-    let ServiceInfo { group, node, state, strategy, restarts, .. } = service;
-    // An instance does not report its strategy.
-    let strategy = strategy.as_str();
-    let strategy =
-        if strategy.is_empty() { "an instance".to_owned() } else { strategy.replace('_', " ") };
-    let restarts = count_noun(*restarts, "restart");
-    let mut lines = vec![format!("{group}   {state} on {node}   {strategy}   {restarts}")];
-    lines.extend(service.reason.iter().map(|reason| format!("│  {reason}")));
-    let mut children: Vec<_> = service.children.iter().map(of_child).collect();
-    if service.omitted > 0 {
-        let omitted = count_noun(
-            service.omitted.into(),
-            if children.is_empty() { "worker" } else { "more worker" },
-        );
-        children.push(format!("{omitted}   {} of all {} are busy", service.busy, service.workers));
+fn service_name(supervisor: &ServiceInfo) -> &str {
+    service_of(&supervisor.group).0
+}
+
+fn of_supervisor(supervisor: &ServiceInfo) -> Vec<String> {
+    let ServiceInfo { node, state, strategy, restarts, reason, busy, .. } = supervisor;
+    let mut head = format!("supervisor on {node}   {state}");
+    if *state == ServiceState::Unreachable {
+        return vec![head];
     }
-    for (idx, child) in children.iter().enumerate() {
-        let branch = if idx + 1 == children.len() { "└─" } else { "├─" };
-        lines.push(format!("{branch} {child}"));
+    let strategy = strategy.as_str().replace('_', " ");
+    head += &format!("   {strategy}   {}", count_noun(*restarts, "restart"));
+    if let Some(reason) = reason {
+        head += &format!("   {}", printable(reason));
     }
-    lines.join("\n")
+    // Idle workers share one line, so that an unusual one stands out.
+    let (idle, listed): (Vec<_>, Vec<_>) =
+        supervisor.children.iter().partition(|child| is_idle_worker(child));
+    let mut children: Vec<_> = listed.iter().map(|child| vec![of_child(child)]).collect();
+    let n_others = u64::from(supervisor.omitted) + idle.len() as u64;
+    if n_others > 0 {
+        let noun =
+            if listed.iter().any(|child| child.is_worker()) { "more worker" } else { "worker" };
+        let n_listed_busy = listed.iter().filter(|child| child.running.is_some()).count();
+        let activity = match busy.saturating_sub(n_listed_busy as u32) {
+            0 => "idle".to_owned(),
+            n_busy => format!("{n_busy} busy"),
+        };
+        children.push(vec![format!("{}   {activity}", count_noun(n_others, noun))]);
+    }
+    branch(head, children)
+}
+
+fn is_idle_worker(child: &ChildInfo) -> bool {
+    child.is_worker()
+        && child.state == ChildState::Running
+        && child.in_flight == 0
+        && child.running.is_none()
+        && child.last_reason.is_none()
 }
 
 fn of_child(child: &ChildInfo) -> String {
@@ -129,7 +160,7 @@ fn of_child(child: &ChildInfo) -> String {
     if child.restarts > 0 {
         parts.push(count_noun(child.restarts, "restart"));
     }
-    parts.extend(child.last_reason.iter().map(|reason| format!("last: {reason}")));
+    parts.extend(child.last_reason.iter().map(|reason| format!("last: {}", printable(reason))));
     parts.join("   ")
 }
 
@@ -141,7 +172,7 @@ fn shown(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tidings::api::{ChildState, RestartStrategy, RunningInfo, ServiceState};
+    use tidings::api::{RestartStrategy, RunningInfo};
 
     use super::*;
 
@@ -190,13 +221,33 @@ mod tests {
             children: vec![poller, busy, child("worker 1")],
             ..ServiceInfo::default()
         };
-        let expected = "mail   running on n2   rest for one   1 restart\n\
-            ├─ task poll   running 1m 1s   transient\n\
-            ├─ worker 0   running 1m 1s   at users @7 e-7 attempt 2 for 4s, 2 behind it   \
-            HAS NOT YIELDED for 4s   1 restart   last: no such host\n\
-            └─ worker 1   running 1m 1s";
-        assert_eq!(tree(std::slice::from_ref(&service)), expected);
-        let large = tree(&[ServiceInfo { workers: 102, busy: 40, omitted: 100, ..service }]);
-        assert!(large.ends_with("\n└─ 100 more workers   40 of all 102 are busy"), "{large}");
+        let large = ServiceInfo {
+            node: "i1".to_owned(),
+            children: Vec::new(),
+            restarts: 2,
+            busy: 40,
+            omitted: 100,
+            ..service.clone()
+        };
+        let down = ServiceInfo {
+            group: "users".to_owned(),
+            node: "n3".to_owned(),
+            state: ServiceState::Unreachable,
+            ..ServiceInfo::default()
+        };
+        let expected = [
+            "cluster",
+            "├─ mail   3 restarts",
+            "│  ├─ supervisor on n2   running   rest for one   1 restart",
+            "│  │  ├─ task poll   running 1m 1s   transient",
+            "│  │  ├─ worker 0   running 1m 1s   at users @7 e-7 attempt 2 for 4s, 2 behind it   \
+             HAS NOT YIELDED for 4s   1 restart   last: no such host",
+            "│  │  └─ 1 more worker   idle",
+            "│  └─ supervisor on i1   running   rest for one   2 restarts",
+            "│     └─ 100 workers   40 busy",
+            "└─ users   0 restarts",
+            "   └─ supervisor on n3   unreachable",
+        ];
+        assert_eq!(tree(&[service, large, down]), expected.join("\n"));
     }
 }

@@ -77,7 +77,7 @@ impl Child {
         match &self.kind {
             ChildKind::Worker(role) => format!("worker {}", role.parts.worker.get()),
             ChildKind::Task(spec) => format!("task {}", spec.name),
-ChildKind::Actor { spec, .. } => format!("actor {}", spec.name),
+            ChildKind::Actor { spec, .. } => format!("actor {}", spec.name),
         }
     }
 
@@ -131,11 +131,11 @@ ChildKind::Actor { spec, .. } => format!("actor {}", spec.name),
                 let (actor, _) = Actor::spawn_linked(None, task, (), supervisor).await?;
                 self.actor = Some(actor.get_cell());
             }
-ChildKind::Actor { spec, slot } => {
-let host = HostActor { spec: spec.clone(), slot: Arc::clone(slot), context };
-let (actor, _) = Actor::spawn_linked(None, host, (), supervisor).await?;
-self.actor = Some(actor.get_cell());
-}
+            ChildKind::Actor { spec, slot } => {
+                let host = HostActor { spec: spec.clone(), slot: Arc::clone(slot), context };
+                let (actor, _) = Actor::spawn_linked(None, host, (), supervisor).await?;
+                self.actor = Some(actor.get_cell());
+            }
         }
         self.n_incarnations += 1;
         Ok(self.actor.as_ref().expect("it has just started").get_id())
@@ -156,7 +156,7 @@ self.actor = Some(actor.get_cell());
                 let _ = actor.drain();
             }
             ChildKind::Actor { slot, .. } if slot.actor().is_some() => actor.stop(None),
-ChildKind::Task(_) | ChildKind::Actor { .. } => actor.kill(),
+            ChildKind::Task(_) | ChildKind::Actor { .. } => actor.kill(),
         }
     }
 
@@ -171,13 +171,13 @@ ChildKind::Task(_) | ChildKind::Actor { .. } => actor.kill(),
     ) -> ChildExit {
         self.actor = None;
         let mut exit_reason = if has_crashed { ExitReason::Crashed } else { ExitReason::Done };
-if let ChildKind::Actor { slot, .. } = &self.kind {
-let n_failed_calls = slot.exited(reason);
-if n_failed_calls > 0 {
-// The callers' events back off, so the actor need not.
-exit_reason = ExitReason::OverEvent;
-}
-}
+        if let ChildKind::Actor { slot, .. } = &self.kind {
+            let n_failed_calls = slot.exited(reason);
+            if n_failed_calls > 0 {
+                // The callers' events back off, so the actor need not.
+                exit_reason = ExitReason::OverEvent;
+            }
+        }
         let ChildKind::Worker(role) = &self.kind else {
             return ChildExit { exit_reason, culprit: None, key_hashes: Vec::new() };
         };

@@ -283,7 +283,7 @@ mod slow {
                 for admin in cluster.running().map(NodeInternals::admin) {
                     shown += &format!("{:?}", admin.overview().await);
                     shown += &format!("{:?}", admin.incidents().await);
-                    shown += &format!("{:?}", admin.find_service(&group()).await);
+                    shown += &format!("{:?}", admin.supervision_tree(None).await);
                 }
                 shown.contains("not yet")
             };
