@@ -664,6 +664,19 @@ impl Config {
         std::iter::once(own).chain(others).collect()
     }
 
+    /// The HTTP origins of the configured nodes, including this one, such as `http://10.0.0.1:7270`. Empty for a lone
+    /// node, and if `http.port` is not the default, because the other nodes' ports are then unknown.
+    pub fn node_origins(&self) -> Vec<String> {
+        let Some(own) = self.cluster.own_address(self.node.id) else { return Vec::new() };
+        if split_address(own).is_none_or(|(_, port)| http_port(port) != self.http.port) {
+            return Vec::new();
+        }
+        let scheme = if self.http.has_tls() { "https" } else { "http" };
+        let others = self.cluster.nodes.values().map(String::as_str).filter(|other| *other != own);
+        let addresses = std::iter::once(own).chain(others).filter_map(split_address);
+        addresses.map(|(host, port)| format!("{scheme}://{host}:{}", http_port(port))).collect()
+    }
+
     /// Token for client commands.
     pub const fn client_token(&self) -> &Secret {
         if self.client.token.is_empty() { &self.http.token } else { &self.client.token }

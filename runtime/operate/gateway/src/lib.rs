@@ -42,6 +42,8 @@ mod live;
 
 mod ui;
 
+mod ui_failover;
+
 mod forward;
 
 mod api;

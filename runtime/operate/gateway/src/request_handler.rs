@@ -6,7 +6,7 @@ use std::time::Instant;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use tidings_actors::cluster::BoxFuture;
@@ -27,6 +27,7 @@ use crate::problem::Problem;
 use crate::routes::{DirectCall, Matched, router};
 use crate::socket;
 use crate::ui;
+use crate::ui_failover::{self, NodeOrigins};
 
 /// Metrics label of all users' routes, whose patterns are not known here.
 const USERS: &str = "user";
@@ -39,6 +40,7 @@ const CLUSTER: HeaderName = HeaderName::from_static("tidings-cluster");
 pub(crate) struct RequestHandler {
     cluster: HeaderValue,
     access: AccessControl,
+    origins: NodeOrigins,
     api: Api,
     admin: Arc<Admin>,
     backups: RecentBackups,
@@ -46,12 +48,17 @@ pub(crate) struct RequestHandler {
 }
 
 impl RequestHandler {
-    pub(crate) fn new(access: AccessControl, admin: Arc<Admin>, users: Router) -> Self {
+    pub(crate) fn new(
+        access: AccessControl,
+        origins: NodeOrigins,
+        admin: Arc<Admin>,
+        users: Router,
+    ) -> Self {
         let api = Api::new(Arc::clone(&admin));
         let node = admin.node();
         let cluster = node.cluster_id().try_into().expect("an id has only hexadecimal digits");
         let routers = Routers::new(router(api.clone()), users, node.services_runtime().clone());
-        Self { cluster, access, api, admin, backups: RecentBackups::default(), routers }
+        Self { cluster, access, origins, api, admin, backups: RecentBackups::default(), routers }
     }
 
     /// Answers a request that another node has sent to this node.
@@ -64,6 +71,14 @@ impl RequestHandler {
         let began = Instant::now();
         let (mut head, body) = request.into_parts();
         let is_operator = client.audience == Audience::Operators;
+        let origin = if is_operator { self.origins.origin_of(&head.headers) } else { None };
+        if head.method == Method::OPTIONS
+            && let Some(origin) = origin
+        {
+            return ui_failover::preflight(origin);
+        }
+        let is_ui = is_operator && head.uri.path().starts_with("/ui/");
+        let ui_host = if is_ui { head.headers.get(header::HOST).cloned() } else { None };
         let matched = Matched::of(&head.method, head.uri.path());
         let access = if is_operator {
             let admitted = self.admit(&mut head, matched, client.connection).await;
@@ -99,6 +114,12 @@ impl RequestHandler {
         // People open the node's address in a browser. A service can have that route for itself.
         if is_start_page && (is_refused || response.status() == StatusCode::NOT_FOUND) {
             response = ui::redirect();
+        }
+        if let Some(origin) = origin {
+            ui_failover::allow(origin, response.headers_mut());
+        }
+        if let Some(host) = ui_host {
+            self.origins.announce(&host, response.headers_mut());
         }
         self.admin.count_request(label, response.status().as_u16(), began.elapsed());
         response

@@ -10,6 +10,7 @@ use tidings_http::server::{self, BindError, RunningServer, ServerOptions};
 
 use crate::access::{AccessControl, Token};
 use crate::request_handler::RequestHandler;
+use crate::ui_failover::NodeOrigins;
 
 /// Serves HTTP until `shutdown`: the node's routes, and users' routes at all other paths.
 ///
@@ -27,7 +28,8 @@ pub fn serve(
 ) -> Result<RunningServer, BindError> {
     let access = AccessControl::new(checked_token(token, options.listen)?);
     let handle = admin.node().clone();
-    let handler = Arc::new(RequestHandler::new(access, admin, user_routes));
+    let origins = NodeOrigins::new(&options.node_origins);
+    let handler = Arc::new(RequestHandler::new(access, origins, admin, user_routes));
     // Weak, because the handler holds the node.
     let weak = Arc::downgrade(&handler);
     handle.set_http_handler(Box::new(move |request| {

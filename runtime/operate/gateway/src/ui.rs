@@ -60,6 +60,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "dialogs.js",
         "dom.js",
         "event-page.js",
+        "failovers-view.js",
         "format.js",
         "instances-view.js",
         "json.js",

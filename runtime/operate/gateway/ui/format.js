@@ -88,8 +88,15 @@ export const eventLink = ({ id }) => `#/events/${encodeURIComponent(id)}`;
 
 export const keyLink = (key) => `#/keys/${encodeURIComponent(key)}`;
 
-/** The URL of the node, with the path prefix of a reverse proxy, and without a slash at its end. */
-export const server = location.origin + location.pathname.replace(/\/ui\/[^/]*$/, '');
+/** The URL of the node that served this page, with a reverse proxy's path prefix and no trailing slash. */
+export const home = location.origin + location.pathname.replace(/\/ui\/[^/]*$/, '');
+
+/** The URL of the node that the page talks to. It differs from `home` after a failover. */
+export let server = home;
+
+export function switchServer(url) {
+  server = url;
+}
 
 /** A command for this node, as a person would type it. */
 export const command = (text) =>

@@ -3,6 +3,7 @@
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPublish } from './dialogs.js';
+import { failoversView } from './failovers-view.js';
 import {
   clock,
   command,
@@ -59,6 +60,7 @@ export function mapPage() {
       otherProblems(problems.filter((problem) => problem !== worst)),
     ),
     h('section.band', mapView(), catchAllsView(), legend(eventsPerDot())),
+    failoversView(),
     latestEvents(),
   );
 }

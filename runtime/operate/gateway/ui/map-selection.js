@@ -1,13 +1,13 @@
 // Chooses the topics and services that the map draws.
 
-import { server } from './format.js';
+import { home } from './format.js';
 import { isInternal, ownTopics, services, update } from './store.js';
 
 export const TOPICS_MAX = 40;
 /** Fewer lines to one service disturb nobody. */
 const CATCH_ALL_TOPICS_MIN = 4;
 /** One proxy can serve several clusters. */
-const STORAGE_KEY = `hidden services of ${server}`;
+const STORAGE_KEY = `hidden services of ${home}`;
 
 const hidden = new Set(localStorage.getItem(STORAGE_KEY)?.split(' '));
 

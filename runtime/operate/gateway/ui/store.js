@@ -1,6 +1,6 @@
 // What the page knows: the live stream, and responses of the node.
 
-import { server, sum } from './format.js';
+import { home, server, sum, switchServer } from './format.js';
 import { parseResponse, stringify } from './json.js';
 
 /**
@@ -87,7 +87,21 @@ export function refresh() {
 
 export function connect(onChange) {
   changed = onChange;
+  findNodes();
   listen();
+}
+
+/** The URLs between which the page fails over. */
+let nodes = [home];
+/** Attempts to connect since the last tick. */
+let nFailures = 0;
+
+async function findNodes() {
+  const response = await fetch(`${home}/ui/icon.svg`).catch(() => null);
+  const origins = response?.headers.get('tidings-nodes')?.split(' ') ?? [];
+  // A local node is listed under two names.
+  const isLocalhost = (url) => new URL(url).hostname === 'localhost';
+  if (origins.includes(home)) nodes = origins.filter((url) => isLocalhost(url) === isLocalhost(home));
 }
 
 /** A node that sends no tick for so many milliseconds does not respond. */
@@ -98,6 +112,7 @@ async function listen() {
   const stopped = new AbortController();
   let silence = setTimeout(() => stopped.abort(), SILENT_MAX);
   const onTick = () => {
+    nFailures = 0;
     clearTimeout(silence);
     silence = setTimeout(() => stopped.abort(), SILENT_MAX);
   };
@@ -113,6 +128,8 @@ async function listen() {
     if (response.ok) {
       // The node ends the stream when the role changes.
       state.caller = await request('GET', '/v1/whoami');
+      // Requests to the previous node may have failed.
+      for (const known of responses.values()) if (known.error) known.at = -Infinity;
       await readTicks(response.body, onTick);
     }
   } catch {
@@ -125,9 +142,13 @@ async function listen() {
       document.addEventListener('visibilitychange', resolve, { once: true }),
     );
   } else {
-    state.link = 'lost';
-    update();
-    await new Promise((resolve) => setTimeout(resolve, 500 + Math.random() * 1000));
+    switchServer(nodes[(nodes.indexOf(server) + 1) % nodes.length]);
+    nFailures += 1;
+    if (nFailures >= nodes.length) {
+      state.link = 'lost';
+      update();
+      await new Promise((resolve) => setTimeout(resolve, 500 + Math.random() * 1000));
+    }
   }
   listen();
 }

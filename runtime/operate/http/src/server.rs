@@ -55,6 +55,8 @@ pub struct ServerOptions {
     pub tls: Option<TlsFiles>,
     /// Another address, which serves only users' routes: without a token, for every host name.
     pub routes_listen: Option<SocketAddr>,
+    /// The origins of the cluster's nodes, such as `http://10.0.0.1:7270`, between which a dashboard may fail over.
+    pub node_origins: Vec<String>,
     /// How long running requests may take after the shutdown has begun.
     pub drain_timeout: Duration,
 }

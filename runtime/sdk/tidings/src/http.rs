@@ -63,6 +63,7 @@ pub(crate) fn server_options(config: &Config) -> ServerOptions {
         listen: config.http_address(),
         tls: config.http.has_tls().then_some(TlsFiles { certificate, key }),
         routes_listen: config.http.routes_listen,
+        node_origins: config.node_origins(),
         drain_timeout: config.node.drain_timeout,
     }
 }

@@ -135,8 +135,13 @@ impl Served {
         let (end, ended) = oneshot::channel();
         let listen = "127.0.0.1:0".parse().unwrap();
         let drain_timeout = ANSWER_TIMEOUT;
-        let options =
-            ServerOptions { listen, tls: None, routes_listen: Some(listen), drain_timeout };
+        let options = ServerOptions {
+            listen,
+            tls: None,
+            routes_listen: Some(listen),
+            node_origins: Vec::new(),
+            drain_timeout,
+        };
         let shutdown = async move { drop(ended.await) };
         let running =
             serve(&options, token, Arc::clone(&admin), routes, Box::pin(shutdown)).unwrap();
