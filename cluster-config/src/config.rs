@@ -120,6 +120,9 @@ pub struct ClusterConfig {
     /// ends of tunnels. They are not passed on to other nodes.
     #[serde(with = "value")]
     pub proxies: BTreeMap<NodeId, String>,
+    /// For chaos tests: while this file exists, the nodes that it lists have no links to the others. Empty: off.
+    #[serde(with = "value")]
+    pub partition_file: PathBuf,
     /// Directory with `ca.crt`, `tls.crt` and `tls.key`.
     #[serde(with = "value")]
     pub certs: PathBuf,

@@ -45,6 +45,8 @@ mod peers;
 
 mod session;
 
+pub mod partition;
+
 mod network;
 
 mod dial;

@@ -134,6 +134,8 @@ pub struct ClusterOptions {
     pub address: String,
     /// The addresses at which this node dials other nodes instead of their own addresses.
     pub proxies: BTreeMap<NodeId, String>,
+    /// The file through which chaos tests cut links between nodes.
+    pub partition_file: Option<PathBuf>,
     /// Directory with the certificates of this node. They identify the cluster: a data directory of
     /// another cluster is refused.
     pub certs: PathBuf,
@@ -498,7 +500,8 @@ fn link_options(
     identity: Identity,
     version_max: ClusterVersion,
 ) -> Option<LinkOptions> {
-    let ClusterOptions { nodes: peers, address, proxies, certs } = options.cluster.clone()?;
+    let ClusterOptions { nodes: peers, address, proxies, partition_file, certs } =
+        options.cluster.clone()?;
     let Identity { cluster, node, incarnation } = identity;
     Some(LinkOptions {
         node,
@@ -509,6 +512,7 @@ fn link_options(
         address,
         peers,
         proxies,
+        partition_file,
         peers_file: Some(options.data.join("peers")),
         certs,
     })

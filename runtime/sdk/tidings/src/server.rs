@@ -56,6 +56,8 @@ impl Server {
             nodes: cluster.nodes.clone(),
             address: address.to_owned(),
             proxies: cluster.proxies.clone(),
+            partition_file: Some(cluster.partition_file.clone())
+                .filter(|file| !file.as_os_str().is_empty()),
             certs: cluster.certs.clone(),
         });
         let store_memory_bytes = usize::try_from(config.node.store_memory).unwrap_or(usize::MAX);

@@ -260,6 +260,8 @@ fn cluster_nodes(dir: &Path) -> Result<Option<Vec<Config>>, CliError> {
             Err(error) => failure = Some(error.into()),
         }
     }
+    // A node that `tidings chaos partition` has cut off can store nothing, so it is asked last.
+    nodes.sort_by_cached_key(|config| cluster.is_in_minority(config.node.id));
     if nodes.is_empty() { failure.map_or(Ok(None), Err) } else { Ok(Some(nodes)) }
 }
 

@@ -13,6 +13,7 @@ use tidings_config::config::{ClientConfig, Config, Secret};
 use tidings_config::file::file_of;
 use tidings_config::key::variable;
 use tidings_link::cluster::certs::{AUTHORITY, AUTHORITY_KEY};
+use tidings_link::cluster::partition::partitioned_nodes;
 use tidings_types::cell::CELLS_MAX;
 use tidings_types::id::NodeId;
 
@@ -36,15 +37,18 @@ const SETTINGS_HEAD: &str =
     "# Written by `tidings up`, which keeps changes except to ids, paths and ports.\n";
 /// The file in the directory of a node that records the settings that the project and the cell gave to its last start.
 const VARIABLES: &str = "project.env";
+/// The file that lists the nodes on one side of a network partition.
+const PARTITION: &str = "partition";
 const CREDENTIALS: &str = "credentials";
 /// Settings that variables must not set: they differ between the nodes, commands read them from the files of the nodes,
 /// or they are meant for instances.
-const OWN_KEYS: [&str; 12] = [
+const OWN_KEYS: [&str; 13] = [
     "node.id",
     "node.data_dir",
     "cluster.nodes",
     "cluster.address",
     "cluster.certs",
+    "cluster.partition_file",
     "http.port",
     "http.token",
     "instances.listen",
@@ -318,6 +322,7 @@ impl Cluster {
         config.node.id = node.id;
         config.node.data_dir = absolute(&node.data_dir())?;
         config.cluster.certs = absolute(&node.dir)?;
+        config.cluster.partition_file = absolute(&self.dir.join(PARTITION))?;
         let addresses = self
             .file
             .ports
@@ -346,7 +351,30 @@ impl Cluster {
     /// Starts a node with these settings. It survives this process and its terminal. This process
     /// must be `tidings`, whose command `detached` starts the program.
     pub fn start(&self, node: ClusterNode, settings: &Config) -> Result<StartedNode, LaunchError> {
-        self.prepare(&node, settings)?;
+        let command = self.prepare_command(&node, settings)?;
+        Ok(StartedNode { launch: node.daemon().start(command)?, node })
+    }
+
+    /// As [`Self::start`], for a node that must die with the calling thread, even after SIGKILL. The cluster's program
+    /// must be `tidings`.
+    pub fn start_attached(
+        &self,
+        node: ClusterNode,
+        settings: &Config,
+    ) -> Result<StartedNode, LaunchError> {
+        let own =
+            env::current_exe().map_err(|error| LaunchError::file(OWN_NAME.as_ref(), error))?;
+        let mut command = self.prepare_command(&node, settings)?.attached(&own);
+        command.replace_program(OWN_NAME.as_ref(), &own);
+        Ok(StartedNode { launch: node.daemon().start(command)?, node })
+    }
+
+    fn prepare_command(
+        &self,
+        node: &ClusterNode,
+        settings: &Config,
+    ) -> Result<NodeCommand, LaunchError> {
+        self.prepare(node, settings)?;
         let (name, arguments) =
             self.file.program.split_first().expect("checked when the file was read");
         let mut command = NodeCommand::new(name, arguments, node.daemon().log_file());
@@ -356,10 +384,36 @@ impl Cluster {
         command.variables.extend(self.variables());
         write_private_file(&node.dir.join(VARIABLES), &self.variables_text())?;
         command.work_dir = Some(self.file.work_dir.clone());
-        Ok(StartedNode { launch: node.daemon().start(command)?, node })
+        Ok(command)
+    }
+
+    /// The nodes that [`Self::partition`] has cut off from the others.
+    pub fn partitioned(&self) -> BTreeSet<NodeId> {
+        partitioned_nodes(&self.dir.join(PARTITION))
+    }
+
+    /// Whether a partition leaves this node without a majority.
+    pub fn is_in_minority(&self, node: NodeId) -> bool {
+        let side = self.partitioned();
+        let n_nodes = self.file.ports.len();
+        let n_reachable =
+            if side.contains(&node) { side.len() } else { n_nodes.saturating_sub(side.len()) };
+        n_reachable * 2 <= n_nodes
+    }
+
+    /// Cuts the links between these nodes and the others, replacing any earlier partition. An empty set heals the
+    /// network. Nodes notice within a second.
+    pub fn partition(&self, side: &BTreeSet<NodeId>) -> Result<(), LaunchError> {
+        let file = self.dir.join(PARTITION);
+        if side.is_empty() {
+            return removed(&file, fs::remove_file(&file));
+        }
+        let names: Vec<_> = side.iter().map(NodeId::to_string).collect();
+        write_private_file(&file, &names.join(" "))
     }
 
     /// Stops the instances, which need the nodes to confirm their last outcomes, then the nodes, and then the dependencies.
+    /// It also heals a partition.
     pub async fn stop(&self, on_draining: impl Fn(Draining)) -> Result<Vec<Stopped>, LaunchError> {
         let (dependencies, instances): (Vec<_>, Vec<_>) =
             self.instances()?.into_iter().partition(Instance::is_dependency);
@@ -367,6 +421,7 @@ impl Cluster {
         let mut stopped = instance::stop(&instances, client.as_ref(), &on_draining).await?;
         stopped.extend(node::stop(&self.nodes(), &on_draining).await?);
         stopped.extend(instance::stop(&dependencies, None, &on_draining).await?);
+        self.partition(&BTreeSet::new())?;
         Ok(stopped)
     }
 
@@ -380,7 +435,7 @@ impl Cluster {
         }
         // The file by which the cluster is found is removed last, so that a failed wipe can be
         // repeated.
-        for name in [AUTHORITY, AUTHORITY_KEY, FILE] {
+        for name in [AUTHORITY, AUTHORITY_KEY, PARTITION, FILE] {
             let path = self.dir.join(name);
             removed(&path, fs::remove_file(&path))?;
         }

@@ -240,7 +240,7 @@ impl Launch {
     }
 
     /// The exit status, if this launch has created the process and the daemon no longer runs.
-    pub(crate) fn ended(&mut self) -> Result<Option<ExitStatus>, LaunchError> {
+    pub fn ended(&mut self) -> Result<Option<ExitStatus>, LaunchError> {
         let exit = self.child.as_mut().map(Child::try_wait).transpose();
         let exit = exit.map_err(|error| LaunchError::file(&self.daemon.pid_file(), error))?;
         // A program that starts the node in another process may itself end.

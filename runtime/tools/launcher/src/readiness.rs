@@ -23,6 +23,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const VOTING_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the other nodes may take to notice that a node is back.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an election may take.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -140,6 +142,44 @@ pub async fn reports(cluster: &Cluster) -> Result<Vec<ProcessReport>, LaunchErro
 pub async fn is_draining(node: &ClusterNode) -> bool {
     let Ok(status) = status(node).await else { return false };
     status.nodes.iter().any(|it| it.name == status.node && it.drain.is_some())
+}
+
+/// The leader, after waiting up to ten seconds for an election. `None` if there is none.
+pub async fn find_leader(cluster: &Cluster) -> Option<ClusterNode> {
+    let began = Instant::now();
+    while began.elapsed() < LEADER_TIMEOUT {
+        for node in cluster.nodes() {
+            // A leader that is cut off from the majority keeps its role for a moment.
+            if node.process().is_some_and(|process| !is_suspended(process))
+                && !cluster.is_in_minority(node.id)
+                && status(&node).await.is_ok_and(|status| status.role == NodeRole::Leader)
+            {
+                return Some(node);
+            }
+        }
+        tokio::time::sleep(5 * POLL_INTERVAL).await;
+    }
+    None
+}
+
+/// Waits until no running node has a link across the partition. Returns `false` if one still has after five seconds.
+pub async fn wait_until_partitioned(cluster: &Cluster) -> bool {
+    let began = Instant::now();
+    let side = cluster.partitioned();
+    for node in cluster.nodes() {
+        let is_across = |name: &str| {
+            name.parse().is_ok_and(|peer| side.contains(&peer) != side.contains(&node.id))
+        };
+        while let Ok(status) = status(&node).await
+            && status.nodes.iter().any(|peer| peer.state == NodeState::Up && is_across(&peer.name))
+        {
+            if began.elapsed() > NOTICE_TIMEOUT {
+                return false;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    true
 }
 
 /// Waits until all these nodes are ready.

@@ -17,6 +17,9 @@ use crate::tls::prepare;
 
 /// Connects, and says hello. The peer has accepted this node when it returns.
 pub(crate) async fn dial(network: &Network, peer: &Peer) -> Result<Connection, Problem> {
+    if network.is_partitioned_from(peer.id()) {
+        return Err(Problem::Partitioned);
+    }
     let deadline = Instant::now() + network.connect_timeout;
     let _refill = LINKS.refill_on_drop();
     let connected = timeout_at(deadline, connect(network, peer, deadline)).await;

@@ -128,12 +128,21 @@ async fn watch(
             !peer.has_handled_frame() && is_actor_stuck(network).await
         };
         tokio::select! {
-            () = session.ended() => return peer.end("the connection was closed"),
+            () = session.ended() => {
+                // The peer may have noticed the partition first.
+                if network.is_partitioned_from(peer.id()) {
+                    return peer.end(&Problem::Partitioned.to_string());
+                }
+                return peer.end("the connection was closed");
+            }
             () = peer.ending() => return,
             is_stuck = tick => {
                 // ractor_cluster has pings of its own, which can hide the silence from the peer.
                 if is_stuck {
                     return peer.end("the actor of this node is stuck");
+                }
+                if network.is_partitioned_from(peer.id()) {
+                    return peer.end(&Problem::Partitioned.to_string());
                 }
                 let is_up = peer.tick(has_received.swap(false, Ordering::Relaxed));
                 if !is_up && Instant::now() > deadline {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub struct Links {
     credentials: Arc<Credentials>,
     peers: Arc<Peers>,
     proxies: Addresses,
+    partition_file: Option<PathBuf>,
     /// The socket of the cluster port. It is bound at once, so that a wrong address stops the start early. It listens
     /// when messages can be handled.
     socket: Mutex<Option<TcpSocket>>,
@@ -61,7 +63,7 @@ impl Links {
     /// If a certificate is missing or invalid, or the port cannot be used.
     pub async fn bind(options: LinkOptions) -> Result<Arc<Self>, LinkError> {
         let LinkOptions { node, incarnation, cluster, is_relaxed, address, .. } = options;
-        let LinkOptions { peers, proxies, peers_file, certs, .. } = options;
+        let LinkOptions { peers, proxies, partition_file, peers_file, certs, .. } = options;
         let credentials = Arc::new(Credentials::load(node, cluster, &certs)?);
         let socket = bind(&address)
             .await
@@ -75,6 +77,7 @@ impl Links {
             credentials,
             peers: Arc::new(peers),
             proxies,
+            partition_file,
             socket: Mutex::new(Some(socket)),
             running: Mutex::new(None),
         }))
@@ -116,6 +119,7 @@ impl Links {
             own: self.own.clone(),
             peers: Arc::clone(&self.peers),
             proxies: self.proxies.clone(),
+            partition_file: self.partition_file.clone(),
             actor,
             actor_runtime,
             credentials: Arc::clone(&self.credentials),

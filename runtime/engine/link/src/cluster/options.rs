@@ -29,6 +29,8 @@ pub struct LinkOptions {
     pub peers: BTreeMap<NodeId, String>,
     /// The addresses at which this node dials other nodes, whichever addresses they announce.
     pub proxies: BTreeMap<NodeId, String>,
+    /// The file through which chaos tests cut links between nodes.
+    pub partition_file: Option<PathBuf>,
     /// File that keeps the addresses that other nodes have announced.
     pub peers_file: Option<PathBuf>,
     /// Directory with `ca.crt`, `tls.crt` and `tls.key`.

@@ -20,6 +20,8 @@ pub(crate) enum Problem {
     Refused(Refusal),
     #[error("peer refuses this node: {0}")]
     RefusedByPeer(String),
+    #[error("partitioned by a chaos test; `tidings chaos heal` ends that")]
+    Partitioned,
 }
 
 impl Problem {

@@ -67,6 +67,7 @@ impl Settings {
             address: peers.remove(&NodeId::new(self.node)).unwrap(),
             peers,
             proxies: BTreeMap::new(),
+            partition_file: None,
             peers_file: None,
             certs: self.certs.clone(),
         }

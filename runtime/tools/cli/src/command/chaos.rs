@@ -1,5 +1,6 @@
 //! `tidings chaos`: causes the failure of a node or an instance, and ends that failure.
 
+use std::collections::BTreeSet;
 use std::slice;
 use std::time::Duration;
 
@@ -16,10 +17,12 @@ use tidings_launcher::instance::Instance;
 use tidings_launcher::name::ProcessName;
 use tidings_launcher::node::{self, ClusterNode, StartedNode};
 use tidings_launcher::node_lock::is_suspended;
-use tidings_launcher::readiness::{is_draining, wait_until_noticed, wait_until_ready};
+use tidings_launcher::readiness::{
+    find_leader, is_draining, wait_until_noticed, wait_until_partitioned, wait_until_ready,
+};
 use tokio::time::sleep;
 
-use crate::command::cluster_flags::{ProcessNames, project_of, tell_step};
+use crate::command::cluster_flags::{ClusterFlags, ProcessNames, find, project_of, tell_step};
 use crate::command::up::next_settings;
 
 const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -28,11 +31,45 @@ const SUSPEND_POLLS_MAX: usize = 100;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Kill nodes or instances, as a crash would
-    Kill(ProcessNames),
+    Kill(Targets),
     /// Suspend nodes or instances: nothing answers until they are revived
-    Pause(ProcessNames),
-    /// Start killed processes, continue suspended ones, and restart drained nodes
+    Pause(Targets),
+    /// Start killed processes, continue suspended ones, reconnect partitioned nodes, and restart drained ones
     Revive(ProcessNames),
+    /// Cut the network between these nodes and the other nodes
+    ///
+    /// This replaces any earlier partition. Clients and instances can still reach every node.
+    #[command(mut_arg("names", |arg| arg.help("A node, such as n1, or `leader`")))]
+    Partition(Targets),
+    /// End a network partition
+    Heal(ClusterFlags),
+}
+
+/// The processes that a fault hits.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Targets {
+    /// `leader`, a node, an instance or all instances of a service, such as n1, billing.2 or billing
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+}
+
+impl Targets {
+    async fn open(mut self, context: &Context) -> Result<(Cluster, Vec<Daemon>), CliError> {
+        let cluster = self.cluster.open(context)?;
+        for name in self.names.iter_mut().filter(|name| *name == "leader") {
+            let Some(leader) = find_leader(&cluster).await else {
+                return Err(CliError::Usage {
+                    what: "the cluster has no leader".to_owned(),
+                    help: "an election needs a majority of the nodes; `tidings ps` shows which are ready",
+                });
+            };
+            *name = leader.id.to_string();
+        }
+        let daemons = find(&cluster, &self.names)?;
+        Ok((cluster, daemons))
+    }
 }
 
 /// The action that was applied to a process.
@@ -41,7 +78,7 @@ struct Done {
     #[serde(flatten)]
     name: ProcessName,
     pid: Option<i32>,
-    /// What was done: `killed`, `paused`, `resumed`, `started`, or `not_running`.
+    /// What was done: `killed`, `paused`, `resumed`, `started`, `partitioned`, `reconnected`, or `not_running`.
     done: &'static str,
 }
 
@@ -55,15 +92,17 @@ impl Done {
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     match command {
-        Command::Kill(names) => kill(context, names).await,
-        Command::Pause(names) => pause(context, names).await,
+        Command::Kill(targets) => kill(context, targets).await,
+        Command::Pause(targets) => pause(context, targets).await,
         Command::Revive(names) => revive(context, names).await,
+        Command::Partition(targets) => partition(context, targets).await,
+        Command::Heal(flags) => heal(context, &flags).await,
     }
 }
 
 /// Ends processes at once, as a crash would.
-async fn kill(context: &Context, names: ProcessNames) -> Result<(), CliError> {
-    let (cluster, daemons) = names.open(context)?;
+async fn kill(context: &Context, targets: Targets) -> Result<(), CliError> {
+    let (cluster, daemons) = targets.open(context).await?;
     let mut rows = Vec::new();
     for daemon in &daemons {
         rows.push(Done::new(daemon, daemon.kill().await?, "killed"));
@@ -72,8 +111,8 @@ async fn kill(context: &Context, names: ProcessNames) -> Result<(), CliError> {
 }
 
 /// Stops processes for a while: their connections stay open, but nothing answers.
-async fn pause(context: &Context, names: ProcessNames) -> Result<(), CliError> {
-    let (cluster, daemons) = names.open(context)?;
+async fn pause(context: &Context, targets: Targets) -> Result<(), CliError> {
+    let (cluster, daemons) = targets.open(context).await?;
     let mut rows = Vec::new();
     for daemon in &daemons {
         let pid = daemon.signal(Signal::STOP)?;
@@ -86,6 +125,55 @@ async fn pause(context: &Context, names: ProcessNames) -> Result<(), CliError> {
         }
         rows.push(Done::new(daemon, pid, "paused"));
     }
+    show(context, &cluster, &rows)
+}
+
+/// Cuts the links between some nodes and the rest, and waits until they are down.
+async fn partition(context: &Context, targets: Targets) -> Result<(), CliError> {
+    let (cluster, daemons) = targets.open(context).await?;
+    let mut side = BTreeSet::new();
+    let mut rows = Vec::new();
+    for daemon in &daemons {
+        let ProcessName::Node(node) = daemon.name else {
+            return Err(CliError::Usage {
+                what: format!("{} is an instance, and only nodes can be partitioned", daemon.name),
+                help: "silence it with `tidings chaos pause`, or run `tidings verify project --fault partition:10s`",
+            });
+        };
+        side.insert(node);
+        rows.push(Done::new(daemon, daemon.process(), "partitioned"));
+    }
+    if side.len() == cluster.nodes().len() {
+        return Err(CliError::Usage {
+            what: "a partition needs nodes on both sides".to_owned(),
+            help: "name only some of the nodes; `tidings up -n 3` starts three",
+        });
+    }
+    cluster.partition(&side)?;
+    if !wait_until_partitioned(&cluster).await {
+        context.output.warn("some links across the partition are still up; see `tidings node ls`");
+    }
+    show(context, &cluster, &rows)
+}
+
+/// Ends a partition, and waits until its nodes have rejoined.
+async fn heal(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
+    let cluster = flags.open(context)?;
+    let side = cluster.partitioned();
+    if side.is_empty() {
+        context.output.hint("there is no partition");
+    }
+    cluster.partition(&BTreeSet::new())?;
+    let mut rows = Vec::new();
+    let mut rejoining = Vec::new();
+    for node in cluster.nodes().into_iter().filter(|node| side.contains(&node.id)) {
+        let daemon = node.daemon();
+        rows.push(Done::new(&daemon, daemon.process(), "reconnected"));
+        if !is_down(&daemon) {
+            rejoining.push(StartedNode { node, launch: daemon.resumed() });
+        }
+    }
+    wait_until_noticed(&cluster, &rejoining).await;
     show(context, &cluster, &rows)
 }
 
@@ -109,6 +197,10 @@ async fn revive_nodes(
 ) -> Result<Vec<Done>, CliError> {
     let mut rows = Vec::new();
     let mut started = Vec::new();
+    if nodes.iter().any(|node| cluster.is_in_minority(node.id)) {
+        context.output.hint("healing the network partition");
+        cluster.partition(&BTreeSet::new())?;
+    }
     for node in nodes {
         let daemon = node.daemon();
         let mut resumed = daemon.signal(Signal::CONT)?;
@@ -170,12 +262,13 @@ fn show(context: &Context, cluster: &Cluster, rows: &[Done]) -> Result<(), CliEr
         } else {
             "no majority, so publishing and delivery wait"
         };
-        output.hint(&format!("{n_running} of {} running: {effect}", count_noun(n_nodes, "node")));
+        let state = if cluster.partitioned().is_empty() { "running" } else { "connected" };
+        output.hint(&format!("{n_running} of {} {state}: {effect}", count_noun(n_nodes, "node")));
     }
-    let is_down = |daemon: &Daemon| daemon.process().is_none_or(is_suspended);
     let next = match cluster.daemons()?.into_iter().find(is_down) {
         Some(daemon) => format!("tidings chaos revive {}", daemon.name),
-        None => "tidings chaos kill n1".to_owned(),
+        None if !cluster.partitioned().is_empty() => "tidings chaos heal".to_owned(),
+        None => "tidings chaos kill leader".to_owned(),
     };
     let next = ["tidings ps", &next].map(|command| cluster.command(command));
     output.next_here(&next.each_ref().map(String::as_str));
@@ -187,10 +280,14 @@ fn n_members(cluster: &Cluster) -> usize {
     cluster.nodes().iter().filter(|node| node.has_data()).count()
 }
 
-/// Nodes that run and are not suspended.
+fn is_down(daemon: &Daemon) -> bool {
+    daemon.process().is_none_or(is_suspended)
+}
+
+/// Nodes that run, and are neither suspended nor cut off.
 fn n_running(cluster: &Cluster) -> usize {
-    let processes = cluster.nodes().into_iter().filter_map(|node| node.process());
-    processes.filter(|pid| !is_suspended(*pid)).count()
+    let nodes = cluster.nodes();
+    nodes.iter().filter(|node| !is_down(&node.daemon()) && !cluster.is_in_minority(node.id)).count()
 }
 
 fn is_majority(cluster: &Cluster, n_nodes: usize) -> bool {

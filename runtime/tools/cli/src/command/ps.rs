@@ -31,6 +31,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     for cluster in &clusters {
         let mut reports = reports(cluster).await?;
         reports.retain(|it| names.is_empty() || names.iter().any(|name| it.name.matches(name)));
+        if !cluster.partitioned().is_empty() {
+            next.get_or_insert(cluster.command("tidings chaos heal"));
+        }
         if let Some(report) = reports.iter().find(|report| report.state != ProcessState::Ready) {
             let verb = if report.state == ProcessState::NotReady { "logs" } else { "chaos revive" };
             next.get_or_insert(cluster.command(&format!("tidings {verb} {}", report.name)));
@@ -38,7 +41,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         lines.extend(in_cell(cluster, reports));
     }
     show_by_cell(&context.output, &lines)?;
-    let next = next.unwrap_or_else(|| first.command("tidings chaos kill n1"));
+    let next = next.unwrap_or_else(|| first.command("tidings chaos kill leader"));
     context.output.next_here(&[&next, &command_for_all(&args.cluster.dir, "tidings down")]);
     Ok(())
 }
