@@ -36,6 +36,10 @@ pub(crate) struct Facts<'a> {
     pub(crate) healed: Option<usize>,
     /// Line at which the run ended normally.
     pub(crate) end: Option<usize>,
+    /// Why a lack of progress proves nothing, if the machine was starved.
+    pub(crate) starvation: Option<String>,
+    /// The highest reported ack floor, by group and topic idx.
+    pub(crate) floors: BTreeMap<(u32, usize), u64>,
     pub(crate) ops: DenseIds,
     pub(crate) events: DenseIds,
     pub(crate) topic_names: DenseIds,
@@ -290,6 +294,12 @@ pub(crate) struct OrphanLine {
 }
 
 impl Facts<'_> {
+    /// Whether a starved machine explains that an event is unhandled: the group's ack floor has not passed it.
+    pub(crate) fn may_be_late(&self, subscription: &SubscriptionFacts, offset: u64) -> bool {
+        let floor = self.floors.get(&(subscription.group, subscription.topic));
+        self.starvation.is_some() && floor.is_some_and(|&floor| offset >= floor)
+    }
+
     /// The idx of an event, if any line names it.
     pub(crate) fn event(&self, event: Event) -> Option<usize> {
         self.events.idx(event)

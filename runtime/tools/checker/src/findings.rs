@@ -78,6 +78,16 @@ impl<'a> Findings<'a> {
         self.violations.push(Violation { invariant, what, n_places: breaks.n, witness });
     }
 
+    /// As [`Self::report`], for a lack of progress. On a starved machine that is only a doubt.
+    pub(crate) fn report_delays(&mut self, invariant: Invariant, breaks: Breaks) {
+        match (&self.facts.starvation, &breaks.first) {
+            (Some(starvation), Some((_, _, what))) => {
+                self.doubts.push(format!("{starvation}: {what}"))
+            }
+            _ => self.report(invariant, breaks),
+        }
+    }
+
     /// Records that an invariant, or a part of it, cannot be checked with this history.
     pub(crate) fn not_checked(&mut self, invariant: Invariant, why: &'static str) {
         self.not_checked.push(NotChecked { invariant, why });

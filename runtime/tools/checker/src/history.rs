@@ -236,12 +236,29 @@ pub enum HistoryEvent {
         /// The message.
         message: String,
     },
+    /// A process did not start, stop or resume in time.
+    TimedOut { message: String },
+    /// The machine was too overloaded to judge progress. Losses and wrong results still count.
+    Starved {
+        /// The part of the run during which it was overloaded.
+        percent: u8,
+    },
     /// A summary of the services of a user's program for the whole run.
     Program(ProgramSummary),
     /// There are no more faults from here on.
     Healed,
     /// The run ends normally. Missing in a truncated history.
     End,
+}
+
+/// If the machine was starved, the reason why a lack of progress proves nothing.
+pub fn starvation(lines: &[Line]) -> Option<String> {
+    lines.iter().rev().find_map(|line| match line.seen {
+        HistoryEvent::Starved { percent } => {
+            Some(format!("the machine was starved of CPU for {percent}% of the run"))
+        }
+        _ => None,
+    })
 }
 
 /// An event's key, as a number; events of one key are handled in order.

@@ -134,6 +134,18 @@ impl ProgramSummary {
             .collect()
     }
 
+    /// The [failures](Self::failures) that a lack of CPU time can explain: a backlog, and whatever follows from it.
+    pub fn delays(&self) -> Vec<ProgramFailure> {
+        if self.groups.values().all(|group| group.n_unsettled == 0) {
+            return Vec::new();
+        }
+        let dead = self.groups.iter().filter_map(|(name, group)| self.dead_letters(name, group));
+        let certain: Vec<_> = dead.chain(self.source_failures.iter().cloned()).collect();
+        let mut failures = self.failures();
+        failures.retain(|failure| !certain.contains(failure));
+        failures
+    }
+
     pub fn failed_check(&self) -> Option<ProgramFailure> {
         let FinalCheck { command, failure, output } = self.check.as_ref()?;
         Some(ProgramFailure {

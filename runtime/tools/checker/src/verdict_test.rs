@@ -6,3 +6,4 @@ mod each_invariant;
 mod model;
 mod robust;
 mod scheduling_by_key;
+mod starvation;

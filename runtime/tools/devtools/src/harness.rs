@@ -21,6 +21,8 @@ pub mod load;
 
 pub mod network;
 
+mod cpu_probe;
+
 mod recorder;
 
 mod in_flight;

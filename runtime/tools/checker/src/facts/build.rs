@@ -10,7 +10,7 @@ use crate::facts::{
     Call, CallResult, EventFacts, Facts, LineKinds, NodeLog, OffsetFacts, OrphanLine, Sent, Source,
     SubscriptionFacts, Topic,
 };
-use crate::history::{Event, HistoryEvent, Line, RunInfo};
+use crate::history::{Event, HistoryEvent, Line, RunInfo, starvation};
 
 /// Most entries (groups × offsets) of a history that is checked; more would not fit into memory.
 const SLOTS_MAX: usize = 1 << 24;
@@ -124,6 +124,7 @@ impl<'a> Builder<'a> {
                 self.facts.line_kinds.disks_lost |= is_lone;
             }
             HistoryEvent::Fault { .. } => self.facts.faults.push(at),
+            HistoryEvent::Starved { .. } => self.facts.starvation = starvation(self.facts.lines),
             HistoryEvent::Healed => {
                 self.facts.healed.get_or_insert(at);
             }
@@ -134,6 +135,12 @@ impl<'a> Builder<'a> {
                 self.facts.end.get_or_insert(at);
             }
             _ => self.of_group(at, seen),
+        }
+        if let HistoryEvent::Floor { group, topic, floor, .. } = *seen
+            && let Some(topic) = self.facts.topic(topic)
+        {
+            let highest = self.facts.floors.entry((group, topic)).or_default();
+            *highest = floor.max(*highest);
         }
         self.note(seen);
     }

@@ -8,6 +8,9 @@
 //! events acknowledged before that. Groups are checked only in runs that ended normally, because
 //! before the end an event may still be in flight. A dead letter counts only if it is listed: an
 //! event that is settled as a dead letter and not listed is lost.
+//!
+//! On a starved machine, an event is late rather than lost if a group has not reached it, or if only a lagging
+//! replica lacks it. That makes the run inconclusive.
 
 use crate::facts::{EventFacts, Facts, NodeLog, Sent, Topic};
 use crate::findings::{Breaks, Findings, Point};
@@ -24,7 +27,7 @@ struct Acked {
 }
 
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
-    let mut search = Search { facts, breaks: Breaks::default(), is_missing: Vec::new() };
+    let mut search = Search { facts, breaks: Breaks::default(), is_missing: Vec::new(), n_late: 0 };
     search.is_missing.resize(facts.sent.len(), false);
     let acked = acked_by_topic(facts);
     if facts.line_kinds.disks_lost {
@@ -46,6 +49,14 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         }
     }
     findings.n_missing = search.is_missing.iter().filter(|is_missing| **is_missing).count() as u64;
+    if let Some(starvation) = &facts.starvation
+        && search.n_late > 0
+    {
+        findings.doubts.push(format!(
+            "{starvation}: {} events had not reached a service or a replica yet",
+            search.n_late
+        ));
+    }
     findings.report(Invariant::I1, search.breaks);
 }
 
@@ -75,6 +86,7 @@ struct Search<'a> {
     facts: &'a Facts<'a>,
     breaks: Breaks,
     is_missing: Vec<bool>,
+    n_late: usize,
 }
 
 impl Search<'_> {
@@ -86,7 +98,14 @@ impl Search<'_> {
             }
         }
         let promised = |it: &&Acked| it.offset >= log.start && it.line < log.line;
-        let promised: Vec<_> = acked.iter().filter(promised).copied().collect();
+        let mut promised: Vec<_> = acked.iter().filter(promised).copied().collect();
+        if self.facts.starvation.is_some() {
+            // The longest log is still checked for all of them.
+            let same_topic = self.facts.logs.iter().filter(|other| other.topic == log.topic);
+            let longest = same_topic.map(|other| other.end).max().unwrap_or(log.end);
+            let is_late = |acked: &mut Acked| (log.end..longest).contains(&acked.offset);
+            self.n_late += promised.extract_if(.., is_late).count();
+        }
         let is_there = |event: usize| has.get(event).copied().unwrap_or_default();
         let whose = || format!("the log of node {}", log.node);
         self.compare(&promised, is_there, log.topic, log.line, whose);
@@ -107,7 +126,10 @@ impl Search<'_> {
         };
         let whose = || format!("group {}, as success or dead letter", subscription.group);
         let end = facts.end.unwrap_or_default();
-        self.compare(acked, is_there, subscription.topic, end, whose);
+        let (late, due): (Vec<Acked>, Vec<Acked>) =
+            acked.iter().partition(|acked| facts.may_be_late(subscription, acked.offset));
+        self.n_late += late.iter().filter(|acked| !is_there(acked.event)).count();
+        self.compare(&due, is_there, subscription.topic, end, whose);
     }
 
     fn compare(

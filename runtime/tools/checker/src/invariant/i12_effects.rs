@@ -54,6 +54,8 @@ fn chains(facts: &Facts<'_>, breaks: &mut Breaks, subscription: &SubscriptionFac
             _ if is_dead => before,
             _ if slot.is_ignored || slot.cancelled.is_some() => before,
             None if slot.over_from().is_some() => before,
+            // I1 and I17 report the backlog.
+            None if facts.may_be_late(subscription, offset) => before,
             None => {
                 breaks.add(end, || {
                     let what = format!(

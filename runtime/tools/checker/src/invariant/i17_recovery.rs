@@ -31,7 +31,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     }
     replicas(facts, findings, &mut breaks, &last);
     floors(facts, findings, &mut breaks, &last, end);
-    findings.report(Invariant::I17, breaks);
+    findings.report_delays(Invariant::I17, breaks);
 }
 
 fn publishes(

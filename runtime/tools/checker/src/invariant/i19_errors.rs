@@ -17,6 +17,10 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
                 let what = format!("node {node} broke by itself: {message}");
                 breaks.add(at, || (Point::default(), what));
             }
+            HistoryEvent::TimedOut { message } => match &facts.starvation {
+                Some(starvation) => findings.doubts.push(format!("{starvation}: {message}")),
+                None => breaks.add(at, || (Point::default(), message.clone())),
+            },
             HistoryEvent::Refused { op, error } | HistoryEvent::Unknown { op, error }
                 if error.is_empty() =>
             {

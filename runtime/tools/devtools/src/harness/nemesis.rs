@@ -110,6 +110,21 @@ pub(super) enum NodeFailure {
     NotResumed { group: &'static str, waited: Duration },
 }
 
+impl NodeFailure {
+    /// The line that records it in the history.
+    pub(super) fn line(&self) -> HistoryEvent {
+        let message = self.to_string();
+        match self {
+            Self::NotReady { .. } | Self::NotStopped(_) | Self::NotResumed { .. } => {
+                HistoryEvent::TimedOut { message }
+            }
+            Self::System(_) | Self::Ended { .. } | Self::Refused { .. } => {
+                HistoryEvent::Panicked { node: 0, message }
+            }
+        }
+    }
+}
+
 /// Controls the nodes and instances under test: starts, kills, suspends and restarts them.
 pub(super) struct Nemesis {
     pub(super) journal: Journal,

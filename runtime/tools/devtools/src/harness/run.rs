@@ -21,6 +21,7 @@ use tokio::time::{Instant, interval, sleep};
 use crate::harness::NoAnswer;
 use crate::harness::breaker::close_when_stalled;
 use crate::harness::broker;
+use crate::harness::cpu_probe::CpuProbe;
 use crate::harness::inspect::Inspector;
 use crate::harness::journal::{FirstSubscription, Journal};
 use crate::harness::load::Load;
@@ -103,10 +104,14 @@ pub(super) async fn recorded(
 ) -> io::Result<InconclusiveReasons> {
     let (recorder, writing) = Recorder::begin(history)?;
     let mut doubts = InconclusiveReasons::new();
+    let probe = CpuProbe::start()?;
     tokio::select! {
         // Dropping the run also stops the nodes.
         () = end => doubts.push("the run was ended by a signal".to_owned()),
         () = work(recorder.clone(), &mut doubts) => {}
+    }
+    if let Some(percent) = probe.finish() {
+        recorder.record(HistoryEvent::Starved { percent });
     }
     if doubts.is_empty() {
         recorder.record(HistoryEvent::End);
@@ -220,7 +225,7 @@ async fn all(
         }
         let check = final_check(check, &nemesis, screen).await;
         if let Err(error) = nemesis.terminate().await {
-            recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
+            recorder.record(error.line());
         }
         // The journals are complete only now.
         journal.record_program_events();
@@ -245,7 +250,7 @@ async fn all(
 /// the logs of the nodes can only be read then.
 async fn recover(survived: Result<(), NodeFailure>, nemesis: &mut Nemesis) -> bool {
     let Err(error) = survived else { return true };
-    nemesis.recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
+    nemesis.recorder.record(error.line());
     nemesis.recorder.record(HistoryEvent::Healed);
     nemesis.restore_services().await.is_ok()
 }

@@ -13,7 +13,9 @@ use tidings_command::output::{count, count_noun};
 use crate::harness::bank::audit::{Audit, Moves, WAIT_MS_MAX, audit, audit_cells};
 use crate::harness::bank::books::Books;
 use crate::verify::outages::Outages;
-use crate::verify::report::{VerifyResult, faults, last_lines, left_out, passed_check};
+use crate::verify::report::{
+    VerifyResult, add_process_failures, faults, last_lines, left_out, passed_check,
+};
 use crate::verify::setup::file_failed;
 
 /// Report of a run. Scripts rely on the names: fields are added and never renamed.
@@ -82,15 +84,13 @@ impl BankReport {
                 HistoryEvent::Run(info) => run = info,
                 HistoryEvent::Program(summary) => program = summary,
                 HistoryEvent::Unknown { .. } => unknown += 1,
-                HistoryEvent::Panicked { message, .. } => {
-                    violations.push(format!("no process fails by itself: {message}"));
-                }
                 _ => {}
             }
         }
         violations.extend(program.failed_check().map(|failure| failure.what));
         doubts.extend(program.doubts());
         let new_versions = program.groups.values().filter_map(|group| group.new_version);
+        add_process_failures(lines, &mut violations, &mut doubts);
         if doubts.is_empty() {
             doubts.extend(too_little(run, lines, audits.first()));
         }

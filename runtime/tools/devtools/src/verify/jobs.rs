@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::Serialize;
-use tidings_checker::history::{HistoryEvent, Line, RunInfo};
+use tidings_checker::history::{HistoryEvent, Line, RunInfo, starvation};
 
 use crate::harness::jobs::audit::Audit;
 use crate::harness::jobs::ledger::{Entry, N_STEPS};
 use crate::verify::bank::row;
-use crate::verify::report::{VerifyResult, faults, last_lines, left_out};
+use crate::verify::report::{VerifyResult, add_process_failures, faults, last_lines, left_out};
 
 /// Report of a run. Scripts rely on the names: fields are added and never renamed.
 #[derive(Debug, Serialize)]
@@ -39,18 +39,20 @@ impl JobsReport {
         ledger: &[Entry],
         mut doubts: Vec<String>,
     ) -> Self {
-        let audit = Audit::of(ledger);
+        let mut audit = Audit::of(ledger);
+        if let Some(starvation) = starvation(lines)
+            && let Some(n_jobs) = audit.excuse_backlog(ledger)
+        {
+            doubts.push(format!("{starvation}: {n_jobs} jobs were still waiting"));
+        }
         let mut violations = audit.violations();
         let mut run = &RunInfo::default();
         for line in lines {
-            match &line.seen {
-                HistoryEvent::Run(info) => run = info,
-                HistoryEvent::Panicked { message, .. } => {
-                    violations.push(format!("no process fails by itself: {message}"));
-                }
-                _ => {}
+            if let HistoryEvent::Run(info) = &line.seen {
+                run = info;
             }
         }
+        add_process_failures(lines, &mut violations, &mut doubts);
         if doubts.is_empty() {
             doubts.extend(too_little(run, lines, &audit));
         }

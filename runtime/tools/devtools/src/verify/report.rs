@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use serde::Serialize;
-use tidings_checker::history::{HistoryEvent, Installed, Line, RunInfo};
+use tidings_checker::history::{HistoryEvent, Installed, Line, RunInfo, starvation};
 use tidings_checker::program::{FinalCheck, ProgramFailure, ProgramSummary};
 use tidings_checker::stats::HistoryStats;
 use tidings_checker::verdict::Verdict;
@@ -32,6 +32,26 @@ impl VerifyResult {
             (false, _) => Self::Fail,
             (true, false) => Self::Inconclusive,
             (true, true) => Self::Pass,
+        }
+    }
+}
+
+/// Adds the processes that crashed or timed out. On a starved machine, a timeout is only a doubt.
+pub(super) fn add_process_failures(
+    lines: &[Line],
+    violations: &mut Vec<String>,
+    doubts: &mut Vec<String>,
+) {
+    let starvation = starvation(lines);
+    for line in lines {
+        match (&line.seen, &starvation) {
+            (HistoryEvent::TimedOut { message }, Some(starvation)) => {
+                doubts.push(format!("{starvation}: {message}"))
+            }
+            (HistoryEvent::TimedOut { message } | HistoryEvent::Panicked { message, .. }, _) => {
+                violations.push(format!("no process fails by itself: {message}"));
+            }
+            _ => {}
         }
     }
 }
@@ -86,7 +106,7 @@ impl VerifyReport {
             HistoryEvent::Program(program) => Some(program),
             _ => None,
         });
-        let program_failures = program.map(ProgramSummary::failures).unwrap_or_default();
+        let mut program_failures = program.map(ProgramSummary::failures).unwrap_or_default();
         let replaying = program.iter().flat_map(|it| &it.groups).filter(|(_, group)| group.replays);
         let unobserved =
             program.iter().flat_map(|it| &it.groups).filter(|(_, group)| group.is_unobserved);
@@ -95,7 +115,13 @@ impl VerifyReport {
         let violations: Vec<_> =
             verdict.violations.iter().map(ToString::to_string).chain(good.violation()).collect();
         let doubts = program.into_iter().flat_map(ProgramSummary::doubts).chain(good.doubt());
-        let inconclusive: Vec<_> = verdict.doubts.iter().cloned().chain(doubts).collect();
+        let mut inconclusive: Vec<_> = verdict.doubts.iter().cloned().chain(doubts).collect();
+        if let Some(starvation) = starvation(lines) {
+            for delay in program.map(ProgramSummary::delays).unwrap_or_default() {
+                program_failures.retain(|failure| *failure != delay);
+                inconclusive.push(format!("{starvation}: {}", delay.what));
+            }
+        }
         Self {
             verdict: match (violations.len() + program_failures.len(), inconclusive.len()) {
                 (0, 0) => VerifyResult::Pass,

@@ -77,7 +77,7 @@ fn conclude(verdict: VerifyResult, what: String, failure_help: &str) -> Result<(
         VerifyResult::Fail => (1, failure_help),
         VerifyResult::Inconclusive => (
             4,
-            "the run was inconclusive; if too little has happened, repeat it with a longer --for",
+            "the run was inconclusive; repeat it on a quieter machine, or with a longer --for if too little happened",
         ),
     };
     Err(CliError::Node { exit, code: "T0611", what, help: help.to_owned() })

@@ -111,9 +111,8 @@ async fn all(
         all = async { tokio::join!(faults, backup, moves) } => all,
         never = Auditor::follow(&mut auditors, journal.addresses()) => match never {},
     };
-    let fail = |message| recorder.record(HistoryEvent::Panicked { node: 0, message });
     if let Err(error) = survived {
-        fail(error.to_string());
+        recorder.record(error.line());
         nemesis.restore_services().await?;
     }
     let mut growth = moves.transpose()?.map(|mut moves| {
@@ -125,7 +124,7 @@ async fn all(
     close(&mut auditors, &mut nemesis).await?;
     let check = final_check(plan.check, &nemesis, screen).await;
     recorder.record(HistoryEvent::Program(ProgramSummary { check, ..journal.summary() }));
-    nemesis.terminate().await.unwrap_or_else(|error| fail(error.to_string()));
+    nemesis.terminate().await.unwrap_or_else(|error| recorder.record(error.line()));
     for (idx, auditor) in auditors.into_iter().enumerate() {
         let mut own = Books { acknowledged: transfers.acknowledged(idx), ..auditor.books };
         if let Some(cell) = &mut own.cell {

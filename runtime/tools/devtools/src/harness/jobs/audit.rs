@@ -123,6 +123,19 @@ impl Audit {
         audit
     }
 
+    /// Stops counting unfinished jobs as a breach if all of them are still waiting, and then returns their number.
+    pub fn excuse_backlog(&mut self, entries: &[Entry]) -> Option<u64> {
+        let n_waiting = entries.iter().find_map(|entry| match *entry {
+            Entry::Closed { n_unsettled: n_waiting @ 1.., n_dead_letters: 0 } => Some(n_waiting),
+            _ => None,
+        })?;
+        if self.acknowledged > self.ended + n_waiting {
+            return None;
+        }
+        self.breaches.remove(ENDS);
+        Some(n_waiting)
+    }
+
     /// One line for each broken rule, with its first breach.
     pub fn violations(&self) -> Vec<String> {
         let line = |(rule, Breaches { first, count }): (&&str, &Breaches)| {

@@ -78,16 +78,15 @@ async fn all(
     for &Range { start: from_us, end: to_us } in &nemesis.interruptions_us {
         ledger.add(&Entry::Fault { from_us, to_us })?;
     }
-    let fail = |message| recorder.record(HistoryEvent::Panicked { node: 0, message });
     if let Err(error) = survived {
-        fail(error.to_string());
+        recorder.record(error.line());
         nemesis.restore_services().await?;
     }
 
     (screen.say)("waiting until all jobs have ended");
     let member = nemesis.members().first().copied().ok_or("no node runs")?;
     ledger.add(&close(&mut inspector(member)).await?)?;
-    nemesis.terminate().await.unwrap_or_else(|error| fail(error.to_string()));
+    nemesis.terminate().await.unwrap_or_else(|error| recorder.record(error.line()));
     Ok(())
 }
 
