@@ -62,7 +62,8 @@ class User:
         """Runs the demo until one of its services has handled a sign-up."""
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
-        command = ["tidings", "demo", "--quiet", "--output=none", f"--port={port}", "--data=demo"]
+        command = ["tidings", "demo", "--nodes=1", "--quiet", "--output=none"]
+        command += [f"--port={port}", "--data=demo"]
         with subprocess.Popen(command, cwd=self.folder, env=self.env) as demo:
             try:
                 self.wait_for_event("mail", f"--server http://127.0.0.1:{port}")

@@ -140,11 +140,10 @@ const DESTRUCTIVE: [&str; 15] = [
 ];
 
 /// The files that name such a command and give no advice: they show the action that a user has chosen, or they
-/// concern the data of the demo or the header of a file.
-const NO_ADVICE: [&str; 4] = [
+/// concern the header of a file.
+const NO_ADVICE: [&str; 3] = [
     "runtime/operate/gateway/ui/dialogs.js",
     "runtime/tools/cli/src/command/recover.rs",
-    "runtime/tools/devtools/src/demo/cluster.rs",
     "runtime/tools/launcher/src/cluster.rs",
 ];
 

@@ -13,7 +13,7 @@ const NARROW: Look = Look { width: 400, height: 860, is_dark: false };
 
 /// A healthy `tidings demo`.
 fn start_demo(flags: &str) -> Node {
-    let demo = Node::started(relaxed(tidings(&format!("demo {flags}"))));
+    let demo = Node::started(relaxed(tidings(&format!("demo --nodes 1 {flags}"))));
     demo.printed("status --until-healthy");
     let first_word = || demo.log().split_whitespace().next().map(str::to_owned);
     becomes(secs(30), Some(demo.url()), first_word);
@@ -236,7 +236,7 @@ const REFUSE_ONCE: &str = "{
 fn a_dead_node_is_named_by_the_others() {
     let mut browser = Browser::start();
     let cluster = Cluster::new(&[RELAXED]);
-    cluster.up("-n 3 -- tidings demo --rate 0 --quiet").text();
+    cluster.up("-n 3 -- tidings demo --nodes 1 --rate 0 --quiet").text();
     let url = cluster.url("n1");
     browser.open(&url, WIDE);
     browser.wait_for_text("All events are handled");
@@ -265,6 +265,33 @@ fn a_dead_node_is_named_by_the_others() {
     browser.wait_for_text("drained");
     assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
     cluster.run("down --wipe");
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_page_outlives_its_own_node() {
+    let mut browser = Browser::start();
+    let cluster = Cluster::new(&[RELAXED]);
+    cluster.up("-n 3 -- tidings demo --nodes 1 --rate 0 --quiet").text();
+    let leader = cluster.leader();
+    browser.open(&cluster.url(&leader), WIDE);
+    browser.wait_for_text("All events are handled");
+    cluster.run(&format!("chaos kill {leader}"));
+    browser.wait_for_text(" took over");
+    browser.picture("failover-map");
+
+    // Reads and changes now go to another origin.
+    browser.evaluate("location.hash = '#/services/notifications'");
+    browser.wait_for_text(&format!("{leader} supervisor unreachable"));
+    browser.wait_for("document.querySelectorAll('.supervisor').length === 3");
+    browser.picture("failover-service");
+    browser.click("button", "Pause");
+    browser.click("dialog button", "Pause");
+    cluster.wait_for_text("service ls", "paused");
+
+    cluster.run(&format!("chaos revive {leader}"));
+    browser.evaluate("location.hash = '#/'");
+    browser.wait_for_text(&format!("{leader} recovered"));
 }
 
 mod alone {

@@ -29,6 +29,7 @@ mod harness;
 mod backup;
 mod bench;
 mod brokers;
+mod chaos;
 mod clients;
 mod cluster;
 mod commands;

@@ -69,7 +69,7 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn every_graph_has_data_and_real_problems_alert() {
-        let node = Node::started(tidings("demo --rate 5"));
+        let node = Node::started(tidings("demo --nodes 1 --rate 5"));
         let prometheus = Prometheus::scraping(&node);
         eventually(secs(60), || {
             prometheus.query(r#"tidings_dead_letters_held{group="notifications"}"#)

@@ -16,12 +16,8 @@ use crate::harness::*;
 pub(crate) fn assert_demo_settles(demo: &mut Command) -> Folder {
     let folder = Folder::new();
     let report = demo.args(["-o", "json", "--data"]).arg(folder.join("data")).json();
-    let n_users = number(&report["signed_up"]);
-    assert!(
-        n_users > 0 && report["mails"] == n_users && report["analytics"] == n_users,
-        "{report}"
-    );
-    assert_eq!(report["dead_letters"], 0);
+    let n_users = number(&report["acknowledged"]);
+    assert!(n_users > 0 && report["handled"] == n_users && report["lost"] == 0, "{report}");
     folder
 }
 
@@ -95,7 +91,7 @@ pub(crate) fn verify_in(folder: &Folder, flags: &str) -> Command {
 #[test]
 #[ignore = "acceptance"]
 fn the_demo_settles_and_leaves_a_sound_log() {
-    let words = format!("demo --for {} --port {}", sized("5s", "20s"), free_port());
+    let words = format!("demo --nodes 1 --for {} --port {}", sized("5s", "20s"), free_port());
     let folder = assert_demo_settles(&mut tidings(&words));
     tidings("node check").arg(folder.join("data")).text();
 }
@@ -152,13 +148,6 @@ mod slow {
             "cluster --for 30s --fault kill:3s --rate 500 --seed 1 --data {}",
             data.display()
         ));
-    }
-
-    #[test]
-    #[ignore = "slow"]
-    fn the_demo_settles_on_three_nodes_that_are_killed() {
-        let mut demo = tidings("demo --nodes 3 --port 0 --for 12s --kill-every 4s");
-        assert_demo_settles(demo.envs([RELAXED]));
     }
 
     #[test]

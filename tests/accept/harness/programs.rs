@@ -27,7 +27,7 @@ pub(crate) fn tidings(words: &str) -> Command {
 
 /// The command for a node with the example services and without simulated users.
 pub(crate) fn demo() -> Command {
-    tidings("demo --rate 0")
+    tidings("demo --nodes 1 --rate 0")
 }
 
 /// The command for a node with services of `test_node/`, which keep their journals in `folder`.

@@ -1,59 +1,60 @@
-// Recent node failures, each with its failover and recovery.
+// The node failures that this page has seen, each with its failover and recovery.
 
 import { h } from './dom.js';
-import { clock, duration } from './format.js';
-import { get, state } from './store.js';
+import { age, clock } from './format.js';
 
 const OUTAGES_SHOWN = 5;
-/** A node that recovered longer ago appears only among the cluster page's incidents. */
-const SHOWN_FOR_MS = 600e3;
+
+/** Newest first, as { node, at, wasLeader, successor, backAt }. The page keeps them, because any node may be the next to die. */
+const outages = [];
+/** Each node's report from when it was last up. */
+const lastUp = new Map();
+
+/** Compares the nodes in a tick with their earlier reports. */
+export function noteOutages(nodes) {
+  const leader = nodes.find((node) => node.state === 'up' && node.role === 'leader');
+  for (const node of nodes) {
+    const before = lastUp.get(node.name);
+    const isUp = node.state === 'up';
+    let outage = outages.find((it) => it.node === node.name && !it.backAt);
+    // A quick restart can fall between two ticks. Two nodes' reports of one uptime differ a little.
+    const hasRestarted = isUp && node.uptime_ms + 2000 < before?.uptime_ms;
+    if (!outage && before && (!isUp || hasRestarted)) {
+      const at = Date.now() - (hasRestarted ? node.uptime_ms : 0);
+      outage = { node: node.name, at, wasLeader: before.role === 'leader' };
+      outages.unshift(outage);
+    }
+    if (outage?.wasLeader && leader !== node) outage.successor ??= leader?.name;
+    if (outage && isUp) outage.backAt = hasRestarted ? Date.now() - node.uptime_ms : Date.now();
+    if (isUp) lastUp.set(node.name, node);
+  }
+  const isMember = (outage) => nodes.some((node) => node.name === outage.node);
+  const kept = outages.filter((it, index) => isMember(it) && (index < OUTAGES_SHOWN || !it.backAt));
+  outages.splice(0, Infinity, ...kept);
+}
 
 export function failoversView() {
-  if (state.tick.nodes.length < 2) return null;
-  const isDown = (name) => state.tick.nodes.some((it) => it.name === name && it.state !== 'up');
-  const recent = outagesIn(get('/v1/incidents', 1000).value ?? []).filter(({ node, backAt }) =>
-    backAt ? Date.now() - backAt < SHOWN_FOR_MS : isDown(node),
-  );
-  if (!recent.length) return null;
+  if (!outages.length) return null;
   return h(
     'section.failovers',
     { key: 'failovers' },
     h('h2', 'Node failures'),
-    h('table.incidents', h('tbody', recent.slice(0, OUTAGES_SHOWN).map(outageView))),
+    h('table.incidents', h('tbody', outages.map(outageView))),
   );
 }
 
-/** Pairs each lost node with the election and the recovery that followed. Both lists have the newest first. */
-function outagesIn(incidents) {
-  const outages = [];
-  const open = new Map();
-  for (const { kind, time, message } of incidents.toReversed()) {
-    // The messages of these three kinds begin with the node's name.
-    const [node] = message.split(' ');
-    const at = Date.parse(time);
-    if (kind === 'node_unreachable' && !open.has(node)) {
-      open.set(node, { node, time, at });
-      outages.unshift(open.get(node));
-    } else if (kind === 'leader_elected') {
-      for (const outage of open.values()) outage.election ??= { node, at };
-    } else if (kind === 'node_reachable' && open.has(node)) {
-      open.get(node).backAt = at;
-      open.delete(node);
-    }
-  }
-  return outages;
-}
-
-function outageView({ node, time, at, election, backAt }) {
+function outageView({ node, at, wasLeader, successor, backAt }) {
+  const who = wasLeader ? `${node}, the leader,` : node;
   return h(
     'tr',
-    { key: `${node} ${time}` },
-    h('td.soft', { title: time }, clock(time)),
+    { key: `${node} ${at}` },
+    h('td.soft', clock(new Date(at).toISOString())),
     h(
       'td',
-      h('b', { class: backAt ? '' : 'bad' }, `${node} ${backAt ? 'went' : 'is'} down`),
-      election ? ` · ${election.node} took over after ${duration(election.at - at)}` : null,
-      backAt ? ` · ${node} recovered after ${duration(backAt - at)}` : null,
+      h('b', { class: backAt ? '' : 'bad' }, `${who} ${backAt ? 'went' : 'is'} down`),
+      successor ? ` · ${successor} took over` : null,
+      backAt ? ` · ${node} recovered` : null,
+      backAt - at >= 1000 ? ` after ${age(backAt - at)}` : null,
     ),
   );
 }

@@ -1,5 +1,6 @@
 // What the page knows: the live stream, and responses of the node.
 
+import { noteOutages } from './failovers-view.js';
 import { home, server, sum, switchServer } from './format.js';
 import { parseResponse, stringify } from './json.js';
 
@@ -167,6 +168,7 @@ async function readTicks(body, onTick) {
     }
     if (tick && messages.length) {
       onTick();
+      noteOutages(tick.nodes);
       Object.assign(state, { link: 'live', tick, tickAt: Date.now() });
       update();
     }

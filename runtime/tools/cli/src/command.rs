@@ -162,7 +162,7 @@ fn with_list_aliases(command: clap::Command) -> clap::Command {
 #[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "a process has one command")]
 pub(crate) enum Command {
-    /// Run a node with three example services and simulated sign-ups
+    /// Run example services on three nodes, and keep killing the leader
     #[cfg(feature = "devtools")]
     Demo(demo::Args),
     /// Make a service with a test and a project file, in a new folder

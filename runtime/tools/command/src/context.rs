@@ -11,7 +11,7 @@ use tidings_config::load;
 use tidings_config::load::{Loaded, Options};
 use tidings_config::origin::Origin;
 use tidings_launcher::cell::cell_dir;
-use tidings_launcher::cluster::{Cluster, DEFAULT_DIR};
+use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, DEMO_DIR};
 use tidings_types::id::NodeId;
 
 use crate::error::CliError;
@@ -250,7 +250,7 @@ impl Context {
 /// wrong is left out, because the other nodes can answer. If all nodes are left out, the command
 /// must not go to an unrelated node that has the default port.
 fn cluster_nodes(dir: &Path) -> Result<Option<Vec<Config>>, CliError> {
-    let Some(cluster) = Cluster::open(dir)? else { return Ok(None) };
+    let Some(cluster) = Cluster::open(dir)?.or_else(|| running_demo(dir)) else { return Ok(None) };
     let prepared = cluster.nodes().into_iter().filter(|node| node.settings_file().exists());
     let mut nodes = Vec::new();
     let mut failure = None;
@@ -263,6 +263,16 @@ fn cluster_nodes(dir: &Path) -> Result<Option<Vec<Config>>, CliError> {
     // A node that `tidings chaos partition` has cut off can store nothing, so it is asked last.
     nodes.sort_by_cached_key(|config| cluster.is_in_minority(config.node.id));
     if nodes.is_empty() { failure.map_or(Ok(None), Err) } else { Ok(Some(nodes)) }
+}
+
+/// The demo that is running here stands in for a missing default cluster, so commands still work while its first node
+/// is down.
+pub fn running_demo(missing_dir: &Path) -> Option<Cluster> {
+    if missing_dir != Path::new(DEFAULT_DIR) {
+        return None;
+    }
+    let demo = Cluster::open(Path::new(DEMO_DIR)).ok()??;
+    demo.nodes().iter().any(|node| node.process().is_some()).then_some(demo)
 }
 
 /// Parses a number of nodes. An even number only adds costs.

@@ -118,7 +118,8 @@ impl Output {
         self.hint(&format!("next:  {}", commands.join("     ")));
     }
 
-    fn with_flags(&self, command: &str) -> String {
+    /// The command, with the flags that make it talk to the same node.
+    pub fn with_flags(&self, command: &str) -> String {
         let flags = self.node_flags.iter().map(|(name, value)| format!(" {name} {value}"));
         command.to_owned() + &flags.collect::<String>()
     }

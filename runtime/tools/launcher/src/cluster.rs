@@ -30,6 +30,8 @@ use crate::{certificates, ports};
 
 /// The default directory of a cluster. It is not `.tidings` itself, which is the data directory of a lone node.
 pub const DEFAULT_DIR: &str = ".tidings/cluster";
+/// The default directory of the cluster that `tidings demo` runs.
+pub const DEMO_DIR: &str = ".tidings/demo-cluster";
 const FILE: &str = "cluster.toml";
 const FILE_HEAD: &str =
     "# Written by `tidings up`. `tidings down --wipe` removes the cluster with its data.\n";

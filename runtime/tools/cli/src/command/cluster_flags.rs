@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use serde::Serialize;
-use tidings_command::context::Context;
+use tidings_command::context::{Context, running_demo};
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
@@ -53,7 +53,8 @@ impl ClusterFlags {
     }
 
     pub(super) fn open(&self, context: &Context) -> Result<Cluster, CliError> {
-        Cluster::open(&context.cluster_dir(&self.dir)?)?.ok_or_else(|| CliError::Node {
+        let cluster = Cluster::open(&context.cluster_dir(&self.dir)?)?;
+        cluster.or_else(|| running_demo(&self.dir)).ok_or_else(|| CliError::Node {
             exit: 1,
             code: "T0613",
             what: format!("there is no cluster in {}", self.dir.display()),

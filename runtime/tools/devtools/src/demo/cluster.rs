@@ -1,5 +1,7 @@
-//! `tidings demo --nodes 3`: the same services on a cluster, whose nodes are killed in turn.
+//! The demo on a cluster, whose leader is killed again and again.
 
+use std::collections::BTreeSet;
+use std::future::pending;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -7,37 +9,57 @@ use tidings::signals::ShutdownSignal;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::Output;
 use tidings_config::config::{Config, HTTP_PORT_DEFAULT};
-use tidings_launcher::cluster::Cluster;
+use tidings_launcher::cluster::{Cluster, DEMO_DIR};
+use tidings_launcher::node::{ClusterNode, StartedNode};
 use tidings_launcher::ports;
-use tidings_launcher::readiness::wait_until_ready;
+use tidings_launcher::readiness::{find_leader, wait_until_noticed, wait_until_ready};
+use tokio::time::{MissedTickBehavior, sleep};
 
-use crate::demo::report::{DemoCounts, Place};
+use crate::demo::report::{DemoReport, Results};
+use crate::demo::story::fix_all;
 use crate::demo::traffic::Traffic;
-use crate::demo::{Args, explain_path, finish, open_browser, show};
+use crate::demo::{Args, Timeline, show_progress, welcome};
 
-/// The directory of the demo's cluster, which differs from the directory of `tidings up`.
-const DIR: &str = ".tidings/demo-cluster";
 /// The program of each node: this demo, without traffic of its own.
-const PROGRAM: [&str; 5] = ["tidings", "demo", "--rate", "0", "--quiet"];
+const PROGRAM: [&str; 7] = ["tidings", "demo", "--nodes", "1", "--rate", "0", "--quiet"];
 /// How long a killed node stays down.
-const DOWN_MAX: Duration = Duration::from_secs(2);
+const DOWN_MAX: Duration = Duration::from_secs(3);
+
+/// The demo's node processes. They die with the demo, however it ends.
+struct Nodes {
+    cluster: Cluster,
+    config: Config,
+    started: Vec<StartedNode>,
+    /// The node that is being killed.
+    victim: Option<ClusterNode>,
+    n_kills: u64,
+}
 
 pub(super) async fn run(context: &Context, args: Args, config: Config) -> Result<(), CliError> {
-    let mut signal = ShutdownSignal::listen(config.node.drain_timeout)?;
-    let dir = args.flags.data.clone().unwrap_or_else(|| PathBuf::from(DIR));
+    // The final check has its own deadlines.
+    let mut signal = ShutdownSignal::listen(Duration::MAX)?;
+    let dir = args.flags.data.clone().unwrap_or_else(|| PathBuf::from(DEMO_DIR));
     let cluster = open_or_create(&dir, &args)?;
-    let result = start_and_run(context, &args, &cluster, &config, &mut signal).await;
-    cluster.stop(drop).await?;
-    let wipe = cluster.command("tidings down --wipe");
-    context.output.next_here(&["tidings demo --nodes 3", &wipe]);
-    result
+    fix_all(&cluster)?;
+    let mut nodes = Nodes { cluster, config, started: Vec::new(), victim: None, n_kills: 0 };
+    context.output.hint(&format!("starting {} nodes", args.nodes));
+    let report = run_and_check(context, &args, &mut nodes, &mut signal).await;
+    nodes.cluster.stop(drop).await?;
+    nodes.reap();
+    report?.conclude(&context.output)
 }
 
 fn open_or_create(dir: &Path, args: &Args) -> Result<Cluster, CliError> {
     let ports = ports::choose(args.flags.port.unwrap_or(HTTP_PORT_DEFAULT), args.nodes)?;
     let mut cluster = match Cluster::open(dir)? {
+        Some(cluster) if cluster.nodes().iter().any(|node| node.process().is_some()) => {
+            let what = format!("a demo is already running in {}", dir.display());
+            return Err(CliError::Usage {
+                what,
+                help: "stop it, or choose another directory with --data",
+            });
+        }
         Some(cluster) if cluster.nodes().len() == usize::from(args.nodes) => cluster,
         Some(cluster) => {
             let what = format!("the demo in {} has {} nodes", dir.display(), cluster.nodes().len());
@@ -51,82 +73,77 @@ fn open_or_create(dir: &Path, args: &Args) -> Result<Cluster, CliError> {
     Ok(cluster)
 }
 
-async fn start_and_run(
+async fn run_and_check(
     context: &Context,
     args: &Args,
-    cluster: &Cluster,
-    config: &Config,
+    nodes: &mut Nodes,
     signal: &mut ShutdownSignal,
-) -> Result<(), CliError> {
-    let mut started = Vec::new();
-    for node in cluster.nodes() {
-        started.push(cluster.start(node, config)?);
-    }
-    let ready = wait_until_ready(cluster, &mut started).await?;
-    let configs =
-        cluster.nodes().iter().map(|node| node.config()).collect::<Result<Vec<_>, _>>()?;
-    let place = Place::new(&configs);
-    let mut client_config = config.clone();
-    client_config.client.server = place.urls.join(",");
+) -> Result<DemoReport, CliError> {
+    nodes.start_stopped().await?;
+    let mut client_config = nodes.config.clone();
+    client_config.client.server = nodes.cluster.servers();
     let client = NodeClient::new(&client_config);
-    let output = &context.output_of_servers(&place.urls);
-    welcome(output, cluster, &place, ready, args.rate);
-    if args.open {
-        open_browser(output, place.urls.first().map_or("", String::as_str));
-    }
+    let output = &context.output_of_servers(&[client.url().to_owned()]);
+    welcome(output, args, client.url());
 
-    let before = DemoCounts::look(&place).await?;
+    let timeline = Timeline { output, began: Instant::now() };
     let traffic = Traffic::start(&client, args.rate);
-    let deadline = args.wall.map(|wall| Instant::now() + wall);
-    let kills = kill_in_turn(output, cluster, args.kill_every);
-    let was_ended = tokio::select! {
-        was_ended = show(output, &client, &traffic, deadline, signal) => was_ended,
-        Err(error) = kills => return Err(error),
-    };
-    // A node may be down at this moment.
-    let mut stopped = Vec::new();
-    for node in cluster.nodes().into_iter().filter(|node| node.process().is_none()) {
-        stopped.push(cluster.start(node, config)?);
+    tokio::select! {
+        () = show_progress(&timeline, args, &client, &traffic, signal) => {}
+        Err(error) = nodes.keep_killing(&timeline, args.kill_interval()) => return Err(error),
     }
-    wait_until_ready(cluster, &mut stopped).await?;
-    let counts = traffic.stop(&client).await?;
-    finish(output, &place, &before, counts, was_ended).await
+    let sign_ups = traffic.stop().await;
+    // The demo may have ended in the middle of a kill.
+    if let Some(victim) = nodes.victim.take() {
+        victim.daemon().kill().await?;
+    }
+    nodes.start_stopped().await?;
+    let configs: Result<Vec<_>, _> =
+        nodes.cluster.nodes().iter().map(|node| node.config()).collect();
+    Results::new(&configs?).check(&sign_ups, nodes.n_kills).await
 }
 
-fn welcome(output: &Output, cluster: &Cluster, place: &Place, ready: Duration, rate: u64) {
-    let url = place.urls.first().map_or("", String::as_str);
-    output.hint(&format!(
-        "{url}   open it in a browser to see what happens\n  \
-           {} nodes, each with the services users, notifications and analytics: {}\n  \
-           sign-ups   curl {url}/users -H 'content-type: application/json' \\\n             \
-             -d '{{\"email\":\"ada@example.org\",\"name\":\"Ada\"}}'\n  \
-           {rate} a second come by themselves, to any node\n\
-         ready in {} ms.",
-        place.urls.len(),
-        place.urls.join(" "),
-        ready.as_millis(),
-    ));
-    explain_path(output);
-    output.next(&["tidings demo break notifications", "tidings tail users"]);
-    output.next_here(&[&cluster.command("tidings ps"), &cluster.command("tidings chaos kill n1")]);
-}
+impl Nodes {
+    /// Starts the nodes that are not running, and waits until all are ready.
+    async fn start_stopped(&mut self) -> Result<(), CliError> {
+        self.reap();
+        self.cluster.partition(&BTreeSet::new())?;
+        for node in self.cluster.nodes().into_iter().filter(|node| node.process().is_none()) {
+            self.started.push(self.cluster.start_attached(node, &self.config)?);
+        }
+        wait_until_ready(&self.cluster, &mut self.started).await?;
+        wait_until_noticed(&self.cluster, &self.started).await;
+        Ok(())
+    }
 
-/// Kills one node after the other, each for a moment. Returns only with an error.
-async fn kill_in_turn(
-    output: &Output,
-    cluster: &Cluster,
-    interval: Duration,
-) -> Result<(), CliError> {
-    if interval.is_zero() {
-        std::future::pending::<()>().await;
+    /// Forgets the processes that have exited.
+    fn reap(&mut self) {
+        self.started.retain_mut(|started| matches!(started.launch.ended(), Ok(None)));
     }
-    for node in cluster.nodes().iter().cycle() {
-        tokio::time::sleep(interval - DOWN_MAX.min(interval / 2)).await;
-        node.daemon().kill().await?;
-        output.hint(&format!("  killed {}; the others continue", node.id));
-        tokio::time::sleep(DOWN_MAX.min(interval / 2)).await;
-        cluster.start(node.clone(), &node.config()?)?;
-        output.hint(&format!("  started {}; it catches up", node.id));
+
+    /// Kills the leader at each interval, but only once the previous victim is back. Returns only with an error.
+    async fn keep_killing(
+        &mut self,
+        timeline: &Timeline<'_>,
+        interval: Option<Duration>,
+    ) -> Result<(), CliError> {
+        let Some(interval) = interval else { return pending().await };
+        let mut kills = tokio::time::interval_at((timeline.began + interval / 2).into(), interval);
+        kills.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            kills.tick().await;
+            let Some(victim) = find_leader(&self.cluster).await else { continue };
+            self.n_kills += 1;
+            timeline.say(&format!("KILL {}, the leader", victim.id));
+            self.victim.insert(victim.clone()).daemon().kill().await?;
+            self.victim = None;
+            let downtime = sleep(DOWN_MAX.min(interval / 2));
+            if let Some(leader) = find_leader(&self.cluster).await {
+                timeline.say(&format!("{} took over", leader.id));
+            }
+            downtime.await;
+            self.start_stopped().await?;
+            timeline.say(&format!("{} restarted and rejoined", victim.id));
+        }
     }
-    Ok(())
 }

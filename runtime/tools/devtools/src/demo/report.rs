@@ -1,39 +1,108 @@
-//! Counts the sign-ups where a user would look for them.
+//! The demo's verdict: did every acknowledged sign-up reach both services?
+//!
+//! It trusts only the services' own results: the mails in their outboxes, and each node's analytics. A sign-up without a
+//! result is lost, unless its service still holds it in the backlog or as a dead letter.
 
-use std::collections::BTreeSet;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use tidings::api::routes::ListGroups;
+use tidings::api::routes::{ListGroups, ShowGroup};
 use tidings::api::{GroupInfo, Request};
 use tidings::axum::http::Method;
-use tidings_actors::status::bridge::bridge_name;
 use tidings_client::NodeClient;
 use tidings_command::error::CliError;
-use tidings_command::output::{count, count_noun};
+use tidings_command::output::{Output, count, count_noun};
 use tidings_config::config::Config;
+use tidings_types::seam::millis;
+use tokio::time::sleep;
 
 use crate::demo::story::{OUTBOX, readable};
-use crate::demo::traffic::Counts;
+use crate::demo::traffic::SignUps;
 
-/// Where the results of all nodes are.
+/// The final check gives up after this long without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Where the services on all nodes keep their results.
 #[derive(Debug)]
-pub(crate) struct Place {
-    pub(crate) urls: Vec<String>,
+pub(crate) struct Results {
     clients: Vec<NodeClient>,
     outboxes: Vec<PathBuf>,
     /// A broker stores the sign-ups, so other processes may send some of the mails.
-    pub(crate) is_shared: bool,
+    is_shared: bool,
 }
 
-impl Place {
+/// The events that a service still holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Backlog {
+    pub(crate) n_waiting: u64,
+    pub(crate) n_dead: u64,
+}
+
+/// What the services have done with one run's sign-ups.
+#[derive(Debug, Default)]
+struct Observed {
+    /// The addresses that were sent a mail.
+    mailed: BTreeSet<String>,
+    /// The lowest count in any node's analytics.
+    n_counted: u64,
+    /// The events that each service has waiting or as dead letters.
+    n_held_by_notifications: u64,
+    n_held_by_analytics: u64,
+}
+
+/// The result of a run. Scripts rely on the names.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct DemoReport {
+    verdict: Verdict,
+    kills: u64,
+    /// Sign-ups that got a 201. Each is either handled, waiting or lost.
+    acknowledged: u64,
+    handled: u64,
+    /// Still in a backlog, or dead letters.
+    waiting: u64,
+    lost: u64,
+    /// Requests that got no 201, and so no promise.
+    unacknowledged: u64,
+    longest_pause_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Verdict {
+    Pass,
+    Fail,
+    Inconclusive,
+}
+
+#[derive(Deserialize)]
+struct Analytics {
+    by_domain: BTreeMap<String, u64>,
+}
+
+#[derive(Deserialize)]
+struct Mail {
+    to: String,
+}
+
+impl Backlog {
+    pub(crate) async fn of_notifications(client: &NodeClient) -> Result<Self, CliError> {
+        Ok(Self::of(&client.call(ShowGroup::request("notifications")).await?))
+    }
+
+    const fn of(group: &GroupInfo) -> Self {
+        Self { n_waiting: group.lag + group.redriven, n_dead: group.dead_letters }
+    }
+}
+
+impl Results {
     /// Takes the configuration of each node, with itself as the only server of clients.
     pub(crate) fn new(nodes: &[Config]) -> Self {
         Self {
-            urls: nodes.iter().flat_map(Config::server_urls).collect(),
             clients: nodes.iter().map(NodeClient::new).collect(),
             outboxes: nodes.iter().map(|it| it.node.data_dir.join(OUTBOX)).collect(),
             is_shared: nodes.iter().any(|it| {
@@ -41,58 +110,65 @@ impl Place {
             }),
         }
     }
-}
 
-/// The counts at one time.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct DemoCounts {
-    mails: u64,
-    analytics: u64,
-    dead_letters: u64,
-}
-
-#[derive(Deserialize)]
-struct Signups {
-    total: u64,
-}
-
-#[derive(Deserialize)]
-struct Mail {
-    event_id: String,
-}
-
-impl DemoCounts {
-    pub(crate) async fn look(place: &Place) -> Result<Self, CliError> {
-        let mut analytics = u64::MAX;
-        let mut dead_letters = 0;
-        for client in &place.clients {
-            // Each node counts all sign-ups.
-            let Signups { total } =
-                client.call(Request::new(Method::GET, "/analytics/signups".to_owned())).await?;
-            analytics = analytics.min(total);
-            let groups = client.call(ListGroups::request()).await?;
-            dead_letters = groups.iter().map(|group| group.dead_letters).sum();
+    /// Waits until all sign-ups are handled, or the services make no more progress.
+    pub(crate) async fn check(
+        &self,
+        sign_ups: &SignUps,
+        n_kills: u64,
+    ) -> Result<DemoReport, CliError> {
+        if sign_ups.acknowledged.is_empty() {
+            return Ok(DemoReport::new(sign_ups, &Observed::default(), n_kills));
         }
-        Ok(Self { mails: mails(&place.outboxes)?, analytics, dead_letters })
-    }
-
-    /// The difference to `before`, next to the load client's own count.
-    pub(crate) fn since(&self, before: &Self, counts: Counts) -> DemoReport {
-        let Counts { signed_up, refused, unknown } = counts;
-        DemoReport {
-            signed_up,
-            mails: self.mails.saturating_sub(before.mails),
-            analytics: self.analytics.saturating_sub(before.analytics),
-            dead_letters: self.dead_letters.saturating_sub(before.dead_letters),
-            refused,
-            unknown,
+        let mut n_handled = 0;
+        let mut progress_at = Instant::now();
+        loop {
+            let observed = self.observe(sign_ups).await;
+            match observed.map(|observed| DemoReport::new(sign_ups, &observed, n_kills)) {
+                Ok(report) if report.verdict == Verdict::Pass => return Ok(report),
+                Ok(report) if report.handled > n_handled => {
+                    n_handled = report.handled;
+                    progress_at = Instant::now();
+                }
+                result if progress_at.elapsed() > STALL_TIMEOUT => return result,
+                _ => {}
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
+
+    async fn observe(&self, sign_ups: &SignUps) -> Result<Observed, CliError> {
+        let mut observed = Observed { n_counted: u64::MAX, ..Observed::default() };
+        // Backlogs come before results, so an event that is handled meanwhile never seems lost.
+        for client in &self.clients {
+            for group in client.call(ListGroups::request()).await? {
+                let n_held = match group.service.as_str() {
+                    "notifications" => &mut observed.n_held_by_notifications,
+                    "analytics" => &mut observed.n_held_by_analytics,
+                    _ => continue,
+                };
+                let Backlog { n_waiting, n_dead } = Backlog::of(&group);
+                *n_held = (n_waiting + n_dead).max(*n_held);
+            }
+        }
+        observed.mailed = if self.is_shared {
+            sign_ups.acknowledged.clone()
+        } else {
+            mailed_addresses(&self.outboxes, &sign_ups.domain)?
+        };
+        for client in &self.clients {
+            let request = Request::new(Method::GET, "/analytics/signups".to_owned());
+            let Analytics { by_domain } = client.call(request).await?;
+            let n_counted = by_domain.get(&sign_ups.domain).copied().unwrap_or(0);
+            observed.n_counted = observed.n_counted.min(n_counted);
+        }
+        Ok(observed)
+    }
 }
 
-/// Number of different events in the outboxes. A partly written last line does not count yet.
-fn mails(outboxes: &[PathBuf]) -> Result<u64, CliError> {
-    let mut ids = BTreeSet::new();
+/// The addresses in this domain that the outboxes have a mail for. A partly written last line does not count yet.
+fn mailed_addresses(outboxes: &[PathBuf], domain: &str) -> Result<BTreeSet<String>, CliError> {
+    let mut addresses = BTreeSet::new();
     for path in outboxes {
         let unreadable =
             |error: io::Error| CliError::File { path: path.clone(), reason: error.to_string() };
@@ -102,95 +178,127 @@ fn mails(outboxes: &[PathBuf]) -> Result<u64, CliError> {
             Err(error) => return Err(unreadable(error)),
         };
         for line in BufReader::new(file).split(b'\n') {
-            let line = line.map_err(unreadable)?;
-            if let Ok(Mail { event_id }) = serde_json::from_slice(&line) {
-                ids.insert(event_id);
+            if let Ok(Mail { to }) = serde_json::from_slice(&line.map_err(unreadable)?)
+                && to.ends_with(domain)
+            {
+                addresses.insert(to);
             }
         }
     }
-    Ok(ids.len() as u64)
-}
-
-/// Result of a run. Scripts rely on the first four names.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct DemoReport {
-    /// Stored sign-ups: 201 responses, and requests without a response that were found in the topic.
-    signed_up: u64,
-    /// Different events in the outbox.
-    pub(crate) mails: u64,
-    /// Sign-ups that analytics reports, on the node that reports the fewest.
-    analytics: u64,
-    dead_letters: u64,
-    refused: u64,
-    unknown: u64,
+    Ok(addresses)
 }
 
 impl DemoReport {
-    /// Whether every acknowledged sign-up was handled by both services. There may be more: the user's own. Only
-    /// analytics counts if other processes have sent the rest of the mails.
-    pub(crate) fn is_settled(&self, is_shared: bool) -> bool {
-        (is_shared || self.mails >= self.signed_up) && self.analytics >= self.signed_up
-    }
-
-    pub(crate) fn verdict(&self, is_shared: bool) -> Result<(), CliError> {
-        if self.is_settled(is_shared) {
-            return Ok(());
-        }
-        let what = format!(
-            "not all {} were handled here in time: {self}",
-            count_noun(self.signed_up, "sign-up")
+    fn new(sign_ups: &SignUps, observed: &Observed, kills: u64) -> Self {
+        let acknowledged = sign_ups.acknowledged.len() as u64;
+        let n_unmailed = sign_ups.acknowledged.difference(&observed.mailed).count() as u64;
+        // A failed request may have been stored too. It must not make up for a sign-up that analytics missed.
+        let n_stored = sign_ups.acknowledged.union(&observed.mailed).count() as u64;
+        let n_uncounted = n_stored.saturating_sub(observed.n_counted).min(acknowledged);
+        let n_unhandled = n_unmailed.max(n_uncounted);
+        let lost = u64::max(
+            n_unmailed.saturating_sub(observed.n_held_by_notifications),
+            n_uncounted.saturating_sub(observed.n_held_by_analytics),
         );
-        let help = "`tidings service ls` and `tidings dead ls` show where they are".to_owned();
-        Err(CliError::Node { exit: 1, code: "T0610", what, help })
+        let verdict = if lost > 0 {
+            Verdict::Fail
+        } else if n_unhandled > 0 || (acknowledged == 0 && sign_ups.n_failed > 0) {
+            Verdict::Inconclusive
+        } else {
+            Verdict::Pass
+        };
+        Self {
+            verdict,
+            kills,
+            acknowledged,
+            handled: acknowledged - n_unhandled,
+            waiting: n_unhandled - lost,
+            lost,
+            unacknowledged: sign_ups.n_failed,
+            longest_pause_ms: millis(sign_ups.longest_pause),
+        }
     }
-}
 
-impl fmt::Display for DemoReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { signed_up, mails, analytics, dead_letters, refused, unknown } = *self;
-        let [signed_up, mails, analytics] = [signed_up, mails, analytics].map(count);
-        write!(f, "signed up {signed_up}   mails {mails}   analytics {analytics}   ")?;
-        write!(f, "dead letters {dead_letters}   refused {refused}   unknown {unknown}")
+    /// Prints the report, and fails unless it passes.
+    pub(crate) fn conclude(&self, output: &Output) -> Result<(), CliError> {
+        output.one(self, Self::text)?;
+        let (exit, help) = match self.verdict {
+            Verdict::Pass => {
+                output.next_here(&["tidings new shop --lang rust", "tidings demo --kill-every 0s"]);
+                return Ok(());
+            }
+            Verdict::Fail => (1, "unless you skipped or discarded events, please report this bug"),
+            Verdict::Inconclusive => {
+                (4, "run the demo again, and check `tidings status` meanwhile")
+            }
+        };
+        let what = "the demo did not pass".to_owned();
+        Err(CliError::Node { exit, code: "T0610", what, help: help.to_owned() })
     }
-}
 
-/// One line of progress.
-pub(crate) async fn line(client: &NodeClient, per_second: u64) -> Result<String, CliError> {
-    let groups = client.call(ListGroups::request()).await?;
-    let of_group = |group: &GroupInfo| {
-        format!("   {} lag {} retrying {}", group.name, count(group.lag), count(group.retrying))
-    };
-    let services = groups.iter().filter(|group| bridge_name(&group.name).is_none());
-    let lags: String = services.map(of_group).collect();
-    let dead_letters: u64 = groups.iter().map(|group| group.dead_letters).sum();
-    Ok(format!("  users {per_second}/s{lags}   dead letters {dead_letters}"))
+    fn text(&self) -> String {
+        let row = |name: &str, value: String| format!("  {name:<14}{value:>9}\n");
+        let mut text = "\n".to_owned();
+        text += &row("kills", count(self.kills));
+        text += &row("acknowledged", count(self.acknowledged));
+        text += &row("handled", count(self.handled));
+        if self.waiting > 0 {
+            text += &row("still waiting", count(self.waiting));
+        }
+        text += &row("lost", count(self.lost));
+        text += &row("longest pause", format!("{} ms", count(self.longest_pause_ms)));
+        let verdict = match self.verdict {
+            Verdict::Pass => "PASS: every acknowledged sign-up was mailed and counted.".to_owned(),
+            Verdict::Fail => {
+                format!("FAIL: lost {}.", count_noun(self.lost, "acknowledged sign-up"))
+            }
+            Verdict::Inconclusive => {
+                "INCONCLUSIVE: nothing was lost, but the services have stalled.".to_owned()
+            }
+        };
+        format!("{text}\n{verdict}")
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A torn last line is ignored, and a duplicate mail counts once.
-    #[test]
-    fn mails_are_counted_by_event() {
-        let dir = tempfile::tempdir().unwrap();
-        let outboxes = ["outbox.jsonl", "none"].map(|name| dir.path().join(name));
-        assert_eq!(mails(&outboxes).unwrap(), 0);
-        let mail = |id: &str| format!("{{\"to\":\"a@b\",\"event_id\":\"{id}\"}}\n");
-        let text = [mail("1"), mail("2"), mail("1")].concat() + "{\"to\":\"c";
-        std::fs::write(dir.path().join(OUTBOX), text).unwrap();
-        assert_eq!(mails(&outboxes).unwrap(), 2);
+    fn addresses(list: &str) -> BTreeSet<String> {
+        list.split(' ').map(str::to_owned).collect()
+    }
+
+    /// The verdict on the acknowledged sign-ups `a` and `b`.
+    fn verdict(mailed: &str, n_counted: u64, n_held_by_notifications: u64) -> Verdict {
+        let sign_ups = SignUps { acknowledged: addresses("a b"), ..SignUps::default() };
+        let observed = Observed {
+            mailed: addresses(mailed),
+            n_counted,
+            n_held_by_notifications,
+            n_held_by_analytics: 0,
+        };
+        DemoReport::new(&sign_ups, &observed, 1).verdict
     }
 
     #[test]
-    fn a_run_is_settled_when_both_services_have_handled_all() {
-        let before = DemoCounts { mails: 5, analytics: 5, dead_letters: 1 };
-        let counts = Counts { signed_up: 10, ..Counts::default() };
-        let late = DemoCounts { mails: 14, analytics: 15, dead_letters: 1 }.since(&before, counts);
-        assert!(!late.is_settled(false) && late.verdict(false).is_err());
-        assert!(late.verdict(true).is_ok(), "another process has sent one of the mails");
-        let done = DemoCounts { mails: 15, analytics: 15, dead_letters: 1 }.since(&before, counts);
-        assert!(done.is_settled(false) && done.verdict(false).is_ok());
-        assert_eq!(done.dead_letters, 0);
+    fn duplicates_torn_lines_and_other_runs_do_not_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let outboxes = [OUTBOX, "none"].map(|name| dir.path().join(name));
+        let mails = ["a@new", "b@new", "a@new", "c@old"].map(|to| format!("{{\"to\":\"{to}\"}}\n"));
+        std::fs::write(&outboxes[0], mails.concat() + "{\"to\":\"d").unwrap();
+        assert_eq!(mailed_addresses(&outboxes, "new").unwrap(), addresses("a@new b@new"));
+    }
+
+    #[test]
+    fn an_unacknowledged_sign_up_never_hides_a_loss() {
+        assert_eq!(verdict("a b c", 3, 0), Verdict::Pass);
+        assert_eq!(verdict("a c", 3, 0), Verdict::Fail);
+        assert_eq!(verdict("a b c", 2, 0), Verdict::Fail);
+    }
+
+    #[test]
+    fn a_backlog_excuses_only_its_own_service() {
+        assert_eq!(verdict("a", 2, 1), Verdict::Inconclusive);
+        assert_eq!(verdict("a", 1, 1), Verdict::Fail);
     }
 }

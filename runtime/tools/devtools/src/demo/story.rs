@@ -57,6 +57,15 @@ pub(super) async fn run(context: &Context, story: Story) -> Result<(), CliError>
     Ok(())
 }
 
+/// Undoes a `tidings demo break` that an earlier run left behind.
+pub(super) fn fix_all(cluster: &Cluster) -> Result<(), CliError> {
+    for node in cluster.nodes() {
+        let path = node.data_dir().join(OUTBOX);
+        fix_outbox(&path).map_err(|error| CliError::File { path, reason: error.to_string() })?;
+    }
+    Ok(())
+}
+
 /// The outboxes of all nodes of the demo.
 fn outboxes(data_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
     if !data_dir.is_dir() {
