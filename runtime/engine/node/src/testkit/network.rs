@@ -95,6 +95,11 @@ impl TestNetwork {
         state.isolated.insert(node);
     }
 
+    /// Whether [`Self::isolate`] has cut off this node.
+    pub fn is_isolated(&self, node: NodeId) -> bool {
+        self.lock().isolated.contains(&node)
+    }
+
     /// Restores the links of an isolated node.
     pub fn reconnect(&self, node: NodeId) {
         let mut state = self.lock();

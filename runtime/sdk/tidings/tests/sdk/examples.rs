@@ -14,6 +14,8 @@ mod limits;
 mod order_timeout;
 #[path = "../../examples/projection.rs"]
 mod projection;
+#[path = "../../examples/ractor_actor.rs"]
+mod ractor_actor;
 #[path = "../../examples/retry_and_dead_letter.rs"]
 mod retry_and_dead_letter;
 
@@ -28,4 +30,10 @@ fn all_examples_run() {
     order_timeout::main();
     projection::main().unwrap();
     retry_and_dead_letter::main();
+}
+
+#[test]
+#[ignore = "takes seconds"]
+fn a_panicking_ractor_actor_handles_all_events_while_the_leader_is_killed() {
+    ractor_actor::main().unwrap();
 }

@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use tidings_actors::instance::Secret;
 use tidings_admin::NodeInternals;
+use tidings_api::DeadLetterInfo;
 use tidings_node::testkit::TestNetwork;
 use tidings_types::credential::Credential;
 use tidings_types::id::NodeId;
@@ -22,6 +23,8 @@ use crate::testkit::node::instance::{TestCredential, TestInstance, permissions};
 use crate::testkit::node::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 
 /// A cluster in a test. All nodes run the same services, until [`TestCluster::deploy`] changes them.
+///
+/// Its methods keep working while any minority of the nodes is crashed or isolated. `docs/recipes/chaos.md` has examples.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -99,26 +102,36 @@ impl TestCluster {
         })
     }
 
-    /// Waits until a node leads and all others that run can reach it, and returns it.
+    /// The running nodes that are not isolated.
+    fn connected(&self) -> impl Iterator<Item = &TestNode> {
+        self.running()
+            .filter(|node| self.nodes.len() == 1 || !self.network.is_isolated(node.handle().id()))
+    }
+
+    /// Waits until the running nodes agree on a leader, and returns it. Isolated nodes do not count.
     ///
     /// # Panics
     /// If there is no leader for an hour, in virtual time.
     pub async fn leader(&self) -> u16 {
         for _ in 0..3_600 {
             let is_ready = |node: &TestNode| node.admin().checks().iter().all(|check| check.ok);
-            let leads =
-                |slot: &Slot| matches!(slot, Slot::Running(node) if node.handle().is_leader());
-            if let Some(idx) = self.nodes.iter().position(leads)
-                && self.running().all(is_ready)
+            let leaders: Vec<_> =
+                self.connected().filter(|node| node.handle().is_leader()).collect();
+            if let [leader] = leaders.as_slice()
+                && self.connected().all(is_ready)
             {
-                return u16::try_from(idx + 1).expect("there are few nodes");
+                return u16::try_from(leader.handle().id().get()).expect("there are few nodes");
             }
             sleep(POLL_MAX).await;
         }
-        panic!("the nodes have no leader");
+        let n_connected = self.connected().count();
+        panic!(
+            "the cluster has no leader; {n_connected} of {} nodes are running and connected",
+            self.nodes.len()
+        );
     }
 
-    /// Publishes an event over the first running node, and waits until it is stored.
+    /// Publishes an event through any connected node, and waits until it is stored.
     ///
     /// # Panics
     /// If publishing fails.
@@ -134,7 +147,7 @@ impl TestCluster {
         self.any().wait_until_settled(group).await;
     }
 
-    /// As [`TestNode::state`], at any running node.
+    /// As [`TestNode::state`], at any connected node.
     ///
     /// # Panics
     /// If the state cannot be read or decoded.
@@ -142,7 +155,7 @@ impl TestCluster {
         self.any().state::<S>(key).await
     }
 
-    /// As [`TestNode::ask`], at any running node.
+    /// As [`TestNode::ask`], at any connected node.
     ///
     /// # Panics
     /// If the request gets no reply within an hour.
@@ -150,8 +163,24 @@ impl TestCluster {
         self.any().ask(group, request).await
     }
 
+    /// As [`TestNode::published`], at any connected node.
+    ///
+    /// # Panics
+    /// If there is no majority, or an event cannot be decoded.
+    pub async fn published<E: Event>(&self) -> Vec<E> {
+        self.any().published().await
+    }
+
+    /// As [`TestNode::dead_letters`], at any connected node.
+    ///
+    /// # Panics
+    /// If there is no majority.
+    pub async fn dead_letters(&self) -> Vec<DeadLetterInfo> {
+        self.any().dead_letters().await
+    }
+
     fn any(&self) -> &TestNode {
-        self.running().next().expect("a node is running")
+        self.connected().next().expect("a node is running and not isolated")
     }
 
     /// Stops a node like a power failure.
