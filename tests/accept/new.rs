@@ -96,7 +96,14 @@ mod slow {
         let event = line_after(&readme, "tidings publish ").replace('\'', "");
         cluster.run(&format!("publish {event}"));
         cluster.wait_for_text("tail totals --from start --no-follow -o jsonl", r#""cents":950"#);
+        passes_a_chaos_test(&cluster);
         cluster
+    }
+
+    fn passes_a_chaos_test(cluster: &Cluster) {
+        cluster.run("down");
+        let mut verify = cluster.command("verify project --for 15s --fault kill:5s -o json");
+        assert_eq!(verify.current_dir(cluster.folder.join("billing")).json()["verdict"], "pass");
     }
 
     #[test]
@@ -117,6 +124,7 @@ mod slow {
         cluster.up("--project billing/tidings.project.toml").text();
         shell(&cluster.folder, &format!("curl --fail {}", line_after(&readme, "    curl ")));
         cluster.wait_for_text("tail totals --from start --no-follow -o jsonl", r#""cents":950"#);
+        passes_a_chaos_test(&cluster);
     }
 
     #[test]
@@ -131,7 +139,7 @@ mod slow {
         #[test]
         #[ignore = "acceptance"]
         fn a_project_in_rust_is_tested_and_runs() {
-            super::follow_the_readme("rust", "1 passed");
+            super::follow_the_readme("rust", "2 passed");
         }
 
         #[test]

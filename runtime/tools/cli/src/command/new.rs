@@ -51,6 +51,7 @@ macro_rules! files {
     ($($folder:literal: $($name:literal),+);+) => {
         &[
             ("README.md", include_str!("../../templates/README.md.in")),
+            ("verify.toml", include_str!("../../templates/verify.toml")),
             $($(($name, include_str!(concat!("../../templates/", $folder, "/", $name)))),+),+
         ]
     };
@@ -145,7 +146,7 @@ pub(crate) fn run(context: &Context, Args { name, lang, thin }: Args) -> Result<
         copy(&packed, &folder.join("vendor")).map_err(failed)?;
     }
     context.output.hint(&format!(
-        "created {name}; its README.md explains the next steps:\n  cd {name}\n  {test}\n  tidings up"
+        "created {name}; its README.md explains the next steps:\n  cd {name}\n  {test}\n  tidings up\n  tidings verify project"
     ));
     Ok(())
 }

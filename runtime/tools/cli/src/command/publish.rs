@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
-use tidings::api::routes::Publish;
+use tidings::api::routes::{Publish, ShowGroup, ShowSchemas};
 use tidings::api::{EventBody, EventResult, PublishQuery, PublishedInfo, Text};
 use tidings_client::{ClientError, NDJSON, NodeClient, Problem};
 use tidings_command::context::Context;
@@ -36,7 +36,7 @@ pub(crate) struct Args {
     /// Event type with version, such as user.signed_up.v1
     #[arg(long = "type", value_name = "TYPE", required_unless_present = "file")]
     kind: Option<String>,
-    /// Key; events with the same key are handled in order
+    /// Key; events with the same key are handled in order. Default: the key field in the type's schema
     #[arg(short, long)]
     key: Option<String>,
     /// Event id; generated if omitted. An id that the topic has got within ten minutes is not stored again
@@ -75,6 +75,14 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 
 async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Result<(), CliError> {
     let data = content(args.data.as_deref().unwrap_or_default())?;
+    if args.key.is_none()
+        && let Some(service) = service_needing_key(client, &args).await
+    {
+        return Err(CliError::Usage {
+            what: format!("the event has no key, and the stateful service {service} needs one"),
+            help: "add --key; or give the event type a schema, in Rust with #[derive(JsonSchema)]",
+        });
+    }
     let event = outgoing(&args, &data);
     if let Some(group) = &args.reply_from {
         let published = client.ask(group, &args.topic, &event).await?;
@@ -110,6 +118,22 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
     warn(context, &published.warnings);
     context.output.next(&[&next]);
     Ok(())
+}
+
+/// A stateful service that would dead-letter this event, because no schema supplies its key. `None` also if the caller
+/// may not look that up.
+async fn service_needing_key(client: &NodeClient, args: &Args) -> Option<String> {
+    let types = client.call(ShowSchemas::request(&args.topic)).await.ok()?.types;
+    let of_type = types.into_iter().find(|info| Some(&info.event_type) == args.kind.as_ref())?;
+    if of_type.schemas.iter().any(|schema| schema.key.is_some()) {
+        return None;
+    }
+    for service in of_type.consumers {
+        if client.call(ShowGroup::request(&service)).await.ok()?.keyed_state.is_some() {
+            return Some(service);
+        }
+    }
+    None
 }
 
 fn warn<'a>(context: &Context, warnings: impl IntoIterator<Item = &'a String>) {

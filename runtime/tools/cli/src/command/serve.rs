@@ -71,10 +71,12 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
             env!("CARGO_PKG_VERSION"),
             ListTopics::path(),
         ));
+        output.hint(&format!(
+            "Python and TypeScript services connect with TIDINGS_CLIENT__SERVER={url}"
+        ));
         output.hint(&match running.instances_addr() {
-            Some(address) => format!("services connect with TIDINGS_CONNECT={address}"),
-            None => "it admits no service instances; TIDINGS_INSTANCES__LISTEN=HOST:PORT does"
-                .to_owned(),
+            Some(address) => format!("Rust services connect with TIDINGS_CONNECT={address}"),
+            None => "for Rust services, set TIDINGS_INSTANCES__LISTEN=HOST:PORT".to_owned(),
         });
         if context.own_cluster().is_some() {
             output

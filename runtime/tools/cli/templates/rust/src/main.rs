@@ -3,14 +3,15 @@
 use tidings::prelude::*;
 
 /// Events with the same key are handled in order.
-#[derive(Event, Serialize, Deserialize)]
+/// With `JsonSchema`, nodes validate incoming events and fill in their keys.
+#[derive(Event, Serialize, Deserialize, JsonSchema)]
 #[event(topic = "orders", type = "order.placed.v1", key = customer)]
 struct OrderPlaced {
     customer: String,
     cents: u64,
 }
 
-#[derive(Event, Serialize, Deserialize)]
+#[derive(Event, Serialize, Deserialize, JsonSchema)]
 #[event(topic = "totals", type = "total.changed.v1", key = customer)]
 struct TotalChanged {
     customer: String,
@@ -35,7 +36,7 @@ impl Service for Totals {
 
 impl Stateful for Totals {
     type State = Total;
-    /// Raise this with every change of `Total`.
+    /// A new field only needs a default. For any other change, raise this and write `upgrade`.
     const VERSION: u32 = 1;
 }
 

@@ -1,4 +1,4 @@
-//! Tests the service on a node in memory.
+//! Tests the service on in-memory nodes, in virtual time.
 
 use tidings::testkit::TestNode;
 
@@ -14,4 +14,20 @@ async fn orders_add_up() {
 
     let totals = node.published::<TotalChanged>().await;
     assert_eq!(totals.iter().map(|total| total.cents).collect::<Vec<_>>(), [950, 1000]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_order_counts_once_when_the_leader_is_killed() {
+    let mut cluster = TestNode::builder().service(|| Totals).start_cluster(3).await;
+    for number in 0..100 {
+        cluster.publish(OrderPlaced { customer: "ada".to_owned(), cents: 10 }).await;
+        if number == 50 {
+            let leader = cluster.leader().await;
+            cluster.crash(leader).await;
+        }
+    }
+    cluster.wait_until_settled(Totals::GROUP).await;
+
+    assert_eq!(cluster.state::<Totals>("ada").await.unwrap().cents, 1_000);
+    assert_eq!(cluster.published::<TotalChanged>().await.len(), 100);
 }
