@@ -284,16 +284,20 @@ def leads(source: Source) -> dict[str, float]:
     }
 
 
+def difference(ours: float, theirs: float) -> str:
+    return f"{abs(ours / theirs - 1):.0%} {'lower' if ours < theirs else 'higher'}"
+
+
 def readme(source: Source) -> str:
     publish, end_to_end, counting = map(ratio, leads(source).values())
     our_p99, their_p99, _ = beside_jetstream(source, 3, "p99 at 1,000/s, ms")
     our_rate, kafka_rate = beside_kafka(source, "kafka", "publish and two groups, events/s")
     return (
-        f"![On three nodes, tidings has {publish} times the events per second of NATS JetStream when publishing, "
+        f"![On three nodes, tidings reaches {publish} times NATS JetStream's throughput when publishing, "
         f"{end_to_end} times end to end with two services, and {counting} times with a counter for each key]({CHART})\n\n"
         f"In [these comparisons](docs/reference/comparison.md), tidings syncs each event to disk, and the others do not. "
-        f"It has {ratio(our_p99 / their_p99)} times the latency (p99) of JetStream, "
-        f"and {ratio(our_rate / kafka_rate)} times the rate of Kafka. The figures are from {source.commits()}."
+        f"Its p99 latency is {difference(our_p99, their_p99)} than JetStream's, "
+        f"and its throughput is {difference(our_rate, kafka_rate)} than Kafka's. The figures are from {source.commits()}."
     )
 
 

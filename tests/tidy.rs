@@ -541,6 +541,21 @@ fn readme_shows_the_welcome_service() {
     assert!(read("README.md").contains(code), "README.md differs from services/welcome");
 }
 
+/// The tutorial must show the code that `tidings new` creates, which is compiled and tested.
+#[test]
+fn tutorial_shows_the_rust_template() {
+    let files = ["main.rs", "tests.rs"]
+        .map(|file| read(&format!("runtime/tools/cli/templates/rust/src/{file}")));
+    let template = files.concat().replace("my-service", "shop");
+    let tutorial = read("docs/start/rust.md");
+    let blocks: Vec<_> = tutorial.split("```").filter(|block| block.starts_with("rust")).collect();
+    assert_eq!(blocks.len(), files.len());
+    for block in blocks {
+        let (_, code) = block.split_once('\n').expect("the first line names the language");
+        assert!(template.contains(code), "the template does not contain:\n{code}");
+    }
+}
+
 /// Some words mark code that must not be shipped or must not stand in this place.
 #[test]
 fn banned_words_stay_out() {

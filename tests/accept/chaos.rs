@@ -95,7 +95,7 @@ mod slow {
         let mut process = demo.start("0s", "Ctrl-C");
         demo.run("service pause notifications");
         wait_until(secs(60), || number(&demo.run("service show notifications")["lag"]) > 10);
-        demo.run("service seek notifications users --to end --execute");
+        demo.run("service seek notifications --topic users --to end");
         demo.run("service resume notifications");
         signal(process.pid(), Signal::INT);
         assert_eq!(process.wait(secs(180)).code(), Some(1));

@@ -37,8 +37,9 @@ catch_with_simulator() { # tree, arguments of the simulator
 # `.ci/full` also runs the test without a bug.
 catch_with_test() { # tree, test
     local output violation finding='panicked at \K.*tests/accept/brokers/.*'
-    # A bank must fail its audit, and any other test one of its assertions.
+    # A bank must fail its audit, the demo its verdict, and any other test one of its assertions.
     [[ $2 != brokers::bank* ]] || finding='"audits":\[\{.*\K"violations":\["(?!no process).*'
+    [[ $2 != chaos::* ]] || finding='\{"verdict":"fail".*'
     check_out "$1" "$copy" || return
     output=$(cd "$copy" && cargo test --quiet --locked --features tidings-cli/nats --test accept -- --ignored "$2" 2>&1)
     if ! violation=$(grep -m1 -oP "$finding" <<<"$output"); then

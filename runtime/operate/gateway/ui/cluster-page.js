@@ -41,56 +41,64 @@ export function clusterPage() {
     instancesView(instances),
     h(
       'div.columns',
-      h('div', h(
-        'section',
-        h('h2', 'Workers by node'),
-        onNodes.length
-          ? h(
-              'table',
-              h(
-                'thead',
+      h(
+        'div',
+        h(
+          'section',
+          h('h2', 'Workers by node'),
+          onNodes.length
+            ? h(
+                'table',
                 h(
-                  'tr',
-                  h('th', 'Service'),
-                  nodes.map((node) =>
-                    h('th', { key: node.name, class: node.state === 'up' ? '' : 'bad' }, node.name),
-                  ),
-                ),
-              ),
-              h(
-                'tbody',
-                onNodes.map((service) =>
+                  'thead',
                   h(
                     'tr',
-                    {
-                      key: service.name,
-                      onclick: () => {
-                        location.hash = `#/services/${service.name}`;
-                      },
-                    },
-                    h('td', h('a', { href: `#/services/${service.name}` }, h('b', service.name))),
+                    h('th', 'Service'),
                     nodes.map((node) =>
                       h(
-                        'td',
-                        { key: node.name },
-                        workersView(
-                          service,
-                          service.places.filter((place) => place.node === node.name),
-                          false,
+                        'th',
+                        { key: node.name, class: node.state === 'up' ? '' : 'bad' },
+                        node.name,
+                      ),
+                    ),
+                  ),
+                ),
+                h(
+                  'tbody',
+                  onNodes.map((service) =>
+                    h(
+                      'tr',
+                      {
+                        key: service.name,
+                        onclick: () => {
+                          location.hash = `#/services/${service.name}`;
+                        },
+                      },
+                      h('td', h('a', { href: `#/services/${service.name}` }, h('b', service.name))),
+                      nodes.map((node) =>
+                        h(
+                          'td',
+                          { key: node.name },
+                          workersView(
+                            service,
+                            service.places.filter((place) => place.node === node.name),
+                            false,
+                          ),
                         ),
                       ),
                     ),
                   ),
                 ),
+              )
+            : h(
+                'p.soft',
+                state.tick.instances.length
+                  ? 'All services run in instances.'
+                  : 'No service runs inside a node.',
               ),
-            )
-          : h(
-              'p.soft',
-              state.tick.instances.length
-                ? 'All services run in instances.'
-                : 'No service runs inside a node.',
-            ),
-      ), treeView()),
+        ),
+        treeView(),
+      ),
       h(
         'div',
         recordView(

@@ -23,14 +23,7 @@ import { keysView } from './keys-view.js';
 import { workersView } from './map-view.js';
 import { problemView } from './problems.js';
 import { schedulesView } from './schedules-view.js';
-import {
-  colour,
-  get,
-  isInternal,
-  services,
-  state,
-  stateOf,
-} from './store.js';
+import { colour, get, isInternal, services, state, stateOf } from './store.js';
 import { treeView } from './tree-view.js';
 import { workView } from './work-view.js';
 

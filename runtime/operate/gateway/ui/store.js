@@ -102,7 +102,8 @@ async function findNodes() {
   const origins = response?.headers.get('tidings-nodes')?.split(' ') ?? [];
   // A local node is listed under two names.
   const isLocalhost = (url) => new URL(url).hostname === 'localhost';
-  if (origins.includes(home)) nodes = origins.filter((url) => isLocalhost(url) === isLocalhost(home));
+  if (origins.includes(home))
+    nodes = origins.filter((url) => isLocalhost(url) === isLocalhost(home));
 }
 
 /** A node that sends no tick for so many milliseconds does not respond. */

@@ -56,7 +56,7 @@
 //! # }
 //! ```
 //!
-//! `docs/start/rust.md` in the repository leads from here to tests and state. The folder `examples` has
+//! `docs/start/rust.md` in the repository leads from here to a cluster and a chaos test. The folder `examples` has
 //! small complete services.
 //!
 //! # Delivery semantics
@@ -86,7 +86,8 @@
 //! # Testing
 //!
 //! With the feature `testkit`, `testkit::TestNode` runs services on a node with an in-memory disk
-//! and a paused clock. A program without the feature `server` uses `testkit::TestServer`, which starts the real binary.
+//! and a paused clock, and `testkit::TestCluster` runs several such nodes for chaos tests.
+//! A program without the feature `server` uses `testkit::TestServer`, which starts the real binary.
 //!
 //! # Features
 //!
@@ -237,10 +238,15 @@ pub mod testkit;
 
 pub mod prelude;
 
-/// Makes the tests compile and run the code of the guide.
+/// Makes the tests compile and run the code of the guide. `tests/tidy.rs` compares the tutorial with its template.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/start/rust.md")]
+#[doc = include_str!("../../../../docs/start/rust-guide.md")]
 struct Guide;
+
+/// Makes the tests run the page on chaos tests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/chaos.md")]
+struct Chaos;
 
 /// Makes the tests run the page on ractor actors.
 #[cfg(doctest)]

@@ -70,10 +70,6 @@ impl TestNetwork {
         self.lock().running.get(&node).cloned()
     }
 
-    pub(crate) fn is_isolated(&self, node: NodeId) -> bool {
-        self.lock().isolated.contains(&node)
-    }
-
     pub(crate) fn join(&self, handle: NodeHandle) {
         let mut state = self.lock();
         let node = handle.id();

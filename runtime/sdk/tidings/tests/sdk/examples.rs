@@ -18,6 +18,10 @@ mod projection;
 mod ractor_actor;
 #[path = "../../examples/retry_and_dead_letter.rs"]
 mod retry_and_dead_letter;
+/// The project that `tidings new` creates, with its own tests.
+#[path = "../../../../tools/cli/templates/rust/src/main.rs"]
+#[allow(dead_code, reason = "its `main` would start a real node")]
+mod template;
 
 /// Each example asserts its own result.
 #[test]

@@ -123,13 +123,17 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
 /// A stateful service that would dead-letter this event, because no schema supplies its key. `None` also if the caller
 /// may not look that up.
 async fn service_needing_key(client: &NodeClient, args: &Args) -> Option<String> {
-    let types = client.call(ShowSchemas::request(&args.topic)).await.ok()?.types;
-    let of_type = types.into_iter().find(|info| Some(&info.event_type) == args.kind.as_ref())?;
-    if of_type.schemas.iter().any(|schema| schema.key.is_some()) {
+    let kind = args.kind.as_deref()?;
+    let topic = client.call(ShowSchemas::request(&args.topic)).await.ok()?;
+    let of_type = topic.types.iter().filter(|info| info.event_type == kind);
+    if of_type.flat_map(|info| &info.schemas).any(|schema| schema.key.is_some()) {
         return None;
     }
-    for service in of_type.consumers {
-        if client.call(ShowGroup::request(&service)).await.ok()?.keyed_state.is_some() {
+    for service in topic.consumers {
+        let Ok(group) = client.call(ShowGroup::request(&service)).await else { continue };
+        let has_handler =
+            group.types.iter().any(|info| info.topic == args.topic && info.kind == kind);
+        if has_handler && group.keyed_state.is_some() {
             return Some(service);
         }
     }
