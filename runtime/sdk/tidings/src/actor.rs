@@ -17,6 +17,8 @@ use std::time::Duration;
 
 use ractor::{Actor, RpcReplyPort};
 use tidings_actors::service::child_actor::{ActorSlot, CallMode, NoReply};
+use tidings_types::limits::HANDLER_TIMEOUT_DEFAULT;
+use tokio::time::timeout;
 
 use crate::failure::Failure;
 
@@ -25,18 +27,21 @@ pub struct ChildActor<A> {
     /// `None` if the plan has no actor of this type.
     slot: Option<Arc<ActorSlot>>,
     mode: CallMode,
+    timeout: Duration,
     actor: PhantomData<fn() -> A>,
 }
 
 impl<A: Actor> ChildActor<A> {
-    pub(crate) fn find(slots: &[Arc<ActorSlot>], mode: CallMode) -> Self {
-        let slot = slots.iter().find(|slot| slot.actor_type() == TypeId::of::<A>()).cloned();
-        Self { slot, mode, actor: PhantomData }
-    }
-
     /// The handle for this attempt, counted from 1. A retry runs alone, so that a crash has one suspect.
     pub(crate) fn for_attempt(slots: &[Arc<ActorSlot>], attempt: u32) -> Self {
-        Self::find(slots, if attempt > 1 { CallMode::Alone } else { CallMode::Concurrent })
+        let slot = slots.iter().find(|slot| slot.actor_type() == TypeId::of::<A>()).cloned();
+        let mode = if attempt > 1 { CallMode::Alone } else { CallMode::Concurrent };
+        Self { slot, mode, timeout: Duration::MAX, actor: PhantomData }
+    }
+
+    /// The handle for code that has no handler timeout.
+    pub(crate) fn for_task(slots: &[Arc<ActorSlot>]) -> Self {
+        Self { timeout: HANDLER_TIMEOUT_DEFAULT, ..Self::for_attempt(slots, 1) }
     }
 
     /// Sends the message that `message` builds around a reply port, and returns the actor's reply.
@@ -55,15 +60,20 @@ impl<A: Actor> ChildActor<A> {
         &self,
         message: impl FnOnce(RpcReplyPort<T>) -> A::Msg,
     ) -> Result<T, Failure> {
+        let actor = type_name::<A>();
         let Some(slot) = &self.slot else {
-            let actor = type_name::<A>();
             return Err(
                 format!("this service has no actor {actor}; add it with `Plan::actor`").into()
             );
         };
-        slot.call(self.mode, message).await.map_err(|error| match error {
+        let Ok(reply) = timeout(self.timeout, slot.call(self.mode, message)).await else {
+            return Err(format!("actor {actor} did not reply within {:?}", self.timeout).into());
+        };
+        reply.map_err(|error| match error {
             NoReply::NotRunning { .. } => Failure::unavailable(error),
-            NoReply::Interrupted { .. } => Failure::retryable_in(Duration::ZERO, error),
+            NoReply::Interrupted { .. } | NoReply::Busy { .. } => {
+                Failure::retryable_in(Duration::ZERO, error)
+            }
             NoReply::Crashed { .. } | NoReply::PortDropped { .. } => Failure::retryable(error),
         })
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use tidings_actors::delivery::progress::ProgressSink;
 use tidings_actors::service;
-use tidings_actors::service::child_actor::{ActorSlot, CallMode};
+use tidings_actors::service::child_actor::ActorSlot;
 use tidings_actors::telemetry::handler_journal::HandlerJournal;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
@@ -101,10 +101,10 @@ impl ServiceContext {
         &self.publisher
     }
 
-    /// The service's [child actor](crate::actor) of this type, for tasks and other actors. Its calls take turns.
+    /// The service's [child actor](crate::actor) of this type, for tasks and other actors. Its calls time out after 30 s.
     /// Handlers use [`Cx::actor`](crate::cx::Cx::actor).
     pub fn actor<A: ractor::Actor>(&self) -> ChildActor<A> {
-        ChildActor::find(&self.actors, CallMode::Alone)
+        ChildActor::for_task(&self.actors)
     }
 
     /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it

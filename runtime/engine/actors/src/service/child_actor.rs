@@ -8,8 +8,9 @@
 //! unanswered is restarted, which also bounds its mailbox.
 
 use std::any::TypeId;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use ractor::{ActorCell, Message, RpcReplyPort, SpawnErr};
@@ -24,6 +25,8 @@ use crate::cluster::BoxFuture;
 const CALLS_MAX: u32 = 4_096;
 /// How long a call waits for the supervisor to start the actor, or to report its exit.
 const SUPERVISOR_WAIT: Duration = Duration::from_secs(1);
+/// How long a call queues behind retries. One of them may hang, and the queued handlers must not time out for it.
+const TURN_WAIT: Duration = Duration::from_secs(5);
 /// How long an actor may take to reply after its caller has given up.
 const ABANDONED_CALL_GRACE: Duration = Duration::from_secs(10);
 
@@ -38,6 +41,8 @@ pub struct ActorSlot {
     current: watch::Sender<Option<Arc<Incarnation>>>,
     /// A call takes one permit, or all of them to run alone.
     permits: Arc<Semaphore>,
+    /// Whether the latest call took all permits.
+    is_taken_alone: AtomicBool,
 }
 
 /// Whether a call may share the actor's mailbox with other calls.
@@ -50,12 +55,17 @@ pub enum CallMode {
 /// Why a child actor did not reply.
 #[derive(Debug, Error)]
 pub enum NoReply {
-    #[error("actor {name} is not running; `tidings service tree` shows why")]
+    #[error(
+        "actor {name} is still starting, or restarting after a crash; see `tidings service tree`"
+    )]
     NotRunning { name: &'static str },
     #[error("actor {name} crashed: {reason}")]
     Crashed { name: &'static str, reason: String },
-    #[error("actor {name} crashed with several calls in flight: {reason}")]
-    Interrupted { name: &'static str, reason: String },
+    /// The reason is left out, because it may quote another key's data.
+    #[error("actor {name} crashed with several calls in flight")]
+    Interrupted { name: &'static str },
+    #[error("actor {name} is busy with another event's retry")]
+    Busy { name: &'static str },
     #[error("actor {name} dropped the reply port without replying")]
     PortDropped { name: &'static str },
 }
@@ -86,7 +96,13 @@ struct Call {
 impl ActorSlot {
     pub(crate) fn new(name: &'static str, actor_type: TypeId) -> Self {
         let permits = Arc::new(Semaphore::new(CALLS_MAX as usize));
-        Self { name, actor_type, current: watch::Sender::new(None), permits }
+        Self {
+            name,
+            actor_type,
+            current: watch::Sender::new(None),
+            permits,
+            is_taken_alone: AtomicBool::new(false),
+        }
     }
 
     /// The type that implements `Actor`.
@@ -115,15 +131,27 @@ impl ActorSlot {
     async fn begin_call(&self, mode: CallMode) -> Result<Call, NoReply> {
         // While the actor is down, calls must fail side by side instead of queueing for their turn.
         self.running().await?;
+        let permit = self.take_turn(mode).await?;
+        let incarnation = self.running().await?;
+        incarnation.n_calls.fetch_add(1, Ordering::SeqCst);
+        Ok(Call { name: self.name, incarnation, _permit: permit })
+    }
+
+    async fn take_turn(&self, mode: CallMode) -> Result<OwnedSemaphorePermit, NoReply> {
         let n_permits = match mode {
             CallMode::Concurrent => 1,
             CallMode::Alone => CALLS_MAX,
         };
-        let permit = Arc::clone(&self.permits).acquire_many_owned(n_permits).await;
-        let permit = permit.expect("the semaphore is never closed");
-        let incarnation = self.running().await?;
-        incarnation.n_calls.fetch_add(1, Ordering::SeqCst);
-        Ok(Call { name: self.name, incarnation, _permit: permit })
+        let mut acquiring = pin!(Arc::clone(&self.permits).acquire_many_owned(n_permits));
+        loop {
+            if let Ok(permit) = timeout(TURN_WAIT, &mut acquiring).await {
+                self.is_taken_alone.store(mode == CallMode::Alone, Ordering::SeqCst);
+                return Ok(permit.expect("the semaphore is never closed"));
+            }
+            if self.is_taken_alone.load(Ordering::SeqCst) {
+                return Err(NoReply::Busy { name: self.name });
+            }
+        }
     }
 
     async fn running(&self) -> Result<Arc<Incarnation>, NoReply> {
@@ -187,7 +215,7 @@ impl Call {
         let name = self.name;
         Err(match wait_for_supervisor(&self.incarnation.exit).await {
             Some(Exit { reason, n_calls: 1 }) => NoReply::Crashed { name, reason },
-            Some(Exit { reason, .. }) => NoReply::Interrupted { name, reason },
+            Some(_) => NoReply::Interrupted { name },
             None => NoReply::PortDropped { name },
         })
     }

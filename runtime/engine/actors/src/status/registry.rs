@@ -15,6 +15,14 @@ use tidings_types::name::GroupName;
 use crate::delivery::worker_inbox::WorkerInbox;
 use crate::status::decode_failures::DecodeFailures;
 
+/// Stands for every key hash, among the keys that an error text may quote.
+pub(crate) const ANY_KEY: u64 = u64::MAX;
+
+/// Whether an erasure covers a text that may quote the keys with these hashes.
+pub fn quotes_erased(key_hashes: &[u64], is_erased: &dyn Fn(u64) -> bool) -> bool {
+    key_hashes.iter().any(|&hash| hash == ANY_KEY || is_erased(hash))
+}
+
 /// State of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceState {
@@ -229,8 +237,7 @@ impl ServiceRegistry {
             for inbox in children.iter().filter_map(|child| child.inbox.as_ref()) {
                 inbox.activity().forget_texts(is_erased);
             }
-            for child in
-                children.iter_mut().filter(|it| it.crashed_keys.iter().copied().any(is_erased))
+            for child in children.iter_mut().filter(|it| quotes_erased(&it.crashed_keys, is_erased))
             {
                 let text = child.last_reason.replace(ERASED_TEXT.to_owned()).unwrap_or_default();
                 if let Some(reason) = reason.as_mut().filter(|it| it.ends_with(cut_message(&text)))

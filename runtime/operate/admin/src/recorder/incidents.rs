@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
 use jiff::Timestamp;
+use tidings_actors::status::registry::quotes_erased;
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{IncidentInfo, time_text};
 use tidings_types::erasure::ERASED_TEXT;
@@ -65,7 +66,7 @@ impl Incidents {
     /// Replaces the texts of the panics that events of erased keys have caused.
     pub(crate) fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
         for Incident { group, message, key_hashes, .. } in lock(&self.ring).iter_mut() {
-            if key_hashes.iter().copied().any(is_erased) {
+            if quotes_erased(key_hashes, is_erased) {
                 *message =
                     format!("{} crashed {ERASED_TEXT}", group.as_deref().unwrap_or("a service"));
             }

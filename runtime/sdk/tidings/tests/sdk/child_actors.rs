@@ -118,6 +118,24 @@ async fn a_stuck_actor_is_restarted() {
     assert!(clerk.last_reason.unwrap().starts_with("stuck"));
 }
 
+/// The crash makes all three events retry, so the good one queues behind a retry that hangs.
+#[tokio::test(start_paused = true)]
+async fn a_hanging_retry_does_not_time_out_its_neighbours() {
+    let node = TestNode::start(|| Office).await;
+    assert_eq!(errors_after(&node, &[Job::Poison, Job::Hang, Job::Good]).await.len(), 2);
+    assert_eq!(DONE.take(), ["job"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_erasure_redacts_the_reason_for_a_crash() {
+    let node = TestNode::start(|| Office).await;
+    errors_after(&node, &[Job::Poison]).await;
+    let is_shown = || format!("{:?}", node.admin().services()).contains("poisoned");
+    assert!(is_shown());
+    node.handle().forget_erased(1, &|_| false);
+    assert!(!is_shown());
+}
+
 #[tokio::test(start_paused = true)]
 async fn events_wait_while_the_actor_cannot_start() {
     IS_DATABASE_DOWN.set(true);

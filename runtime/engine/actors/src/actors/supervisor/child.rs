@@ -22,6 +22,7 @@ use crate::messages::pubsub_client::PubSubClient;
 use crate::service::child_actor::ActorSlot;
 use crate::service::spec::{ActorSpec, NewHandler, ServiceEnv, TaskSpec};
 use crate::service::worker_events::WorkerParts;
+use crate::status::registry::ANY_KEY;
 
 /// A worker, a task or a user's actor.
 pub(crate) struct Child {
@@ -177,6 +178,8 @@ impl Child {
                 // The callers' events back off, so the actor need not.
                 exit_reason = ExitReason::OverEvent;
             }
+            // The actor's state, and so its error, can hold data from any earlier message.
+            return ChildExit { exit_reason, culprit: None, key_hashes: vec![ANY_KEY] };
         }
         let ChildKind::Worker(role) = &self.kind else {
             return ChildExit { exit_reason, culprit: None, key_hashes: Vec::new() };
