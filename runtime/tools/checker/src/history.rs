@@ -236,6 +236,8 @@ pub enum HistoryEvent {
         /// The message.
         message: String,
     },
+    /// When the run stopped waiting for a group, this many of a topic's events below `end` were unsettled.
+    Backlog { group: u32, topic: u32, end: u64, n_unsettled: u64 },
     /// A process did not start, stop or resume in time.
     TimedOut { message: String },
     /// The machine was too overloaded to judge progress. Losses and wrong results still count.

@@ -134,16 +134,18 @@ impl ProgramSummary {
             .collect()
     }
 
-    /// The [failures](Self::failures) that a lack of CPU time can explain: a backlog, and whatever follows from it.
+    /// The [failures](Self::failures) that a lack of CPU time can explain: a service's backlog, its idleness, and a
+    /// final check that ran too early.
     pub fn delays(&self) -> Vec<ProgramFailure> {
-        if self.groups.values().all(|group| group.n_unsettled == 0) {
-            return Vec::new();
+        let mut delays = Vec::new();
+        for (name, group) in self.groups.iter().filter(|(_, group)| group.n_unsettled > 0) {
+            delays.extend(unsettled(name, group));
+            delays.extend(self.idle_group(name, group));
         }
-        let dead = self.groups.iter().filter_map(|(name, group)| self.dead_letters(name, group));
-        let certain: Vec<_> = dead.chain(self.source_failures.iter().cloned()).collect();
-        let mut failures = self.failures();
-        failures.retain(|failure| !certain.contains(failure));
-        failures
+        if !delays.is_empty() {
+            delays.extend(self.failed_check());
+        }
+        delays
     }
 
     pub fn failed_check(&self) -> Option<ProgramFailure> {

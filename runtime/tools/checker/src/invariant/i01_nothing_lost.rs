@@ -12,8 +12,9 @@
 //! On a starved machine, an event is late rather than lost if a group has not reached it, or if only a lagging
 //! replica lacks it. That makes the run inconclusive.
 
-use crate::facts::{EventFacts, Facts, NodeLog, Sent, Topic};
+use crate::facts::{EventFacts, Facts, NodeLog, Sent, SubscriptionFacts, Topic};
 use crate::findings::{Breaks, Findings, Point};
+use crate::history::HistoryEvent;
 use crate::violation::Invariant;
 
 /// An acknowledged event. Events are ordered by their offsets.
@@ -126,9 +127,13 @@ impl Search<'_> {
         };
         let whose = || format!("group {}, as success or dead letter", subscription.group);
         let end = facts.end.unwrap_or_default();
-        let (late, due): (Vec<Acked>, Vec<Acked>) =
-            acked.iter().partition(|acked| facts.may_be_late(subscription, acked.offset));
-        self.n_late += late.iter().filter(|acked| !is_there(acked.event)).count();
+        let (late, due): (Vec<Acked>, Vec<Acked>) = acked.iter().partition(|acked| {
+            facts.may_be_late(subscription, acked.offset) && !is_there(acked.event)
+        });
+        if exceed_backlog(facts, subscription, &late) {
+            return self.compare(acked, is_there, subscription.topic, end, whose);
+        }
+        self.n_late += late.len();
         self.compare(&due, is_there, subscription.topic, end, whose);
     }
 
@@ -172,6 +177,25 @@ impl Search<'_> {
             (point, what)
         });
     }
+}
+
+/// Whether more events are unhandled than the group had waiting. Then it has settled some without a handler.
+fn exceed_backlog(
+    facts: &Facts<'_>,
+    subscription: &SubscriptionFacts,
+    unhandled: &[Acked],
+) -> bool {
+    if unhandled.is_empty() {
+        return false;
+    }
+    facts.lines.iter().any(|line| {
+        let HistoryEvent::Backlog { group, topic, end, n_unsettled } = line.seen else {
+            return false;
+        };
+        group == subscription.group
+            && facts.topic(topic) == Some(subscription.topic)
+            && unhandled.iter().filter(|acked| acked.offset < end).count() as u64 > n_unsettled
+    })
 }
 
 fn is_over(topic: &Topic, event_facts: &[EventFacts], offset: Option<u64>) -> bool {

@@ -1,6 +1,6 @@
 //! A starved machine excuses a lack of progress, and never a loss.
 
-use super::common::Story;
+use super::common::{GROUP, Story, TOPIC};
 use crate::history::HistoryEvent;
 use crate::verdict::Judgement;
 use crate::violation::Invariant::I1;
@@ -11,6 +11,10 @@ fn before_the_end(story: Story, line: HistoryEvent) -> Story {
 
 fn starved(story: Story) -> Story {
     before_the_end(story, HistoryEvent::Starved { percent: 80 })
+}
+
+fn backlog(n_unsettled: u64) -> HistoryEvent {
+    HistoryEvent::Backlog { group: GROUP, topic: TOPIC, end: 4, n_unsettled }
 }
 
 /// No handler got the last event, at offset 3, and all nodes report this ack floor.
@@ -50,7 +54,7 @@ fn last_event_missing(story: Story, nodes: &[u32]) -> Story {
 fn slow_progress_is_inconclusive_only_on_a_starved_machine() {
     let timed_out = HistoryEvent::TimedOut { message: "n2 is not ready".to_owned() };
     for story in [
-        last_event_unhandled(3),
+        before_the_end(last_event_unhandled(3), backlog(1)),
         last_event_missing(Story::healthy(), &[3]),
         before_the_end(Story::healthy(), timed_out),
     ] {
@@ -65,6 +69,7 @@ fn a_loss_fails_on_a_starved_machine_too() {
     let hole = |seen: &HistoryEvent| matches!(seen, HistoryEvent::Read { node: 3, offset: 1, .. });
     for story in [
         last_event_unhandled(4),
+        before_the_end(last_event_unhandled(3), backlog(0)),
         last_event_missing(last_event_unhandled(3), &[1, 2, 3]),
         Story::healthy().without(hole),
     ] {

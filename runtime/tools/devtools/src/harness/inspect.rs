@@ -156,6 +156,7 @@ impl Inspector {
             };
             groups.retain(|group| !keeps_up(group));
             if groups.is_empty() || progress_at.elapsed() > timeout {
+                groups.iter().for_each(|group| self.tell_backlog(group));
                 return Ok(groups);
             }
             sleep(POLL_INTERVAL).await;
@@ -253,6 +254,16 @@ impl Inspector {
         let port = self.journal.address(self.node).port;
         self.client.switch_to(port.ok_or("the node takes no work")?);
         Ok(self.client.call(request).await?)
+    }
+
+    fn tell_backlog(&self, info: &GroupInfo) {
+        for subscription in &info.subscriptions {
+            let place = self.journal.subscription(&info.name, &subscription.topic);
+            if let Some((Subscription { group, topic }, end)) = place.zip(subscription.end) {
+                let n_unsettled = subscription.lag;
+                self.recorder.record(HistoryEvent::Backlog { group, topic, end, n_unsettled });
+            }
+        }
     }
 
     fn tell_floor(&mut self, subscription: Subscription, floor: u64, incarnation: u64) {

@@ -23,6 +23,8 @@ pub struct Audit {
     pub acknowledged: u64,
     /// The jobs of which one attempt has got the results of all steps.
     pub ended: u64,
+    /// The acknowledged jobs that did not end.
+    pub unfinished: u64,
     /// The jobs of which an attempt has got a result of another attempt.
     pub resumed: u64,
     /// The jobs of which an attempt has got a result of the other version.
@@ -106,6 +108,7 @@ impl Audit {
         let ended: BTreeSet<_> = n_results.keys().map(|attempt| attempt.job).collect();
         audit.acknowledged = acknowledged.len() as u64;
         audit.ended = ended.len() as u64;
+        audit.unfinished = acknowledged.difference(&ended).count() as u64;
         if is_closed {
             for job in acknowledged.difference(&ended) {
                 audit.breach(ENDS, format!("no attempt of job {job} has got all results"));
@@ -123,13 +126,13 @@ impl Audit {
         audit
     }
 
-    /// Stops counting unfinished jobs as a breach if all of them are still waiting, and then returns their number.
+    /// Stops counting unfinished jobs as a breach if the backlog can hold them all, and then returns its size.
     pub fn excuse_backlog(&mut self, entries: &[Entry]) -> Option<u64> {
         let n_waiting = entries.iter().find_map(|entry| match *entry {
             Entry::Closed { n_unsettled: n_waiting @ 1.., n_dead_letters: 0 } => Some(n_waiting),
             _ => None,
         })?;
-        if self.acknowledged > self.ended + n_waiting {
+        if self.unfinished > n_waiting {
             return None;
         }
         self.breaches.remove(ENDS);
