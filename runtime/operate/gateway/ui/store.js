@@ -198,18 +198,24 @@ async function lock(response) {
   update();
 }
 
+/** After a failover, the node that served this page may still be down. */
+function reload() {
+  if (server === home) location.reload();
+  else location.assign(`${server}/ui/${location.hash}`);
+}
+
 export function signIn(token) {
   // What is no visible ASCII cannot be sent, and is never part of a token.
   sessionStorage.setItem('token', token.replace(/[^!-~]/g, ''));
   // Nothing that an earlier token has read may stay on the page.
-  if (state.tick) return location.reload();
+  if (state.tick) return reload();
   state.link = 'connecting';
   listen();
 }
 
 export function signOut() {
   sessionStorage.removeItem('token');
-  location.reload();
+  reload();
 }
 
 /** Whether the role shows the events of a topic. The node decides; this only spares requests that it would refuse. */

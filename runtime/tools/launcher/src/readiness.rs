@@ -162,7 +162,7 @@ pub async fn find_leader(cluster: &Cluster) -> Option<ClusterNode> {
     None
 }
 
-/// Waits until no running node has a link across the partition. Returns `false` if one still has after five seconds.
+/// Waits until no running node has a link across the partition. Returns `false` if a link is still up after five seconds.
 pub async fn wait_until_partitioned(cluster: &Cluster) -> bool {
     let began = Instant::now();
     let side = cluster.partitioned();

@@ -5,6 +5,7 @@ use std::future::pending;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use tidings::signals::ShutdownSignal;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -51,15 +52,13 @@ pub(super) async fn run(context: &Context, args: Args, config: Config) -> Result
 }
 
 fn open_or_create(dir: &Path, args: &Args) -> Result<Cluster, CliError> {
+    let existing = Cluster::open(dir)?;
+    if existing.iter().flat_map(Cluster::nodes).any(|node| node.process().is_some()) {
+        let what = format!("a demo is already running in {}", dir.display());
+        return Err(CliError::Usage { what, help: "stop it with Ctrl-C or `tidings down`" });
+    }
     let ports = ports::choose(args.flags.port.unwrap_or(HTTP_PORT_DEFAULT), args.nodes)?;
-    let mut cluster = match Cluster::open(dir)? {
-        Some(cluster) if cluster.nodes().iter().any(|node| node.process().is_some()) => {
-            let what = format!("a demo is already running in {}", dir.display());
-            return Err(CliError::Usage {
-                what,
-                help: "stop it, or choose another directory with --data",
-            });
-        }
+    let mut cluster = match existing {
         Some(cluster) if cluster.nodes().len() == usize::from(args.nodes) => cluster,
         Some(cluster) => {
             let what = format!("the demo in {} has {} nodes", dir.display(), cluster.nodes().len());
@@ -79,7 +78,7 @@ async fn run_and_check(
     nodes: &mut Nodes,
     signal: &mut ShutdownSignal,
 ) -> Result<DemoReport, CliError> {
-    nodes.start_stopped().await?;
+    nodes.recover().await?;
     let mut client_config = nodes.config.clone();
     client_config.client.server = nodes.cluster.servers();
     let client = NodeClient::new(&client_config);
@@ -97,19 +96,21 @@ async fn run_and_check(
     if let Some(victim) = nodes.victim.take() {
         victim.daemon().kill().await?;
     }
-    nodes.start_stopped().await?;
+    nodes.recover().await?;
     let configs: Result<Vec<_>, _> =
         nodes.cluster.nodes().iter().map(|node| node.config()).collect();
     Results::new(&configs?).check(&sign_ups, nodes.n_kills).await
 }
 
 impl Nodes {
-    /// Starts the nodes that are not running, and waits until all are ready.
-    async fn start_stopped(&mut self) -> Result<(), CliError> {
+    /// Ends every fault, including the user's own, and waits until all nodes are ready.
+    async fn recover(&mut self) -> Result<(), CliError> {
         self.reap();
         self.cluster.partition(&BTreeSet::new())?;
-        for node in self.cluster.nodes().into_iter().filter(|node| node.process().is_none()) {
-            self.started.push(self.cluster.start_attached(node, &self.config)?);
+        for node in self.cluster.nodes() {
+            if node.daemon().signal(Signal::CONT)?.is_none() {
+                self.started.push(self.cluster.start_attached(node, &self.config)?);
+            }
         }
         wait_until_ready(&self.cluster, &mut self.started).await?;
         wait_until_noticed(&self.cluster, &self.started).await;
@@ -132,6 +133,7 @@ impl Nodes {
         kills.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             kills.tick().await;
+            self.recover().await?;
             let Some(victim) = find_leader(&self.cluster).await else { continue };
             self.n_kills += 1;
             timeline.say(&format!("KILL {}, the leader", victim.id));
@@ -142,7 +144,7 @@ impl Nodes {
                 timeline.say(&format!("{} took over", leader.id));
             }
             downtime.await;
-            self.start_stopped().await?;
+            self.recover().await?;
             timeline.say(&format!("{} restarted and rejoined", victim.id));
         }
     }

@@ -151,11 +151,15 @@ impl Results {
                 *n_held = (n_waiting + n_dead).max(*n_held);
             }
         }
-        observed.mailed = if self.is_shared {
+        // Other processes' outboxes are out of reach, so an empty backlog has to do.
+        observed.mailed = if self.is_shared && observed.n_held_by_notifications == 0 {
             sign_ups.acknowledged.clone()
         } else {
             mailed_addresses(&self.outboxes, &sign_ups.domain)?
         };
+        if self.is_shared {
+            observed.n_held_by_notifications = u64::MAX;
+        }
         for client in &self.clients {
             let request = Request::new(Method::GET, "/analytics/signups".to_owned());
             let Analytics { by_domain } = client.call(request).await?;
@@ -248,12 +252,12 @@ impl DemoReport {
         text += &row("lost", count(self.lost));
         text += &row("longest pause", format!("{} ms", count(self.longest_pause_ms)));
         let verdict = match self.verdict {
-            Verdict::Pass => "PASS: every acknowledged sign-up was mailed and counted.".to_owned(),
+            Verdict::Pass => "PASS: every acknowledged sign-up was handled.".to_owned(),
             Verdict::Fail => {
                 format!("FAIL: lost {}.", count_noun(self.lost, "acknowledged sign-up"))
             }
             Verdict::Inconclusive => {
-                "INCONCLUSIVE: nothing was lost, but the services have stalled.".to_owned()
+                "INCONCLUSIVE: the services have not handled every sign-up.".to_owned()
             }
         };
         format!("{text}\n{verdict}")
