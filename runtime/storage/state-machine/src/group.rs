@@ -349,7 +349,7 @@ impl Group {
         let mut types = acks.handled_types.clone();
         types.retain(|&type_hash| subscription.marks.tracks(type_hash));
         let exceptions_end = subscription.exceptions.end();
-        // Usually no record contradicts a success, so no event needs a look.
+        // Fast path: no record says anything else about these events.
         if types.is_empty() && acks.ranges.iter().all(|range| range.start >= exceptions_end) {
             return;
         }

@@ -215,7 +215,7 @@ impl ReplayMarks {
         }
     }
 
-    /// Notes a success. If the event has another type, that changes no event's mark.
+    /// Notes a success. Passing a type that the event does not have is harmless.
     pub(crate) fn note_success(&mut self, offset: Offset, type_hash: TypeHash) {
         let Some(of_type) = self.types.get_mut(&type_hash) else { return };
         of_type.succeeded_until = of_type.succeeded_until.max(offset.next());

@@ -278,10 +278,17 @@ fn append(
             };
             let settled = (0..records.n_events).filter(|idx| !is_open(idx));
             let mut offsets: Vec<_> = settled.map(|idx| first.plus(idx.into())).collect();
+            let is_unknown_to_sender = state.moves().incoming.as_ref().is_some_and(|incoming| {
+                !incoming.translation.groups.values().any(|&known| known == group)
+            });
             let found = group_mut(&mut state.groups, group).expect("it reads the topic");
             let subscription = found.subscriptions.get_mut(&topic).expect("it reads the topic");
             let mark_of = |idx: u32| of_section.get(&idx)?.fate.marks.get(&group).copied();
             adopt_marks(subscription, records, first, mark_of, &offsets);
+            if is_unknown_to_sender && records.n_events > 0 {
+                let events = first..first.plus(records.n_events.into());
+                subscription.exceptions.set_all(events, Exception::NeverDelivered);
+            }
             for (&idx, placed) in &of_section {
                 if let Some(&exception) = placed.fate.exceptions.get(&group)
                     && idx < records.n_events
