@@ -133,8 +133,10 @@ impl Nodes {
         kills.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             kills.tick().await;
-            self.recover().await?;
-            let Some(victim) = find_leader(&self.cluster).await else { continue };
+            let Some(victim) = find_leader(&self.cluster).await else {
+                self.recover().await?;
+                continue;
+            };
             self.n_kills += 1;
             timeline.say(&format!("KILL {}, the leader", victim.id));
             self.victim.insert(victim.clone()).daemon().kill().await?;
