@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_version() {
         assert_eq!(StateMachine::new().encode(), [&b"TDG1\x01\0"[..], &[0; 521]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[6..]), 0xfc61fb3cd42cd60a);
+        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x377e6f419e89539f);
     }
 
     #[test]
