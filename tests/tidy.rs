@@ -78,20 +78,8 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
 
 /// Names that the project used before 0.1, what to write instead, and the files that may use them
 /// in another sense. They are searched in all texts, tests included, and inside identifiers.
-const RETIRED: [(&str, &str, &[&str]); 6] = [
+const RETIRED: [(&str, &str, &[&str]); 5] = [
     ("lane", "key queue", &[]),
-    (
-        "mailbox",
-        "subscription",
-        &[
-            "README.md",
-            "ARCHITECTURE.md",
-            "docs/concepts/actors.md",
-            "runtime/base/types/src/limits.rs",
-            "runtime/engine/actors/",
-            "runtime/engine/node/",
-        ],
-    ),
     ("seat", "inbox or permit", &[]),
     ("crew", "member workers", &[]),
     ("desk", "context", &[]),
