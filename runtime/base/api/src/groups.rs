@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::backlog::BacklogInfo;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
-use crate::services::ServiceState;
+use crate::services::{ServiceState, WorkersState};
 use crate::state::KeyedStateInfo;
 
 /// A consumer group: the durable identity of a service.
@@ -192,31 +192,6 @@ pub struct NodeWorkersInfo {
     /// events. Absent if it has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catching_up_ms: Option<u64>,
-}
-
-open_enum! {
-    /// The state of a service in one node or instance, or the state of that process if it is not up.
-    pub enum WorkersState {
-        Starting = "starting",
-        Running = "running",
-        Blocked = "blocked",
-        Restarting = "restarting",
-        Draining = "draining",
-        Stopped = "stopped",
-        /// There is no link to the node.
-        Unreachable = "unreachable",
-        /// The node does not answer.
-        NotResponding = "not_responding",
-        /// The instance has no link to the leader.
-        Lost = "lost",
-    }
-}
-
-/// Each state of a service is a state of its workers.
-impl From<&ServiceState> for WorkersState {
-    fn from(state: &ServiceState) -> Self {
-        state.as_str().into()
-    }
 }
 
 /// A handler that blocks its thread, so that no timeout can stop it.

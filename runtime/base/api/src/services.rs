@@ -12,7 +12,8 @@ use crate::open_enum::open_enum;
 pub struct ServiceInfo {
     pub group: String,
     pub node: String,
-    pub state: ServiceState,
+    /// `unreachable` if its node or instance does not answer. Its children are then unknown.
+    pub state: WorkersState,
     /// Time in this state, in milliseconds.
     pub since_ms: u64,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
@@ -46,8 +47,31 @@ open_enum! {
         Draining = "draining",
         /// It has given up, or its group was deleted.
         Stopped = "stopped",
-        /// Its node or instance does not answer, so its children are unknown.
+    }
+}
+
+open_enum! {
+    /// The state of a service in one node or instance, or the state of that process if it is not up.
+    pub enum WorkersState {
+        Starting = "starting",
+        Running = "running",
+        Blocked = "blocked",
+        Restarting = "restarting",
+        Draining = "draining",
+        Stopped = "stopped",
+        /// There is no link to the node.
         Unreachable = "unreachable",
+        /// The node does not answer.
+        NotResponding = "not_responding",
+        /// The instance has no link to the leader.
+        Lost = "lost",
+    }
+}
+
+/// Each state of a service is a state of its workers.
+impl From<&ServiceState> for WorkersState {
+    fn from(state: &ServiceState) -> Self {
+        state.as_str().into()
     }
 }
 

@@ -8,8 +8,8 @@ use crate::backlog::WaitInfo;
 use crate::bridges::BridgeState;
 use crate::cluster::{NodeInfo, NodeRole, NodeState};
 use crate::credentials::{CallerInfo, CredentialRole};
-use crate::groups::{GroupState, WorkersState};
-use crate::services::ServiceState;
+use crate::groups::GroupState;
+use crate::services::{ServiceState, WorkersState};
 
 fn read<T: DeserializeOwned>(json: &Value) -> T {
     serde_json::from_str(&json.to_string()).unwrap()

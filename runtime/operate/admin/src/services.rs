@@ -7,7 +7,7 @@ use tidings_actors::error::CallError;
 use tidings_actors::status::summary::{CallSummary, ServiceSummary};
 use tidings_api::{
     ChildInfo, ChildState, InstanceState, RestartInfo, RestartPolicy, RunningInfo, ServiceInfo,
-    ServiceState,
+    WorkersState,
 };
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{EventState, StateMachine};
@@ -109,7 +109,7 @@ impl Admin {
         Ok(ServiceInfo {
             group: group.to_owned(),
             node: instance.to_owned(),
-            state: service.state.clone(),
+            state: WorkersState::from(&service.state),
             since_ms: age_ms,
             reason: service.reason.clone(),
             workers: service.workers,
@@ -197,7 +197,7 @@ fn unreachable_supervisor(group: &str, process: &str) -> ServiceInfo {
     ServiceInfo {
         group: group.to_owned(),
         node: process.to_owned(),
-        state: ServiceState::Unreachable,
+        state: WorkersState::Unreachable,
         ..ServiceInfo::default()
     }
 }

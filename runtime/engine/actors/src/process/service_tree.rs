@@ -3,7 +3,9 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use tidings_api::{ChildInfo, RestartPolicy, RestartStrategy, RunningInfo, ServiceInfo};
+use tidings_api::{
+    ChildInfo, RestartPolicy, RestartStrategy, RunningInfo, ServiceInfo, ServiceState, WorkersState,
+};
 use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
 use tidings_types::name::GroupName;
@@ -40,7 +42,7 @@ impl ProcessHandle {
         ServiceInfo {
             group: group.to_string(),
             node: self.id().to_string(),
-            state: service.state.into(),
+            state: WorkersState::from(&ServiceState::from(service.state)),
             since_ms: millis(now.saturating_sub(service.since)),
             workers: service.n_workers,
             reason: service.reason.clone(),

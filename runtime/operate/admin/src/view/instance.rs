@@ -193,7 +193,7 @@ fn publishers(
 
 fn checked_service(service: &ServiceSummary) -> ServiceSummary {
     let state = match &service.state {
-        ServiceState::Unreachable | ServiceState::Other(_) => ServiceState::Starting,
+        ServiceState::Other(_) => ServiceState::Starting,
         known => known.clone(),
     };
     let filters = |filters: &EventFilters| filters.iter().take(GROUP_TYPES_MAX).cloned().collect();

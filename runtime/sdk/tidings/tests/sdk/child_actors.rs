@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::future::pending;
 
-use tidings::api::ServiceState;
+use tidings::api::WorkersState;
 use tidings::prelude::*;
 use tidings::ractor::{self, Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use tidings::testkit::TestNode;
@@ -179,5 +179,5 @@ async fn every_node_shows_the_whole_tree() {
     }
     cluster.crash(3).await;
     let tree = cluster.node(1).admin().supervision_tree(None).await.unwrap();
-    assert_eq!(tree[2].state, ServiceState::Unreachable);
+    assert_eq!(tree[2].state, WorkersState::Unreachable);
 }

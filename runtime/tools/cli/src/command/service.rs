@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use tidings::api::routes::{ListServices, RestartService, ShowService};
 use tidings::api::{
-    ChildInfo, ChildState, Empty, RestartInfo, RestartPolicy, ServiceInfo, ServiceState, printable,
+    ChildInfo, ChildState, Empty, RestartInfo, RestartPolicy, ServiceInfo, WorkersState, printable,
 };
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -99,7 +99,7 @@ fn service_name(supervisor: &ServiceInfo) -> &str {
 fn of_supervisor(supervisor: &ServiceInfo) -> Vec<String> {
     let ServiceInfo { node, state, strategy, restarts, reason, busy, .. } = supervisor;
     let mut head = format!("supervisor on {node}   {state}");
-    if *state == ServiceState::Unreachable {
+    if *state == WorkersState::Unreachable {
         return vec![head];
     }
     let strategy = strategy.as_str().replace('_', " ");
@@ -214,7 +214,7 @@ mod tests {
         let service = ServiceInfo {
             group: "mail".to_owned(),
             node: "n2".to_owned(),
-            state: ServiceState::Running,
+            state: WorkersState::Running,
             reason: None,
             strategy: RestartStrategy::RestForOne,
             restarts: 1,
@@ -232,7 +232,7 @@ mod tests {
         let down = ServiceInfo {
             group: "users".to_owned(),
             node: "n3".to_owned(),
-            state: ServiceState::Unreachable,
+            state: WorkersState::Unreachable,
             ..ServiceInfo::default()
         };
         let expected = [

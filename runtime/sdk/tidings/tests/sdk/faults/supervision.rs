@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tidings::api::{ChildInfo, ChildState, ServiceInfo, ServiceState};
+use tidings::api::{ChildInfo, ChildState, ServiceInfo, WorkersState};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -137,7 +137,7 @@ async fn finished_tasks_are_restarted_only_if_their_type_requires_it() {
             .all(|name| child(tree, name).state == ChildState::Stopped)
     };
     let tree = tree_when(&node, "ending", are_gone).await;
-    assert_eq!((&tree.state, tree.restarts), (&ServiceState::Running, 0));
+    assert_eq!((&tree.state, tree.restarts), (&WorkersState::Running, 0));
     let reason = child(&tree, "task never").last_reason.clone().expect("the task crashed");
     assert!(reason.contains("meant to happen"), "{reason}");
     node.publish(dose("ann", 1)).await;
