@@ -33,6 +33,7 @@ fn assert_refused(cluster: &Cluster, line: &str, expected: &str) {
 fn operators_read_repair_reset_and_remove_state() {
     let cluster = Cluster::of_test_nodes("carts", &[RELAXED]);
     cluster.wait_for_text(SHOW, "tidings.expiry.v1 n1, n2, n3");
+    assert_refused(&cluster, r#"publish items {"cart":"a"} --type item.added.v1"#, "add --key");
     keys_are_read_and_listed(&cluster);
     every_node_takes_edits(&cluster);
     bad_edits_are_refused(&cluster);

@@ -84,6 +84,7 @@ pub(crate) enum Lineage {
     /// Its key or payload has changed, so it is a new event.
     Transformed(Checksum),
     /// The bridge setting `derived` declares it a new event, whatever its attributes say.
+    #[cfg_attr(not(feature = "_client"), allow(dead_code, reason = "only the mapping creates it"))]
     Derived,
 }
 

@@ -1,4 +1,4 @@
-//! The demo's verdict: did every acknowledged sign-up reach both services?
+//! The demo's verdict: whether every acknowledged sign-up reached both services.
 //!
 //! It trusts only the services' own results: the mails in their outboxes, and each node's analytics. A sign-up without a
 //! result is lost, unless its service still holds it in the backlog or as a dead letter.

@@ -28,6 +28,7 @@ async fn each_order_counts_once_when_the_leader_is_killed() {
     }
     cluster.wait_until_settled(Totals::GROUP).await;
 
-    assert_eq!(cluster.state::<Totals>("ada").await.unwrap().cents, 1_000);
+    let total = cluster.state::<Totals>("ada").await.expect("ada has ordered");
+    assert_eq!(total.cents, 1_000);
     assert_eq!(cluster.published::<TotalChanged>().await.len(), 100);
 }
