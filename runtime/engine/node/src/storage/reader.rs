@@ -195,7 +195,7 @@ impl EventReader {
         offset: Offset,
     ) -> Result<Option<StoredEvent>, ReadError> {
         let blocks = self.blocks(topic, offset, 1).await?;
-        Ok(stored_event_in(&blocks, topic, offset))
+        Ok(events_from(&blocks, offset).next().filter(|stored| stored.offset == offset))
     }
 
     /// The retained events at these offsets. Events in the same block share one read.
@@ -205,15 +205,17 @@ impl EventReader {
         offsets: &BTreeSet<Offset>,
     ) -> Result<Vec<StoredEvent>, ReadError> {
         let mut events = Vec::new();
-        let mut blocks = Vec::<Block>::new();
+        let mut read_until = None;
         for &offset in offsets {
-            if blocks.last().is_none_or(|block| offset >= block.end()) {
-                blocks = match self.blocks(topic, offset, 1).await {
-                    Err(ReadError::BelowStart { .. }) => continue,
-                    blocks => blocks?,
-                };
+            if read_until.is_some_and(|end| offset < end) {
+                continue;
             }
-            events.extend(stored_event_in(&blocks, topic, offset));
+            let blocks = match self.blocks(topic, offset, 1).await {
+                Err(ReadError::BelowStart { .. }) => continue,
+                blocks => blocks?,
+            };
+            read_until = blocks.last().map(Block::end);
+            events.extend(events_from(&blocks, offset).filter(|it| offsets.contains(&it.offset)));
         }
         Ok(events)
     }
@@ -410,14 +412,6 @@ fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEve
         let events = block.events().filter(move |(offset, _)| *offset >= from);
         let place = LogPlace { index: block.index, at: block.at };
         events.map(move |(offset, event)| StoredEvent { topic, offset, stored_ms, place, event })
-    })
-}
-
-fn stored_event_in(blocks: &[Block], topic: TopicId, offset: Offset) -> Option<StoredEvent> {
-    blocks.iter().find_map(|block| {
-        let event = block.event(offset)?;
-        let place = LogPlace { index: block.index, at: block.at };
-        Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, place, event })
     })
 }
 
