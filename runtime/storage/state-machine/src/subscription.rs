@@ -157,9 +157,8 @@ impl Subscription {
     pub(crate) fn seek(&mut self, to: Offset, quota: &mut Quota) {
         for (offset, failed) in self.failed.iter() {
             quota.release_message(&failed.message);
-            if offset < to {
-                self.exceptions.set(offset, Exception::Skipped);
-            }
+            // It was delivered, even if a later seek passes it. Settling it replaces this outcome.
+            self.exceptions.set(offset, Exception::Skipped);
         }
         self.cursor = Cursor::new(to);
         self.failed = ChunkedMap::new();
