@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Disk, ErasureFilter, small_file};
-use tidings_state_machine::StateMachine;
+use tidings_state_machine::{DecodeError, StateMachine};
 use tidings_store::WriteBatch;
 
 use crate::error::{BackupError, failed};
@@ -165,7 +165,10 @@ impl BackupDirectory {
         if hash_text(&bytes) != manifest.state {
             return Err(damaged("its checksum does not match its name".to_owned()));
         }
-        let state = StateMachine::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
+        let state = StateMachine::decode(&bytes).map_err(|error| match error {
+            DecodeError::Version(unknown) => BackupError::Version { number, unknown },
+            error => damaged(error.to_string()),
+        })?;
         let files: ArchiveSet = manifest.files().collect();
         let gap = state
             .retained()
