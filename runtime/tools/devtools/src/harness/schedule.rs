@@ -174,6 +174,13 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
         };
         planned.push(ScheduledFault { at, fault, victim: victim(&mut rng, role) });
     }
+    // Even a short run must include a failover.
+    if role == Role::Any
+        && n_nodes > 1
+        && let Some(first_kill) = planned.first_mut()
+    {
+        first_kill.victim = Victim::Leader;
+    }
     for at in moments(&mut rng, wall, kill_all_interval) {
         let fault = match role {
             Role::Instance => Fault::KillAllInstances { down: DOWN_MAX.min(kill_all_interval / 2) },
@@ -406,6 +413,12 @@ mod tests {
         let planned = plan(1, 90 * SECOND, Faults { n_deployed: 3, ..NONE });
         let steps: Vec<_> = planned.iter().map(|it| (it.fault, it.at.as_secs())).collect();
         assert_eq!(steps, [30, 40, 50].map(|at| (Fault::Deploy, at)));
+    }
+
+    #[test]
+    fn the_first_kill_in_a_cluster_hits_the_leader() {
+        let faults = Faults { n_nodes: 3, kill_interval: 10 * SECOND, ..NONE };
+        assert_eq!(plan(1, 30 * SECOND, faults)[0].victim, Victim::Leader);
     }
 
     #[test]
