@@ -152,7 +152,7 @@ function resultText(groups) {
 }
 
 /** Time grows by powers of ten, so that a handler of 2 ms and a back-off of 30 s both show. */
-function traceView({ topic, event, groups, stored_at: storedAt }) {
+function traceView({ topic, event, groups, note, stored_at: storedAt }) {
   if (!groups.length) return h('section', h('p.soft', 'No service subscribes to this topic.'));
   const start = Date.parse(storedAt);
   const times = groups.flatMap((group) => [
@@ -189,6 +189,7 @@ function traceView({ topic, event, groups, stored_at: storedAt }) {
     folded.length
       ? h('details', { key: 'passive' }, h('summary.soft', passiveText(folded)), rows(folded))
       : null,
+    note ? h('p.soft', { key: 'note' }, `Note: ${note}.`) : null,
   );
 }
 
