@@ -65,6 +65,10 @@ fn the_leader_can_be_partitioned_healed_and_killed() {
     wait_until(secs(60), || !cluster.is_ready(&cut_off));
     assert_ne!(cluster.leader(), cut_off);
     assert_eq!(cluster.n_running(), 3);
+    assert_eq!(
+        cluster.list(&format!("ps {cut_off}"))[0]["reason"],
+        "partitioned from the majority"
+    );
     assert_contains(&cluster.command("chaos partition n1 n2 n3").error(), "both sides");
 
     assert_eq!(cluster.list("chaos heal")[0]["done"], "reconnected");

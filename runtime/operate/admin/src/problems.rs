@@ -245,8 +245,9 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
     };
     ProblemInfo {
         detail: format!(
-            "{consequence} Start {name} again: it catches up by itself. If its data is lost or \
-             refused, replace it: `tidings node replace {name} --with NEW`.",
+            "{consequence} Start {name} again, or repair its network if it is running: it catches \
+             up by itself. If its data is lost or refused, replace it: \
+             `tidings node replace {name} --with NEW`.",
             name = node.name
         ),
         error: node.link_error.clone().filter(|_| node.state == NodeState::Unreachable),

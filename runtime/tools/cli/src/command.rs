@@ -176,7 +176,7 @@ pub(crate) enum Command {
     Ps(ps::Args),
     /// Print the log lines of a node, an instance or a service
     Logs(logs::Args),
-    /// Failures of nodes and instances of `up`: kill, pause, revive
+    /// Inject faults into a local cluster: kill, pause, revive, partition, heal
     #[command(subcommand)]
     Chaos(chaos::Command),
     Scale(scale::ScaleArgs),

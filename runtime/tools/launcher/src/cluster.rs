@@ -214,14 +214,16 @@ impl Cluster {
 
     /// The URLs of the nodes, with commas.
     pub fn servers(&self) -> String {
-        let configs: Vec<_> = self.nodes().iter().filter_map(|node| node.config().ok()).collect();
-        configs.iter().flat_map(Config::server_urls).collect::<Vec<_>>().join(",")
+        servers_of(&self.nodes())
     }
 
     /// A client of these nodes, whichever server the user has configured.
     pub(crate) fn client(&self) -> Result<NodeClient, LaunchError> {
         let mut config = self.settings_for_new_node()?;
-        config.client.server = self.servers();
+        let mut nodes = self.nodes();
+        // A node that is cut off from the majority is asked last.
+        nodes.sort_by_key(|node| self.is_in_minority(node.id));
+        config.client.server = servers_of(&nodes);
         Ok(NodeClient::new(&config))
     }
 
@@ -456,6 +458,11 @@ impl Cluster {
             toml::to_string(&self.file).map_err(|error| LaunchError::file(&self.dir, error))?;
         write_private_file(&self.dir.join(FILE), &(FILE_HEAD.to_owned() + &text))
     }
+}
+
+fn servers_of(nodes: &[ClusterNode]) -> String {
+    let configs: Vec<_> = nodes.iter().filter_map(|node| node.config().ok()).collect();
+    configs.iter().flat_map(Config::server_urls).collect::<Vec<_>>().join(",")
 }
 
 /// A command line for the cluster or the one cell in this directory.

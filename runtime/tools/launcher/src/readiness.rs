@@ -26,7 +26,8 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an election may take.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// On a busy machine, a healthy node can take seconds to answer.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One line of `tidings ps`.
 #[derive(Debug, Serialize)]
@@ -130,7 +131,12 @@ fn describe(check: &str, detail: &str) -> String {
 pub async fn reports(cluster: &Cluster) -> Result<Vec<ProcessReport>, LaunchError> {
     let mut reports = Vec::new();
     for node in cluster.nodes() {
-        reports.push(ProcessReport::of_node(&node).await?);
+        let mut report = ProcessReport::of_node(&node).await?;
+        let is_running = matches!(report.state, ProcessState::Ready | ProcessState::NotReady);
+        if is_running && cluster.is_in_minority(node.id) {
+            report = report.answered(Some("partitioned from the majority".to_owned()));
+        }
+        reports.push(report);
     }
     for instance in cluster.instances()? {
         reports.push(ProcessReport::of_instance(cluster, &instance).await?);
@@ -170,7 +176,8 @@ pub async fn wait_until_partitioned(cluster: &Cluster) -> bool {
         let is_across = |name: &str| {
             name.parse().is_ok_and(|peer| side.contains(&peer) != side.contains(&node.id))
         };
-        while let Ok(status) = status(&node).await
+        while node.process().is_some_and(|process| !is_suspended(process))
+            && let Ok(status) = status(&node).await
             && status.nodes.iter().any(|peer| peer.state == NodeState::Up && is_across(&peer.name))
         {
             if began.elapsed() > NOTICE_TIMEOUT {

@@ -153,6 +153,11 @@ async fn partition(context: &Context, targets: Targets) -> Result<(), CliError> 
     if !wait_until_partitioned(&cluster).await {
         context.output.warn("some links across the partition are still up; see `tidings node ls`");
     }
+    if is_majority(&cluster, n_running(&cluster))
+        && let Some(leader) = find_leader(&cluster).await
+    {
+        context.output.hint(&format!("{} leads the majority", leader.id));
+    }
     show(context, &cluster, &rows)
 }
 

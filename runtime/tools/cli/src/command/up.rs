@@ -350,6 +350,10 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
         }
     }
     check_disk_space(context, &args.cluster, &stopped)?;
+    if !cluster.partitioned().is_empty() {
+        output.hint("healing the network partition");
+        cluster.partition(&BTreeSet::new())?;
+    }
     let has_others = cluster.nodes().iter().any(|node| node.settings_file().exists());
     let mut started = Vec::new();
     for node in stopped {

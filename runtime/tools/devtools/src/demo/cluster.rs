@@ -97,6 +97,7 @@ async fn run_and_check(
         victim.daemon().kill().await?;
     }
     nodes.recover().await?;
+    fix_all(&nodes.cluster)?;
     let configs: Result<Vec<_>, _> =
         nodes.cluster.nodes().iter().map(|node| node.config()).collect();
     Results::new(&configs?).check(&sign_ups, nodes.n_kills).await
@@ -134,6 +135,7 @@ impl Nodes {
         loop {
             kills.tick().await;
             let Some(victim) = find_leader(&self.cluster).await else {
+                timeline.say("no leader answers, so this kill is skipped");
                 self.recover().await?;
                 continue;
             };
