@@ -85,14 +85,15 @@ fn the_dashboard_names_them(browser: &mut Browser, url: &str) {
     for (width, height) in [(400, 2_200), (1_600, 1_500)] {
         browser
             .open(&format!("{url}/ui/#/services/dispatch"), Look { width, height, is_dark: false });
-        for text in
-            [r"<b>odd\u{202e}:1", "Tenant at its limit", "(1 not counted)", "136 more workers"]
-        {
+        for text in [r"<b>odd\u{202e}:1", "Tenant at its limit", "(1 not counted)", "136 workers"] {
             browser.wait_for_text(text);
         }
         browser.picture(&format!("waiting-{width}"));
         assert_eq!(browser.evaluate("document.documentElement.scrollWidth <= innerWidth"), true);
-        assert_eq!(browser.evaluate("document.querySelectorAll('.tree li').length <= 10"), true);
+        // Each node's 200 workers take at most eleven lines: eight busy ones, and three summaries.
+        browser.wait_for(
+            "[...document.querySelectorAll('.tree')].filter((it) => it.children.length <= 11).length === 3",
+        );
     }
     browser.click("button", "Forget");
     browser.wait_for_text("3 events in 1 key");
