@@ -128,7 +128,7 @@ async fn pause(context: &Context, targets: Targets) -> Result<(), CliError> {
     show(context, &cluster, &rows)
 }
 
-/// Cuts the links between some nodes and the rest, and waits until they are down.
+/// Cuts the links between some nodes and the rest, and waits until the majority is ready again.
 async fn partition(context: &Context, targets: Targets) -> Result<(), CliError> {
     let (cluster, daemons) = targets.open(context).await?;
     let mut side = BTreeSet::new();
@@ -156,6 +156,14 @@ async fn partition(context: &Context, targets: Targets) -> Result<(), CliError> 
     if is_majority(&cluster, n_running(&cluster))
         && let Some(leader) = find_leader(&cluster).await
     {
+        let mut majority = Vec::new();
+        for node in cluster.nodes() {
+            let daemon = node.daemon();
+            if !is_down(&daemon) && !cluster.is_in_minority(node.id) && !is_draining(&node).await {
+                majority.push(StartedNode { node, launch: daemon.resumed() });
+            }
+        }
+        wait_until_ready(&cluster, &mut majority).await?;
         context.output.hint(&format!("{} leads the majority", leader.id));
     }
     show(context, &cluster, &rows)
