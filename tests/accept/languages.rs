@@ -15,6 +15,7 @@
 //! | `asker` | it runs only `trips`, which asks `hotels`, answers their tickets, and reads `shelves` |
 //! | `asked` | it runs only `hotels` and `shelves` |
 //! | `exporter` | it runs only `exports`, whose jobs have steps and can be cancelled |
+//! | `latecomer` | it cancels events that are not stored, and writes the results |
 //! | `customer` | it cancels exports, and writes the results |
 //! | `office` | it runs only `mails`, `chores` and `metered`, which have a priority, a timer and a rate |
 //! | any other | nothing special |
@@ -84,6 +85,10 @@ in_each_language!("acceptance", operations:
     sigterm_repeats_nothing,
     sigkill_loses_nothing,
     the_kill_of_a_node_loses_nothing,
+);
+
+in_each_language!("acceptance", cancellations:
+    a_cancellation_reports_an_outbox_that_is_down,
 );
 
 in_each_language!("acceptance", hosts:

@@ -136,14 +136,14 @@ pub(super) fn assert_any_cell_answers(kind: Kind) {
     let cancelled = one.run(&format!("event cancel --service errands --key {of_two}"));
     assert_eq!(cancelled["cancelled"], 1, "{cancelled}");
     one.send_errand(of_two, json!({ "note": "last" }));
-    one.assert_lines(of_two, &["first", "last"]);
+    one.assert_lines(of_two, &["first", "missed", "last"]);
     assert_eq!(one.list(&format!("state entries errands {of_two} notes")).len(), 2);
 }
 
 /// Cell 1 runs the outbox. Each cell cancels the key of the other cell.
 #[test]
 #[ignore = "broker"]
-fn a_row_that_is_cancelled_in_a_paused_outbox_starts_in_no_cell() {
+fn each_cell_reports_that_a_paused_outbox_is_out_of_reach() {
     let postgres = Postgres::started();
     let broker = Broker::own(Kind::Nats, "");
     let [one, two] = ["1/2", "2/2"].map(|cell| {
@@ -170,12 +170,12 @@ fn a_row_that_is_cancelled_in_a_paused_outbox_starts_in_no_cell() {
     let is_paused = |bridge: &Value| bridge["state"] == "paused";
     wait_until(PATIENCE, || one.json("/v1/bridges").as_array().unwrap().iter().any(is_paused));
 
-    commit_notes("cancelled");
+    commit_notes("missed");
     for (cell, key) in [&two, &one].into_iter().zip(&keys) {
         let target = json!({ "key": key }).to_string();
         let response = cell.post("/v1/groups/errands/cancellations", JSON, target).unwrap();
         let result: Value = response.json().unwrap();
-        assert_eq!(result["outcome"], "pending", "{result}");
+        assert_eq!(result["outcome"], "outbox_behind", "{result}");
     }
     commit_notes("last");
     one.run("bridge resume shop");

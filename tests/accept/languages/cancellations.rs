@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::deployment::{Deployment, PATIENCE, event};
+use super::deployment::{Deployment, Language, PATIENCE, event};
 use super::exports::{begin_export, check_export, export, noted, wait_for_work};
 use crate::harness::*;
 
@@ -65,4 +65,15 @@ pub(super) fn a_publisher_cancels_only_what_is_cancellable(it: &Deployment) {
     for id in ["own-waiting", "own-regretted", "own-asked"] {
         assert!(it.steps(id).is_empty(), "{id} has started");
     }
+}
+
+/// The outbox's database is unreachable. The program cancels by ID, by key, and a scheduled event.
+pub(super) fn a_cancellation_reports_an_outbox_that_is_down(language: Language) {
+    let outbox = ("TIDINGS_OUTBOX__SHOP__URL", "postgres://postgres@127.0.0.1:1/shop");
+    let it = Deployment::in_cluster(Cluster::new(&[RELAXED, outbox]), &["n1"], language);
+    let _exporter = it.start(["exporter"]);
+    it.handle("exports", [export("first", "first", "")]);
+    let _latecomer = it.spawn("latecomer");
+    becomes(PATIENCE, 3, || it.steps("latecomer").len());
+    assert_eq!(it.steps("latecomer"), ["outbox_behind 0, refused 0, behind"; 3]);
 }

@@ -78,7 +78,10 @@ impl Deployment {
     }
 
     pub(super) fn on(nodes: &[&str], language: Language) -> Self {
-        let cluster = Cluster::new(&[RELAXED]);
+        Self::in_cluster(Cluster::new(&[RELAXED]), nodes, language)
+    }
+
+    pub(super) fn in_cluster(cluster: Cluster, nodes: &[&str], language: Language) -> Self {
         cluster.up(&format!("-n {}", nodes.len())).text();
         let created = cluster.run(&format!("credential create cases {PERMISSIONS}"));
         let ports: Vec<_> = nodes.iter().map(|node| cluster.port(node)).collect();

@@ -477,8 +477,14 @@ async function print(cx: Cx, key: string): Promise<void> {
   await stayWhileHeld(cx);
 }
 
-function summaryOf({ outcome, count, refused }: Cancelled): string {
-  return `${outcome} ${count}, refused ${refused}`;
+function summaryOf({ outcome, count, refused, isOutboxBehind }: Cancelled): string {
+  return `${outcome} ${count}, refused ${refused}${isOutboxBehind ? ", behind" : ""}`;
+}
+
+async function cancelRows(client: Client): Promise<void> {
+  note("latecomer", summaryOf(await client.cancelEvent("exports", "row", { topic: "exports" })));
+  note("latecomer", summaryOf(await client.cancelKey("exports", "row")));
+  note("latecomer", summaryOf(await client.cancel("row")));
 }
 
 async function withdraw(client: Client): Promise<void> {
@@ -534,5 +540,6 @@ else if (NAME === "office") await run(mails, chores, metered);
 else if (NAME === "hog") await run(hog);
 else if (NAME === "asker") await run(trips);
 else if (NAME === "asked") await run(hotels, shelves);
+else if (NAME === "latecomer") await cancelRows(new Client());
 else if (NAME === "canceller") await cancel(new Client());
 else await run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited);

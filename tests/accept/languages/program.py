@@ -586,7 +586,14 @@ async def print_out(id: str, key: str) -> None:
 
 
 def summary_of(cancelled: tidings.Cancelled) -> str:
-    return f"{cancelled.outcome} {cancelled.count}, refused {cancelled.refused}"
+    behind = ", behind" if cancelled.is_outbox_behind else ""
+    return f"{cancelled.outcome} {cancelled.count}, refused {cancelled.refused}{behind}"
+
+
+def cancel_rows(client: tidings.Client) -> None:
+    note("latecomer", summary_of(client.cancel_event("exports", "row", topic="exports")))
+    note("latecomer", summary_of(client.cancel_key("exports", "row")))
+    note("latecomer", summary_of(client.cancel("row")))
 
 
 def withdraw(client: tidings.Client) -> None:
@@ -659,6 +666,9 @@ metered.on_any("metered")(record)
 if NAME == "caller":
     with tidings.Client() as client:
         call(client)
+elif NAME == "latecomer":
+    with tidings.Client() as client:
+        cancel_rows(client)
 elif NAME == "canceller":
     with tidings.Client() as client:
         cancel(client)

@@ -18,6 +18,7 @@ static NAME: LazyLock<String> = LazyLock::new(|| {
 pub(crate) fn add_to(node: Node) -> Node {
     let node = match NAME.as_str() {
         "caller" => return node.task("caller", Restart::Temporary, call),
+        "latecomer" => return node.task("latecomer", Restart::Temporary, cancel_rows),
         "canceller" => return node.task("canceller", Restart::Temporary, cancel),
         "waiter" => return node.task("waiter", Restart::Temporary, wait),
         "hog" => return node.service(|| Hog),
@@ -909,9 +910,23 @@ async fn print(id: &str, key: String) -> Handled {
     Ok(())
 }
 
-fn summary_of(Cancelled { outcome, count, refused, .. }: Cancelled) -> String {
-    let outcome = if outcome == CancelOutcome::Cancelled { "cancelled" } else { "too_late" };
-    format!("{outcome} {count}, refused {refused}")
+fn summary_of(Cancelled { outcome, count, refused, is_outbox_behind, .. }: Cancelled) -> String {
+    let outcome = match outcome {
+        CancelOutcome::Cancelled => "cancelled",
+        CancelOutcome::TooLate => "too_late",
+        CancelOutcome::OutboxBehind => "outbox_behind",
+    };
+    let behind = if is_outbox_behind { ", behind" } else { "" };
+    format!("{outcome} {count}, refused {refused}{behind}")
+}
+
+async fn cancel_rows(context: ServiceContext) -> Handled {
+    let publisher = context.publisher();
+    let by_id = publisher.cancel_event_by_id("exports", "exports", "row").await?;
+    note("latecomer", &summary_of(by_id));
+    note("latecomer", &summary_of(publisher.cancel_key("exports", "row").await?));
+    note("latecomer", &summary_of(publisher.cancel::<Done>("row").await?));
+    Ok(())
 }
 
 async fn withdraw(context: ServiceContext) -> Handled {

@@ -47,11 +47,11 @@ fn a_job_that_was_just_committed_is_cancelled_at_any_node() {
     }
 }
 
-/// The relay is paused, and the node is killed before it goes on. The key `ann` is used again after its cancellation.
+/// Stored events are cancelled and rows are not. Every result says so, and a repeat after the pause reaches the rows.
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn a_job_that_is_cancelled_in_a_paused_outbox_never_starts() {
-    let mut shop = Shop::started();
+fn a_cancellation_reports_that_a_paused_outbox_is_out_of_reach() {
+    let shop = Shop::started();
     let insert_job = |id: &str, key: &str| {
         format!(
             "insert into tidings.outbox (id, topic, type, key, data) values ('{id}', 't', 'a.v1', '{key}', '0');"
@@ -73,38 +73,24 @@ fn a_job_that_is_cancelled_in_a_paused_outbox_never_starts() {
     becomes(PATIENCE, json!("paused"), || shop.bridge()["state"].take());
 
     shop.sql(&(insert_job("by-id", "bob") + &insert_job("by-key", "ann")));
-    shop.sql(
-        "insert into tidings.outbox (id, topic, type, key, data, deliver_at)
-         values ('overdue', 't', 'a.v1', 'ann', '0', now() - interval '1 minute')",
-    );
-    shop.sql(
-        &(insert_reminder("cancelled") + &insert_reminder("kept") + &insert_reminder("stored")),
-    );
-    let pending = json!({"outcome": "pending", "cancelled": 0, "was_running": false, "refused": 0});
-    for target in [json!({"topic": "t", "id": "by-id"}), json!({"key": "ann"})] {
-        assert_eq!(post(shop.node.port, "cancellations", &target), pending);
+    shop.sql(&insert_reminder("row"));
+    let targets = [json!({"topic": "t", "id": "by-id"}), json!({"key": "ann"})];
+    for target in &targets {
+        let result = post(shop.node.port, "cancellations", target);
+        assert_eq!(result["outcome"], "outbox_behind");
+        assert_eq!(result["is_outbox_behind"], true);
     }
-    shop.sql(&insert_job("again", "ann"));
-    assert_contains(&shop.node.command("event cancel kept").error(), "name its topic");
-    assert_eq!(shop.node.run("event cancel cancelled --topic reminders")["outcome"], "pending");
-    shop.node.run("event cancel stored");
-    shop.restart_node();
-    post(shop.node.port, "lease", &lease);
-    shop.node.run("bridge resume shop");
+    for what in ["row", "row --topic reminders", "--key ann --service jobs"] {
+        let text = shop.node.command(&format!("event cancel {what}")).text();
+        assert_contains(&text, "its rows were not cancelled");
+    }
+    let partial = json!({"outcome": "cancelled", "cancelled": 1, "is_outbox_behind": true});
+    assert_eq!(shop.node.run("event cancel stored"), partial);
 
-    let leased = eventually(PATIENCE, || {
-        let events = post(shop.node.port, "lease", &lease)["events"].take();
-        events.as_array().filter(|it| !it.is_empty()).cloned().ok_or("no event is leased")
-    });
-    assert_eq!(leased.iter().map(|event| &event["id"]).collect::<Vec<_>>(), ["again"]);
-    let repeated = post(shop.node.port, "cancellations", &json!({"topic": "t", "id": "by-id"}));
-    assert_eq!(repeated["outcome"], "cancelled");
-    becomes(PATIENCE, json!(1), || {
-        shop.node.json("/v1/scheduled")["events"].as_array().map(Vec::len).into()
-    });
-    let rest = post(shop.node.port, "cancellations", &json!({"key": "ann"}));
-    assert_eq!(rest["cancelled"], 1, "only `again` was unsettled, and `overdue` was not");
-    let scheduled = shop.node.json("/v1/scheduled")["events"].take();
-    let ids = scheduled.as_array().unwrap().iter().map(|event| &event["id"]);
-    assert_eq!(ids.collect::<Vec<_>>(), ["kept"]);
+    shop.node.run("bridge resume shop");
+    becomes(PATIENCE, json!("row"), || shop.node.json("/v1/scheduled")["events"][0]["id"].clone());
+    for target in &targets {
+        assert_eq!(post(shop.node.port, "cancellations", target)["cancelled"], 1);
+    }
+    assert_eq!(shop.node.run("event cancel row")["cancelled"], 1);
 }

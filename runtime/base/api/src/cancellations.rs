@@ -44,8 +44,8 @@ pub struct CancelledInfo {
     pub was_running: bool,
     /// The number of events of the key that stay, because their handlers are not cancellable.
     pub refused: u64,
-    /// Whether rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: too many
-    /// cancellations wait, or the cell that runs the outbox does not answer.
+    /// Whether an outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the
+    /// cancellation once it has caught up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outbox_behind: bool,
 }
@@ -57,8 +57,8 @@ open_enum! {
         Cancelled = "cancelled",
         /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
         TooLate = "too_late",
-        /// No stored event was cancelled, but an outbox is paused, fails or lags. The rows that it has now are cancelled
-        /// as they arrive.
-        Pending = "pending",
+        /// Nothing was cancelled, and the event may still be in an outbox that is paused, failing or behind. Such an
+        /// event will run unless you cancel it again after it is published.
+        OutboxBehind = "outbox_behind",
     }
 }

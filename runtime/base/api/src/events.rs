@@ -230,11 +230,12 @@ pub struct CancelQuery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CancelInfo {
-    /// `cancelled`, or `pending` if no stored event was cancelled, and the cancellation waits for the rows of an outbox.
+    /// `cancelled`, or `outbox_behind` if no stored event has the ID but an outbox may.
     pub outcome: CancellationOutcome,
     /// Number of stored events.
     pub cancelled: u64,
-    /// Whether an outbox may have a further row with this id, for which the cancellation cannot wait.
+    /// Whether an outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the
+    /// cancellation once it has caught up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outbox_behind: bool,
 }

@@ -179,7 +179,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 966 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 958 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -279,8 +279,6 @@ pub const REDRIVEN_BYTES_MAX: usize = 48 * MIB;
 pub const GROUP_CANCELLATIONS_MAX: usize = 1_000;
 /// The remembered cancellations of all groups, with their steps. They are part of the checkpoint.
 pub const KEPT_CANCELLATION_BYTES_MAX: usize = 8 * MIB;
-/// The cancellations that wait for the rows of outboxes. They are part of the checkpoint.
-pub const PENDING_CANCELLATION_BYTES_MAX: usize = 8 * MIB;
 /// The cancelled timers of all groups that a new leader still takes out of their rows. They are part of the checkpoint.
 pub const ALL_CANCELLED_TIMERS_MAX: usize = 1_024;
 /// The number of processes that crash while they handle an event before it becomes a dead letter.

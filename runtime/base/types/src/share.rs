@@ -44,8 +44,6 @@ pub enum Share {
     Schedules,
     /// The audit records of its recent changes at one node. This limit is fixed.
     AuditBytes,
-    /// Its cancellations that wait for an outbox.
-    PendingCancellationBytes,
 }
 
 /// The use of a resource, in the unit of that resource.
@@ -96,7 +94,6 @@ impl Share {
             | Self::WaitingRequests
             | Self::WaitingCalls
             | Self::AuditBytes
-            | Self::PendingCancellationBytes
             | Self::PublishRate => RetryClass::SameRequest,
         }
     }
@@ -134,7 +131,6 @@ impl fmt::Display for Share {
             Self::WaitingRequests => "requests that wait for a reply",
             Self::WaitingCalls => "calls that wait for a handler",
             Self::AuditBytes => "bytes of recent audit records",
-            Self::PendingCancellationBytes => "bytes of cancellations that wait for an outbox",
         })
     }
 }

@@ -74,8 +74,7 @@ pub trait Cluster: Any + Send + Sync {
     /// operator, whatever the request says.
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>>;
 
-    /// Deletes the scheduled events that wait in an outbox or in another cell. The rows of an outbox that is behind are
-    /// deleted as they arrive, and do not count. An instance acts with its own credential.
+    /// Deletes the scheduled events that wait in an outbox or in another cell. An instance acts with its own credential.
     fn cancel_scheduled_elsewhere(
         &self,
         request: CancelScheduled,

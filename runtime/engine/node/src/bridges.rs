@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::service::ServiceSpec;
-use tidings_actors::status::bridge::{BridgeStatus, bridge_name, outbox_source};
+use tidings_actors::status::bridge::BridgeStatus;
 use tidings_api::BridgeInfo;
 use tidings_types::cell::{ENTRANCE_PREFIX, SENDER_GROUP};
 use tidings_types::name::{GroupName, TopicName};
@@ -38,12 +38,6 @@ impl Bridges {
 
     pub(crate) fn has_outbox(&self) -> bool {
         self.0.values().any(|bridge| bridge.flushes().is_some())
-    }
-
-    /// The sources of all outboxes.
-    pub(crate) fn outbox_sources(&self) -> Vec<String> {
-        let outboxes = self.0.iter().filter(|(_, bridge)| bridge.flushes().is_some());
-        outboxes.filter_map(|(group, _)| bridge_name(group.as_str())).map(outbox_source).collect()
     }
 
     /// Waits until the relays of this node have published the rows that are committed by now. Returns `false` if an

@@ -30,11 +30,6 @@ pub enum FindError {
     /// Several objects match. Nothing was changed.
     #[error("{what} is ambiguous: it is in {}", matches.join(", and in "))]
     Ambiguous { what: String, matches: Vec<String> },
-    /// No stored event has the id, and the rows of an outbox cannot be checked for ambiguity. Nothing was changed.
-    #[error(
-        "{what} is not stored, but an outbox that is behind may have it; name its topic to cancel it there"
-    )]
-    TopicNeeded { what: String },
     /// The caller remembers a position that this cluster has not given out.
     #[error("{what} is not in the history of cluster {cluster}{}", start.map(|it| format!("; read again from offset {it}")).unwrap_or_default())]
     OtherHistory {
@@ -69,10 +64,9 @@ impl FindError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotFound { .. } => RetryClass::AfterRefresh,
-            Self::Ambiguous { .. }
-            | Self::TopicNeeded { .. }
-            | Self::OtherHistory { .. }
-            | Self::Forbidden { .. } => RetryClass::Never,
+            Self::Ambiguous { .. } | Self::OtherHistory { .. } | Self::Forbidden { .. } => {
+                RetryClass::Never
+            }
             Self::Incomplete { .. } => RetryClass::Unknown,
             Self::Call(call) => call.retry(),
             Self::Read(read) => read.retry(),

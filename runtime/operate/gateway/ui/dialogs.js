@@ -266,9 +266,10 @@ export function openCancel(group, { topic, offset }, key) {
     isWholeKey = event.target.checked;
     update();
   };
-  const describe = ({ outcome, cancelled, was_running: wasRunning }) => {
-    if (outcome === 'pending') {
-      return 'An outbox is behind. Its rows of this key are cancelled as they arrive.';
+  const describe = (result) => {
+    const { outcome, cancelled, was_running: wasRunning } = result;
+    if (result.is_outbox_behind) {
+      return `${count(cancelled, 'event')} cancelled in ${group}. An outbox is behind, and its rows were not cancelled. Try again once it has caught up.`;
     }
     return outcome === 'too_late'
       ? `Too late: ${group} had already finished with ${isWholeKey ? 'this key' : where}.`

@@ -97,9 +97,7 @@ impl IntoResponse for PublishError {
             Self::Encode { .. } | Self::TopicName { .. } => {
                 ErrorResponse::new(error_codes::BAD_EVENT, self.to_string())
             }
-            Self::Topic { .. } | Self::Cancel(_) => {
-                ErrorResponse::new(error_codes::UNAVAILABLE, self.to_string())
-            }
+            Self::Topic { .. } => ErrorResponse::new(error_codes::UNAVAILABLE, self.to_string()),
             // The caller may be a stranger. The gateway adds the cause for those who may see it.
             Self::Standstill { error, .. } => return Self::clone(error).into_response(),
         };

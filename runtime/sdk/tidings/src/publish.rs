@@ -238,7 +238,7 @@ impl Publisher {
 
     /// Deletes the scheduled event with this id from the topic of `E`, so that it is never published. The outcome is
     /// [`CancelOutcome::TooLate`] if no such event waits, for example because it was due. It is
-    /// [`CancelOutcome::Pending`] if only an outbox that is behind may have it. Its row is then dropped as it arrives.
+    /// [`CancelOutcome::OutboxBehind`] if the event may still be in an outbox, where it cannot be cancelled.
     ///
     /// In an instance, it finds only the events that its credential has scheduled, and those that its services have
     /// emitted for later. A program that is a node has no credential, and finds the events of all publishers. If
@@ -247,7 +247,6 @@ impl Publisher {
     /// # Errors
     /// [`PublishError::Topic`] if the credential may not publish to the topic, and [`PublishError::Node`] if no leader
     /// answers. The event may still be cancelled if [`PublishError::retry`] returns `Unknown`.
-    /// [`PublishError::Cancel`] if too many cancellations wait for an outbox.
     pub async fn cancel<E: Event>(&self, id: &str) -> Result<Cancelled, PublishError> {
         let topic = self.topic_of(&EventType::of::<E>()).await?;
         let n_stored = self.node.cancel_scheduled(topic, id).await;
@@ -256,15 +255,8 @@ impl Publisher {
         let request = CancelScheduled { topic, id: id.to_owned(), by: None };
         match self.handle.cluster().cancel_scheduled_elsewhere(request).await {
             Ok(elsewhere) => Cancelled::combine([Ok(stored), Ok(elsewhere)]),
-            Err(error @ CancelError::TooManyPending { .. }) if stored.count == 0 => {
-                Err(PublishError::Cancel(error))
-            }
             // The stored event is gone, but a row of an outbox may have the same id.
-            Err(_) if stored.count > 0 => {
-                let mut result = stored;
-                result.is_outbox_behind = true;
-                Ok(result)
-            }
+            Err(_) if stored.count > 0 => Ok(stored.with_outbox_behind(true)),
             Err(_) => Err(NodeError::Unknown.into()),
         }
     }

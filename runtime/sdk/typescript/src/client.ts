@@ -90,10 +90,10 @@ export interface Scheduled {
 /** The result of a cancellation. */
 export interface Cancelled {
   /**
-   * With `too_late`, nothing was cancelled, for example because the handler had finished. With `pending`, no stored event
-   * was cancelled, but an outbox is paused, fails or lags. The rows that it has now are cancelled as they arrive.
+   * With `too_late`, nothing was cancelled, for example because the handler had finished. With `outbox_behind`, nothing
+   * was cancelled and the event may still be in an outbox.
    */
-  outcome: "cancelled" | "too_late" | "pending";
+  outcome: "cancelled" | "too_late" | "outbox_behind";
   /** The number of cancelled events. */
   count: number;
   /** Whether a handler was interrupted. It may have had some of its effects. */
@@ -101,8 +101,8 @@ export interface Cancelled {
   /** The number of events of the key that stay, because their handlers are not `cancellable`. */
   refused: number;
   /**
-   * Rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: too many cancellations
-   * wait, or the cell that runs the outbox does not answer. Repeat it once the outbox has caught up.
+   * An outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the cancellation once it has
+   * caught up.
    */
   isOutboxBehind: boolean;
 }
@@ -248,11 +248,11 @@ export class Client {
 
   /**
    * Deletes a scheduled event, so that it is never published. The outcome is `too_late` if no such event waits, for
-   * example because it was due. It is `pending` if only an outbox that is behind may have it, whose row is dropped as it
-   * arrives. With a credential, it finds only the events that this credential has scheduled, and those that its services
+   * example because it was due. It is `outbox_behind` if the event may still be in an outbox, where it cannot be
+   * cancelled. With a credential, it finds only the events that this credential has scheduled, and those that its services
    * have emitted for later.
    *
-   * @throws {RequestError} if several topics have the id, or only such an outbox may have it, and `topic` names none. If
+   * @throws {RequestError} if several topics have the id and `topic` names none. If
    * its `retry` is `unknown`, the event may be cancelled.
    */
   async cancel(id: string, options: CallOptions & { topic?: string } = {}): Promise<Cancelled> {

@@ -118,8 +118,6 @@ fn need_of(command: &Command) -> Need {
         | Command::Seek { .. }
         | Command::ResetState { .. }
         | Command::Cancel(_)
-        | Command::AddPendingCancellation { .. }
-        | Command::EndPendingCancellations { .. }
         | Command::SkipEvents { .. }
         | Command::GiveUpEvents { .. }
         | Command::Erase { .. }

@@ -36,8 +36,6 @@ mod new_cluster;
 
 mod patterns;
 
-mod pending_cancellations;
-
 mod purge;
 
 mod replays;
@@ -248,11 +246,7 @@ fn append_records(
     let first = state.topics.end(records.topic);
     let duplicates = admit_ids(state, records, emitter, first);
     cells::note_indirect(state, records);
-    let offsets = assign_offsets(state, at, records, &duplicates, effects);
-    if records.has_cancellations() {
-        pending_cancellations::settle_marked(state, at, records, first, &duplicates, effects);
-    }
-    (offsets, duplicates)
+    (assign_offsets(state, at, records, &duplicates, effects), duplicates)
 }
 
 /// Appends events that have moved here with their partitions, and returns their first offset. Their ids are remembered,

@@ -12,10 +12,10 @@ use tidings_types::limits::{
     ALL_ASKS_BYTES_MAX, ALL_BOOKMARKS_BYTES_MAX, ALL_HANDED_OVER_MAX, ALL_REQUESTS_BYTES_MAX,
     ALL_SCHEMA_BYTES_MAX, ALL_STEPS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
     CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_BYTES_MAX, GROUPS_MAX, ID_BYTES_MAX,
-    INSTANCES_MAX, NAME_BYTES_MAX, PENDING_CANCELLATION_BYTES_MAX, PERMISSIONS_MAX,
-    POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
-    RECENTLY_SCHEDULED_IDS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX, SOURCES_MAX,
-    TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX, WAITING_IDS_MAX,
+    INSTANCES_MAX, NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT,
+    PRODUCERS_MAX, PURGE_POINTS_MAX, RECENTLY_SCHEDULED_IDS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX,
+    SOURCES_MAX, TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
+    WAITING_IDS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
@@ -65,7 +65,6 @@ const _: () = assert!(
         + ERASED_KEYS_BYTES_MAX
         + LINK_BYTES_MAX
         + ALL_CANCELLATIONS_BYTES_MAX
-        + PENDING_CANCELLATION_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
         + DUPLICATE_WINDOW_BYTES_MAX
         + (RECENTLY_SCHEDULED_IDS_MAX + WAITING_IDS_MAX) * KNOWN_ID_BYTES
@@ -236,13 +235,13 @@ mod tests {
     /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
     fn encoding_never_changes_within_a_version() {
-        assert_eq!(StateMachine::new().encode(), [&b"TDG1\x01\0"[..], &[0; 521]].concat());
+        assert_eq!(StateMachine::new().encode(), [&b"TDG2\x01\0"[..], &[0; 513]].concat());
         assert_eq!(xxh3_64(&sample().encode()[6..]), 0x377e6f419e89539f);
     }
 
     #[test]
     fn a_state_of_a_newer_version_is_not_taken_for_damage() {
-        let refused = StateMachine::decode(b"TDG1\xE8\x03and fields of that version");
+        let refused = StateMachine::decode(b"TDG2\xE8\x03and fields of that version");
         assert_eq!(refused, Err(DecodeError::Version(UnknownVersion::Newer(1_000))));
     }
 

@@ -259,7 +259,6 @@ fn events_whose_ids_are_forgotten_are_not_repeated_by_an_outbox_and_can_be_cance
         after: 0,
         through: 1,
         bookmarks: [].into(),
-        commit_times_ms: Vec::new(),
         sections: vec![finish(rows, TOPIC).into()],
     };
     command(&mut state, append.clone()).unwrap();

@@ -95,8 +95,6 @@ mod balances;
 
 mod cancellations;
 
-mod pending_cancellations;
-
 mod group;
 
 mod readers;
@@ -177,9 +175,6 @@ mod sources_test;
 mod cancellations_test;
 
 #[cfg(test)]
-mod pending_cancellations_test;
-
-#[cfg(test)]
 mod cells_test;
 
 #[cfg(test)]
@@ -246,7 +241,6 @@ pub use move_table::{Incoming, IncomingPhase, Moves, Outgoing, OutgoingPhase};
 pub use notes::OutgoingNote;
 pub use objections::Objection;
 pub use pattern_scope::PatternScopeView;
-pub use pending_cancellations::OutboxRow;
 
 pub use replay::{RepeatingReplay, SilenceRefused};
 pub use request_table::CallerLoad;

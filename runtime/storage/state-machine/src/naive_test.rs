@@ -580,9 +580,6 @@ impl Model {
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
             Command::GiveUpEvents { .. } => unreachable!("`retention_test` covers lost events"),
             Command::RaiseVersion(_) => unreachable!("`versions_test` covers versions"),
-            Command::AddPendingCancellation { .. } | Command::EndPendingCancellations { .. } => {
-                unreachable!("`pending_cancellations_test` covers them")
-            }
             Command::Cancel(_) | Command::DeclareCancellable { .. } => {
                 unreachable!("`cancellations_test` covers cancellations")
             }

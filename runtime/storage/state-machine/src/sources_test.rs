@@ -23,14 +23,7 @@ fn append(
     let sections = sections.map(Into::into).collect();
     command(
         state,
-        Command::AppendFromSource {
-            source,
-            after,
-            through,
-            bookmarks: [].into(),
-            commit_times_ms: Vec::new(),
-            sections,
-        },
+        Command::AppendFromSource { source, after, through, bookmarks: [].into(), sections },
     )
 }
 

@@ -11,8 +11,7 @@ use tidings_types::disk_share::DiskShares;
 use tidings_types::effect::{GroupSnapshot, Refused};
 use tidings_types::erasure::{Erasure, ErasureScope};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
-use tidings_types::layout::cancellation::{PendingAction, PendingCancellation};
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::version::ClusterVersion;
 
@@ -25,7 +24,6 @@ use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
 use crate::link::LinkState;
 use crate::losses::{LossRecord, Losses};
-use crate::pending_cancellations::PendingCancellations;
 use crate::producers::Producers;
 use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
@@ -55,7 +53,6 @@ pub struct StateMachine {
     pub(crate) recent_ids: RecentIds,
     /// The position in each source outside the cluster, up to which its events are stored.
     pub(crate) sources: Sources,
-    pub(crate) pending_cancellations: PendingCancellations,
     pub(crate) link: LinkState,
     pub(crate) requests: RequestTable,
     pub(crate) asks: AskTable,
@@ -156,29 +153,6 @@ impl StateMachine {
     /// The position of a source with its bookmarks.
     pub fn source(&self, name: &str) -> Source {
         self.sources.get(name).cloned().unwrap_or_default()
-    }
-
-    /// Whether cancellations wait for the rows of the outbox with this source.
-    ///
-    /// Those that can reach a row of the `parked` topics do not count.
-    pub fn has_pending_cancellations(&self, outbox: &str, parked: &[TopicName]) -> bool {
-        let Some(list) = self.pending_cancellations.of(outbox) else { return false };
-        list.cancellations().any(|cancellation| !self.can_reach(cancellation, parked))
-    }
-
-    /// Whether a pending cancellation can reach a row of one of these topics.
-    pub(crate) fn can_reach(
-        &self,
-        cancellation: &PendingCancellation,
-        topics: &[TopicName],
-    ) -> bool {
-        if let Some(topic) = &cancellation.topic {
-            return topics.contains(topic);
-        }
-        let PendingAction::Settle { group, .. } = cancellation.action else { return false };
-        let Some(group) = self.groups.get(&group) else { return false };
-        let mut ids = topics.iter().filter_map(|name| self.topics.id(name));
-        ids.any(|topic| group.subscriptions.contains_key(&topic))
     }
 
     /// Whether this group exists, and these permissions do not cover it.

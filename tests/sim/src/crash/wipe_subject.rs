@@ -90,7 +90,6 @@ fn fill(node: &mut Node<'_>) -> Result<(), Stop> {
             after,
             through: after + 1,
             bookmarks: [].into(),
-            commit_times_ms: Vec::new(),
             sections,
         }
     };

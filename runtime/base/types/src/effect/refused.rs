@@ -14,9 +14,8 @@ use crate::limits::{
     ALL_BOOKMARKS_BYTES_MAX, ALL_HANDED_OVER_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
     ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX,
     GROUP_HANDED_OVER_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX,
-    GROUPS_MAX, INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX,
-    PENDING_CANCELLATION_BYTES_MAX, PERMISSIONS_MAX, SCHEMA_BYTES_MAX, SOURCES_MAX,
-    TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    GROUPS_MAX, INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
+    SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -256,13 +255,6 @@ pub enum Refused {
     TooManyHandOvers,
     #[error(transparent)]
     Move(Box<MoveRefused>),
-    #[error(
-        "an outbox is paused, failing or behind, and the cancellations that wait for it have reached their limit of {} MiB",
-        PENDING_CANCELLATION_BYTES_MAX >> 20
-    )]
-    TooManyPendingCancellations,
-    #[error("a row was cancelled after the relay of its outbox had read it")]
-    RowCancelled,
 }
 
 impl DiskShares {
@@ -329,7 +321,6 @@ impl Refused {
             | Self::DiskFull
             | Self::TooManyInstances
             | Self::TooManyHandOvers
-            | Self::TooManyPendingCancellations
             | Self::TooManyOpenRequests
             | Self::DeadLettersFull
             | Self::DeadLettersChanged
@@ -343,7 +334,6 @@ impl Refused {
             | Self::AskChanged
             | Self::CellChanged
             | Self::SourceMoved { .. }
-            | Self::RowCancelled
             | Self::NoSuchType
             | Self::NoSuchCredential { .. }
             | Self::Outcome(_)

@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::{ByteReader, Malformed};
-use super::cancellation::{CancelEvents, PendingCancellation};
+use super::cancellation::CancelEvents;
 use super::complete_ask::AskDiscard;
 pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
@@ -242,9 +242,6 @@ pub enum Command {
         through: u64,
         /// The reader's new notes on parts of the source, such as its offset in each partition. Other parts keep theirs.
         bookmarks: BTreeMap<u32, Bytes>,
-        /// For each section, the times at which an outbox has committed its rows, in milliseconds since 1970 by the clock
-        /// of the cluster. Other sources have none.
-        commit_times_ms: Vec<Vec<u64>>,
         /// Records sections, which may be marked as scheduled.
         sections: Vec<Attachment>,
     },
@@ -357,11 +354,6 @@ pub enum Command {
     /// Says of each filter in `handled` whether publishers may cancel its events. The other filters of the group stay as
     /// they are, because they belong to other versions of its service.
     DeclareCancellable { group: GroupId, handled: EventFilters, cancellable: EventFilters },
-    /// Keeps a cancellation for the rows that outboxes have yet to publish. It names the sources of all outboxes.
-    AddPendingCancellation { outboxes: Vec<String>, cancellation: Box<PendingCancellation> },
-    /// Ends the pending cancellations up to the entry `through`, because an outbox has published all earlier rows.
-    /// Those that can reach a row of the `parked` topics stay.
-    EndPendingCancellations { outbox: String, through: LogIndex, parked: Vec<TopicName> },
 
     // Hand-overs of leases
     /// Keeps unsettled events and their keys for the client that runs them. A node that drains proposes it.
@@ -572,8 +564,6 @@ impl Command {
             | Self::AppendAudit { .. }
             | Self::Cancel(_)
             | Self::DeclareCancellable { .. }
-            | Self::AddPendingCancellation { .. }
-            | Self::EndPendingCancellations { .. }
             | Self::SkipEvents { .. }
             | Self::Erase { .. }
             | Self::ReportWipes { .. }
@@ -682,8 +672,6 @@ impl Command {
             | Self::CreateAuditTopic
             | Self::Cancel(_)
             | Self::DeclareCancellable { .. }
-            | Self::AddPendingCancellation { .. }
-            | Self::EndPendingCancellations { .. }
             | Self::SkipEvents { .. }
             | Self::Erase { .. }
             | Self::ReportWipes { .. }

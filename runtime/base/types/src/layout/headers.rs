@@ -1,13 +1,11 @@
 //! The headers of an event: pairs of names and values.
 //!
-//! An [`Origin`], a [`ReplyAddress`] or [`CancellationMark`]s, and the name of the publisher, can precede them.
+//! An [`Origin`] or a [`ReplyAddress`], and the name of the publisher, can precede them.
 //!
 //! ```text
 //!   0xffff u16 · partition u32 · offset u64 · session u64 · fence u64   (only in a copy)
 //!   0xfffe u16 · asked_ms u64 · ask u16 · idx u32                       (only in a request)
 //!              · group length u8 · caller length u8 · group · caller
-//!   0xfffc u16 · group length u8 · credential length u8                 (only in a row of an outbox, for each group)
-//!              · group · credential
 //!   0xfffd u16 · length u8 · publisher                                  (from a named client over HTTP, or scheduled by an instance)
 //!   name length u16 · value length u16 · name · value                   (for each header)
 //! ```
@@ -20,7 +18,7 @@
 use bytes::{Buf, BufMut};
 
 use super::byte_reader::Malformed;
-use super::records::{CANCELLATION_MARK, Event, REPLY_ADDRESS_MARK};
+use super::records::{Event, REPLY_ADDRESS_MARK};
 use crate::cell::Way;
 use crate::cell::mirror::Stamp;
 use crate::event::BadEvent;
@@ -141,44 +139,6 @@ impl<'a> ReplyAddress<'a> {
     }
 }
 
-/// Says that an event was cancelled in one group while it was still a row of an outbox.
-///
-/// The mark stays with the event while that is scheduled or on its way to another cell, and takes effect in the entry
-/// that appends the event to its topic. Like a reply address, it is no header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CancellationMark<'a> {
-    pub group: &'a str,
-    /// The credential that has cancelled the event, if the caller had one.
-    pub by: Option<&'a str>,
-}
-
-impl<'a> CancellationMark<'a> {
-    /// Returns these encoded headers with the mark in front.
-    ///
-    /// # Panics
-    /// If the group or the credential is too long to be a name.
-    pub fn before(&self, headers: &[u8]) -> Vec<u8> {
-        let names = [self.group, self.by.unwrap_or_default()];
-        let mut encoded = CANCELLATION_MARK.to_vec();
-        encoded.extend(names.map(|name| u8::try_from(name.len()).expect("a name is short")));
-        names.iter().for_each(|name| encoded.put_slice(name.as_bytes()));
-        encoded.put_slice(headers);
-        encoded
-    }
-
-    /// Takes the mark from the start of encoded headers, if they begin with one.
-    fn take(headers: &mut &'a [u8]) -> Option<Self> {
-        let (&[n_group_bytes, n_by_bytes], rest) =
-            headers.strip_prefix(&CANCELLATION_MARK)?.split_first_chunk()?;
-        let (group, rest) = rest.split_at_checked(n_group_bytes.into())?;
-        let (by, rest) = rest.split_at_checked(n_by_bytes.into())?;
-        let group = str::from_utf8(group).ok()?;
-        let by = Some(str::from_utf8(by).ok()?).filter(|by| !by.is_empty());
-        *headers = rest;
-        Some(Self { group, by })
-    }
-}
-
 /// Begins the name of the publisher. Like a reply address, it is no header, and no header can forge it.
 const PUBLISHER_MARK: [u8; 2] = (u16::MAX - 2).to_le_bytes();
 
@@ -288,17 +248,11 @@ fn split_prefix(encoded: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
-/// Splits encoded headers into their origin, reply address or cancellation marks, if they have any, and the rest.
+/// Splits encoded headers into their origin or reply address, if they have one, and the rest.
 fn split_address(encoded: &[u8]) -> (&[u8], &[u8]) {
     let after_address = || ReplyAddress::split(encoded).map(|(_, pairs)| pairs);
     let pairs = Origin::split(encoded).map(|(_, pairs)| pairs).or_else(after_address);
-    let pairs = pairs.unwrap_or_else(|| after_cancellation_marks(encoded));
-    encoded.split_at(encoded.len() - pairs.len())
-}
-
-fn after_cancellation_marks(mut encoded: &[u8]) -> &[u8] {
-    while CancellationMark::take(&mut encoded).is_some() {}
-    encoded
+    encoded.split_at(encoded.len() - pairs.unwrap_or(encoded).len())
 }
 
 impl Event {
@@ -338,12 +292,6 @@ impl Event {
         ReplyAddress::split(self.headers()).map(|(address, _)| address)
     }
 
-    /// The groups in which the event was cancelled before it was stored.
-    pub fn cancellation_marks(&self) -> impl Iterator<Item = CancellationMark<'_>> {
-        let mut rest = self.headers();
-        std::iter::from_fn(move || CancellationMark::take(&mut rest))
-    }
-
     /// The first value of the header with exactly this name. Malformed headers count as none.
     pub fn header(&self, name: &str) -> Option<&str> {
         let (_, value) = raw_pairs(self.headers()).find(|pair| pair.0 == name.as_bytes())?;
@@ -373,14 +321,12 @@ impl Event {
         self.origin().map_or(epoch.get().into(), |origin| origin.fence)
     }
 
-    /// Whether the event has a part that no publisher may choose: an origin, the mark of the broker or of a
-    /// cancellation, or a hash that does not belong to its key. With such a hash, the event would overtake the earlier
-    /// events of its key.
+    /// Whether the event has a part that no publisher may choose: an origin, the mark of the broker, or a hash that
+    /// does not belong to its key. With such a hash, the event would overtake the earlier events of its key.
     pub fn is_forged(&self) -> bool {
         self.key_hash != key_hash(self.key(), self.id())
             || self.origin().is_some()
             || self.is_from_broker()
-            || self.cancellation_marks().next().is_some()
     }
 }
 
@@ -577,29 +523,6 @@ mod tests {
         assert_eq!(split_publisher(&bytes).unwrap().0, "web");
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
         assert!(HEADERS_BYTES_MAX < usize::from(u16::from_le_bytes(PUBLISHER_MARK)));
-    }
-
-    #[test]
-    fn cancellation_marks_have_their_golden_bytes_and_outlast_the_way_to_another_cell() {
-        use crate::event::NewEvent;
-        use crate::id::TopicId;
-        use crate::layout::records::{only_event, single_event};
-
-        let shop = CancellationMark { group: "shop", by: Some("web") };
-        let mail = CancellationMark { group: "mail", by: None };
-        let bytes = shop.before(&mail.before(b"\x01\0\x02\0abc"));
-        assert_eq!(bytes, b"\xfc\xff\x04\x03shopweb\xfc\xff\x04\0mail\x01\0\x02\0abc");
-        let mut received = Vec::new();
-        put_from_broker(&bytes, &mut received);
-        for (headers, way) in [(&bytes, Way::Published), (&received, Way::Received)] {
-            let new = NewEvent { id: "1", kind: "t", key: b"", time_ms: 0, headers, payload: b"" };
-            let event = only_event(single_event(TopicId::new(1), &new)).unwrap();
-            assert!(event.cancellation_marks().eq([shop, mail]));
-            assert_eq!(event.way(), way);
-            assert_eq!(parse(headers), Ok(vec![("a", "bc")]));
-            assert!(event.is_forged(), "no publisher may send it");
-        }
-        assert!(HEADERS_BYTES_MAX < usize::from(u16::from_le_bytes(CANCELLATION_MARK)));
     }
 
     /// With a forged origin, an event would have a wrong position and a wrong fencing token.

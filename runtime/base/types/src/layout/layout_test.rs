@@ -217,7 +217,6 @@ fn publishing() -> impl Strategy<Value = Command> {
                 after,
                 through,
                 bookmarks,
-                commit_times_ms: vec![vec![after, through]],
                 sections: vec![Bytes::from(section).into()],
             }
         }),
@@ -463,11 +462,9 @@ fn kind_of(command: &Command) -> u8 {
         Command::RecordStep(_) => 47,
         Command::Cancel(_) => 48,
         Command::DeclareCancellable { .. } => 49,
-        Command::AddPendingCancellation { .. } => 50,
-        Command::EndPendingCancellations { .. } => 51,
-        Command::HandOver { .. } => 52,
-        Command::EndHandOver { .. } => 53,
-        Command::GiveUpEvents { .. } => 54,
+        Command::HandOver { .. } => 50,
+        Command::EndHandOver { .. } => 51,
+        Command::GiveUpEvents { .. } => 52,
     }
 }
 

@@ -50,15 +50,11 @@ pub const FLAG_REQUESTS: u8 = 4;
 pub const FLAG_REPLY: u8 = 8;
 /// Flag: the section is an [ask](super::ask), and has no topic.
 pub const FLAG_ASK: u8 = 16;
-/// Flag: some events have a [cancellation mark](super::headers::CancellationMark).
-pub const FLAG_CANCELLATIONS: u8 = 32;
 /// Sections with these flags are never compressed: every replica copies their events into its store or its state.
 const UNCOMPRESSED_FLAGS: u8 = FLAG_SCHEDULED | FLAG_REPLY | FLAG_ASK;
 
 /// Begins a reply address. A name of this length exceeds `HEADERS_BYTES_MAX`, so no header can forge an address.
 pub(super) const REPLY_ADDRESS_MARK: [u8; 2] = (u16::MAX - 1).to_le_bytes();
-/// Begins a cancellation mark, which no header can forge for the same reason.
-pub(super) const CANCELLATION_MARK: [u8; 2] = (u16::MAX - 3).to_le_bytes();
 
 /// Encodes events into one section without intermediate copies.
 #[derive(Debug)]
@@ -125,8 +121,6 @@ impl RecordsBuilder {
         }
         if event.headers.starts_with(&REPLY_ADDRESS_MARK) {
             self.flags |= FLAG_REQUESTS;
-        } else if event.headers.starts_with(&CANCELLATION_MARK) {
-            self.flags |= FLAG_CANCELLATIONS;
         }
     }
 
@@ -337,11 +331,6 @@ impl Records {
     /// Whether any of its events asks for a reply.
     pub const fn has_requests(&self) -> bool {
         self.flags & FLAG_REQUESTS != 0
-    }
-
-    /// Whether any of its events was cancelled before it was stored.
-    pub const fn has_cancellations(&self) -> bool {
-        self.flags & FLAG_CANCELLATIONS != 0
     }
 
     /// Whether it is the [reply](super::reply) to an event of its topic.

@@ -124,17 +124,6 @@ impl ScheduledRef {
         }
     }
 
-    /// As [`Self::is_sent_by`], for an event that is not stored yet.
-    pub fn is_event_sent_by(
-        event: &Event,
-        credential: &CredentialName,
-        permissions: &Permissions,
-    ) -> bool {
-        let mut value = vec![0; SIZE_BYTES];
-        put_sender(&mut value, event);
-        Self::is_sent_by(&value, credential, permissions)
-    }
-
     /// The bytes that the event takes of its topic's quota.
     pub fn n_bytes(&self) -> u64 {
         u64::from(self.event_bytes) + self.id.len() as u64 + OVERHEAD_BYTES

@@ -71,8 +71,8 @@ pub struct Cancelled {
     pub was_running: bool,
     /// The number of events of the key that stay, because their handlers are not cancellable.
     pub refused: u64,
-    /// Whether rows of the key may escape, because the cancellation cannot wait for an outbox that is behind: too many
-    /// cancellations wait, or the cell that runs the outbox does not answer. Repeat it once the outbox has caught up.
+    /// Whether an outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the
+    /// cancellation once it has caught up.
     pub is_outbox_behind: bool,
 }
 
@@ -85,9 +85,9 @@ pub enum CancelOutcome {
     /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
     #[default]
     TooLate,
-    /// No stored event was cancelled, but an outbox is paused, fails or lags. The rows that it has now are cancelled as
-    /// they arrive, so their handlers never start.
-    Pending,
+    /// Nothing was cancelled, and the event may still be in an outbox that is paused, failing or behind. Such an
+    /// event will run unless you cancel it again after it is published.
+    OutboxBehind,
 }
 
 /// Why a cancellation has no result.
@@ -99,22 +99,6 @@ pub enum CancelError {
     NotFound {
         /// The thing that is missing.
         what: String,
-    },
-    /// The event was not found, but it may be among the rows that an outbox has yet to publish. The cancellation cannot
-    /// wait for them, because too many cancellations wait, or the cell that runs the outbox does not answer.
-    #[error(
-        "{what} was not found, but it may wait in an outbox that this cancellation cannot reach; repeat the \
-         cancellation when `tidings bridge ls` shows that the outbox has caught up"
-    )]
-    OutboxBehind {
-        /// The thing that is missing.
-        what: String,
-    },
-    /// No scheduled event was cancelled. An outbox is behind and may have its row, but too many cancellations wait.
-    #[error("the cancellation cannot wait for the rows of an outbox: {reason}")]
-    TooManyPending {
-        /// The limit that is reached.
-        reason: String,
     },
     /// The credential may neither publish to the topic, nor consume it in that service.
     #[error(
@@ -194,16 +178,27 @@ impl Cancelled {
         for result in results {
             match result {
                 Ok(part) => {
-                    if part.outcome == CancelOutcome::Pending {
-                        all.outcome = CancelOutcome::Pending;
-                    }
-                    all.is_outbox_behind |= part.is_outbox_behind;
+                    all = all.with_outbox_behind(part.is_outbox_behind);
                     all.add_events(part.count, part.was_running);
                 }
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        first_error.filter(|_| all.count == 0).map_or(Ok(all), Err)
+        match first_error {
+            Some(error) if all.count == 0 => Err(error),
+            _ => Ok(all),
+        }
+    }
+
+    /// Marks the result as incomplete if an outbox could not be flushed.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_outbox_behind(mut self, is_behind: bool) -> Self {
+        self.is_outbox_behind |= is_behind;
+        if is_behind && self.count == 0 {
+            self.outcome = CancelOutcome::OutboxBehind;
+        }
+        self
     }
 
     /// Counts further cancelled events.
@@ -227,10 +222,8 @@ impl CancelError {
     /// Whether and how the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::Unfinished { .. }
-            | Self::OwnerUnavailable { .. }
-            | Self::TooManyPending { .. } => RetryClass::SameRequest,
-            Self::NotFound { .. } | Self::OutboxBehind { .. } => RetryClass::AfterRefresh,
+            Self::Unfinished { .. } | Self::OwnerUnavailable { .. } => RetryClass::SameRequest,
+            Self::NotFound { .. } => RetryClass::AfterRefresh,
             Self::Forbidden { .. }
             | Self::NotCancellable { .. }
             | Self::EmptyKey

@@ -24,11 +24,6 @@ pub fn bridge_group(name: &str) -> String {
     format!("{BRIDGE_PREFIX}{name}")
 }
 
-/// The source under which the log has the position of an outbox, and the cancellations that wait for it.
-pub fn outbox_source(name: &str) -> String {
-    format!("outbox.{name}")
-}
-
 /// The bridge of a group.
 pub fn bridge_name(group: &str) -> Option<&str> {
     group.strip_prefix(BRIDGE_PREFIX)

@@ -272,7 +272,6 @@ fn an_instance_runs_only_its_own_commands() {
             after: 0,
             through: 1,
             bookmarks: [].into(),
-            commit_times_ms: Vec::new(),
             sections: Vec::new(),
         },
         Command::RemoveScheduled {

@@ -341,7 +341,7 @@ impl NodeHandle {
             CellQuestion::CancelScheduled(request) => {
                 encode(&parts.cancel_scheduled_in_cell(request).await)
             }
-            CellQuestion::ReachRows(rows) => encode(&parts.reach_rows_for_cell(*rows).await),
+            CellQuestion::FlushOutboxes { key } => encode(&parts.flush_for_cell(key).await),
             CellQuestion::Barrier => encode(&true),
             CellQuestion::Retired => {
                 encode(&self.read_state(|state| state.link().retired.clone()).await.ok()?)

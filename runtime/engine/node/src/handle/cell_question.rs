@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::{CancelRequest, CancelScheduled, StoreQuery};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Channel, Serial};
-use tidings_types::layout::cancellation::RowSelector;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::ownership::{CellFilter, Role};
 
@@ -25,19 +24,12 @@ pub(crate) enum CellQuestion {
     Admin(Bytes),
     /// The answer is the set of the cells that are retired.
     Retired,
-    /// Asks the cell that runs the outboxes to publish their rows, or else to keep a cancellation for them.
-    ReachRows(Box<ForwardedRows>),
+    /// Asks the cell that runs the outboxes to publish their rows.
+    FlushOutboxes {
+        key: Option<String>,
+    },
     /// The answer is `true`. Sent to a partition, it tells that the owner has the earlier events of the asking cell.
     Barrier,
-}
-
-/// The rows of outboxes that a cancellation in another cell has to reach.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ForwardedRows {
-    pub(super) request: CancelRequest,
-    pub(super) rows: RowSelector,
-    /// The shared topics that the caller may use.
-    pub(super) topics: Vec<TopicName>,
 }
 
 /// A cancellation that one cell asks of another.

@@ -22,7 +22,7 @@ use tidings_types::runs::Runs;
 
 use crate::handle::NodeHandle;
 
-pub use tidings_state_machine::{ErasedKeys, OutboxRow};
+pub use tidings_state_machine::ErasedKeys;
 
 /// An upper bound for the bytes that a further section adds to a command, without its events.
 const SECTION_OVERHEAD_BYTES: usize = 64;
@@ -50,8 +50,6 @@ pub struct SourceBatch {
 struct Section {
     destination: Destination,
     records: RecordsBuilder,
-    /// Empty unless the events are rows of an outbox.
-    commit_times_ms: Vec<u64>,
 }
 
 impl SourceBatch {
@@ -80,54 +78,20 @@ impl SourceBatch {
         event: &NewEvent<'_>,
         check: DuplicateCheck,
     ) -> bool {
-        self.add(position, destination, event, check).is_some()
-    }
-
-    /// As [`Self::push`], for a row of an outbox. `committed_ms` is by the clock of the cluster, and decides which pending
-    /// cancellations cover the row. A batch must have either only rows or no rows.
-    #[must_use = "a row that was not added must begin the next batch"]
-    pub fn push_row(
-        &mut self,
-        position: u64,
-        destination: Destination,
-        event: &NewEvent<'_>,
-        check: DuplicateCheck,
-        committed_ms: u64,
-    ) -> bool {
-        let Some(section) = self.add(position, destination, event, check) else { return false };
-        section.commit_times_ms.push(committed_ms);
-        assert_eq!(
-            section.commit_times_ms.len(),
-            section.records.n_events() as usize,
-            "each row has a time"
-        );
-        self.n_event_bytes += size_of::<u64>();
-        true
-    }
-
-    /// Adds an event, and returns its section; `None` if the batch is full.
-    fn add(
-        &mut self,
-        position: u64,
-        destination: Destination,
-        event: &NewEvent<'_>,
-        check: DuplicateCheck,
-    ) -> Option<&mut Section> {
         let n_event_bytes = self.n_event_bytes + event.encoded_bytes();
         if n_event_bytes + self.sections.n_runs() * SECTION_OVERHEAD_BYTES > EVENT_BYTES_MAX {
-            return None;
+            return false;
         }
         let fits = |section: &Section| section.destination == destination;
         let begin = || Section {
             destination,
             records: RecordsBuilder::with_capacity(event.encoded_bytes()),
-            commit_times_ms: Vec::new(),
         };
         let section = self.sections.run_for(key_hash(event.key, event.id), fits, begin);
         section.records.push_with(event, check);
         self.through = position;
         self.n_event_bytes = n_event_bytes;
-        Some(section)
+        true
     }
 }
 
@@ -203,26 +167,17 @@ impl NodeHandle {
     ) -> Result<u64, CommandError> {
         let SourceBatch { after, through, bookmarks, sections: builders, .. } = batch;
         let mut sections = Vec::with_capacity(builders.n_runs());
-        let mut commit_times_ms = Vec::with_capacity(builders.n_runs());
-        for Section { destination, mut records, commit_times_ms: of_section } in builders.finish() {
-            let Destination { topic, timing } = destination;
+        for Section { destination: Destination { topic, timing }, mut records } in builders.finish()
+        {
             // The state machine would refuse them too, but only after they have taken space in the log.
             self.publisher().check_room(topic, timing)?;
             if timing == EventTiming::Scheduled {
                 records.mark_scheduled();
             }
             sections.push(records.finish_compressed(topic).into());
-            commit_times_ms.push(of_section);
         }
         let source = source.to_owned();
-        let command = Command::AppendFromSource {
-            source,
-            after,
-            through,
-            bookmarks,
-            commit_times_ms,
-            sections,
-        };
+        let command = Command::AppendFromSource { source, after, through, bookmarks, sections };
         match self.run(command).await? {
             CommandReply::Appended { n_duplicates } => Ok(n_duplicates),
             _ => Err(CommandError::Unknown),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidings_actors::cluster::{CancelScheduled, Cancelled};
+use tidings_actors::cluster::Cancelled;
 use tidings_actors::error::CommandError;
 use tidings_api::AuditRecord;
 use tidings_node::error::ReadError;
@@ -11,7 +11,6 @@ use tidings_node_core::task::scheduled::{EventOwner, ScheduledId};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::CommandReply;
-use tidings_types::erasure::KeyDigest;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::only_event;
@@ -35,8 +34,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`FindError::Ambiguous`] if events of several topics or sources match; nothing is cancelled then.
-    /// [`FindError::TopicNeeded`] if only an outbox may have the event, and no topic is named. Also if
-    /// the topic does not exist, the store cannot be read, or the command fails.
+    /// Also if the topic does not exist, the store cannot be read, or the command fails.
     pub async fn cancel_scheduled(
         &self,
         id: &str,
@@ -62,67 +60,40 @@ impl Admin {
         selection: ScheduledSelection,
         audit: Option<AuditRecord>,
     ) -> Result<Cancelled, FindError> {
-        let here = self.cancel_scheduled_here(&selection).await;
+        let here = self.cancel_scheduled_here(&selection).await?;
         let may_be_elsewhere = match &selection.topic {
             Some(topic) => self.node.is_shared_topic(topic.as_str()),
             None => self.node.cell_number() > 0,
         };
-        let is_missing = match &here {
-            Ok(result) => result.count == 0,
-            Err(error) => matches!(error, FindError::TopicNeeded { .. }),
-        };
-        if !is_missing || !may_be_elsewhere {
-            return here;
+        if here.count > 0 || !may_be_elsewhere {
+            return Ok(here);
         }
         let question = CellQuestion::CancelScheduled(selection).with(audit);
         let cells = self.node.other_cells().await?;
         let answers = self.node.ask_cell_admins(&cells, &question, CELL_CALL_TIMEOUT).await;
         let mut results: Vec<Result<Cancelled, FindError>> =
             answers.into_values().map(|it| it?).collect();
-        results.push(here);
+        results.push(Ok(here));
         Cancelled::combine(results)
     }
 
-    /// The caller may have committed the event to an outbox. If that is behind, its row is dropped as it arrives. The
-    /// stored events come first, because they supply the topic and the source that the selection lacks.
+    /// Flushes the outboxes first, because the caller may have just committed the event to one.
     pub(crate) async fn cancel_scheduled_here(
         &self,
         selection: &ScheduledSelection,
     ) -> Result<Cancelled, FindError> {
         let is_flushed = self.node.flush_outboxes().await;
-        let mut selection = selection.clone();
-        let stored = self.cancel_stored_scheduled(&mut selection).await;
-        let n_stored = match stored {
+        let n_stored = match self.cancel_stored_scheduled(selection).await {
             // The first row of a topic creates it.
             Err(FindError::NotFound { .. }) if !is_flushed => 0,
             other => other?,
         };
-        if is_flushed {
-            return Ok(Cancelled::of_scheduled(n_stored));
-        }
-        let Some(topic) = selection.topic.clone() else {
-            return Err(FindError::TopicNeeded {
-                what: format!("scheduled event {}", selection.id),
-            });
-        };
-        let request =
-            CancelScheduled { topic, id: selection.id.clone(), by: selection.credential.clone() };
-        let source = selection.source.as_ref().map(|it| KeyDigest::of(it.as_bytes()));
-        let cancel_arrived = async {
-            match self.cancel_stored_scheduled(&mut selection).await {
-                Ok(n_arrived) => Ok(Cancelled::of_scheduled(n_stored + n_arrived)),
-                Err(FindError::NotFound { .. }) => Ok(Cancelled::of_scheduled(n_stored)),
-                Err(error) => Err(error),
-            }
-        };
-        let result = self.node.cancel_scheduled_rows(request, source, Box::pin(cancel_arrived));
-        result.await?.map_err(FindError::from)
+        Ok(Cancelled::of_scheduled(n_stored).with_outbox_behind(!is_flushed))
     }
 
-    /// If it finds an event, it narrows the selection to the topic and the source of that event.
     async fn cancel_stored_scheduled(
         &self,
-        selection: &mut ScheduledSelection,
+        selection: &ScheduledSelection,
     ) -> Result<u32, FindError> {
         let ScheduledSelection { id, topic, source, credential } = selection.clone();
         self.node.catch_up().await?;
@@ -143,10 +114,7 @@ impl Admin {
             let matches = found.keys().take(NAMED_MAX).map(text).collect();
             return Err(FindError::Ambiguous { what: format!("scheduled event {id}"), matches });
         }
-        let Some(((topic, found_source), keys)) = found.pop_first() else { return Ok(0) };
-        selection.topic =
-            self.node.read_state(move |state| state.topic_name(topic).cloned()).await?;
-        selection.source = Some(found_source);
+        let Some(((topic, _), keys)) = found.pop_first() else { return Ok(0) };
         // The leader does not read sources, so it gets the events of one source by their keys.
         let keys = if source.is_some() { keys.into_iter().map(Some).collect() } else { vec![None] };
         let mut n_cancelled = 0;

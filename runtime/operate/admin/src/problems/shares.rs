@@ -26,7 +26,6 @@ pub(crate) fn share_exceeded(name: &CredentialName, exceeded: &ShareExceeded) ->
             ("Its program must send less data at a time, or needs simpler schemas.", "schema")
         }
         Share::AuditBytes => ("`tidings credential audit` shows its changes.", "credential"),
-        Share::PendingCancellationBytes => ("Look for an outbox that is behind.", "bridge"),
         Share::PublishRate => ("`tidings credential limit` changes its rate.", "credential"),
     };
     let title = format!("Credential {name} has reached its share of {limit} {share}");

@@ -56,7 +56,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
         outcome: match done.outcome {
             CancelOutcome::Cancelled => CancellationOutcome::Cancelled,
             CancelOutcome::TooLate => CancellationOutcome::TooLate,
-            CancelOutcome::Pending => CancellationOutcome::Pending,
+            CancelOutcome::OutboxBehind => CancellationOutcome::OutboxBehind,
         },
         cancelled: done.count,
         was_running: done.was_running,
@@ -81,7 +81,7 @@ fn target(body: CancellationRequest) -> Result<CancelTarget, Problem> {
 
 fn problem(error: CancelError) -> Problem {
     let code = match error {
-        CancelError::NotFound { .. } | CancelError::OutboxBehind { .. } => error_codes::NOT_FOUND,
+        CancelError::NotFound { .. } => error_codes::NOT_FOUND,
         CancelError::Forbidden { .. } => error_codes::FORBIDDEN,
         CancelError::NotCancellable { .. } => error_codes::NOT_CANCELLABLE,
         CancelError::EmptyKey => error_codes::WRONG_SHAPE,

@@ -53,7 +53,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelScheduled>) -> ApiResult<C
     let outcome = if cancelled.count > 0 {
         CancellationOutcome::Cancelled
     } else {
-        CancellationOutcome::Pending
+        CancellationOutcome::OutboxBehind
     };
     ok(&CancelInfo {
         outcome,

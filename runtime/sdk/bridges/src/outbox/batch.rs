@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_actors::error::CommandError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::handle::sources::{Destination, OutboxRow, SourceBatch};
+use tidings_node::handle::sources::{Destination, SourceBatch};
 use tidings_types::credential::Forbidden;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::Refused;
@@ -24,49 +24,14 @@ use crate::refusal;
 /// sequence gives out old ids for new rows.
 const DUPLICATE_CHECK: DuplicateCheck = DuplicateCheck::Content;
 
-/// The commit time of a report. It is a new event, which no pending cancellation covers.
-const REPORT_COMMITTED_MS: u64 = u64::MAX;
-
-/// Gives the rows the marks of the cancellations that wait for them. The arguments are as for [`fill`].
-pub(super) async fn mark_cancelled(
-    outbox: &Outbox,
-    node: &NodeHandle,
-    topics: &BTreeMap<String, TopicId>,
-    rows: &mut [Row],
-    clock_offset_ms: i64,
-) -> Result<(), CommandError> {
-    let source = outbox.source.clone();
-    // A clone of the state is cheap, and the rows are compared with it outside the PubSub actor.
-    let state = node.read_state(move |state| {
-        state.has_pending_cancellations(&source, &[]).then(|| Box::new(state.clone()))
-    });
-    let Some(state) = state.await? else { return Ok(()) };
-    for row in rows.iter_mut().filter(|row| row.refusal.is_none()) {
-        let arriving = OutboxRow {
-            topic: *topics.get(&row.topic).expect("a row without a topic is refused"),
-            timing: EventTiming::of(row.is_scheduled),
-            event: row.event(),
-            committed_ms: row.committed_ms.saturating_add_signed(clock_offset_ms),
-        };
-        for mark in state.cancellation_marks(&outbox.source, &arriving) {
-            row.fields.headers = mark.before(&row.fields.headers);
-        }
-        // The marks count towards the size of the event.
-        row.refusal = row.event().check().err().map(|error| error.to_string());
-    }
-    Ok(())
-}
-
 /// Adds rows to an empty batch, and removes from `rows` those that do not fit. If the batch is too small, it returns
-/// the position of the last row that it has taken. `topics` is the result of [`check`], and `clock_offset_ms` turns a
-/// time of the database into a time of the cluster.
+/// the position of the last row that it has taken. `topics` is the result of [`check`].
 pub(super) async fn fill(
     outbox: &Outbox,
     node: &NodeHandle,
     topics: &BTreeMap<String, TopicId>,
     batch: &mut SourceBatch,
     rows: &mut Vec<Row>,
-    clock_offset_ms: i64,
 ) -> Result<Option<u64>, Failure> {
     let has_refusals = rows.iter().any(|row| row.refusal.is_some());
     let report_topic = if has_refusals { report_topic(outbox, node).await? } else { None };
@@ -79,14 +44,12 @@ pub(super) async fn fill(
                 NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report, &row.fields) };
             report_topic.is_none_or(|topic| {
                 let destination = Destination { topic, timing: EventTiming::Immediate };
-                let check = DuplicateCheck::Off;
-                batch.push_row(row.position, destination, &event, check, REPORT_COMMITTED_MS)
+                batch.push(row.position, destination, &event, DuplicateCheck::Off)
             })
         } else {
             let topic = *topics.get(&row.topic).expect("a row without a topic is refused");
             let destination = Destination { topic, timing: EventTiming::of(row.is_scheduled) };
-            let committed_ms = row.committed_ms.saturating_add_signed(clock_offset_ms);
-            batch.push_row(row.position, destination, &row.event(), DUPLICATE_CHECK, committed_ms)
+            batch.push(row.position, destination, &row.event(), DUPLICATE_CHECK)
         };
         if !fits {
             break;

@@ -1,6 +1,6 @@
 //! The difference between the clocks of a database and of the cluster.
 //!
-//! A row has the time of the database, while erasures and cancellations have the time of the cluster.
+//! A row has the time of the database, while erasures have the time of the cluster.
 
 use tidings_node::handle::NodeHandle;
 

@@ -10,16 +10,13 @@ use tidings_node::handle::NodeHandle;
 use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
-use tidings_types::layout::command::Command;
 use tidings_types::layout::headers;
-use tidings_types::name::TopicName;
 use tidings_types::offset::LogIndex;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::backoff::wall_ms;
 use crate::outbox::batch;
-use crate::outbox::clock::clock_offset_ms;
 use crate::outbox::database::{Database, Table, are_all};
 use crate::outbox::erased::Erased;
 use crate::outbox::failure::Failure;
@@ -40,10 +37,6 @@ const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The largest fraction of the time that the clean-up takes. It passes over the deleted rows that an old snapshot
 /// keeps.
 const CLEAN_FRACTION: u32 = 50;
-/// How long the relay relies on a measured difference between the clocks.
-const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the relay looks for pending cancellations that it can end.
-const CANCELLATIONS_INTERVAL: Duration = Duration::from_secs(1);
 /// The batches of parked rows in each round. With more than one, they catch up with an outbox that is busy.
 const PARKED_BATCHES_MAX: usize = 4;
 /// The parked queues whose rows share a batch.
@@ -65,14 +58,8 @@ pub(super) struct Relay<'a> {
     n_admitted: usize,
     /// An estimate of the rows that are not published.
     lag: u64,
-    /// Turns a time of the database into a time of the cluster.
-    clock_offset_ms: i64,
-    /// An entry that was applied before the rows of this round were read, if cancellations were pending then.
-    pending_through: Option<LogIndex>,
     count_at: Instant,
     clean_at: Instant,
-    clock_at: Instant,
-    cancellations_at: Instant,
 }
 
 /// Connects to the database of an outbox in the name of this cluster.
@@ -104,12 +91,8 @@ impl<'a> Relay<'a> {
             erased_through: None,
             n_admitted: 0,
             lag: 0,
-            clock_offset_ms: 0,
-            pending_through: None,
             count_at: now,
             clean_at: now,
-            clock_at: now,
-            cancellations_at: now,
         };
         relay.warn_of_parked_rows();
         if relay.progress.complete_through() < deleted_through {
@@ -148,11 +131,10 @@ impl<'a> Relay<'a> {
 
     /// Publishes or parks the first rows, and returns the number of rows that it has dealt with.
     async fn round(&mut self) -> Result<usize, Failure> {
-        self.find_pending_cancellations().await?;
         let n_flushes = self.outbox.flushes.n_requested();
         let look = self.database.look(self.floor.seq(), self.progress.published()).await?;
         if !look.has_rows {
-            self.note_caught_up(n_flushes).await?;
+            self.finish_flushes(n_flushes);
         }
         self.erased_through = look.erased_through;
         self.floor.follow_sequence(look.sequence_file);
@@ -192,52 +174,15 @@ impl<'a> Relay<'a> {
         }
         self.publish(rows, end, next, Progress::advance).await?;
         if has_read_all && self.progress.published() >= end {
-            self.note_caught_up(n_flushes).await?;
+            self.finish_flushes(n_flushes);
         }
         Ok(n_rows)
     }
 
-    /// Ends the flushes and the pending cancellations that came before the rows of this round were read. All these rows
-    /// are published or parked.
-    async fn note_caught_up(&mut self, n_flushes: u64) -> Result<(), Failure> {
+    /// Completes the flushes that were requested before this round read its rows, which are now published or parked.
+    fn finish_flushes(&self, n_flushes: u64) {
         let is_complete = self.progress.parked().next().is_none();
         self.outbox.flushes.finish(n_flushes, is_complete);
-        if let Some(through) = self.pending_through.take() {
-            let outbox = self.outbox.source.clone();
-            let parked = self.parked_topics();
-            self.node.run(Command::EndPendingCancellations { outbox, through, parked }).await?;
-        }
-        Ok(())
-    }
-
-    fn parked_topics(&self) -> Vec<TopicName> {
-        self.progress
-            .parked()
-            .filter_map(|(queue, _)| self.outbox.topic(&queue.topic).ok())
-            .collect()
-    }
-
-    async fn find_pending_cancellations(&mut self) -> Result<(), CommandError> {
-        let now = Instant::now();
-        if now >= self.cancellations_at {
-            let outbox = self.outbox.source.clone();
-            let parked = self.parked_topics();
-            let through = self.node.read_state(move |state| {
-                state.has_pending_cancellations(&outbox, &parked).then_some(state.applied())
-            });
-            self.pending_through = through.await?;
-            self.cancellations_at = now + CANCELLATIONS_INTERVAL;
-        }
-        Ok(())
-    }
-
-    async fn follow_clock(&mut self) -> Result<(), Failure> {
-        let now = Instant::now();
-        if now >= self.clock_at {
-            self.clock_offset_ms = clock_offset_ms(self.node, &self.database).await?;
-            self.clock_at = now + CLOCK_INTERVAL;
-        }
-        Ok(())
     }
 
     /// Publishes the first parked rows whose topics have room again, and returns their number.
@@ -282,33 +227,19 @@ impl<'a> Relay<'a> {
     ) -> Result<(), Failure> {
         let Outbox { name, source, status, .. } = self.outbox;
         self.wait_for_rate(rows.len()).await?;
-        self.follow_clock().await?;
         // The check fills in keys. The erasures are read as late as possible, because a rate can delay rows for long.
         let topics = batch::check(self.outbox, self.node, &mut rows).await?;
-        // An erasure ends the cancellations of its keys, so the erasures are read after the cancellations.
-        batch::mark_cancelled(self.outbox, self.node, &topics, &mut rows, self.clock_offset_ms)
-            .await?;
         let erased = Erased::after(self.erased_through, self.node, &self.database).await?;
         rows.retain(|row| !erased.covers(row));
         let mut batch = self.progress.next_batch();
-        let cut_at = batch::fill(
-            self.outbox,
-            self.node,
-            &topics,
-            &mut batch,
-            &mut rows,
-            self.clock_offset_ms,
-        )
-        .await?;
+        let cut_at = batch::fill(self.outbox, self.node, &topics, &mut batch, &mut rows).await?;
         let through = cut_at.unwrap_or(end);
         advance(&mut next, through);
         next.store_with(&mut batch, &self.progress);
         self.database.note_refusals(&rows).await?;
         let n_duplicates = match self.node.append_from_source(source, batch).await {
-            // A topic has just become full, or a row was just cancelled. The next round parks or marks these rows.
-            Err(CommandError::Refused(
-                Refused::DiskShareUsedUp { .. } | Refused::ScheduleFull | Refused::RowCancelled,
-            )) => {
+            // A topic has just become full. The next round parks its rows.
+            Err(CommandError::Refused(Refused::DiskShareUsedUp { .. } | Refused::ScheduleFull)) => {
                 return Ok(());
             }
             appended => appended?,

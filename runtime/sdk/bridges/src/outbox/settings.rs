@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use tidings::postgres::Connector;
-use tidings_actors::status::bridge::{BridgeStatus, bridge_group, outbox_source};
+use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_actors::status::flushes::Flushes;
 use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_config::config::OutboxConfig;
@@ -42,7 +42,7 @@ impl Outbox {
         let flushes = Arc::<Flushes>::default();
         Ok(Self {
             name: name.to_owned(),
-            source: outbox_source(name),
+            source: format!("outbox.{name}"),
             refused_topic: TopicName::new(format!("{group}.refused")).expect(CHECKED),
             status: Arc::new(BridgeStatus::of_outbox(info, Arc::clone(&flushes))),
             flushes,

@@ -336,7 +336,7 @@ class Cancellation(Struct, omit_defaults=True):
 
 
 class CancellationResult(Response):
-    outcome: Literal["cancelled", "too_late", "pending"]
+    outcome: Literal["cancelled", "too_late", "outbox_behind"]
     cancelled: int = 0
     was_running: bool = False
     refused: int = 0

@@ -13,18 +13,16 @@ class Cancelled:
 
     Attributes:
         outcome: `too_late` if there was nothing to cancel, because the events were settled.
-            `pending` if no stored event was cancelled, but an outbox is paused, fails or lags. The
-            rows that it has now are cancelled as they arrive, so their handlers never start.
+            `outbox_behind` if nothing was cancelled and the event may still be in an outbox.
         count: The number of cancelled events.
         was_running: A handler was running, and is being interrupted. It may have had effects.
         refused: The number of events of the key that stay, since their handlers are not
             `cancellable`.
-        is_outbox_behind: Rows of the key may escape, because the cancellation cannot wait for an
-            outbox that is behind: too many cancellations wait, or the cell that runs the outbox
-            does not answer. Repeat it once the outbox has caught up.
+        is_outbox_behind: An outbox is paused, failing or behind, so matching rows in it were not
+            cancelled. Repeat the cancellation once it has caught up.
     """
 
-    outcome: Literal["cancelled", "too_late", "pending"]
+    outcome: Literal["cancelled", "too_late", "outbox_behind"]
     count: int = 0
     was_running: bool = False
     refused: int = 0

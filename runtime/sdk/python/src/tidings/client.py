@@ -237,11 +237,10 @@ class AsyncClient:
         """Deletes a scheduled event, so that it is never published.
 
         The outcome is `too_late` if no such event waits, for example because it was due. It is
-        `pending` if only an outbox that is behind may have it, whose row is dropped as it arrives.
+        `outbox_behind` if the event may still be in an outbox, where it cannot be cancelled.
         With a credential, it finds only the events that this credential has scheduled, and those
-        that its services have emitted for later. If several topics have the id, or only such an
-        outbox may have it, it raises `Refused` unless `topic` names one. After `Unavailable`, the
-        event may be cancelled.
+        that its services have emitted for later. If several topics have the id, it raises
+        `Refused` unless `topic` names one. After `Unavailable`, the event may be cancelled.
         """
         query = "?" + urlencode({"topic": topic}) if topic else ""
         path = f"/v1/scheduled/{quote(id, safe='')}{query}"

@@ -1,7 +1,6 @@
 //! Why publishing fails, and whether trying again helps.
 
 use thiserror::Error;
-use tidings_actors::cluster::CancelError;
 use tidings_actors::error::CommandError;
 use tidings_actors::status::condition::Condition;
 use tidings_core::error::PublishError as NodeError;
@@ -45,9 +44,6 @@ pub enum PublishError {
     /// The node did not confirm the event.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// A scheduled event was not cancelled.
-    #[error(transparent)]
-    Cancel(CancelError),
     /// The publish has waited in vain, and a node knows why the cluster commits nothing.
     #[error("{error}. {explanation}")]
     Standstill {
@@ -75,7 +71,6 @@ impl PublishError {
             // idempotent.
             Self::Topic { .. } => RetryClass::SameRequest,
             Self::Node(error) => error.retry(),
-            Self::Cancel(error) => error.retry(),
             Self::Standstill { error, .. } => error.retry(),
         }
     }

@@ -25,10 +25,9 @@ use tidings_types::timer::TIMER_TYPE;
 
 use super::{
     apply_dead_letter, ask_commands, audit, cancel, cells, cron, dead_letters, emit_reaction,
-    erase, keyed_state, losses, moves, patterns, pending_cancellations, purge, scheduled, sources,
+    erase, keyed_state, losses, moves, patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
-use crate::pending_cancellations::KeptCancellation;
 use crate::places::Creator;
 use crate::sources::Source;
 use crate::state::StateMachine;
@@ -219,16 +218,9 @@ fn execute(
         Command::ChangeCron(ScheduleChange::Tick { name, advance, records }) => {
             cron::tick(state, &name, advance, records, effects).map(|()| CommandReply::Done)
         }
-        Command::AppendFromSource {
-            source,
-            after,
-            through,
-            bookmarks,
-            commit_times_ms,
-            sections,
-        } => {
+        Command::AppendFromSource { source, after, through, bookmarks, sections } => {
             let new = Source { position: through, bookmarks };
-            sources::append(state, source, after, new, sections, &commit_times_ms, effects)
+            sources::append(state, source, after, new, sections, effects)
         }
         Command::Cell(command) => {
             let place = LogPlace { index: state.applied, at };
@@ -257,18 +249,6 @@ fn execute(
         Command::Cancel(events) => cancel::cancel(state, events, effects),
         Command::DeclareCancellable { group, handled, cancellable } => {
             cancel::declare(state, group, &handled, &cancellable)
-        }
-        Command::AddPendingCancellation { outboxes, cancellation } => {
-            let kept = KeptCancellation {
-                index: state.applied,
-                cancelled_ms: state.wall_ms,
-                cancellation: *cancellation,
-            };
-            state.pending_cancellations.add(&outboxes, &kept).map(|()| CommandReply::Done)
-        }
-        Command::EndPendingCancellations { outbox, through, parked } => {
-            pending_cancellations::end(state, &outbox, through, &parked);
-            Ok(CommandReply::Done)
         }
         Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
         Command::Erase { scope, through, cut, is_urgent } => {

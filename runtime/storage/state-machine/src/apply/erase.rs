@@ -9,7 +9,7 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::acks::Exception;
 use tidings_types::offset::{LogIndex, TopicOffset};
 
-use super::{cancel, pending_cancellations, settled};
+use super::{cancel, settled};
 use crate::group::group_mut;
 use crate::state::StateMachine;
 
@@ -69,7 +69,6 @@ pub(super) fn erase(
     drop_redriven(state, &erasure.scope, effects);
     drop_requests(state, &erasure.scope, erasure.through, effects);
     cancel::erase(state, &erasure.scope);
-    pending_cancellations::erase(state, &erasure);
     state.erase_asks(&erasure.scope, erasure.through, effects);
     let erasure = Arc::new(erasure);
     state.erasures.add(Arc::clone(&erasure));

@@ -20,9 +20,7 @@ use tidings_types::name::CredentialName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::store::Table;
 
-use super::{
-    cancel, cron, dead_letters, erase, keyed_state, patterns, pending_cancellations, scheduled,
-};
+use super::{cancel, cron, dead_letters, erase, keyed_state, patterns, scheduled};
 use crate::group::group_mut;
 use crate::retractions::Missed;
 use crate::state::StateMachine;
@@ -94,7 +92,6 @@ impl StateMachine {
                 DataKind::UnhandledEvents => {
                     for erasure in &missed.erasures {
                         cancel::erase(self, &erasure.scope);
-                        pending_cancellations::erase(self, erasure);
                     }
                     erasures.map(|it| erase::drop_redriven(self, &it.scope, effects)).sum()
                 }

@@ -10,8 +10,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{count_noun, shell_quote};
 use tidings_types::name::TopicName;
 
-const OUTBOX_BEHIND: &str =
-    "\nan outbox is behind and may have more; repeat this once it has caught up";
+const OUTBOX_BEHIND: &str = "\nan outbox is behind, and its rows were not cancelled; repeat this once `tidings bridge ls` shows that it has caught up";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -66,9 +65,6 @@ async fn cancel_scheduled(
             .hint("to cancel an event that is published already, name its service with --service");
     }
     output.one(&result?, |done| {
-        if done.outcome == CancellationOutcome::Pending {
-            return "an outbox is behind: its row with this id is dropped as it arrives".to_owned();
-        }
         let behind = if done.is_outbox_behind { OUTBOX_BEHIND } else { "" };
         format!("{} cancelled{behind}", count_noun(done.cancelled, "event"))
     })?;
@@ -98,8 +94,8 @@ async fn request_for(
 
 fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
     let mut text = match done.cancelled {
-        0 if done.outcome == CancellationOutcome::Pending => {
-            format!("an outbox is behind: its rows are cancelled in {service} as they arrive")
+        0 if done.outcome == CancellationOutcome::OutboxBehind => {
+            format!("nothing was cancelled in {service}")
         }
         0 if is_key => {
             format!("nothing was cancelled: {service} has no such event of this key left")

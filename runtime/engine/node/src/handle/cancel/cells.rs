@@ -44,7 +44,6 @@ impl ServerParts {
         let of_owner = self.ask_owner(partition, &question).await?;
         result.add_events(of_owner.count, of_owner.was_running);
         result.refused += of_owner.refused;
-        result.is_outbox_behind |= of_owner.is_outbox_behind;
         Ok(result)
     }
 
