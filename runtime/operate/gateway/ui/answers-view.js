@@ -10,12 +10,21 @@ const TIMER_TOPICS = 'tidings.timers.';
 const PAGE_ITEMS = 25;
 const TONES = { dead_letter: 'bad', expired: 'warn', timeout: 'warn', unavailable: 'warn' };
 
+/**
+ * @param {string} topic
+ * @param {Api.Event} event
+ */
 export const hasAnswers = (topic, event) =>
   topic.startsWith(TIMER_TOPICS) && event.type.startsWith('tidings.answers.');
 
-/** Null unless the event stands for answers, and the role shows its payload. */
+/**
+ * Null unless the event stands for answers, and the role shows its payload.
+ * @param {string} topic
+ * @param {Api.Event} event
+ */
 export function answersView(topic, event) {
-  const { ask, late } = (hasAnswers(topic, event) && JSON.parse(event.data)) || {};
+  /** @type {{ ask?: number, late?: { start: number, end: number } }} */
+  const { ask, late } = (hasAnswers(topic, event) && JSON.parse(String(event.data))) || {};
   if (ask === undefined) return null;
   const group = topic.slice(TIMER_TOPICS.length);
   const from = startOf(event.id) ?? 0;
@@ -44,6 +53,7 @@ export function answersView(topic, event) {
   );
 }
 
+/** @param {Api.Answer} answer */
 const row = ({ index, group, type, key, data, outcome, reply, error }) =>
   h(
     'tr',

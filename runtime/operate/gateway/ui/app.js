@@ -135,6 +135,7 @@ function frame() {
   const dead = sum(state.tick?.groups ?? [], (group) => group.dead_letters);
   const isCurrent = ({ hash }) =>
     hash === `#/${first}` || (hash === '#/topics' && ['events', 'at', 'keys'].includes(first));
+  /** @param {(typeof PAGES)[number]} it */
   const tab = (it) =>
     h(
       'a',
@@ -225,7 +226,7 @@ function draw() {
   const dialog = document.querySelector('dialog');
   if (dialog && !dialog.open) {
     dialog.showModal();
-    dialog.querySelector('input, textarea, .primary')?.focus();
+    /** @type {HTMLElement} */ (dialog.querySelector('input, textarea, .primary'))?.focus();
   }
   const worst = state.tick?.problems[0];
   document.title = worst?.severity > 1 ? `${worst.title} · tidings` : 'tidings';
@@ -295,7 +296,7 @@ function step(by) {
       all.findIndex((other) => other.closest('tr, li') === link.closest('tr, li')) === index,
   );
   const current = rows.indexOf(document.activeElement);
-  rows[Math.max(0, Math.min(rows.length - 1, current + by))]?.focus();
+  /** @type {HTMLElement} */ (rows[Math.max(0, Math.min(rows.length - 1, current + by))])?.focus();
 }
 
 function levelAbove() {
@@ -307,7 +308,7 @@ function levelAbove() {
 let hasPressedG = false;
 addEventListener('keydown', (event) => {
   if (
-    event.target.matches?.('input, textarea, select') ||
+    /** @type {Element} */ (event.target).matches?.('input, textarea, select') ||
     event.metaKey ||
     event.ctrlKey ||
     event.altKey ||

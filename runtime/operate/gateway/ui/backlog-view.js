@@ -10,6 +10,7 @@ const table = (headers, rows) =>
 
 const numberCell = (n) => h('td.number', number(n));
 
+/** @param {ServiceSummary} service */
 export function backlogView({ main }) {
   const { backlog, lag, oldest_unsettled_ms: oldest } = main;
   // The notice of a pause says already why events wait.
@@ -60,7 +61,10 @@ export function backlogView({ main }) {
   );
 }
 
-/** The key leads to its oldest event, because only the start of a long key is known. */
+/**
+ * The key leads to its oldest event, because only the start of a long key is known.
+ * @param {Api.WaitingKey} waiting
+ */
 function keyRow({ key, events, waits_for: wait, topic, offset }) {
   const name = printable(key);
   return h(
@@ -74,9 +78,13 @@ function keyRow({ key, events, waits_for: wait, topic, offset }) {
   );
 }
 
-/** The event types that the group remembers, and the nodes that take each of them. */
+/**
+ * The event types that the group remembers, and the nodes that take each of them.
+ * @param {ServiceSummary} service
+ */
 export function typesView({ main: { name, types, state } }) {
   if (!types.length) return null;
+  /** @param {Api.EventType} eventType */
   const row = ({ topic, type, handled_by: handled, ignored_by: ignored }) =>
     h(
       'tr',

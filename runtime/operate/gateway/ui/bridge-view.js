@@ -5,12 +5,19 @@ import { count, since } from './format.js';
 
 const KINDS = { postgres: 'Outbox', http: 'Webhook', https: 'Webhook' };
 
+/** @param {Api.Bridge} bridge */
 const kindOf = ({ url }) => KINDS[url.split(':')[0]] ?? 'Bridge';
 
-/** Whether the service reads from another system. It then has no workers, retries or dead letters. */
+/**
+ * Whether the service reads from another system. It then has no workers, retries or dead letters.
+ * @param {ServiceSummary} service
+ */
 export const isInbound = (service) => service?.bridge?.direction === 'in';
 
-/** The other system in a few words, for the map. */
+/**
+ * The other system in a few words, for the map.
+ * @param {Api.Bridge} bridge
+ */
 export function otherEnd(bridge) {
   const [scheme, address] = bridge.url.split('://');
   if (kindOf(bridge) === 'Outbox') return `outbox of ${address.split('/').at(-1)}`;
@@ -18,6 +25,7 @@ export function otherEnd(bridge) {
   return `${bridge.direction === 'in' ? 'from' : 'to'} ${scheme} ${bridge.remote}`;
 }
 
+/** @param {ServiceSummary} service */
 export function bridgeView(service) {
   const { bridge, problem } = service;
   if (!bridge) return null;

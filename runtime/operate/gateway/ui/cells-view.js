@@ -10,6 +10,7 @@ const OLD_MS = 60e3;
 
 /** Numbers in ascending order as ranges, such as `3, 5–8`. */
 function ranges(numbers) {
+  /** @type {number[][]} */
   const runs = [];
   for (const next of numbers)
     if (runs.at(-1)?.at(-1) === next - 1) runs.at(-1).push(next);
@@ -61,6 +62,7 @@ export function cellsView() {
   );
 }
 
+/** @param {Api.CellStatus} status */
 function row({ number: own, cell, error, nodes, nodes_up: up, lag, problems }, asked) {
   const name = h('td', h('b', `${own}`), own === asked ? h('span.soft', ' this') : null);
   if (!cell)
@@ -100,6 +102,7 @@ function backlogView(size, ageMs) {
   );
 }
 
+/** @param {Api.Move} move */
 function moveText({ from, to, partitions, phase, copied_bytes: copied }, own) {
   const way = from === own ? `to cell ${to}` : `from cell ${from}`;
   const progress = copied ? `, ${bytes(copied)} copied` : '';

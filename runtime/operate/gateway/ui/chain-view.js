@@ -18,12 +18,19 @@ import { colour, get, state, topicNamed } from './store.js';
 /** For so many milliseconds after an event, its consequences are expected at any moment. */
 const RECENT_MS = 10e3;
 
-/** The chain of a delivery history, as { value, error }. The node searches its log for it, so it is asked seldom. */
+/** @typedef {{ view: object, isTimer: boolean, next: Tree[], length: number }} Tree */
+
+/**
+ * The chain of a delivery history, as { value, error }. The node searches its log for it, so it is asked seldom.
+ * @param {Api.DeliveryHistory} history
+ */
 export function chainOf({ topic, event }) {
-  const path = topicNamed(topic)?.broker
-    ? `/v1/chain?id=${encodeURIComponent(event.id)}`
-    : `/v1/chain?topic=${topic}&offset=${event.offset}`;
+  const query = topicNamed(topic)?.broker
+    ? `id=${encodeURIComponent(event.id)}`
+    : `topic=${topic}&offset=${event.offset}`;
+  const path = /** @type {const} */ (`/v1/chain?${query}`);
   const { value } = get(path);
+  /** @param {Api.ChainEvent} step */
   const canGrow = (step) =>
     step.pending_timers ||
     step.request?.ticket_expires_at ||
@@ -33,21 +40,29 @@ export function chainOf({ topic, event }) {
   return get(path, value?.gaps.length ? 15e3 : 2000);
 }
 
+/** @param {Partial<Api.ChainEvent>} event */
 export function stepName({ timer, answers, type }) {
   if (timer) return `timer ${printable(timer)}`;
   if (!answers) return type;
   return `${answers.late ? count(answers.late, 'late answer') : 'answers'} to ${answers.request_type}`;
 }
 
-/** A position needs no search, but a topic at a broker has no offsets here. */
+/**
+ * A position needs no search, but a topic at a broker has no offsets here.
+ * @param {Api.ChainEvent} step
+ */
 export const stepLink = (step) =>
   topicNamed(step.topic)?.broker ? eventLink(step) : `#/at/${step.topic}/${step.offset}`;
 
-/** Draws the result of `chainOf`, and marks its step `current`. */
+/**
+ * Draws the result of `chainOf`, and marks its step `current`.
+ * @param {Fetched<Api.Chain>} response
+ */
 export function chainView({ value: chain, error }, current) {
   const section = (...parts) => h('section.chain', h('h2', 'Chain of events'), parts);
   if (!chain) return section(h('p.soft', error?.detail ?? 'Searching…'));
   const { events, gaps } = chain;
+  /** @param {Api.ChainEvent} step */
   const goesOn = (step) => step.pending_timers || step.request?.ticket_expires_at;
   if (events.length === 1 && !goesOn(events[0]) && !gaps.length)
     return section(h('p.soft', 'No event has led to this event, and none has followed from it.'));
@@ -58,7 +73,12 @@ export function chainView({ value: chain, error }, current) {
   );
 }
 
-/** A step with all that follows from it. Its `next` steps are ordered by the length of their stories. */
+/**
+ * A step with all that follows from it. Its `next` steps are ordered by the length of their stories.
+ * @param {Api.ChainEvent} step
+ * @param {Api.ChainEvent[]} events
+ * @returns {Tree}
+ */
 function treeOf(step, events, current) {
   const consequences = events.filter((other) => events[other.cause?.index] === step);
   const pending = (timer) => ({ view: pendingView(timer), isTimer: true, next: [], length: 1 });
@@ -70,7 +90,10 @@ function treeOf(step, events, current) {
   return { view: stepView(step, step === current), isTimer: Boolean(step.timer), next, length };
 }
 
-/** The items of one list: a step with its branches, and then the rest of its longest story. */
+/**
+ * The items of one list: a step with its branches, and then the rest of its longest story.
+ * @param {Tree} tree
+ */
 function storyOf({ view, next }) {
   const [branches, longest] = [next.slice(0, -1), next.at(-1)];
   const item = h(
@@ -82,6 +105,7 @@ function storyOf({ view, next }) {
   return [item, ...(longest ? storyOf(longest) : [])];
 }
 
+/** @param {Api.ChainEvent} step */
 function stepView(step, isCurrent) {
   const { cause, groups } = step;
   const passive = groups.filter(isPassive);
@@ -114,12 +138,14 @@ function stepView(step, isCurrent) {
   );
 }
 
+/** @param {Api.GroupResult[]} groups */
 const passiveWords = (groups) =>
   [...new Set(groups.toSorted(byAttention).map((it) => resultOf(it).text))].join(' or ');
 
 /** The log knows only whole milliseconds. */
 const delay = (ms) => (ms < 10 ? `${ms} ms` : duration(ms));
 
+/** @param {Api.ChainEvent} event */
 function originOf({ timer, answers, request, topic, cause, published_by: client }) {
   if (timer) return cause ? `set by ${cause.group}` : '';
   if (answers) return count(answers.requests, 'request') + (answers.timed_out ? ', timed out' : '');
@@ -128,6 +154,7 @@ function originOf({ timer, answers, request, topic, cause, published_by: client 
   return publisher ? `from ${publisher}, in ${topic}` : `in ${topic}`;
 }
 
+/** @param {Api.PendingTimer} timer */
 const pendingView = ({ group, name, due_at: due }) =>
   h(
     'div.step.internal',

@@ -112,8 +112,13 @@ export function clusterPage() {
   );
 }
 
-/** The newest incidents or changes, or else the text `none`. */
+/**
+ * The newest incidents or changes, or else the text `none`.
+ * @param {string} title
+ * @param {Api.Incident[]} entries
+ */
 function recordView(title, entries, none) {
+  /** @param {Api.Incident} incident */
   const row = ({ time, message }) =>
     h(
       'tr',
@@ -134,6 +139,7 @@ function recordView(title, entries, none) {
   );
 }
 
+/** @param {Api.Node} node */
 function nodeView(node, hasOthers) {
   const isUp = node.state === 'up';
   const worst = state.tick.problems.find((problem) => problem.node === node.name);
@@ -206,7 +212,10 @@ function nodeView(node, hasOthers) {
   );
 }
 
-/** The lost cluster from which this one comes, and from when on its erasures and revocations must be repeated. */
+/**
+ * The lost cluster from which this one comes, and from when on its erasures and revocations must be repeated.
+ * @param {Api.Restored} restored
+ */
 function restoredView({
   from_cluster: lost,
   erasures_known_until: erasures,

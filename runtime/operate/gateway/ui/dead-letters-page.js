@@ -18,10 +18,16 @@ const REASONS = {
   waited_too_long: 'its handler asked to wait for too long',
   wrong_topic: 'its type belongs to another topic',
 };
-/** A redrive would deliver such an event from the same wrong topic again. */
+/**
+ * A redrive would deliver such an event from the same wrong topic again.
+ * @param {Api.DeadLetter} letter
+ */
 const isMisplaced = ({ reason }) => reason === 'wrong_topic';
 const SHOWN = 6;
-/** After a redrive nothing is chosen, so that a second click does not redrive another one. */
+/**
+ * After a redrive nothing is chosen, so that a second click does not redrive another one.
+ * @type {{ path: string, data: unknown, draft: PayloadDraft, steps: Api.StepsChoice, isDone: boolean }}
+ */
 const editor = { path: '', data: null, draft: null, steps: null, isDone: false };
 
 export function deadLettersPage(group, topic, offset) {
@@ -84,6 +90,7 @@ export function deadLettersPage(group, topic, offset) {
   );
 }
 
+/** @param {Api.DeadLetter[]} list */
 function classView(list, chosen) {
   const [{ group, reason, message }] = list;
   const where = { where: { reason, error: message } };
@@ -123,6 +130,7 @@ function classView(list, chosen) {
   );
 }
 
+/** @param {Api.DeadLetter} letter */
 const linkTo = ({ group, topic, event }) => `#/dead/${group}/${topic}/${offsetOf(event)}`;
 
 /** Either answer can do harm, so none is chosen in advance. */
@@ -152,9 +160,10 @@ function stepsChoice(nSteps) {
   );
 }
 
+/** @param {Api.DeadLetter} letter */
 function letterView(letter) {
   const { group, topic, event, message, attempts, original, reason } = letter;
-  const path = `/v1/groups/${group}/dead/${topic}/${offsetOf(event)}`;
+  const path = /** @type {const} */ (`/v1/groups/${group}/dead/${topic}/${offsetOf(event)}`);
   const isJson = hasJson(event);
   // Somebody else may have replaced the payload. What is being typed here is kept.
   if (editor.path !== path || (editor.data !== event.data && !editor.draft.isEdited))
@@ -188,6 +197,7 @@ function letterView(letter) {
       },
       ({ redriven }) => `${count(redriven, 'event')} redriven to ${group}.`,
     );
+  /** @param {FieldEvent} input */
   const edit = (input) => {
     draft.text = input.target.value;
     update();

@@ -16,6 +16,16 @@ import { JsonText, stringify } from './json.js';
 import { hasJson, PayloadDraft } from './payload.js';
 import { ownTopics, refresh, request, state, topicNamed, update } from './store.js';
 
+/**
+ * @typedef {object} Confirmation
+ * @property {string} title
+ * @property {string} text
+ * @property {string} line
+ * @property {string} label
+ * @property {boolean} [isBad]
+ * @property {() => Promise<void>} action
+ */
+
 /** The open dialog as a function that describes it, and the last message. */
 export const overlay = { view: null, isSearch: false, message: '' };
 
@@ -37,7 +47,10 @@ export function closeDialog() {
   openDialog(null);
 }
 
-/** A refusal stays until it is read, because trying again cannot help. */
+/**
+ * A refusal stays until it is read, because trying again cannot help.
+ * @param {Api.Problem} problem
+ */
 function showFailure(problem) {
   if (problem.status !== 403) return say(`Not done: ${problem.detail ?? problem}`);
   openDialog(() =>
@@ -54,7 +67,12 @@ function showFailure(problem) {
   );
 }
 
-/** Runs a command, closes the dialog and says what came of it. */
+/**
+ * Runs a command, closes the dialog and says what came of it.
+ * @template T
+ * @param {() => Promise<T>} command
+ * @param {(result: T) => string} describe
+ */
 export async function run(command, describe) {
   try {
     say(describe(await command()));
@@ -65,10 +83,12 @@ export async function run(command, describe) {
   refresh();
 }
 
-const post =
-  (path, body = {}) =>
-  () =>
-    request('POST', path, body);
+/**
+ * @template {string} Path
+ * @param {Served<'POST', Path>} path
+ * @param {BodyOf<'POST', Path>} [body]
+ */
+const post = (path, body) => () => request('POST', path, body ?? /** @type {typeof body} */ ({}));
 
 export const resume = (group) => run(post(`/v1/groups/${group}/resume`), () => `${group} resumed.`);
 export const retryAll = (group) =>
@@ -88,7 +108,8 @@ async function untilDone(command) {
   for (;;) {
     try {
       return await command();
-    } catch (problem) {
+    } catch (error) {
+      const problem = /** @type {Api.Problem} */ (error);
       if (problem.retry !== 'same') throw problem;
       say(`Waiting: ${problem.detail}`);
       await new Promise((resolve) => {
@@ -118,6 +139,7 @@ const buttons = (label, { isBad = false, isDisabled = false, dismiss = 'Cancel' 
     h('button.button', { class: isBad ? 'bad' : 'primary', disabled: isDisabled }, label),
   );
 
+/** @param {Confirmation} confirmation */
 function confirm({ title, text, line, label, isBad, action }) {
   const onsubmit = onSubmit(action);
   openDialog(() =>
@@ -194,12 +216,19 @@ export function openReplace(node) {
   });
 }
 
+/** @param {Api.DeadLetterSelection} selection */
 const flagsOf = ({ where, events }) =>
   where
     ? `--reason ${where.reason} --error ${quote(where.error)}`
     : events.map((event) => position(event.topic, event)).join(' ');
 
-/** Asks the node first how many dead letters a command would change. */
+/**
+ * Asks the node first how many dead letters a command would change.
+ * @template T
+ * @param {(body: object) => Promise<T>} send
+ * @param {object} selection
+ * @param {(preview: T) => Confirmation} describe
+ */
 async function countAndConfirm(send, selection, describe) {
   try {
     confirm(describe(await send({ ...selection, dry_run: true })));
@@ -211,13 +240,18 @@ async function countAndConfirm(send, selection, describe) {
 /**
  * Repeats a redrive or discard with the cursor of each response, and sums up `field` of the responses. It
  * gives up when a redrive only waits, because a page may be closed at any time.
+ * @param {`/v1/groups/${string}/dead/${'redrive' | 'discard'}`} path
+ * @param {Api.DeadLetterSelection} body
+ * @param {('redriven' & keyof Api.Redrive) | ('discarded' & keyof Api.Discard)} field
+ * @returns {Promise<Partial<Api.Redrive & Api.Discard>>}
  */
 export async function inSteps(path, body, field) {
   let total = 0;
   for (let cursor = null; ;) {
+    /** @type {Partial<Api.Redrive & Api.Discard>} */
     const step = await request('POST', path, { ...body, cursor });
     total += step[field];
-    if (!step.cursor) return { [field]: total };
+    if (!step.cursor) return { ...step, [field]: total };
     if (step.cursor === cursor)
       throw {
         detail: `${number(total)} ${field}, but the rest must wait until earlier redriven events are settled. Repeat this later, or use the command, which waits.`,
@@ -227,6 +261,10 @@ export async function inSteps(path, body, field) {
   }
 }
 
+/**
+ * @param {string} group
+ * @param {Api.DeadLetterSelection} selection
+ */
 export function openRedrive(group, selection) {
   const send = (body) => inSteps(`/v1/groups/${group}/dead/redrive`, body, 'redriven');
   countAndConfirm(send, selection, ({ redriven }) => ({
@@ -242,6 +280,10 @@ export function openRedrive(group, selection) {
   }));
 }
 
+/**
+ * @param {string} group
+ * @param {Api.DeadLetterSelection} selection
+ */
 export function openDiscard(group, selection) {
   const send = (body) => inSteps(`/v1/groups/${group}/dead/discard`, body, 'discarded');
   countAndConfirm(send, selection, ({ discarded }) => ({
@@ -258,7 +300,11 @@ export function openDiscard(group, selection) {
   }));
 }
 
-/** Cancels an event in one group, or all unsettled events of its key. */
+/**
+ * Cancels an event in one group, or all unsettled events of its key.
+ * @param {string} group
+ * @param {Api.EventRef} event
+ */
 export function openCancel(group, { topic, offset }, key) {
   const where = position(topic, { offset });
   let isWholeKey = false;
@@ -266,6 +312,7 @@ export function openCancel(group, { topic, offset }, key) {
     isWholeKey = event.target.checked;
     update();
   };
+  /** @param {Api.Cancelled} result */
   const describe = (result) => {
     const { outcome, cancelled, was_running: wasRunning } = result;
     if (result.is_outbox_behind) {
@@ -314,7 +361,7 @@ export function openCancel(group, { topic, offset }, key) {
 }
 
 export function openForget(group, topic, type) {
-  const path = `/v1/groups/${group}/forget`;
+  const path = /** @type {const} */ (`/v1/groups/${group}/forget`);
   const send = (body) => request('POST', path, body);
   countAndConfirm(send, { topic, type }, ({ waiting_events: events, waiting_keys: keys }) => ({
     title: `Make ${group} forget ${type} in ${topic}?`,
@@ -352,6 +399,7 @@ function openReset(group, emits) {
     missing && emits !== EMITS.again
       ? ` Retention has deleted ${count(missing, 'fired timer')}, which can fire and emit again.`
       : '';
+  /** @param {Api.ResetTopic} topic */
   const ofTopic = ({ topic, missing }) =>
     missing
       ? ` Retention has deleted ${count(missing, 'event')} of ${topic}, which the new state will lack.`
@@ -380,14 +428,18 @@ function openReset(group, emits) {
   );
 }
 
-/** Moves a group. The node previews the result. */
+/**
+ * Moves a group. The node previews the result.
+ * @param {Api.Group} group
+ */
 export function openSeek(group) {
   const topics = group.subscriptions
     .map((it) => it.topic)
     .filter((topic) => topic !== `tidings.timers.${group.name}`);
+  /** @type {{ topic: string, to: string, emits: typeof EMITS.once, effect: OrProblem<Api.Seek> }} */
   const form = { topic: topics[0], to: '10m', emits: EMITS.once, effect: null };
   const appliesTwice = () => Boolean(group.keyed_state && form.effect?.redelivers);
-  const path = `/v1/groups/${group.name}/seek`;
+  const path = /** @type {const} */ (`/v1/groups/${group.name}/seek`);
   const body = () => ({
     topic: form.topic,
     to: /^\d+$/.test(form.to) ? new JsonText(String(BigInt(form.to))) : form.to,
@@ -405,6 +457,7 @@ export function openSeek(group) {
     if (asked === stringify(body())) form.effect = effect;
     update();
   };
+  /** @type {(name: string) => (event: FieldEvent) => void} */
   const set = (name) => (event) => {
     form[name] = event.target.value;
     check();
@@ -420,6 +473,7 @@ export function openSeek(group) {
       h('span', emits.label),
     );
   };
+  /** @param {OrProblem<Api.Seek>} seek */
   const effectText = ({ problem, redelivers, silent, skips }) =>
     problem?.detail ??
     (redelivers
@@ -496,14 +550,18 @@ function exactSize(n) {
   return `${n / unit}${name}`;
 }
 
-/** Changes how long and how much a topic keeps. The node previews the result. */
+/**
+ * Changes how long and how much a topic keeps. The node previews the result.
+ * @param {Api.Topic} topic
+ */
 export function openRetention({ name, retention }) {
+  /** @type {{ age: string, bytes: string, effect: OrProblem<Api.TopicChange> }} */
   const form = {
     age: retention.is_default_age ? '' : retention.age,
     bytes: retention.bytes === null ? '' : exactSize(retention.bytes),
     effect: null,
   };
-  const path = `/v1/topics/${name}`;
+  const path = /** @type {const} */ (`/v1/topics/${name}`);
   const body = () => ({ age: form.age.trim() || 'default', bytes: form.bytes.trim() || 'default' });
   const check = async () => {
     const asked = stringify(body());
@@ -516,12 +574,14 @@ export function openRetention({ name, retention }) {
     update();
   };
   const field = (label, key, placeholder) => {
+    /** @param {FieldEvent} event */
     const oninput = (event) => {
       form[key] = event.target.value;
       check();
     };
     return h('label', label, h('input', { value: form[key], placeholder, oninput }));
   };
+  /** @param {OrProblem<Api.TopicChange>} change */
   const effectText = ({ problem, expired_events: events, expired_bytes: size }) =>
     problem?.detail ??
     (events
@@ -568,20 +628,24 @@ export async function openPublish(
     'users',
 ) {
   const end = topicNamed(name)?.end ?? 0;
+  /** @type {Api.EventPage} */
   const page =
     end > 0
       ? await request('GET', `/v1/topics/${name}/events?before=${end}&limit=1`).catch(() => null)
       : null;
+  /** @type {Partial<Api.Event>} */
   const last = page?.events[0] ?? {
     type: 'user.signed_up.v1',
     data: '{"user_id":"u-1","email":"ada@example.org"}',
   };
   const form = { topic: name, type: last.type, key: last.key ?? '' };
   const draft = new PayloadDraft(hasJson(last) ? last.data : '{}');
+  /** @param {FieldEvent} event */
   const edit = (event) => {
     draft.text = event.target.value;
     update();
   };
+  /** @type {(field: string) => (event: FieldEvent) => void} */
   const set = (field) => (event) => {
     form[field] = event.target.value;
     update();

@@ -105,12 +105,16 @@ export function eventPage(idOrTopic, offset) {
   );
 }
 
+/** @param {Api.ChainEvent} event */
 function verbOf({ timer, request, answers }) {
   if (timer) return 'Set by ';
   return request || answers ? 'Asked by ' : 'Emitted by ';
 }
 
-/** Only an event that came over HTTP names its publisher. Otherwise the only known publisher of its topic is a good guess. */
+/**
+ * Only an event that came over HTTP names its publisher. Otherwise the only known publisher of its topic is a good guess.
+ * @param {Api.DeliveryHistory} history
+ */
 function publisherOf({ topic, event, published_by: client }) {
   if (client) return `, by ${client}`;
   const publishers = topicNamed(topic)?.publishers ?? [];
@@ -118,17 +122,26 @@ function publisherOf({ topic, event, published_by: client }) {
   return publishers.length === 1 && !isEmitted ? `, probably by ${clientName(publishers[0])}` : '';
 }
 
-/** The search for an id that does not exist is expensive, so it is repeated seldom. */
+/**
+ * The search for an id that does not exist is expensive, so it is repeated seldom.
+ * @param {`/v1/events/${string}` | `/v1/topics/${string}/events/${string}`} path
+ */
 function historyAt(path) {
   return get(path, isNotFound(get(path).error) ? 15e3 : 1000);
 }
 
-/** The event does not exist, or the search for it ran out of time. */
+/**
+ * The event does not exist, or the search for it ran out of time.
+ * @param {Api.Problem} error
+ */
 const isNotFound = (error) => error?.status === 404 || error?.code === 'T0311';
 
 const pair = (name, value) => [h('dt', name), h('dd', value)];
 
-/** Green only if a handler has finished the event, and the results of all other groups are known. */
+/**
+ * Green only if a handler has finished the event, and the results of all other groups are known.
+ * @param {Api.GroupDelivery[]} groups
+ */
 function toneOf(groups) {
   const has = (name) => groups.some((group) => resultOf(group).name === name);
   if (has('dead')) return 'bad';
@@ -137,9 +150,13 @@ function toneOf(groups) {
   return has('handled') && !has('unknown') && !has('dead_lettered') ? 'good' : 'soft';
 }
 
-/** For example "retrying in mail; handled by billing and dispatch". Passive groups are named only if all are passive. */
+/**
+ * For example "retrying in mail; handled by billing and dispatch". Passive groups are named only if all are passive.
+ * @param {Api.GroupDelivery[]} groups
+ */
 function resultText(groups) {
   if (!groups.length) return 'stored; no service subscribes to it';
+  /** @param {Api.GroupDelivery[]} alike */
   const describe = (alike) => {
     const areAll = alike.length === groups.length && groups.length > 2;
     const who = areAll ? `all ${groups.length} services` : list(alike.map((group) => group.group));
@@ -151,7 +168,10 @@ function resultText(groups) {
   return [...byResult.values()].map(describe).join('; ');
 }
 
-/** Time grows by powers of ten, so that a handler of 2 ms and a back-off of 30 s both show. */
+/**
+ * Time grows by powers of ten, so that a handler of 2 ms and a back-off of 30 s both show.
+ * @param {Api.DeliveryHistory} history
+ */
 function traceView({ topic, event, groups, note, stored_at: storedAt }) {
   if (!groups.length) return h('section', h('p.soft', 'No service subscribes to this topic.'));
   const start = Date.parse(storedAt);
@@ -165,6 +185,7 @@ function traceView({ topic, event, groups, note, stored_at: storedAt }) {
   const span = Math.max(20, ...times.map((time) => Date.parse(time) - start)) * 1.2;
   const left = (ms) =>
     Math.min(100, (Math.log10(Math.max(0, ms) + 1) / Math.log10(span + 1)) * 100);
+  /** @type {[number, string][]} */
   const marks = [
     [10, '10 ms'],
     [100, '100 ms'],
@@ -176,6 +197,7 @@ function traceView({ topic, event, groups, note, stored_at: storedAt }) {
     [86400e3, '1 day'],
   ];
   const shown = marks.filter(([ms]) => ms < span && left(ms) > 12 && left(ms) < 93);
+  /** @param {Api.GroupDelivery[]} some */
   const rows = (some) => merge(some).map((group) => groupRow(topic, event, group, start, left));
   const folded = groups.every(isPassive) ? [] : groups.filter(isPassive);
   return h(
@@ -193,10 +215,16 @@ function traceView({ topic, event, groups, note, stored_at: storedAt }) {
   );
 }
 
+/**
+ * @param {string} topic
+ * @param {Api.Event} event
+ * @param {ReturnType<typeof merge>[number]} group
+ */
 function groupRow(topic, event, group, start, left) {
   // No handler ran for an ignored event, so there is no time to show.
   const attempts = group.attempt_history.filter((attempt) => attempt.outcome !== 'ignored');
   const failed = attempts.filter((attempt) => attempt.message);
+  /** @param {Api.Attempt} attempt */
   const bar = (attempt) => {
     const end = Date.parse(attempt.at) - start;
     const from = left(end - attempt.duration_us / 1000);
@@ -277,12 +305,14 @@ function groupRow(topic, event, group, start, left) {
   );
 }
 
+/** @param {Api.GroupDelivery} delivery */
 function runningBar({ since_ms: sinceMs, duration_ms: ms }, start, left) {
   const from = left(sinceMs - start);
   const style = { left: `${from}%`, width: `${left(sinceMs + ms - start) - from}%` };
   return h('i.attempt.running', { key: 'running', style });
 }
 
+/** @param {Api.Wait} wait */
 function waitView(wait) {
   const link =
     wait.offset === undefined
@@ -291,6 +321,12 @@ function waitView(wait) {
   return h('p', `It waits for ${wait.text}. `, link);
 }
 
+/**
+ * @param {string} topic
+ * @param {Api.Event} event
+ * @param {Api.GroupDelivery} delivery
+ * @param {Api.DeadLetter} letter
+ */
 function actionsView(topic, event, { service, group, state }, letter) {
   // A redrive would deliver such an event from the same wrong topic again.
   const action =
@@ -300,7 +336,11 @@ function actionsView(topic, event, { service, group, state }, letter) {
   return action || link ? h('div.actions', action, link) : null;
 }
 
-/** The last attempts in words. An error that repeats is shown once. */
+/**
+ * The last attempts in words. An error that repeats is shown once.
+ * @param {Api.GroupDelivery} group
+ * @param {Api.Attempt[]} failed
+ */
 function failedAttempts(group, failed) {
   const last = failed.slice(-5);
   const isOne = last.every((attempt) => attempt.message === last[0].message);

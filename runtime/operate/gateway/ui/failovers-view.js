@@ -5,12 +5,23 @@ import { age, clock } from './format.js';
 
 const OUTAGES_SHOWN = 5;
 
-/** Newest first, as { node, at, wasLeader, successor, backAt }. The page keeps them, because any node may be the next to die. */
+/** @typedef {{ node: string, at: number, wasLeader: boolean, successor?: string, backAt?: number }} Outage */
+
+/**
+ * Newest first, as { node, at, wasLeader, successor, backAt }. The page keeps them, because any node may be the next to die.
+ * @type {Outage[]}
+ */
 const outages = [];
-/** Each node's report from when it was last up. */
+/**
+ * Each node's report from when it was last up.
+ * @type {Map<string, Api.Node>}
+ */
 const lastUp = new Map();
 
-/** Compares the nodes in a tick with their earlier reports. */
+/**
+ * Compares the nodes in a tick with their earlier reports.
+ * @param {Api.Node[]} nodes
+ */
 export function noteOutages(nodes) {
   const leader = nodes.find((node) => node.state === 'up' && node.role === 'leader');
   for (const node of nodes) {
@@ -28,6 +39,7 @@ export function noteOutages(nodes) {
     if (outage && isUp) outage.backAt = hasRestarted ? Date.now() - node.uptime_ms : Date.now();
     if (isUp) lastUp.set(node.name, node);
   }
+  /** @param {Outage} outage */
   const isMember = (outage) => nodes.some((node) => node.name === outage.node);
   const kept = outages.filter((it, index) => isMember(it) && (index < OUTAGES_SHOWN || !it.backAt));
   outages.splice(0, Infinity, ...kept);
@@ -43,6 +55,7 @@ export function failoversView() {
   );
 }
 
+/** @param {Outage} outage */
 function outageView({ node, at, wasLeader, successor, backAt }) {
   const who = wasLeader ? `${node}, the leader,` : node;
   return h(

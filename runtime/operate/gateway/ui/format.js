@@ -7,9 +7,19 @@ export const number = (n) =>
 export const count = (n, one, many = `${one}s`) =>
   `${number(n)} ${Math.round(n) === 1 ? one : many}`;
 export const rate = (n) => (n > 0 && n < 9.95 ? `${n.toFixed(1)}/s` : `${short(n)}/s`);
+/**
+ * @template T
+ * @param {T[]} list
+ * @param {(item: T) => number} of
+ */
 export const sum = (list, of) => list.reduce((total, item) => total + of(item), 0);
+/** @param {Partial<Api.EventRef>} event */
 export const offsetOf = ({ partition, offset }) =>
   partition ? `${partition}:${offset}` : `${offset}`;
+/**
+ * @param {string} topic
+ * @param {Partial<Api.EventRef>} event
+ */
 export const position = (topic, event) => `${topic}@${offsetOf(event)}`;
 
 /** At most four digits: 1,234 · 12k · 1.2M. */
@@ -19,12 +29,14 @@ export function short(n) {
 }
 
 export function bytes(n) {
-  const [unit, name] = [
+  /** @type {[number, string][]} */
+  const units = [
     [1e12, 'TB'],
     [1e9, 'GB'],
     [1e6, 'MB'],
     [1e3, 'kB'],
-  ].find(([size]) => n >= size) ?? [1, 'B'];
+  ];
+  const [unit, name] = units.find(([size]) => n >= size) ?? [1, 'B'];
   return `${(n / unit).toFixed(n / unit < 10 && unit > 1 ? 1 : 0)} ${name}`;
 }
 
@@ -72,7 +84,10 @@ export const printable = (text) =>
     (it) => `\\u{${it.codePointAt(0).toString(16)}}`,
   );
 
-/** The failed attempts of an event, and how many of them do not count against its retry policy. */
+/**
+ * The failed attempts of an event, and how many of them do not count against its retry policy.
+ * @param {Api.RetryingEvent | Api.GroupDelivery} delivery
+ */
 export const failures = ({ failed_attempts: failed, uncounted_attempts: uncounted }) =>
   count(failed, 'failed attempt') + (uncounted ? ` (${number(uncounted)} not counted)` : '');
 
@@ -83,7 +98,10 @@ export const brief = (text = '') =>
 export const quote = (text) =>
   /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
-/** Ids can contain any visible character. */
+/**
+ * Ids can contain any visible character.
+ * @param {{ id?: string }} event
+ */
 export const eventLink = ({ id }) => `#/events/${encodeURIComponent(id)}`;
 
 export const keyLink = (key) => `#/keys/${encodeURIComponent(key)}`;

@@ -5,7 +5,10 @@ import { count, since } from './format.js';
 
 const TONES = { ready: 'soft', lost: 'bad' };
 
-/** A table of instances, or nothing if there are none. Most of its texts come from the instances themselves. */
+/**
+ * A table of instances, or nothing if there are none. Most of its texts come from the instances themselves.
+ * @param {Api.Instance[]} instances
+ */
 export function instancesView(instances) {
   if (!instances.length) return null;
   const versions = Map.groupBy(
@@ -46,6 +49,7 @@ export function instancesView(instances) {
   );
 }
 
+/** @param {Api.Instance} instance */
 function row(instance) {
   const { id, state, program, version, host, last_error: error } = instance;
   const text = (selector, value, title = value) =>

@@ -56,7 +56,7 @@ class Reader {
     let depth = 0;
     do {
       const token = this.take();
-      depth += opens(token) - closes(token);
+      depth += Number(opens(token)) - Number(closes(token));
     } while (depth > 0);
     return this.text.slice(start, this.end);
   }

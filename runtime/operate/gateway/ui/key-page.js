@@ -10,7 +10,13 @@ const EVENTS_PER_TOPIC = 100;
 /** A browser has six connections to a node, and other requests need some too. */
 const SEARCHES_MAX = 3;
 
-/** The search that the page shows. `left` has the topics with events that are not searched yet. */
+/** @typedef {{ name: string, before: number }} Cursor */
+/** @typedef {{ key: string, left: Cursor[], events: TopicEvent[], errors: Map<string, string>, isRunning: boolean }} Search */
+
+/**
+ * The search that the page shows. `left` has the topics with events that are not searched yet.
+ * @type {Search}
+ */
 let search = null;
 addEventListener('hashchange', () => {
   search = null;
@@ -63,7 +69,10 @@ export function keyPage(key, notice = null) {
   );
 }
 
-/** Searches each topic that is left one step further back. */
+/**
+ * Searches each topic that is left one step further back.
+ * @param {Search} search
+ */
 async function searchOlder(search) {
   let queue = search.left;
   Object.assign(search, { left: [], errors: new Map(), isRunning: true });
@@ -84,6 +93,10 @@ async function storedTopics() {
   return stored.map(({ name, end }) => ({ name, before: end }));
 }
 
+/**
+ * @param {Search} search
+ * @param {Cursor} cursor
+ */
 async function searchTopic(search, { name, before }) {
   const query = `key=${encodeURIComponent(search.key)}&before=${before}&limit=${EVENTS_PER_TOPIC}`;
   try {
@@ -93,13 +106,15 @@ async function searchTopic(search, { name, before }) {
     if (page.searched_to > topicNamed(name)?.start)
       search.left.push({ name, before: page.searched_to });
   } catch (problem) {
-    search.errors.set(name, problem.detail);
+    search.errors.set(name, /** @type {Api.Problem} */ (problem).detail);
     search.left.push({ name, before });
   }
   updateSoon();
 }
 
+/** @param {TopicEvent[]} events */
 function eventsView(events) {
+  /** @param {TopicEvent} event */
   const row = (event) =>
     h(
       'tr',

@@ -13,8 +13,10 @@ addEventListener('hashchange', () => {
   prefix = '';
 });
 
+/** @param {ServiceSummary} service */
 export function keysView({ name, main }) {
   if (!main.keyed_state || !canReadService(name)) return null;
+  /** @param {FieldEvent} event */
   const setPrefix = (event) => {
     prefix = event.target.value;
     update();
@@ -59,9 +61,15 @@ export function keysView({ name, main }) {
   );
 }
 
-/** One page of the list `keys` or `timers`. */
+/**
+ * One page of the list `keys` or `timers`.
+ * @param {string} group
+ * @param {('keys' & keyof Api.KeyStatePage) | ('timers' & keyof Api.TimerPage)} list
+ */
 function pageView(group, list, headers, row) {
-  const path = `/v1/groups/${group}/state/${list}?limit=${PAGE_ROWS}&prefix=${encodeURIComponent(prefix)}`;
+  const path = /** @type {const} */ (
+    `/v1/groups/${group}/state/${list}?limit=${PAGE_ROWS}&prefix=${encodeURIComponent(prefix)}`
+  );
   const { value, error } = get(`${path}&cursor=${encodeURIComponent(startOf(path) ?? '')}`, 3000);
   if (error) return h('p.notice.bad', `The ${list} could not be read: ${error.detail}`);
   if (!value) return h('p.soft', 'Loading…');
@@ -77,11 +85,13 @@ function pageView(group, list, headers, row) {
 const keyCell = (key) =>
   h('td.code', h('div.cut', h('a', { href: keyLink(key), title: key }, h('u', printable(key)))));
 
+/** @param {Api.KeyState} row */
 function keyRow({ key, version, state, state_base64: base64, bytes: size }) {
   const text = version === null ? 'no state' : base64 ? 'not JSON' : compact(state).slice(0, 200);
   return h('tr', { key }, keyCell(key), h('td.fill.code.soft', text), h('td.number', bytes(size)));
 }
 
+/** @param {Api.Timer} timer */
 function timerRow({ key, name, due_at: due }) {
   return h(
     'tr',

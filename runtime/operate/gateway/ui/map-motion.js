@@ -10,10 +10,16 @@ const DOTS_MAX = 700;
 const FRAME_MS = 46;
 const STEP = 3;
 
+/** @typedef {import('./map-view.js').Line & { topic: string, points: DOMPoint[], due: number, perSecond?: number, queue?: number, colour?: string }} Flow */
+
 const motion = {
+  ratio: 1,
+  isNew: false,
   canvas: null,
   plan: null,
+  /** @type {Flow[]} */
   lines: [],
+  /** @type {{ line: Flow, at: number }[]} */
   dots: [],
   eventsPerDot: 1,
   lastFrame: 0,
@@ -81,6 +87,7 @@ function chooseScale() {
   }
 }
 
+/** @param {Flow} line */
 function setFlow(line) {
   const topic = topicNamed(line.topic);
   const isOutgoing = line.from.startsWith('t:');

@@ -65,6 +65,7 @@ export function mapPage() {
   );
 }
 
+/** @param {Api.OperationalProblem} worst */
 function headline(worst) {
   if (state.link === 'lost') {
     return h(
@@ -117,7 +118,10 @@ function headline(worst) {
   );
 }
 
-/** No problem is known, but these services have work left. */
+/**
+ * No problem is known, but these services have work left.
+ * @param {ServiceSummary[]} busy
+ */
 function workHeadline(busy) {
   const running = sum(busy, (service) => service.running);
   const waiting = sum(busy, (service) => service.waiting);
@@ -146,6 +150,7 @@ function workHeadline(busy) {
 }
 
 function exceptions() {
+  /** @param {keyof Api.Group & ('retrying' | 'dead_letters')} field */
   const total = (field) => sum(state.tick.groups, (group) => group[field]);
   const parts = [
     total('retrying') ? `${number(total('retrying'))} retrying` : '',
@@ -155,6 +160,7 @@ function exceptions() {
   return found ? `, except ${found}` : '';
 }
 
+/** @param {Api.OperationalProblem[]} problems */
 function otherProblems(problems) {
   if (!problems.length) return null;
   return h(
@@ -180,7 +186,7 @@ function otherProblems(problems) {
 
 function numbers() {
   const { topics, groups, problems } = state.tick;
-  const past = get('/v1/history', 10e3).value?.totals ?? {};
+  const past = get('/v1/history', 10e3).value?.totals;
   const lag = sum(
     groups.filter((group) => !isDown(group)),
     (group) => group.lag,
@@ -190,16 +196,20 @@ function numbers() {
     h('div.figure', { class: tone }, h('b', value), h('span', name), chart(values, tone, least));
   return h(
     'div.figures',
-    figure(rate(sum(topics, (topic) => topic.published_per_second)), 'published', past.published),
-    figure(rate(sum(groups, (group) => group.handled_per_second)), 'handled', past.handled),
-    figure(short(lag), 'lag', past.lag, isBehind ? 'bad' : '', 50),
-    figure(short(sum(groups, (group) => group.dead_letters)), 'dead letters', past.dead_letters),
+    figure(rate(sum(topics, (topic) => topic.published_per_second)), 'published', past?.published),
+    figure(rate(sum(groups, (group) => group.handled_per_second)), 'handled', past?.handled),
+    figure(short(lag), 'lag', past?.lag, isBehind ? 'bad' : '', 50),
+    figure(short(sum(groups, (group) => group.dead_letters)), 'dead letters', past?.dead_letters),
   );
 }
 
+/** @type {{ events: TopicEvent[], ends: Map<string, number>, at: number, isPaused: boolean }} */
 const latest = { events: [], ends: new Map(), at: 0, isPaused: false };
 
-/** The number of events that were published to a topic after its last read. */
+/**
+ * The number of events that were published to a topic after its last read.
+ * @param {Api.Topic} topic
+ */
 function countNew(topic) {
   const read = latest.ends.get(topic.name) ?? 0;
   // A topic that was removed and created again begins at its start.
@@ -303,16 +313,22 @@ function latestEvents() {
   );
 }
 
-/** What each group did with an event. It is not asked for again once all are done. */
+/**
+ * What each group did with an event. It is not asked for again once all are done.
+ * @param {TopicEvent} event
+ */
 function groupsOf({ topic, offset }) {
-  const path = `/v1/topics/${topic}/events/${offset}?related=false`;
+  const path = /** @type {const} */ (`/v1/topics/${topic}/events/${offset}?related=false`);
   const groups = get(path).value?.groups ?? [];
   return groups.every((group) => group.state === 'settled') && groups.length
     ? groups
     : (get(path, 2000).value?.groups ?? []);
 }
 
-/** One result for each service: of its groups, the one that needs most attention. */
+/**
+ * One result for each service: of its groups, the one that needs most attention.
+ * @param {Api.GroupDelivery[]} groups
+ */
 function resultsOf(groups) {
   const results = new Map();
   const down = new Set(state.tick.groups.filter(isDown).map((group) => group.name));
@@ -323,7 +339,10 @@ function resultsOf(groups) {
   return results;
 }
 
-/** Without room for a column each: the services that are not done, or else the services that have worked. */
+/**
+ * Without room for a column each: the services that are not done, or else the services that have worked.
+ * @param {Map<string, Api.GroupDelivery>} results
+ */
 function shortResult(results) {
   const groups = [...results.values()];
   const open = groups.filter((group) => group.state !== 'settled');

@@ -18,11 +18,16 @@ export function toggleHidden(name) {
   update();
 }
 
+/** @param {ServiceSummary} service */
 export const isHidden = (service) => hidden.has(service.name);
 
+/** @param {ServiceSummary} service */
 export const topicsOf = (service) => service.topics.filter((name) => !isInternal(name));
 
-/** A service such as an audit, whose lines would cover all others. A saga also reads many topics, but it publishes. */
+/**
+ * A service such as an audit, whose lines would cover all others. A saga also reads many topics, but it publishes.
+ * @param {ServiceSummary} service
+ */
 function isCatchAll(service) {
   const nTopics = topicsOf(service).length;
   if (nTopics < CATCH_ALL_TOPICS_MIN || services().length === 1) return false;
@@ -30,11 +35,15 @@ function isCatchAll(service) {
   return service.patterns.includes('*') || (readsMost && !service.publishes.length);
 }
 
-/** The busiest topics, and before them the topics of services with a problem. */
+/**
+ * The busiest topics, and before them the topics of services with a problem.
+ * @param {ServiceSummary[]} drawn
+ */
 function chooseTopics(drawn) {
   const topics = ownTopics();
   if (topics.length <= TOPICS_MAX) return topics;
   const troubled = new Set(drawn.filter((it) => it.problem).flatMap((it) => it.topics));
+  /** @param {Api.Topic} topic */
   const weight = (topic) => (troubled.has(topic.name) ? 1e9 : 0) + topic.published_per_second;
   return topics.toSorted((a, b) => weight(b) - weight(a)).slice(0, TOPICS_MAX);
 }
@@ -49,6 +58,7 @@ export function selection() {
   const drawn = visible.filter((service) => !catchAlls.includes(service));
   const topics = chooseTopics(drawn);
   const names = new Set(topics.map((topic) => topic.name));
+  /** @param {ServiceSummary} service */
   const isNear = (service) =>
     [...service.topics, ...service.publishes].some((name) => names.has(name));
   const isClient = (name) => services().every((it) => it.name !== name || catchAlls.includes(it));

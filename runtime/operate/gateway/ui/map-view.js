@@ -24,8 +24,19 @@ const ZOOM_MIN = 0.78;
 const TOPIC_HEIGHT = 30;
 const TRAY_ROW = 22;
 
+/** @typedef {{ from: string, to: string, path: string, end: { x: number, y: number } }} Line */
+/** @typedef {{ id: string, kind: string, name: string, width: number, height: number, x?: number, y?: number, column?: number, publishers?: string[] }} Box */
+
 /** What the page shows of the map now. */
-export const map = { width: 0, plan: null, key: '', over: null, node: null, isSmall: false };
+export const map = {
+  width: 0,
+  /** @type {{ nodes: Box[], lines: Line[], width: number, height: number }} */
+  plan: null,
+  key: '',
+  over: null,
+  node: null,
+  isSmall: false,
+};
 
 const pen = document.createElement('canvas').getContext('2d');
 function textWidth(text) {
@@ -33,9 +44,13 @@ function textWidth(text) {
   return Math.ceil(pen.measureText(text).width);
 }
 
+/** @param {ServiceSummary} service */
 const isWaiting = (service) => Boolean(service.problem) && service.lag > 5;
 
-/** A card is as wide as its name needs. */
+/**
+ * A card is as wide as its name needs.
+ * @param {ServiceSummary} service
+ */
 function cardSize(service, isSmall) {
   const name = textWidth(service.name);
   if (isSmall) {
@@ -46,6 +61,10 @@ function cardSize(service, isSmall) {
   return { width: Math.max(CARD.width, name + beside), height: CARD.height + tray };
 }
 
+/**
+ * @param {ReturnType<typeof selection>} selected
+ * @returns {Box[]}
+ */
 function nodesOf({ topics, services: shown, clients }, isSmall) {
   const targets = (name) =>
     topics.filter((topic) => topic.publishers.includes(name)).map((topic) => `t:${topic.name}`);
@@ -78,10 +97,14 @@ function nodesOf({ topics, services: shown, clients }, isSmall) {
   ];
 }
 
-/** The topics as a wide map has them from left to right. */
+/**
+ * The topics as a wide map has them from left to right.
+ * @param {ReturnType<typeof selection>} selected
+ */
 function inOrderOfFlow(selected) {
   const nodes = nodesOf(selected, true);
   layOut(nodes, NARROW);
+  /** @param {Api.Topic} topic */
   const column = ({ name }) => nodes.find((node) => node.id === `t:${name}`).column;
   return selected.topics.toSorted((a, b) => column(a) - column(b));
 }
@@ -129,6 +152,7 @@ export function mapView() {
   const { nodes, lines, width, height } = plan();
   const near = highlighted();
   const isFar = (id) => near && !near.has(id.split('@')[0]);
+  /** @param {Line} line */
   const classOf = (line) =>
     `${colour(topicOf(line))}${isFar(line.from) || isFar(line.to) ? ' far' : ''}`;
   const stage = {
@@ -183,6 +207,7 @@ export function catchAllsView() {
   });
 }
 
+/** @param {Line} line */
 export const topicOf = ({ from, to }) => (from.startsWith('t:') ? from : to).slice(2).split('@')[0];
 
 /** The parts that are not dimmed: those connected to what the pointer is on, or those on the chosen node. */
@@ -214,6 +239,7 @@ function pointing(id) {
   return { onmouseenter: point(id), onmouseleave: point(null) };
 }
 
+/** @param {Box} node */
 function nodeView(node, isFar) {
   const common = {
     key: node.id,
@@ -248,6 +274,7 @@ function nodeView(node, isFar) {
   );
 }
 
+/** @param {ServiceSummary} service */
 function serviceCard(service, common) {
   const { name, problem, tone, lag, dead, bridge, rate: handled } = service;
   const handler = service.main.handler_ms;
@@ -297,7 +324,10 @@ function serviceCard(service, common) {
   );
 }
 
-/** The workers, and beside them the events that they have no handler for. */
+/**
+ * The workers, and beside them the events that they have no handler for.
+ * @param {ServiceSummary} service
+ */
 function workersLine(service) {
   if (!service.ignoredRate) return workersView(service);
   const hasRoom = service.places.length === 1 && service.places[0].workers <= 8;
@@ -312,7 +342,10 @@ function workersLine(service) {
 /** Instances that a card has room to name. */
 const PLACES_MAX = 4;
 
-/** One square for each worker, by node or instance. Busy ones are dark, and those that do not run are hollow. */
+/**
+ * One square for each worker, by node or instance. Busy ones are dark, and those that do not run are hollow.
+ * @param {ServiceSummary} service
+ */
 export function workersView(
   service,
   of = service.places,
@@ -352,7 +385,10 @@ export function workersView(
   );
 }
 
-/** Pending events. It grows with the logarithm of the lag, so it never shrinks while the lag grows. */
+/**
+ * Pending events. It grows with the logarithm of the lag, so it never shrinks while the lag grows.
+ * @param {ServiceSummary} service
+ */
 function trayView({ lag, main }) {
   const fullest = main.subscriptions.toSorted((a, b) => b.lag - a.lag)[0];
   const percent = Math.min(100, (Math.log10(lag + 1) / 6) * 100);
@@ -417,10 +453,12 @@ export function legend(eventsPerDot) {
 /** A button for each hidden service, and a menu that hides another one. */
 function hidingView() {
   const visible = services().filter((service) => !isHidden(service));
+  /** @param {{ target: HTMLSelectElement }} event */
   const hide = ({ target }) => {
     toggleHidden(target.value);
     target.selectedIndex = 0;
   };
+  /** @param {ServiceSummary} service */
   const showButton = ({ name }) =>
     h('button', { key: name, onclick: () => toggleHidden(name) }, `Show ${name}`);
   return h(

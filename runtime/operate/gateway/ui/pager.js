@@ -3,7 +3,10 @@
 import { h } from './dom.js';
 import { update } from './store.js';
 
-/** For each list, the starts of its pages after the first, up to the page that is shown. */
+/**
+ * For each list, the starts of its pages after the first, up to the page that is shown.
+ * @type {Map<string, any[]>}
+ */
 const turned = new Map();
 addEventListener('hashchange', () => turned.clear());
 

@@ -3,19 +3,25 @@
 import { brief } from './format.js';
 import { compact, fieldsOf, indent, jsonError } from './json.js';
 
-/** `null` is a payload too, so `data` does not tell. */
+/**
+ * `null` is a payload too, so `data` does not tell.
+ * @param {Partial<Api.Event>} event
+ */
 export const hasJson = (event) => event.data_base64 === undefined;
 
 const TOMBSTONE = 'tombstone: the key is deleted';
 
+/** @param {Api.Event} event */
 const isTombstone = (event) =>
   event.data_base64 === '' && (event.headers ?? []).some(([name]) => name === 'kafka-tombstone');
 
+/** @param {Api.Event} event */
 export function payloadBlock(event) {
   if (isTombstone(event)) return TOMBSTONE;
   return hasJson(event) ? indent(event.data) : event.data_base64;
 }
 
+/** @param {Api.Event} event */
 export function payloadLine(event) {
   if (isTombstone(event)) return TOMBSTONE;
   return hasJson(event) ? compact(event.data) : `not JSON; in base64: ${event.data_base64}`;
@@ -25,7 +31,10 @@ const isString = (text) => text.startsWith('"');
 const isId = (text) => /^"[0-9a-f-]{30,}"$/.test(text);
 const unquote = (text) => text.slice(1, -1);
 
-/** A payload in few words: the values that people recognise, or its ids if there is nothing else. */
+/**
+ * A payload in few words: the values that people recognise, or its ids if there is nothing else.
+ * @param {Api.Event} event
+ */
 export function summary(event) {
   if (isTombstone(event)) return 'tombstone';
   if (!hasJson(event)) return 'not JSON';

@@ -6,26 +6,40 @@ import { h } from './dom.js';
 import { clock, command, since } from './format.js';
 import { services } from './store.js';
 
+/** @param {Api.OperationalProblem} problem */
 export const toneOf = ({ severity }) => (severity > 2 ? 'bad' : severity > 1 ? 'warn' : '');
 
-/** The page with the details. The page of the cluster takes all problems that have no other. */
+/**
+ * The page with the details. The page of the cluster takes all problems that have no other.
+ * @param {Api.OperationalProblem} problem
+ */
 export function linkOf({ kind, service }) {
   if (kind === 'dead_letters') return '#/dead';
   return services().some(({ name }) => name === service) ? `#/services/${service}` : '#/cluster';
 }
 
-/** The button that helps, if a button can. */
+/**
+ * The button that helps, if a button can.
+ * @param {Api.OperationalProblem} problem
+ */
 export function remedy({ kind, group }) {
   if (kind === 'failing' && !isInbound(services().find(({ name }) => name === group)))
     return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
   return kind === 'paused' ? h('button.button', { onclick: () => resume(group) }, 'Resume') : null;
 }
 
-/** A text of the node, which puts commands and settings between backticks. */
+/**
+ * A text of the node, which puts commands and settings between backticks.
+ * @param {string} text
+ */
 export const prose = (text) =>
   text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h('code', part) : part));
 
-/** Everything that the node says about a problem, and a further remark if there is one. */
+/**
+ * Everything that the node says about a problem, and a further remark if there is one.
+ * @param {Api.OperationalProblem} problem
+ * @param {string} tone
+ */
 export function problemView(problem, tone = toneOf(problem), remark = null) {
   const start = problem.since
     ? ` Since ${clock(problem.since)}, for ${since(problem.since)}.`

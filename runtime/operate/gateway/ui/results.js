@@ -3,7 +3,10 @@
 import { h } from './dom.js';
 import { duration, list } from './format.js';
 
-/** All results, from the one that needs most attention to the one that needs least. */
+/**
+ * All results, from the one that needs most attention to the one that needs least.
+ * @type {Record<string, { text: string, tone?: string, help?: string, preposition?: string, isPassive?: boolean }>}
+ */
 const RESULTS = {
   dead: { text: 'dead letter', tone: 'bad' },
   paused: { text: 'paused', tone: 'warn' },
@@ -34,7 +37,10 @@ const RESULTS = {
   handled: { text: 'handled', preposition: 'by' },
 };
 
-/** The result of an entry in the `groups` of a delivery history, as { name, text, tone, help, isPassive }. A passive group did nothing. */
+/**
+ * The result of an entry in the `groups` of a delivery history, as { name, text, tone, help, isPassive }. A passive group did nothing.
+ * @param {Api.GroupResult} group
+ */
 export function resultOf(group) {
   const name = group.settled_as ?? group.state;
   return { name, text: name, ...RESULTS[name] };
@@ -50,7 +56,10 @@ export function byAttention(a, b) {
   return rank(a) - rank(b);
 }
 
-/** The run time of the handler that finished the event, or else the result in words. */
+/**
+ * The run time of the handler that finished the event, or else the result in words.
+ * @param {Api.GroupDelivery} group
+ */
 export function durationOrResult(group) {
   const done = group.attempt_history.findLast((attempt) => attempt.outcome === 'done');
   return done && group.settled_as === 'handled'
@@ -58,13 +67,19 @@ export function durationOrResult(group) {
     : resultOf(group).text;
 }
 
-/** The result of a group as a sign and a text. */
+/**
+ * The result of a group as a sign and a text.
+ * @param {unknown} text
+ */
 export function resultView(group, text = durationOrResult(group)) {
   const { name, help } = resultOf(group);
   return h('span.result', { class: name, title: help }, text);
 }
 
-/** The results of one event in a line. A narrow page has room only for the first result, without its services. */
+/**
+ * The results of one event in a line. A narrow page has room only for the first result, without its services.
+ * @param {Api.GroupResult[]} groups
+ */
 export function resultsLine(groups) {
   const named = groups.every(isPassive) ? groups : groups.filter((group) => !isPassive(group));
   const byResult = Map.groupBy(named.toSorted(byAttention), (group) => resultOf(group).text);
@@ -80,15 +95,23 @@ export function resultsLine(groups) {
 
 export const isPassive = (group) => Boolean(resultOf(group).isPassive);
 
-/** For example "skipped by payment; ignored by basket and catalog". */
+/**
+ * For example "skipped by payment; ignored by basket and catalog".
+ * @param {Api.GroupResult[]} groups
+ */
 export function passiveText(groups) {
   const byResult = Map.groupBy(groups.toSorted(byAttention), (group) => resultOf(group).text);
+  /** @param {Api.GroupResult[]} alike */
   const names = (alike) => list(new Set(alike.map((group) => group.service)));
   return [...byResult].map(([text, alike]) => `${text} by ${names(alike)}`).join('; ');
 }
 
-/** Merges the groups of a broadcast service that settled the event alike. Each entry gets a `name`, and the number `n` of its groups. */
+/**
+ * Merges the groups of a broadcast service that settled the event alike. Each entry gets a `name`, and the number `n` of its groups.
+ * @param {Api.GroupDelivery[]} groups
+ */
 export function merge(groups) {
+  /** @param {Api.GroupDelivery} group */
   const nameOf = (group) => (group.state === 'settled' ? group.service : group.group);
   const merged = Map.groupBy(groups, (group) => `${nameOf(group)} ${resultOf(group).name}`);
   return [...merged.values()].map((alike) => ({

@@ -8,7 +8,10 @@ import { get, state } from './store.js';
 const ROWS_MAX = 200;
 const DELAYS = { waiting: 'waits for the last tick', late: 'overdue' };
 
-/** A table of the selected schedules, the next one first, or nothing if there are none. */
+/**
+ * A table of the selected schedules, the next one first, or nothing if there are none.
+ * @param {(schedule: Api.Schedule) => boolean} isSelected
+ */
 export function schedulesView(isSelected = () => true) {
   const schedules = (get('/v1/schedules', 3000).value ?? [])
     .filter(isSelected)
@@ -39,6 +42,7 @@ export function schedulesView(isSelected = () => true) {
   );
 }
 
+/** @param {Api.Schedule} schedule */
 function row(schedule) {
   const { name, group, topic, cron, description, zone, next_at: next, last_tick: last } = schedule;
   const delay = DELAYS[schedule.state];
@@ -64,6 +68,7 @@ function row(schedule) {
   );
 }
 
+/** @param {Api.Tick} tick */
 const lastTickView = ({ due_at: due, topic, offset, is_pending: isPending }) => [
   h('a', { href: `#/at/${topic}/${offset}` }, `${age(state.tick.time_ms - Date.parse(due))} ago`),
   isPending ? h('span.soft', ', pending') : null,

@@ -16,6 +16,7 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
 const newSearch = (text) => ({
   text,
   chosen: 0,
+  /** @type {Api.Event[]} */
   events: [],
   hasState: false,
   isPending: text !== '',
@@ -24,7 +25,11 @@ const newSearch = (text) => ({
 let search = newSearch('');
 let typingTimer;
 
-/** The services, topics and pages whose names contain the text. */
+/**
+ * The services, topics and pages whose names contain the text.
+ * @param {string} text
+ * @param {{ name: string, hash: string }[]} pages
+ */
 function namedResults(text, pages) {
   const all = [
     ...services().map((service) => ({
@@ -51,6 +56,7 @@ function results(pages) {
   const isText = (name) => name?.toLowerCase() === lower;
   const named = namedResults(lower, pages);
   const ofKey = (key) => ({ kind: 'key', name: key, more: 'all its events', href: keyLink(key) });
+  /** @param {Api.Event} event */
   const ofEvent = (event) => ({
     kind: event.type,
     name: summary(event),
@@ -63,7 +69,7 @@ function results(pages) {
     ...named.filter(({ name }) => isText(name)),
     ...(topicNamed(topic) ? [{ kind: 'event', name: lower, href: `#/at/${topic}/${offset}` }] : []),
     ...(hasState ? [{ ...ofKey(text), more: 'its state and events' }] : []),
-    ...keys.toSorted((a, b) => (b === text) - (a === text)).map(ofKey),
+    ...keys.toSorted((a, b) => Number(b === text) - Number(a === text)).map(ofKey),
     ...events.filter((event) => isText(event.id)).map(ofEvent),
     // The page of an event shows the events of a key instead, if no event has the id.
     ...(UUID.test(lower) && !keys.length
@@ -78,20 +84,24 @@ function results(pages) {
   return [...all.filter(isFirst).slice(0, RESULTS_MAX - 1), ...further].filter(isFirst);
 }
 
-/** Searches the states and the busiest topics for the key, and the topics for the text unless it is a key. */
+/**
+ * Searches the states and the busiest topics for the key, and the topics for the text unless it is a key.
+ * @param {ReturnType<typeof newSearch>} search
+ */
 async function askNode(search) {
   const topics = state.tick.topics
     .filter((topic) => topic.end > topic.start)
     .toSorted((a, b) => b.published_per_second - a.published_per_second)
     .slice(0, TOPICS_MAX);
   const find = async (filter) => {
+    /** @param {Api.Topic} topic */
     const inTopic = ({ name }) =>
       request(
         'GET',
         `/v1/topics/${name}/events?${filter}=${encodeURIComponent(search.text)}&limit=5`,
       ).then(
         (page) => page.events,
-        () => [],
+        () => /** @type {Api.Event[]} */ ([]),
       );
     const found = await Promise.all(topics.map(inTopic));
     return found.flat().toSorted((a, b) => b.time.localeCompare(a.time));
@@ -109,8 +119,10 @@ async function askNode(search) {
   update();
 }
 
+/** @param {ReturnType<typeof newSearch>} search */
 const answered = (search) => (search.answered ??= askNode(search));
 
+/** @param {FieldEvent} event */
 function onInput(event) {
   clearTimeout(typingTimer);
   search = newSearch(event.target.value.trim());
@@ -133,6 +145,7 @@ async function openChosen(pages) {
 
 export function openSearch(pages) {
   search = newSearch('');
+  /** @param {KeyboardEvent} event */
   const onKey = (event) => {
     if (event.key === 'ArrowDown')
       search.chosen = Math.min(results(pages).length - 1, search.chosen + 1);
@@ -142,6 +155,7 @@ export function openSearch(pages) {
     event.preventDefault();
     update();
   };
+  /** @param {{ kind: string, name: string, more?: string, href: string }} result */
   const resultView = ({ kind, name, more, href }, index) =>
     h(
       'li',

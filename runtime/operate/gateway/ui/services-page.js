@@ -74,6 +74,7 @@ export function servicesPage() {
   );
 }
 
+/** @param {ServiceSummary} service */
 function row(service) {
   const { name, tone, lag, oldest, retrying, dead, main } = service;
   return h(
@@ -100,9 +101,13 @@ function row(service) {
   );
 }
 
-/** A bridge does not know its lag while it cannot reach its source. */
+/**
+ * A bridge does not know its lag while it cannot reach its source.
+ * @param {ServiceSummary} service
+ */
 const lagText = ({ bridge, lag }) => (bridge?.lag === null ? '–' : number(lag));
 
+/** @param {ServiceSummary} service */
 function lagChart({ groups, tone }) {
   const past = get('/v1/history', 60e3).value?.groups ?? {};
   const lists = groups.map((group) => past[group.name]).filter(Boolean);
@@ -208,7 +213,10 @@ export function servicePage(name) {
 const fact = (name, value, more) =>
   h('div', { key: name }, h('dt', name), h('dd', value, more ? h('small', ` ${more}`) : null));
 
-/** All problems of the service, except events that are retrying, which have their own list. */
+/**
+ * All problems of the service, except events that are retrying, which have their own list.
+ * @param {ServiceSummary} service
+ */
 function notices({ name, problem: worst, tone, main }) {
   const problems = state.tick.problems.filter(
     (it) => it.service === name && it.kind !== 'retrying',
@@ -219,7 +227,10 @@ function notices({ name, problem: worst, tone, main }) {
   );
 }
 
-/** Events in back-off, by their error: a hundred events with one cause are one entry. */
+/**
+ * Events in back-off, by their error: a hundred events with one cause are one entry.
+ * @param {ServiceSummary} service
+ */
 function retryingView(service) {
   if (!service.retrying) return null;
   const events = service.groups.flatMap((group) =>
@@ -273,6 +284,7 @@ function retryingView(service) {
   );
 }
 
+/** @param {ServiceSummary} service */
 function subscriptionsView(service) {
   if (!service.topics.length && !service.patterns.length) return null;
   const all = service.groups.flatMap((group) =>

@@ -20,9 +20,14 @@ const PAGE_ENTRIES = 20;
 
 export const statefulGroups = () => state.tick.groups.filter((group) => group.keyed_state);
 
-/** Lists the key itself, or else a longer key or none. So a key without a state is no error. */
+/**
+ * Lists the key itself, or else a longer key or none. So a key without a state is no error.
+ * @param {Api.Group} group
+ */
 export const statePath = (group, key) =>
-  `/v1/groups/${group.name}/state/keys?prefix=${encodeURIComponent(key)}&limit=1&with_asks=true`;
+  /** @type {const} */ (
+    `/v1/groups/${group.name}/state/keys?prefix=${encodeURIComponent(key)}&limit=1&with_asks=true`
+  );
 
 /** A section for each group that has the key. */
 export const stateViews = (key) =>
@@ -34,10 +39,15 @@ export const stateViews = (key) =>
     })
     .filter(Boolean);
 
+/**
+ * @param {string} group
+ * @param {Api.KeyState} state
+ */
 function stateView(
   group,
   { key, version, state: json, state_base64: base64, bytes: size, timers, maps = [], asks = [] },
 ) {
+  /** @param {Api.Timer} timer */
   const row = ({ name, due_at: due }) =>
     h(
       'tr',
@@ -67,7 +77,9 @@ function stateView(
   );
 }
 
+/** @param {Api.Ask[]} asks */
 function asksView(asks) {
+  /** @param {Api.Ask} ask */
   const row = (ask) =>
     h(
       'tr',
@@ -91,11 +103,17 @@ function asksView(asks) {
   );
 }
 
-/** One page of a map. */
+/**
+ * One page of a map.
+ * @param {string} group
+ * @param {string} key
+ * @param {Api.Map} summary
+ */
 function entriesView(group, key, { name: map, entries: nEntries, bytes: size }) {
   const id = JSON.stringify([group, map]);
   const body = { key, map, from: startOf(id), limit: PAGE_ENTRIES };
   const { value: page, error } = get(`/v1/groups/${group}/state/entries`, 2000, body);
+  /** @param {Api.Entry} entry */
   const row = ({ name, version, value }) =>
     h(
       'tr',

@@ -11,6 +11,8 @@ const PAUSE_MS_MIN = 1000;
 /** The width that is left of such a pause, as a share of the time of all steps. */
 const PAUSE_SHARE = 0.04;
 
+/** @typedef {Partial<Api.Step> & { isRunning?: boolean }} Step */
+
 let showsAllSteps = false;
 addEventListener('hashchange', () => {
   showsAllSteps = false;
@@ -18,7 +20,10 @@ addEventListener('hashchange', () => {
 
 const amount = (n) => Number(n).toLocaleString('en-US', { maximumFractionDigits: 2 });
 
-/** What a running handler reports. It has a bar only if the total is known. */
+/**
+ * What a running handler reports. It has a bar only if the total is known.
+ * @param {Api.Progress} progress
+ */
 export function progressView({ done, total, message }) {
   const hasBar = done !== undefined && total > 0;
   const percent = hasBar ? Math.max(0, Math.min(100, (done / total) * 100)) : 0;
@@ -35,6 +40,7 @@ export function progressView({ done, total, message }) {
   );
 }
 
+/** @param {string} trace */
 export const stackView = (trace) =>
   trace
     ? h(
@@ -49,7 +55,10 @@ export const stackView = (trace) =>
       )
     : null;
 
-/** The recorded steps of an entry in the `groups` of a delivery history, or of a dead letter, and the running step. */
+/**
+ * The recorded steps of an entry in the `groups` of a delivery history, or of a dead letter, and the running step.
+ * @param {Partial<Api.GroupDelivery>} delivery
+ */
 export function stepsView({
   steps = [],
   step,
@@ -57,6 +66,7 @@ export function stepsView({
   since_ms: sinceMs,
   duration_ms: ranMs,
 }) {
+  /** @type {Step[]} */
   const all = [...steps];
   if (step && !steps.some(({ name }) => name === step)) {
     // If a client does not report the start, the bar covers the time since the last record.
@@ -100,9 +110,13 @@ export function stepsView({
   );
 }
 
+/** @param {Step} step */
 const endOf = (step) => step.started_ms + step.duration_ms;
 
-/** Places steps on a linear scale. Without its long pauses, the steps before a redrive would be too thin to see. */
+/**
+ * Places steps on a linear scale. Without its long pauses, the steps before a redrive would be too thin to see.
+ * @param {Step[]} steps
+ */
 function layOut(steps) {
   const workMs = Math.max(
     1,
@@ -120,6 +134,7 @@ function layOut(steps) {
   return { bars, span: Math.max(1, end - origin) };
 }
 
+/** @param {{ step: Step, from: number }} bar */
 function stepRow({ step, from }, span) {
   const { name, result, error, isRunning, attempt, duration_ms: ms } = step;
   const hasFailed = error !== undefined;

@@ -7,6 +7,7 @@ import { parseResponse, stringify } from './json.js';
 /**
  * `link` is `connecting`, `live`, `lost` or `locked`. `tick` is the newest overview from the stream. `caller` has the name and
  * the role of the person, and `refusal` says why the page is locked.
+ * @type {{ link: string, tick: Api.Overview, tickAt: number, caller: Api.Caller, refusal: string }}
  */
 export const state = { link: 'connecting', tick: null, tickAt: 0, caller: null, refusal: '' };
 
@@ -31,7 +32,15 @@ const authorization = () => {
   return token ? { authorization: `Bearer ${token}` } : {};
 };
 
-/** Sends a request and returns its response, as `parseResponse` reads it. Throws the problem of a failed one. */
+/**
+ * Sends a request and returns its response, as `parseResponse` reads it. Throws the problem of a failed one.
+ * @template {string} Method
+ * @template {string} Path
+ * @param {Method} method
+ * @param {Served<Method, Path>} path
+ * @param {BodyOf<Method, Path>} [body]
+ * @returns {Promise<ResponseOf<Method, Path>>}
+ */
 export async function request(method, path, body) {
   const headers = { accept: 'application/json', ...authorization() };
   if (body !== undefined) headers['content-type'] = 'application/json';
@@ -52,11 +61,18 @@ export async function request(method, path, body) {
   return json;
 }
 
+/** @type {Map<string, Fetched<any> & { at: number, isPending: boolean }>} */
 const responses = new Map();
 
 /**
  * The last response to a GET, as { value, error }. It is requested again when it is older than `maxAge` milliseconds, but only
  * while something on the page asks for it. A read with a `body` is a POST.
+ * @template {string} Path
+ * @template {BodyOf<'POST', Path>} [Body=never]
+ * @param {Served<'GET' | 'POST', Path>} path
+ * @param {number} maxAge
+ * @param {Body} body
+ * @returns {Fetched<ResponseOf<[Body] extends [never] ? 'GET' : 'POST', Path>>}
  */
 export function get(path, maxAge = Infinity, body = undefined) {
   const name = body ? `${path} ${stringify(body)}` : path;
@@ -69,9 +85,10 @@ export function get(path, maxAge = Infinity, body = undefined) {
       Object.assign(known, { error: null }, result, { at: performance.now(), isPending: false });
       updateSoon();
     };
-    request(body ? 'POST' : 'GET', path, body).then(
+    request(body ? 'POST' : 'GET', path, /** @type {never} */ (body)).then(
       (value) => settle({ value }),
-      (error) => settle(error.status === 404 ? { value: undefined, error } : { error }),
+      (/** @type {Api.Problem} */ error) =>
+        settle(error.status === 404 ? { value: undefined, error } : { error }),
     );
   }
   if (responses.size > 500) responses.delete(responses.keys().next().value);
@@ -98,6 +115,7 @@ let nodes = [home];
 let nFailures = 0;
 
 async function findNodes() {
+  /** @type {Response} */
   const response = await fetch(`${home}/ui/icon.svg`).catch(() => null);
   const origins = response?.headers.get('tidings-nodes')?.split(' ') ?? [];
   // A local node is listed under two names.
@@ -155,9 +173,11 @@ async function listen() {
   listen();
 }
 
+/** @param {ReadableStream} body */
 async function readTicks(body, onTick) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let text = '';
+  /** @type {Api.Overview} */
   let tick = null;
   for (let part = await reader.read(); !part.done; part = await reader.read()) {
     text += part.value;
@@ -190,8 +210,12 @@ function applyChanges(previous, message) {
   return Object.fromEntries(fields);
 }
 
-/** The node demands a token. Nothing is requested until there is one. */
+/**
+ * The node demands a token. Nothing is requested until there is one.
+ * @param {Response} response
+ */
 async function lock(response) {
+  /** @type {Partial<Api.Problem>} */
   const problem = await response.json().catch(() => ({}));
   state.refusal = problem.detail ?? `the status is ${response.status}`;
   state.link = 'locked';
@@ -237,14 +261,13 @@ export const canReadService = (service) => state.caller.role === 'reader' || can
 
 // Values that follow from a tick
 
+/** @type {{ tick: Api.Overview, services: ServiceSummary[] }} */
 let derived = { tick: null, services: [] };
 
 /** The services, each with its groups: one that runs everywhere has a group on each node. */
 export function services() {
   if (derived.tick === state.tick) return derived.services;
-  const groups = new Map();
-  for (const group of state.tick.groups)
-    groups.set(group.service, [...(groups.get(group.service) ?? []), group]);
+  const groups = Map.groupBy(state.tick.groups, (group) => group.service);
   const all = [...groups].map(([name, of]) => describe(name, of));
   // Connections to a broker are shown while they fail.
   derived = {
@@ -256,30 +279,48 @@ export function services() {
   return derived.services;
 }
 
-/** Whether an entry of `workers_by_node` belongs to an instance. */
+/**
+ * Whether an entry of `workers_by_node` belongs to an instance.
+ * @param {Api.NodeWorkers} place
+ */
 export const isInstance = (place) => place.version !== null;
 
+/** @param {ServiceSummary} service */
 export const runsOnlyInInstances = ({ places }) => places.length > 0 && places.every(isInstance);
 
-/** Whether the group belongs to a node that is down, or to a lost instance. It continues with that process. */
+/**
+ * Whether the group belongs to a node that is down, or to a lost instance. It continues with that process.
+ * @param {Api.Group} group
+ */
 export const isDown = (group) =>
   state.tick.nodes.some((node) => node.name === group.node && node.state !== 'up') ||
   state.tick.instances.some((instance) => instance.id === group.node && instance.state === 'lost');
 
+/** @param {Api.Group} group */
 const runningIn = (group) => group.backlog?.running ?? 0;
 
-/** The unsettled events of a group that neither run nor retry. Redriven events are no part of the lag. */
+/**
+ * The unsettled events of a group that neither run nor retry. Redriven events are no part of the lag.
+ * @param {Api.Group} group
+ */
 const waitingIn = (group) =>
   Math.max(0, group.lag + group.redriven - runningIn(group) - group.retrying);
 
 /** Work that is younger comes and goes within a second, and would only make the page jump. */
 export const LASTING_MS_MIN = 2000;
 
-/** Whether the service has events that run or wait for long enough to be named. */
+/**
+ * Whether the service has events that run or wait for long enough to be named.
+ * @param {ServiceSummary} service
+ */
 export const hasLastingWork = ({ running, waiting, oldest, redriven }) =>
   running + waiting > 0 && (oldest >= LASTING_MS_MIN || redriven > 0);
 
-function describe(name, groups) {
+/**
+ * @param {string} name
+ * @param {Api.Group[]} groups
+ */
+export function describe(name, groups) {
   const { topics, problems } = state.tick;
   const bridge = state.tick.bridges?.find((it) => `bridge.${it.name}` === name);
   const here = groups.filter((group) => !isDown(group));
@@ -296,6 +337,7 @@ function describe(name, groups) {
       places.some((place) => place.node === instance.id) ||
       instance.services.some((it) => it.group === name),
   );
+  /** @param {(group: Api.Group) => number} value */
   const total = (value) => sum(of, value);
   return {
     name,
@@ -347,6 +389,7 @@ const STATES = {
   backlog_large: 'large backlog',
   backlog_full: 'stopped reading',
 };
+/** @param {ServiceSummary} service */
 export const stateOf = (service) =>
   STATES[service.problem?.kind] ??
   (service.problem?.kind ?? service.main.state).replaceAll('_', ' ');
@@ -366,6 +409,7 @@ let coloured = { tick: null, colours: new Map() };
 /** Each topic keeps its colour on all pages. Internal topics are grey. */
 export function colour(name) {
   if (coloured.tick !== state.tick) {
+    /** @type {[string, string][]} */
     const colours = ownTopics().map((topic, index) => [topic.name, `t${index % N_COLOURS}`]);
     coloured = { tick: state.tick, colours: new Map(colours) };
   }

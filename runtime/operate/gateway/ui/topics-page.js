@@ -40,12 +40,16 @@ const view = {
   topic: '',
   before: null,
   search: '',
+  /** @type {OrProblem<Api.EventPage>} */
   found: null,
   isSearching: false,
   isPaused: false,
   page: null,
   pageAt: 0,
-  /** The groups of each listed event with their results, by its offset. */
+  /**
+   * The groups of each listed event with their results, by its offset.
+   * @type {Map<string, Api.GroupResult[]>}
+   */
   results: new Map(),
   /** The tick and the offsets of the last request for results. */
   resultsAsked: '',
@@ -56,6 +60,7 @@ export function topicsPage() {
   const topics = ownTopics();
   const past = get('/v1/history', 60e3).value?.topics ?? {};
   const matching = topics.filter((topic) => topic.name.includes(view.filter.trim().toLowerCase()));
+  /** @param {FieldEvent} event */
   const setFilter = (event) => {
     view.filter = event.target.value;
     update();
@@ -142,7 +147,10 @@ export function topicsPage() {
   );
 }
 
-/** The limits of a topic; the first one that is reached deletes events. */
+/**
+ * The limits of a topic; the first one that is reached deletes events.
+ * @param {Api.Retention} retention
+ */
 function kept({ age, bytes: own, shared_bytes: shared, compact }) {
   const span = age === 'forever' ? age : `for ${age}`;
   const time = compact ? `${span}, compacted` : span;
@@ -150,6 +158,7 @@ function kept({ age, bytes: own, shared_bytes: shared, compact }) {
   return shared === null ? time : `${time}, in ${bytes(shared)} with other topics`;
 }
 
+/** @param {Api.Topic} topic */
 const subscribers = (topic) =>
   services()
     .filter((service) => service.topics.includes(topic.name))
@@ -214,7 +223,11 @@ export function topicPage(name) {
   );
 }
 
-/** Where a group is on its topic. The scale is logarithmic, so that a lag of ten and one of ten thousand both show. */
+/**
+ * Where a group is on its topic. The scale is logarithmic, so that a lag of ten and one of ten thousand both show.
+ * @param {Api.Group} group
+ * @param {Api.Topic} topic
+ */
 function positionView(group, topic) {
   const subscription = group.subscriptions.find((it) => it.topic === topic.name);
   // Events in flight are no lag that anybody has to see.
@@ -243,7 +256,11 @@ function positionView(group, topic) {
   );
 }
 
-/** The newest events, a page of older ones, or what a search has found. */
+/**
+ * The newest events, a page of older ones, or what a search has found.
+ * @param {Api.Topic} topic
+ * @returns {OrProblem<Api.EventPage>}
+ */
 function eventsOf(topic) {
   if (view.found) return view.found;
   if (topic.start === topic.end) return { events: [] };
@@ -270,7 +287,11 @@ function eventsOf(topic) {
   return view.page;
 }
 
-/** Asks for the results that can still change, once for each tick and each new list. */
+/**
+ * Asks for the results that can still change, once for each tick and each new list.
+ * @param {Api.Topic} topic
+ * @param {Api.Event[]} events
+ */
 async function readResults(topic, events) {
   const { results } = view;
   const listed = events.map((event) => String(event.offset));
@@ -282,18 +303,21 @@ async function readResults(topic, events) {
   Object.assign(view, { isReadingResults: true, resultsAsked: asked });
   // After a failure, the next tick asks again.
   const found = await request('GET', `/v1/topics/${topic.name}/results?offsets=${open}`).catch(
-    () => [],
+    () => /** @type {Api.EventResults[]} */ ([]),
   );
   for (const { offset, groups } of found) results.set(String(offset), groups);
   view.isReadingResults = false;
   updateSoon();
 }
 
+/** @param {Api.Topic} topic */
 async function search(topic, before = topic.end) {
   if (!view.search.trim()) return browse(null)();
   view.isSearching = true;
   update();
-  const path = `/v1/topics/${topic.name}/events?before=${before}&limit=${PAGE}&text=${encodeURIComponent(view.search.trim())}`;
+  const path = /** @type {const} */ (
+    `/v1/topics/${topic.name}/events?before=${before}&limit=${PAGE}&text=${encodeURIComponent(view.search.trim())}`
+  );
   const found = await request('GET', path).catch((problem) => ({
     events: [],
     searched_to: before,
@@ -308,7 +332,11 @@ const browse = (before) => () => {
   update();
 };
 
-/** Why the list of events is empty. */
+/**
+ * Why the list of events is empty.
+ * @param {Api.Topic} topic
+ * @param {OrProblem<Api.EventPage>} page
+ */
 function withoutEvents(topic, page) {
   if (view.isSearching) return 'Searching…';
   if (!page) return 'Loading…';
@@ -319,6 +347,7 @@ function withoutEvents(topic, page) {
   return topic.end ? 'Retention has deleted these events.' : 'This topic has no events yet.';
 }
 
+/** @param {Api.Topic} topic */
 function eventsView(topic) {
   const page = eventsOf(topic);
   const events = page?.events ?? [];
@@ -349,7 +378,7 @@ function eventsView(topic) {
             placeholder: 'Find by key or text',
             'aria-label': 'Find events by key or text',
             value: view.search,
-            oninput: (event) => {
+            oninput: (/** @type {FieldEvent} */ event) => {
               view.search = event.target.value;
               update();
             },

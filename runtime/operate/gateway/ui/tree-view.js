@@ -6,7 +6,10 @@ import { get, services } from './store.js';
 
 /** The tree of the service with this name, or of the whole cluster. */
 export function treeView(name) {
-  const { value: supervisors = [], error } = get(`/v1/services${name ? `/${name}` : ''}`, 1500);
+  const { value: supervisors = [], error } = get(
+    name ? `/v1/services/${name}` : '/v1/services',
+    1500,
+  );
   return h(
     'section',
     h('h2', 'Supervision tree'),
@@ -15,6 +18,10 @@ export function treeView(name) {
   );
 }
 
+/**
+ * @param {ServiceSummary} service
+ * @param {Api.Service[]} supervisors
+ */
 function serviceView({ name, groups }, supervisors) {
   const own = supervisors.filter(({ group }) => groups.some((it) => it.name === group));
   if (!own.length) return null;
@@ -26,6 +33,7 @@ function serviceView({ name, groups }, supervisors) {
   );
 }
 
+/** @param {Api.Service} supervisor */
 function supervisorView({ group, node, state, strategy, restarts, children, omitted, busy }) {
   const details = `, ${strategy.replaceAll('_', ' ')}, ${count(restarts, 'restart')}`;
   const othersBusy = busy - children.filter((child) => child.running).length;
@@ -53,7 +61,11 @@ function supervisorView({ group, node, state, strategy, restarts, children, omit
   );
 }
 
-/** One line for a child, or for several workers in the same state. */
+/**
+ * One line for a child, or for several workers in the same state.
+ * @param {string} key
+ * @param {Api.Child[]} alike
+ */
 function childView(key, alike) {
   const [child] = alike;
   return h(
@@ -72,12 +84,16 @@ function childView(key, alike) {
 /** Busy workers that have a line of their own: those that have run their event longest. */
 const BUSY_SHOWN = 8;
 
-/** Idle workers share one line, and so do many busy ones, so that an unusual one stands out. */
+/**
+ * Idle workers share one line, and so do many busy ones, so that an unusual one stands out.
+ * @param {Api.Child[]} children
+ */
 function fold(children) {
   const longest = children
     .filter((child) => child.running)
     .toSorted((a, b) => b.running.running_ms - a.running.running_ms)
     .slice(0, BUSY_SHOWN);
+  /** @param {Api.Child} child */
   const isPlain = (child) =>
     !longest.includes(child) &&
     !(child.blocked_ms > 1000) &&
@@ -88,6 +104,7 @@ function fold(children) {
   );
 }
 
+/** @param {Api.Child} child */
 function describe({
   name,
   running,

@@ -7,6 +7,7 @@ import { get } from './store.js';
 
 const TYPES_MAX = 200;
 
+/** @param {Api.Topic} topic */
 export function typesView(topic) {
   const info = get(`/v1/topics/${topic.name}/schemas`, 5e3).value;
   if (!info) return null;
@@ -27,6 +28,10 @@ export function typesView(topic) {
 
 const names = (list) => (list.length ? list.join(', ') : 'no known service');
 
+/**
+ * @param {Api.Topic} topic
+ * @param {Api.TopicType} topicType
+ */
 function typeView(topic, { type, consumers, schemas }) {
   const enforced = schemas.filter((it) => it.is_enforced);
   const owners = [...new Set(enforced.map((it) => clientName(it.owner)))];
@@ -60,6 +65,7 @@ function typeView(topic, { type, consumers, schemas }) {
   );
 }
 
+/** @param {Api.RegisteredSchema} registered */
 function schemaView({ role, owner, is_newest: isNewest, is_enforced: isEnforced, schema }) {
   // The second schema of a Rust type serves only comparisons.
   const shown =

@@ -36,6 +36,8 @@ const OVERVIEW_PART_ROWS = 3;
 const PAGE_ROWS = 50;
 const ROWS_MAX = 500;
 
+/** @typedef {Api.Work & { group: string }} Item */
+
 /** `part` is null for the overview. */
 const view = { part: null, limit: OVERVIEW_ROWS, counts: null };
 addEventListener('hashchange', () =>
@@ -47,6 +49,7 @@ const show = (part, limit) => () => {
   update();
 };
 
+/** @param {ServiceSummary} service */
 export function workView(service) {
   const { part, limit } = view;
   const query = `${part ? `state=${part}&` : ''}limit=${limit}`;
@@ -58,6 +61,7 @@ export function workView(service) {
   const error = responses.find((it) => it.error)?.error;
   // The counts stay while another part is loaded.
   if (loaded.length) {
+    /** @param {keyof Api.WorkCounts} name */
     const total = (name) => sum(loaded, ({ value }) => value.counts[name]);
     view.counts = { running: total('running'), waiting: total('waiting'), failed: total('failed') };
   }
@@ -84,6 +88,7 @@ export function workView(service) {
   );
 }
 
+/** @param {Item[]} items */
 function overviewOf(items) {
   const itemsOf = (part) => items.filter((it) => PARTS[part].states.includes(it.state));
   const parts = ['running', 'waiting', 'failed'].map(itemsOf);
@@ -112,6 +117,7 @@ function tab(part, name) {
   );
 }
 
+/** @param {ServiceSummary} service */
 function moreView(service, nShown) {
   const total = view.counts[view.part];
   if (total <= nShown) return null;
@@ -124,6 +130,10 @@ function moreView(service, nShown) {
   );
 }
 
+/**
+ * @param {ServiceSummary} service
+ * @param {Item[]} items
+ */
 function tableView(service, items) {
   return h(
     'table',
@@ -147,6 +157,10 @@ function tableView(service, items) {
   );
 }
 
+/**
+ * @param {ServiceSummary} service
+ * @param {Item} item
+ */
 function row(service, item) {
   const { state, topic, key, instance, attempt, group } = item;
   const where = position(topic, item);
@@ -181,12 +195,16 @@ function row(service, item) {
 const timeOf = (ms) =>
   Date.now() - ms < 86400e3 ? clock(ms) : new Date(ms).toLocaleDateString('en-CA');
 
+/** @param {Api.Work} work */
 function durationOf({ duration_us: us, duration_ms: ms }) {
   if (us !== undefined && us < 10e6) return duration(us / 1000);
   return ms === undefined ? null : runTime(ms);
 }
 
-/** At most two lines: how far the event has come, and why it does not go on. */
+/**
+ * At most two lines: how far the event has come, and why it does not go on.
+ * @param {Api.Work} work
+ */
 function detailsOf({
   progress,
   step,
@@ -212,7 +230,12 @@ function detailsOf({
     .slice(0, 2);
 }
 
-/** The button for an event in a state of the work or of a delivery history, if the role allows its command. */
+/**
+ * The button for an event in a state of the work or of a delivery history, if the role allows its command.
+ * @param {string} service
+ * @param {string} group
+ * @param {Api.EventRef & Pick<Api.Work, 'key' | 'state'>} item
+ */
 export function actionOf(service, group, { topic, partition, offset, key, state }) {
   if (!canOperate(service)) return null;
   const event = { topic, partition, offset };
