@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from figure_pages import Measurement, Measurements, NotMeasured, render, render_blocks
+from targets import find_misses
 
 ROOT = Path(__file__).resolve().parents[1]
 DATA = ROOT / "benches/figures.json"
@@ -25,7 +26,7 @@ RESTATE = "target/peers/node_modules"
 PROGRAMS = ("tidings", "jetstream", "marketplace")
 # A change of other files changes no figure.
 CODE = ["Cargo.toml", "Cargo.lock", "runtime", "cluster-config", "services", "benches"]
-CODE += [":!*.md", ":!benches/figure*"]
+CODE += [":!*.md", ":!benches/figure*", ":!benches/targets.py"]
 BUILD = """cargo build --locked --release --message-format=json-render-diagnostics
     --package tidings-cli --package tidings-benches --package tidings-marketplace
     --features tidings-cli/nats,tidings-cli/kafka,tidings-benches/nats
@@ -211,6 +212,9 @@ def parse_options() -> argparse.Namespace:
     mode.add_argument("--check", action="store_true", help="fail unless pages and data agree")
     mode.add_argument("--write", action="store_true", help="write the pages from the data")
     mode.add_argument("--quick", action="store_true", help="try the benchmarks, and keep nothing")
+    mode.add_argument(
+        "--targets", nargs="?", const="", metavar="TEST", help="check the targets in targets.py"
+    )
     parser.add_argument("--only", nargs="+", choices=BENCHMARKS, default=list(BENCHMARKS))
     parser.add_argument("--afresh", action="store_true", help="also repeat the runs of this commit")
     parser.add_argument(
@@ -222,6 +226,8 @@ def parse_options() -> argparse.Namespace:
 def main() -> None:
     options = parse_options()
     measurements = load()
+    if options.targets is not None:
+        sys.exit("\n".join(find_misses(ROOT, options.targets)) or None)
     if options.check:
         return check(measurements)
     if options.write:

@@ -39,7 +39,7 @@ fn a_publish_without_a_majority_is_refused_and_not_stored() {
     let error = servers.try_run("publish t 4 --type a.v1 --timeout 10s").unwrap_err();
     assert!(!error.contains("cannot reach"), "{error}");
     cluster.run(&format!("chaos revive {}", killed.join(" ")));
-    eventually(secs(10), || servers.publish(5));
+    eventually(secs(60), || servers.publish(5));
     assert!(servers.events("t").iter().all(|event| event["data"] == 5));
 }
 

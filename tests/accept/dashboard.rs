@@ -62,13 +62,11 @@ fn shows_health(browser: &mut Browser, demo: &Node) {
     // The address that people are given.
     browser.open(&demo.url(), WIDE);
     let headline = browser.wait_for_text("All events are handled");
-    let map = browser.wait_for("document.querySelector('.service')");
-    // The aim is 1.5 s, and 0.5 s for a release build, on a machine that does nothing else.
-    assert!(headline < 6_000.0, "the headline took {headline} ms");
-    println!("the healthy demo says so after {headline:.0} ms, the map shows after {map:.0} ms");
+    browser.wait_for("document.querySelector('.service')");
+    print_figure("headline ms", headline);
 }
 
-fn map_is_cheap(browser: &mut Browser, demo: &Node) {
+fn measure_map_load(browser: &mut Browser, demo: &Node) {
     browser.open(&demo.page("/"), WIDE);
     browser.wait_for("document.querySelector('.service')");
     let busy = |browser: &mut Browser| {
@@ -80,9 +78,7 @@ fn map_is_cheap(browser: &mut Browser, demo: &Node) {
     let before = busy(browser);
     browser.evaluate("new Promise((resolve) => setTimeout(resolve, 4000))");
     let percent = (busy(browser) - before) / 4.0 * 100.0;
-    // The aim is 20 %, on a machine that does nothing else.
-    assert!(percent < 70.0, "the map keeps the main thread busy for {percent:.1} %");
-    println!("the moving map needs {percent:.1} % of the main thread, without a GPU");
+    print_figure("main thread %", percent);
 }
 
 /// From the first event to the last one by clicks alone, through three services.
@@ -170,7 +166,7 @@ fn failure_is_named_and_clears(browser: &mut Browser, demo: &Node) {
     demo.printed("demo break notifications");
     let named = browser.wait_for_text("notifications is failing.") - before;
     browser.wait_for_text("Is a directory");
-    assert!(named < 5_000.0, "the headline took {named} ms");
+    print_figure("failure shown ms", named);
     pictures_of_pages(browser, demo, "failing");
     let status = demo.printed("status");
     assert!(status.contains("notifications is failing"), "the command says the same: {status}");
@@ -294,34 +290,29 @@ fn the_page_outlives_its_own_node() {
     browser.wait_for_text(&format!("{leader} recovered"));
 }
 
-mod alone {
-    use super::*;
+/// The checks of one node follow each other, because each needs the state that the previous check
+/// left.
+#[test]
+#[ignore = "acceptance"]
+fn one_node_can_be_understood_and_operated() {
+    let mut browser = Browser::start();
+    let demo = start_demo("");
 
-    /// The checks of one node follow each other, because each needs the state that the previous check
-    /// left.
-    #[test]
-    #[ignore = "acceptance"]
-    fn one_node_can_be_understood_and_operated() {
-        let mut browser = Browser::start();
-        let demo = start_demo("");
+    shows_health(&mut browser, &demo);
+    pictures_of_pages(&mut browser, &demo, "healthy");
+    measure_map_load(&mut browser, &demo);
+    an_event_can_be_followed(&mut browser, &demo);
+    keys_and_search_work(&mut browser, &demo);
+    dialogs_do_what_they_say(&mut browser, &demo);
+    typed_text_survives_updates(&mut browser, &demo);
+    markup_stays_text(&mut browser, &demo);
+    failure_is_named_and_clears(&mut browser, &demo);
+    dead_letter_can_be_mended(&mut browser, &demo);
+    pages_fit_a_phone(&mut browser, &demo);
+    pictures_of_the_readme(&mut browser, &demo);
 
-        shows_health(&mut browser, &demo);
-        pictures_of_pages(&mut browser, &demo, "healthy");
-        map_is_cheap(&mut browser, &demo);
-        an_event_can_be_followed(&mut browser, &demo);
-        keys_and_search_work(&mut browser, &demo);
-        dialogs_do_what_they_say(&mut browser, &demo);
-        typed_text_survives_updates(&mut browser, &demo);
-        markup_stays_text(&mut browser, &demo);
-        failure_is_named_and_clears(&mut browser, &demo);
-        dead_letter_can_be_mended(&mut browser, &demo);
-        pages_fit_a_phone(&mut browser, &demo);
-        pictures_of_the_readme(&mut browser, &demo);
-
-        assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
-        let is_foreign =
-            |url: &&String| !url.starts_with(&demo.url()) && !url.starts_with("about:");
-        assert_eq!(browser.requests.iter().find(is_foreign), None);
-        println!("no errors, no violations, {} own requests", browser.requests.len());
-    }
+    assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
+    let is_foreign = |url: &&String| !url.starts_with(&demo.url()) && !url.starts_with("about:");
+    assert_eq!(browser.requests.iter().find(is_foreign), None);
+    println!("no errors, no violations, {} own requests", browser.requests.len());
 }

@@ -110,7 +110,7 @@ fn the_unit_runs_a_node_and_does_not_restart_one_with_wrong_settings() {
     node.stop();
 
     let wrong = with_settings(&node.folder, r#"http.port = "none""#);
-    let status = Process::start(wrong, node.folder.join("wrong.log")).wait(secs(20));
+    let status = Process::start(wrong, node.folder.join("wrong.log")).wait(secs(60));
     let code = line_after(UNIT, "RestartPreventExitStatus=").parse().unwrap();
     assert_eq!(status.code(), Some(code));
 }

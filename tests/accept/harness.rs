@@ -14,6 +14,7 @@ mod sign_ups;
 mod wait;
 
 use std::env::var_os;
+use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -47,9 +48,14 @@ pub(crate) fn sized<T>(short: T, full: T) -> T {
     if is_full_size() { full } else { short }
 }
 
-/// Chooses between a limit for a debug build and the promised limit of a release build.
+/// Chooses between the load for a debug build and the load for a release build.
 pub(crate) fn by_profile<T>(debug: T, release: T) -> T {
     if cfg!(debug_assertions) { debug } else { release }
+}
+
+/// Prints a measurement for `benches/targets.py`. Tests don't assert speed.
+pub(crate) fn print_figure(name: &str, value: impl Display) {
+    println!("figure {name} = {value}");
 }
 
 /// The absolute path of a file of this repository.

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::harness::*;
 
-const PATIENCE: Duration = secs(30);
+const PATIENCE: Duration = secs(60);
 const UNAVAILABLE: &str = r#""kind":"unavailable""#;
 
 /// Three nodes that are children of the test, so that the test learns their exit codes.

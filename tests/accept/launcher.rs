@@ -245,7 +245,7 @@ const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocke
 /// Sends a request whose response does not end, and checks its status.
 fn open(port: u16, path: &str, headers: &str, token: &str, status: &str) -> TcpStream {
     let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    connection.set_read_timeout(Some(secs(10))).unwrap();
+    connection.set_read_timeout(Some(secs(60))).unwrap();
     let head = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n{headers}");
     write!(connection, "{head}authorization: Bearer {token}\r\n\r\n").unwrap();
     let mut start = [0; 12];

@@ -7,7 +7,7 @@
 //! | module | meaning |
 //! |---|---|
 //! | none of these | `.ci/run` runs it in a debug build, beside other tests |
-//! | `alone` | it asserts a time or uses all cores, so no other test runs beside it |
+//! | `alone` | it needs all cores or the default timeouts, so no other test runs beside it |
 //! | `slow` | only `.ci/full` runs it |
 //! | `release` | the same, and it needs a release build and the whole machine |
 //! | `brokers` | it needs the features of brokers; `.ci/run` runs only those in `brokers::quick` |

@@ -49,7 +49,7 @@ fn assert_refused_and_replaced(cluster: &Cluster, reasons: &[&str], change: impl
     // The node may be refused before or after it is ready.
     let _ = cluster.try_run(&format!("chaos revive {node}"));
     let log = || text_of(cluster.file(&node, "log.txt"));
-    wait_until(secs(15), || reasons.iter().any(|reason| log().contains(reason)));
+    wait_until(secs(60), || reasons.iter().any(|reason| log().contains(reason)));
     let new = cluster.add_node();
     cluster.run(&format!("chaos revive {new}"));
     cluster.run(&format!("node replace {node} --with {new} --timeout 20s"));

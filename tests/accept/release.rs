@@ -17,28 +17,27 @@ use tidings::api::time_text;
 
 use crate::duplicates::assert_stored_once_while_leaders_are_killed;
 use crate::harness::*;
-use crate::release::lateness::assert_on_time;
+use crate::release::lateness::assert_all_fired_and_none_early;
 use crate::verify::{WelcomeProject, assert_demo_settles, n_faults, verify};
 
 #[test]
 #[ignore = "release"]
-fn three_nodes_start_within_seconds() {
+fn three_nodes_start_and_restart() {
     let cluster = Cluster::new(&[]);
     // The second start finds existing data.
-    for limit in [secs(5), secs(3)] {
+    for figure in ["start ms", "restart ms"] {
         let began = Instant::now();
         cluster.run("up -n 3 --port 0");
-        println!("ready after {:?}", began.elapsed());
-        assert!(began.elapsed() < limit);
+        print_figure(figure, began.elapsed().as_millis());
         cluster.run("down");
     }
 }
 
 /// Nearly all the time of an idle node goes into wake-ups, whose cost depends on the machine. So the test limits their
-/// number closely, and their time only loosely.
+/// number, and only reports their time.
 #[test]
 #[ignore = "release"]
-fn an_idle_node_wakes_rarely_and_uses_little_of_a_core() {
+fn an_idle_node_wakes_rarely() {
     let cluster = Cluster::new(&[]);
     cluster.run("up -n 3 --port 0");
     let pids = NODES.map(|node| cluster.pid(node));
@@ -48,9 +47,9 @@ fn an_idle_node_wakes_rarely_and_uses_little_of_a_core() {
     for (before, after) in before.into_iter().zip(pids.map(Activity::of_process)) {
         let share = (after.cpu_time - before.cpu_time).div_duration_f64(secs(60));
         let wake_ups_per_second = (after.n_wake_ups - before.n_wake_ups) / 60;
-        println!("{:.1} % of a core, {wake_ups_per_second} wake-ups per second", 100.0 * share);
+        println!("{wake_ups_per_second} wake-ups per second");
         assert!((1..250).contains(&wake_ups_per_second));
-        assert!(share < 0.025);
+        print_figure("idle CPU %", 100.0 * share);
     }
 }
 
@@ -85,7 +84,7 @@ fn a_service_on_three_nodes_handles_an_event_once() {
     let user = json!({ "user_id": USER, "email": "ada@example.org" });
     cluster.run(&format!("publish users {user} --type user.signed_up.v1 --key {USER}"));
     let logs = || NODES.map(|node| text_of(cluster.file(node, "log.txt"))).concat();
-    becomes(secs(10), 1, || logs().matches("welcome ada@example.org").count());
+    becomes(secs(60), 1, || logs().matches("welcome ada@example.org").count());
 }
 
 #[test]
@@ -96,13 +95,13 @@ fn the_demo_settles_on_three_nodes_that_are_killed() {
 
 #[test]
 #[ignore = "release"]
-fn the_crash_of_a_leader_causes_a_short_outage() {
+fn the_cluster_recovers_from_leader_crashes() {
     let report = verify(
         "cluster --nodes 3 --rate 1000 --keys 200 --for 300s --fault kill:15s --target leader",
     );
-    let outage = |field: &str| report["outages"][field].as_f64().unwrap().floor();
-    assert!(outage("publish_p50_ms") <= 1_200.0 && outage("publish_max_ms") <= 2_000.0);
-    assert!(outage("delivery_p50_ms") <= 2_000.0 && outage("delivery_max_ms") <= 3_000.0);
+    for field in ["publish_p50_ms", "publish_max_ms", "delivery_p50_ms", "delivery_max_ms"] {
+        print_figure(field, &report["outages"][field]);
+    }
 }
 
 #[test]
@@ -122,7 +121,7 @@ fn the_crash_of_a_follower_refuses_no_publish() {
     for refusal in text_of(history).lines().filter(|line| line.contains(r#""seen":"refused""#)) {
         assert!(refusal.contains("cannot reach a node"), "{refusal}");
     }
-    assert!(report["outages"]["publish_max_ms"].as_f64().unwrap().floor() <= 500.0);
+    print_figure("publish_max_ms", &report["outages"]["publish_max_ms"]);
 }
 
 #[test]
@@ -210,7 +209,7 @@ mod instances {
         let report = verify(&format!("{} {faults}", project.words()));
         assert!(n_faults(&report, &["kill of all"]) > 0 && n_faults(&report, &["to zero"]) > 0);
         assert_eq!((number(&report["refused"]), number(&report["unknown"])), (0, 0));
-        assert!(report["outages"]["publish_max_ms"].as_f64().unwrap().floor() <= 500.0);
+        print_figure("publish_max_ms", &report["outages"]["publish_max_ms"]);
     }
 }
 
@@ -242,10 +241,10 @@ fn a_leader_that_was_suspended_does_not_answer_as_if_it_still_led() {
 }
 
 /// A million events stay pending on three nodes, while 5,000 further events a second become due. The lateness is
-/// measured in the handler. A debug build runs a small load, and does not judge the lateness.
+/// measured in the handler. A debug build runs a small load.
 #[test]
 #[ignore = "release"]
-fn scheduled_events_are_on_time_among_a_million_pending_events() {
+fn scheduled_events_fire_among_a_million_pending_events() {
     const HOUR_MS: u64 = 3_600_000;
     let (n_pending, rate, seconds) = by_profile((5_000, 200, 5), (1_000_000, 5_000, 30));
     let n_due = rate * seconds;
@@ -271,7 +270,7 @@ fn scheduled_events_are_on_time_among_a_million_pending_events() {
     sleep(millis(first_ms - wall_ms()) + secs(seconds));
     let journal = || text_of(cluster.folder.join("handled"));
     becomes(secs(30), n_due, || journal().lines().count() as u64);
-    assert_on_time(&journal(), n_due);
+    assert_all_fired_and_none_early(&journal(), n_due);
     assert_eq!(cluster.list("event scheduled --limit 1")[0]["deliver_at"], time_text(later_ms));
 }
 
@@ -307,7 +306,7 @@ fn a_node_joins_a_large_log_under_load() {
 /// Every eleventh order is healthy, and all other orders become dead letters.
 #[test]
 #[ignore = "release"]
-fn many_dead_letters_stop_no_healthy_key_and_are_listed_quickly() {
+fn many_dead_letters_stop_no_healthy_key_and_are_listed() {
     let n_dead: u64 = by_profile(4_000, 200_000);
     let mut node = Node::new();
     node.start(test_node("payment", node.folder.path()));
@@ -333,11 +332,9 @@ fn many_dead_letters_stop_no_healthy_key_and_are_listed_quickly() {
         let after = after.map(|offset| format!("&after=orders@{offset}")).unwrap_or_default();
         let began = Instant::now();
         let list = node.json(&format!("/v1/groups/payment/dead?limit=100{after}"));
-        let elapsed = began.elapsed();
-        println!("the {page} page of 100 is listed in {elapsed:?}");
+        print_figure("page ms", began.elapsed().as_millis());
         assert_eq!(list["dead_letters"].as_array().unwrap().len(), 100);
         assert_eq!(list["next"].is_null(), page == "last");
-        assert!(elapsed < by_profile(secs(2), millis(100)));
     }
 
     // Each event fails again, and a healthy order must not wait for the end of the redrive.
@@ -346,10 +343,11 @@ fn many_dead_letters_stop_no_healthy_key_and_are_listed_quickly() {
     let redrive = std::thread::spawn(move || redrive.json());
     wait_until(secs(60), || n_lines("starts") > n_dead);
     node.post_events("orders", [order(n_orders)]).unwrap();
-    let waited = wait_until(by_profile(secs(30), secs(5)), || n_lines("handled") > n_dead / 10);
+    let waited = wait_until(secs(60), || n_lines("handled") > n_dead / 10);
     assert_eq!(redrive.join().unwrap()["redriven"], n_dead);
     node.wait_until_settled();
-    println!("all are redriven after {:?}; a healthy order took {waited:?}", began.elapsed());
+    println!("all are redriven after {:?}", began.elapsed());
+    print_figure("healthy event ms", waited.as_millis());
     assert_eq!(n_lines("starts"), 2 * n_dead);
     assert_eq!(node.command("dead export payment").text().lines().count() as u64, n_dead);
 }

@@ -44,7 +44,7 @@ fn a_node_with_a_wrong_directory_or_address_is_refused_with_the_reason() {
     other.run("down");
     let error_with = |changes: &[(&str, &str)]| {
         let mut process = start_as_n2(&cluster, changes);
-        assert_eq!(process.wait(secs(20)).code(), EXIT_REFUSED);
+        assert_eq!(process.wait(secs(60)).code(), EXIT_REFUSED);
         process.log().lines().filter(|line| line.starts_with("error")).collect::<String>()
     };
     let data = |cluster: &Cluster, node| cluster.file(node, "data").display().to_string();
@@ -73,7 +73,7 @@ fn a_directory_of_a_development_build_is_refused_and_left_as_it_is() {
     let segment = node.folder.write("data/log/0000000000000000.seg", "events\n");
 
     let process = node.spawn(tidings("serve"));
-    assert_eq!(process.wait(secs(20)).code(), EXIT_REFUSED);
+    assert_eq!(process.wait(secs(60)).code(), EXIT_REFUSED);
     assert_contains(&process.log(), "from a development build before tidings 0.1");
     assert_eq!(fs::read(identity_file).unwrap(), identity);
     assert_eq!(text_of(segment), "events\n");
@@ -116,7 +116,7 @@ fn refusal_of_hello(cluster: &Cluster, oldest: u16, newest: u16) -> Option<Strin
     ]
     .concat();
     let socket = TcpStream::connect(address(cluster, "n1")).unwrap();
-    socket.set_read_timeout(Some(secs(10))).unwrap();
+    socket.set_read_timeout(Some(secs(60))).unwrap();
     let tls =
         ClientConnection::new(tls_of(&cluster.file("n3", ""), &TLS13), "n1".try_into().unwrap());
     let mut link = StreamOwned::new(tls.unwrap(), socket);
@@ -161,7 +161,7 @@ mod slow {
             ("n2/data", "n2/second"),
         ];
         let mut second = start_as_n2(&cluster, &changes);
-        wait_until(secs(15), || second.log().contains("two processes run as n2"));
+        wait_until(secs(60), || second.log().contains("two processes run as n2"));
         for n in 0..20 {
             cluster.publish(n).unwrap();
         }

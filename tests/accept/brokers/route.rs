@@ -12,7 +12,7 @@ use crate::harness::*;
 /// How many messages one crash or suspension may repeat.
 pub(super) const DUPLICATES_PER_FAULT: u64 = 10_000;
 /// How long a test waits for a state of a bridge or a broker.
-pub(super) const PATIENCE: Duration = secs(30);
+pub(super) const PATIENCE: Duration = secs(60);
 
 /// The settings of a bridge. `direction` is `read` or `write`. Further lines may be appended.
 pub(super) fn bridge(name: &str, url: &str, direction: &str, place: &str, topic: &str) -> String {

@@ -163,7 +163,7 @@ impl Browser {
     /// Waits until an expression is true, and returns the milliseconds since the page was requested.
     pub(crate) fn wait_for(&mut self, condition: &str) -> f64 {
         const CHECK: &str = "new Promise((resolve) => {
-            const end = Date.now() + 20000;
+            const end = Date.now() + 50000;
             const check = () => {
                 let isTrue = false;
                 try { isTrue = Boolean(CONDITION); } catch { /* It may be true later. */ }

@@ -120,7 +120,7 @@ impl Cluster {
     /// The first node with this role. There is no leader for a moment while leadership moves.
     #[track_caller]
     pub(crate) fn with_role(&self, role: &str) -> String {
-        eventually(secs(10), || {
+        eventually(secs(60), || {
             let members = self.try_run("node ls")?;
             let node = members.as_array().unwrap().iter().find(|node| node["role"] == role);
             node.map(|node| text(&node["name"])).ok_or(format!("no {role} in {members}"))

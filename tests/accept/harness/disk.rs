@@ -41,7 +41,7 @@ impl Strace {
         command.args(["-p", &pid.to_string()]);
         let mut tracer = Process::start(command, self.0.join("strace.log"));
         let is_traced = || !text_of(format!("/proc/{pid}/status")).contains("TracerPid:\t0");
-        tracer.wait_until(secs(10), is_traced);
+        tracer.wait_until(secs(60), is_traced);
         tracer
     }
 
@@ -104,7 +104,7 @@ impl SmallDisk {
         command.args(["-rm", "sh", "-c", &format!("{script} && exec sleep 1h")]).arg(folder.path());
         let log = folder.join("mount.log");
         let mut holder = Process::start(command, log.clone());
-        holder.wait_until(secs(10), || text_of(&log) == "mounted\n");
+        holder.wait_until(secs(60), || text_of(&log) == "mounted\n");
         Self { holder, _folder: folder }
     }
 

@@ -26,7 +26,7 @@ pub(crate) fn eventually<T, E: Debug>(
             Err(error) => assert!(began.elapsed() < within, "after {within:?}: {error:?}"),
         }
         // Short waits are measured exactly, and long waits cost little.
-        sleep((began.elapsed() / 20).clamp(millis(1), millis(100)));
+        sleep((began.elapsed() / 20).clamp(millis(1), millis(250)));
     }
 }
 

@@ -1,12 +1,12 @@
-//! Judges how late the handlers of scheduled events and of timers have started.
+//! Reports how late the handlers of scheduled events and of timers have started.
 
 use std::collections::BTreeSet;
 
-use crate::harness::by_profile;
+use crate::harness::print_figure;
 
 /// Each line of the journal has a number, and its lateness in milliseconds. It must have the first `n_due` numbers.
 #[track_caller]
-pub(super) fn assert_on_time(journal: &str, n_due: u64) {
+pub(super) fn assert_all_fired_and_none_early(journal: &str, n_due: u64) {
     let parse = |line: &str| -> (u64, i64) {
         let (number, late_ms) = line.split_once(' ').unwrap();
         (number.parse().unwrap(), late_ms.parse().unwrap())
@@ -17,5 +17,6 @@ pub(super) fn assert_on_time(journal: &str, n_due: u64) {
         [0, 50, 99, 100].map(|it| late_ms[(late_ms.len() - 1) * it / 100]);
     println!("late by {least} ms at least, {median} (median), {p99} (p99), and {most} at most");
     assert!(numbers.into_iter().eq(0..n_due));
-    assert!(least >= 0 && p99 < by_profile(i64::MAX, 100));
+    assert!(least >= 0);
+    print_figure("lateness p99 ms", p99);
 }

@@ -134,6 +134,6 @@ fn no_node_outlives_its_judge() {
         }
         signal(judge.pid(), end);
         assert_eq!(judge.wait(secs(60)).code(), code, "{end:?}");
-        wait_until(secs(20), || state_and_parent(node).is_none_or(|(state, _)| state == 'Z'));
+        wait_until(secs(60), || state_and_parent(node).is_none_or(|(state, _)| state == 'Z'));
     }
 }

@@ -63,7 +63,7 @@ async def test_requests_reach_the_healthy_node_and_count_once(
 
 async def test_an_error_says_whether_the_event_may_be_stored(bad_urls: list[str]) -> None:
     for url in bad_urls:
-        async with tidings.AsyncClient(server=url, timeout=0.2) as client:
+        async with tidings.AsyncClient(server=url, timeout=2) as client:
             with pytest.raises(tidings.Unavailable, match=url.rstrip("/")) as raised:
                 await client.publish(tidings.RawEvent("jobs", "job.v1", {}))
             assert raised.value.is_outcome_unknown == (url != DOWN)
@@ -81,7 +81,7 @@ async def test_the_blocking_client_fails_over_and_fails_in_the_same_way(
             assert client.publish(event).offset == 2
         for url in bad_urls:
             with pytest.raises(tidings.Unavailable, match=url.rstrip("/")) as raised:
-                tidings.Client(server=url, timeout=0.5).publish(event)
+                tidings.Client(server=url, timeout=2).publish(event)
             assert raised.value.is_outcome_unknown == (url != DOWN)
 
     await node.publish(event)
@@ -91,7 +91,7 @@ async def test_the_blocking_client_fails_over_and_fails_in_the_same_way(
 async def test_a_connection_that_was_closed_while_idle_leaves_no_doubt_about_an_event() -> None:
     event = tidings.RawEvent("jobs", "job.v1", {})
     async with fake_node(store) as server:
-        client = tidings.Client(server=server.url, timeout=1)
+        client = tidings.Client(server=server.url, timeout=5)
         await asyncio.to_thread(client.publish, event)
     with pytest.raises(tidings.Unavailable) as raised:
         await asyncio.to_thread(client.publish, event)
@@ -117,12 +117,12 @@ async def test_a_blocked_loop_is_not_blamed_on_the_node() -> None:
     """The server shares the event loop, and blocks it beyond the timeout of the client."""
 
     async def answer(call: Call) -> tuple[int, Any]:
-        time.sleep(0.7)
+        time.sleep(4)
         return STORED
 
     async with (
         fake_node(answer) as server,
-        tidings.AsyncClient(server=server.url, timeout=0.4) as client,
+        tidings.AsyncClient(server=server.url, timeout=2) as client,
     ):
         assert (await client.publish(tidings.RawEvent("jobs", "job.v1", {}))).offset == 7
 

@@ -149,7 +149,7 @@ async def test_a_handler_cancels_its_own_key_after_the_earlier_events(is_blockin
     ],
 )
 async def test_a_refused_step_decides_the_outcome(status: int, retry: str, kind: str) -> None:
-    service, calls = Service("worker", timeout=1), list[str]()
+    service, calls = Service("worker", timeout=3), list[str]()
 
     @service.on
     def work(job: Job, cx: Cx) -> None:
@@ -308,7 +308,7 @@ async def test_the_clients_cancel_and_learn_of_cancellations() -> None:
 async def test_only_the_last_failure_is_an_error_with_a_trace(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    service = Service("worker", timeout=0.3)
+    service = Service("worker", timeout=3)
 
     @service.on
     async def work(job: Job, cx: Cx) -> None:

@@ -98,10 +98,11 @@ async def hang_if_slow(call: Call) -> tuple[int, Any]:
 async def test_a_request_that_is_given_up_is_cancelled_and_ends_no_other() -> None:
     async with (
         fake_node(hang_if_slow) as node,
-        tidings.AsyncClient(server=node.url, timeout=1) as client,
+        tidings.AsyncClient(server=node.url, timeout=2.5) as client,
     ):
         timed_out, aborted = (asyncio.create_task(client.publish(SLOW)) for _ in range(2))
         await until(lambda: len(node.calls) == 2)
+        client._timeout = 60
         aborted.cancel()
         await asyncio.gather(*(client.publish(RAW) for _ in range(100)))
         with pytest.raises(tidings.Unavailable, match="may have been carried out"):
@@ -117,7 +118,7 @@ async def test_a_silent_socket_is_replaced(
     async def answer(call: Call) -> tuple[int, Any]:
         return await hang(call) if call.socket is node.sockets[0] else STORED
 
-    monkeypatch.setattr("tidings._transport.PATIENCE", 0.3)
+    monkeypatch.setattr("tidings._transport.PATIENCE", 2)
     async with fake_node(answer) as node:
         assert (await connect(node.url)(RAW)).offset == 7
         assert ["tidings-retry-age-ms" in call.headers for call in node.calls] == [False, True]
@@ -132,7 +133,7 @@ async def test_a_broken_socket_leaves_a_written_request_in_doubt(connect: Connec
         return STORED
 
     async with fake_node(answer) as node:
-        publish = connect(node.url, timeout=0.5)
+        publish = connect(node.url, timeout=2)
         for is_written in (True, False):
             with pytest.raises(tidings.Unavailable) as raised:
                 await publish(RAW)

@@ -68,7 +68,7 @@ suite("the socket", () => {
     await publish(client, "a");
     const stop = new AbortController();
     const aborted = publish(client, "slow", { signal: stop.signal });
-    const late = publish(client, "slow", { timeout: 500 });
+    const late = publish(client, "slow", { timeout: 2_500 });
     const failures = [
       assert.rejects(aborted, { name: "AbortError" }),
       assert.rejects(late, { retry: "unknown" }),

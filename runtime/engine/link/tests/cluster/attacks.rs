@@ -20,10 +20,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::process::{Cluster, Node, free_port};
-
-/// 2 s, and some time for a busy machine.
-const REFUSED_WITHIN: Duration = Duration::from_millis(2_500);
+use crate::process::{Cluster, Node, TIMEOUT, free_port};
 
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
@@ -32,7 +29,7 @@ mod alone {
 
     /// n1 and n2 are linked. n3 belongs to the cluster but does not run; the attackers pretend to be it.
     #[tokio::test]
-    #[ignore = "asserts wall time"]
+    #[ignore = "needs the default timeouts"]
     async fn strangers_are_refused_and_the_healthy_link_stays() {
         let cluster = Cluster::strict(3);
         let mut n1 = cluster.start(1, 1);
@@ -148,8 +145,9 @@ async fn is_closed(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     let start = Instant::now();
     let mut answer = Vec::new();
     // An error also means that the connection is closed.
-    let _ = tokio::time::timeout(2 * REFUSED_WITHIN, stream.read_to_end(&mut answer)).await;
-    assert!(start.elapsed() < REFUSED_WITHIN, "closed after {:?}", start.elapsed());
+    let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
+    assert!(read.is_ok(), "the connection stays open");
+    println!("figure refused ms = {}", start.elapsed().as_millis());
     answer
 }
 

@@ -14,7 +14,7 @@ use crate::{EVENTS, served};
 pub(crate) const LEASE: &str = "/v1/groups/mail/lease";
 const GROUP: &str = "/v1/groups/mail";
 /// This lease outlasts every test.
-pub(crate) const ONE_EVENT: &str = r#"{"topics":["users"],"wait_ms":15000,"lease_ms":600000}"#;
+pub(crate) const ONE_EVENT: &str = r#"{"topics":["users"],"wait_ms":30000,"lease_ms":600000}"#;
 
 pub(crate) fn publish(node: &Served, keys: &[&str]) {
     let event =
@@ -107,7 +107,7 @@ fn an_expired_lease_costs_an_attempt_and_a_node_without_clients_leaves() {
     let node = Served::start_in_memory();
     assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     publish(&node, &["ann"]);
-    let short = r#"{"topics":["users"],"wait_ms":15000,"lease_ms":1000}"#;
+    let short = r#"{"topics":["users"],"wait_ms":30000,"lease_ms":1000}"#;
     let (expired, _) = leased(&node.post(LEASE, short));
     let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
     assert_eq!(event, (0, 2));

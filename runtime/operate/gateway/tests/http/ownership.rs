@@ -104,7 +104,7 @@ fn a_dead_letter_of_a_withdrawn_topic_can_be_neither_read_nor_edited() {
         node.post(EVENTS, &json!({"type": "a.v1", "data": PRIVATE}).to_string()).status,
         201
     );
-    let lease = r#"{"topics":["user*"],"wait_ms":15000,"lease_ms":600000}"#;
+    let lease = r#"{"topics":["user*"],"wait_ms":30000,"lease_ms":600000}"#;
     let (path, _) = leased(&team.ask(&node, &format!("POST {LEASE}"), lease));
     let dead = report(0, json!({"outcome": "dead_letter", "error": "wrong"}));
     assert_eq!(team.ask(&node, &format!("POST {path}"), &dead).status, 200);

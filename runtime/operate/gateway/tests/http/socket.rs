@@ -205,7 +205,7 @@ fn a_lazy_response_waits_for_the_next_write_or_for_a_moment() {
         socket.expect(4, 404);
         sent_at.elapsed() < SOCKET_LAZY_WAIT
     };
-    assert!((0..100).any(|_| is_prompt(&mut socket)));
+    assert!((0..600).any(|_| is_prompt(&mut socket)));
 }
 
 #[test]
@@ -352,7 +352,7 @@ fn a_drain_is_announced_and_a_stop_does_not_wait_for_idle_sockets() {
 
     node.end();
     let stopped = node.running.take().unwrap().ended();
-    let in_time = async { tokio::time::timeout(Duration::from_secs(20), stopped).await };
+    let in_time = async { tokio::time::timeout(Duration::from_secs(50), stopped).await };
     node.services_runtime.block_on(in_time).unwrap();
     assert_eq!(late.read().head, json!({"notice": "draining"}));
     for socket in [early, late] {

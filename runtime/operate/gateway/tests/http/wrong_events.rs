@@ -110,7 +110,7 @@ fn a_wrong_emit_leaves_the_lease_open_and_a_misspelled_type_is_a_warning() {
     assert_eq!(node.ask("PUT", SCHEMA, JSON, &schema("integer")).status, 200);
     assert_eq!(node.post(EVENTS, &booked(1).to_string()).json().get("warnings"), None);
     let terms =
-        r#"{"topics":["users"],"types":["parcel.booked.v1"],"wait_ms":15000,"lease_ms":600000}"#;
+        r#"{"topics":["users"],"types":["parcel.booked.v1"],"wait_ms":30000,"lease_ms":600000}"#;
     let lease = node.post("/v1/groups/mail/lease", terms).json();
     let ack = |emit: &[Value]| {
         let emit: Vec<_> = emit.iter().map(|event| with(event.clone(), "topic", "users")).collect();
