@@ -37,24 +37,30 @@ finish() {
     exit $((${#failures[@]} > 0))
 }
 
-# Simulates a range of seeds for each size of a cluster. Further arguments are for cargo.
-simulate() {
-    for nodes in 1 3 5; do
-        cargo run --locked --quiet "${@:2}" --bin tidings-sim -- run --nodes "$nodes" --seeds "$1" || return
-    done
+# Prints Git's hash of all files that are not ignored, with the changes that are not committed, and after a patch.
+tree_of_sources() ( # [patch]
+    folder=$(mktemp -d) && trap 'rm -rf "$folder"' EXIT
+    cp "$(git rev-parse --git-path index)" "$folder/index"
+    export GIT_INDEX_FILE=$folder/index
+    git add --all && { [ $# = 0 ] || git apply --cached "$1"; } && git write-tree
+)
+
+# Puts a tree into a folder. Only files that differ are written, so cargo builds only their crates again.
+check_out() { # tree, folder
+    mkdir -p "$2" && GIT_INDEX_FILE=$2.index git --work-tree="$2" read-tree --reset -u "$1"
 }
 
 # Tries every interleaving of the threads that share memory. The flag reaches all crates, so it gets its own folder.
 loom() {
     CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-target}/loom" RUSTFLAGS="--cfg tidings_loom" \
-        cargo test --locked --quiet --release --package tidings-types --lib sync -- --nocapture
+        cargo test --locked --quiet --package tidings-types --lib sync -- --nocapture
 }
 
 # Checks the types and the format of the Python library, and of the programs that use it.
 lint_python() (
     cd runtime/sdk/python || return
     programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/brokers/formats/handlers.py,tests/accept/verify/bank})
-    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{fixtures,kafka} ../../../services/marketplace)
+    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{fixtures,kafka,linearizability} ../../../services/marketplace)
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" ../../tools/cli/templates/django &&
         mypy --strict src tests "${programs[@]}"
 )
@@ -104,7 +110,7 @@ semver() {
     # The tool would build all dependencies again for each crate and each revision.
     local -x CARGO_BUILD_BUILD_DIR=$TEST_TOOLS/semver
     if [ -z "$baseline" ] && ! baseline=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null); then
-        # Before the first release, the API is frozen together with the fixtures.
+        # Before the first release, regenerating the fixtures also accepts changes to the API.
         baseline=$(git log -1 --format=%H -- tests/fixtures/1/files.tar.gz) || return
     fi
     options=(--baseline-rev "$baseline")

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Plants each bug in a copy of the sources, and fails unless the simulator, or the test that it names, reports a violation.
-# Like `.ci/full`, it skips the bugs that were caught on these sources; `.ci/records.sh` has the variables that change this.
 #
 #   tests/bugs/run.sh [PATCH…]    the default is all patches in tests/bugs
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-source .ci/records.sh
+source .ci/checks.sh
 
 export CARGO_TARGET_DIR=$PWD/target/bugs CARGO_INCREMENTAL=1
+tree=$(tree_of_sources)
 copy=$CARGO_TARGET_DIR/sources
 simulator=$CARGO_TARGET_DIR/debug/tidings-sim
 simulator_without_bugs=$CARGO_TARGET_DIR/without-bugs/$tree
@@ -59,13 +59,8 @@ catch() { # patch
     fi
 }
 
-catch_all() {
-    local bug
-    for bug in "${bugs[@]}"; do once "bugs $(basename "$bug" .patch)" catch "$bug"; done
-}
-
 # The bugs of one crate follow each other, so that the crates below it are not built again.
 [ $# -gt 0 ] || set -- tests/bugs/*.patch
 mapfile -t bugs < <(grep -Hm1 '^+++ ' "$@" | sort -t: -k2 | cut -d: -f1)
-catch_all
-[ -n "${FULL_LIST:-}" ] || FULL_LIST=1 catch_all | summarize
+for bug in "${bugs[@]}"; do check catch "$bug"; done
+finish

@@ -4,7 +4,7 @@
 #   tests/upgrade/build-next.sh [PROFILE [FLAG OF CARGO]…]    the profile is release, which is the default, or dev
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-source .ci/records.sh
+source .ci/checks.sh
 profile=${1:-release}
 
 export CARGO_TARGET_DIR=$PWD/target/next
