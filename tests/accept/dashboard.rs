@@ -290,29 +290,34 @@ fn the_page_outlives_its_own_node() {
     browser.wait_for_text(&format!("{leader} recovered"));
 }
 
-/// The checks of one node follow each other, because each needs the state that the previous check
-/// left.
-#[test]
-#[ignore = "acceptance"]
-fn one_node_can_be_understood_and_operated() {
-    let mut browser = Browser::start();
-    let demo = start_demo("");
+mod alone {
+    use super::*;
 
-    shows_health(&mut browser, &demo);
-    pictures_of_pages(&mut browser, &demo, "healthy");
-    measure_map_load(&mut browser, &demo);
-    an_event_can_be_followed(&mut browser, &demo);
-    keys_and_search_work(&mut browser, &demo);
-    dialogs_do_what_they_say(&mut browser, &demo);
-    typed_text_survives_updates(&mut browser, &demo);
-    markup_stays_text(&mut browser, &demo);
-    failure_is_named_and_clears(&mut browser, &demo);
-    dead_letter_can_be_mended(&mut browser, &demo);
-    pages_fit_a_phone(&mut browser, &demo);
-    pictures_of_the_readme(&mut browser, &demo);
+    /// The checks of one node follow each other, because each needs the state that the previous check
+    /// left.
+    #[test]
+    #[ignore = "acceptance"]
+    fn one_node_can_be_understood_and_operated() {
+        let mut browser = Browser::start();
+        let demo = start_demo("");
 
-    assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
-    let is_foreign = |url: &&String| !url.starts_with(&demo.url()) && !url.starts_with("about:");
-    assert_eq!(browser.requests.iter().find(is_foreign), None);
-    println!("no errors, no violations, {} own requests", browser.requests.len());
+        shows_health(&mut browser, &demo);
+        pictures_of_pages(&mut browser, &demo, "healthy");
+        measure_map_load(&mut browser, &demo);
+        an_event_can_be_followed(&mut browser, &demo);
+        keys_and_search_work(&mut browser, &demo);
+        dialogs_do_what_they_say(&mut browser, &demo);
+        typed_text_survives_updates(&mut browser, &demo);
+        markup_stays_text(&mut browser, &demo);
+        failure_is_named_and_clears(&mut browser, &demo);
+        dead_letter_can_be_mended(&mut browser, &demo);
+        pages_fit_a_phone(&mut browser, &demo);
+        pictures_of_the_readme(&mut browser, &demo);
+
+        assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
+        let is_foreign =
+            |url: &&String| !url.starts_with(&demo.url()) && !url.starts_with("about:");
+        assert_eq!(browser.requests.iter().find(is_foreign), None);
+        println!("no errors, no violations, {} own requests", browser.requests.len());
+    }
 }

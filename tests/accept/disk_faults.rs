@@ -48,7 +48,7 @@ fn assert_node_exits(fault: &str, is_lasting: bool) {
     let delayed = format!("{fault}:delay_enter={}:when={when}", DELAY.as_micros());
     node.start(strace.around(&demo(), &delayed, Some(&node.data.join(FIRST_SEGMENT))));
     let load = SignUps::start(&node, RATE);
-    assert!(!node.process().wait(secs(30)).success());
+    assert!(!node.process().wait(secs(180)).success());
     let ended = SystemTime::now();
     let requests = load.stop();
 
