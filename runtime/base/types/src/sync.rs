@@ -5,7 +5,7 @@
 //! The loom models need `--cfg tidings_loom`, because `--cfg loom` would also change tokio:
 //!
 //! ```text
-//!   RUSTFLAGS="--cfg tidings_loom" cargo test -p tidings-types --release --lib sync -- --nocapture
+//!   RUSTFLAGS="--cfg tidings_loom" cargo test -p tidings-types --lib sync -- --nocapture
 //! ```
 //!
 //! To publish an event, a caller gets a permit for its bytes from the [`ByteGate`], encodes it into
