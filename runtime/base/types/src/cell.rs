@@ -208,7 +208,7 @@ fn murmur2(key: &[u8]) -> u32 {
     hash ^ (hash >> 15)
 }
 
-/// This cell does not own a key at present, so the question has to go to the channel of its partition.
+/// This cell does not own a key at present, so the RPC has to go to the channel of its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[error("the key belongs to partition {partition}, which this cell does not own at present")]
 #[non_exhaustive]

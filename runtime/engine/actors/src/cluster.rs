@@ -1,4 +1,4 @@
-//! The questions about the replicated state that services and publishers have, in a node and in an instance alike.
+//! How services and publishers query the replicated state, in a node and in an instance alike.
 //!
 //! A node answers them from its own replica, and an instance asks the leader. [`Cluster`] is the one place where the
 //! two differ for the code that runs services.

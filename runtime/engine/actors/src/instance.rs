@@ -1,12 +1,12 @@
 //! Service instances: processes that run services without a log, a vote or a configured id.
 //!
-//! An instance has an [`uplink`] to all nodes, and asks the leader the [`question`]s that a node answers from its own
+//! An instance has an [`uplink`] to all nodes, and calls the leader with [`rpcs`] for what a node reads from its own
 //! replica. A node serves instances on a port of its own, and trusts nothing that arrives there.
 //!
 //! ```text
 //!   instance                                         node
 //!   workers ─ PubSub actor ─ uplink ══ TLS ══ port ─ links ─ PubSub actor ─ replica
-//!             heartbeat ───── questions ────────────▶ answers
+//!             heartbeat ───── RPCs ─────────────────▶ gate
 //! ```
 
 pub mod directory;
@@ -14,8 +14,8 @@ pub mod handle;
 pub mod heartbeat;
 mod leader_view;
 mod metrics;
-pub mod question;
 pub mod role;
+pub mod rpcs;
 pub mod uplink;
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use tracing::{info, warn};
 use crate::cluster::BoxFuture;
 use crate::instance::directory::{DataDir, DataDirError, OpenDataDir};
 use crate::instance::handle::InstanceHandle;
-use crate::instance::question::Program;
+use crate::instance::rpcs::Program;
 use crate::instance::uplink::{ConnectError, Dialer, SecretSource, TlsDialer, Uplink};
 use crate::lifecycle::threads::Threads;
 use crate::lifecycle::wiring::{ProcessActors, ProcessOptions};

@@ -5,5 +5,6 @@ pub mod peer_message;
 pub mod pending_requests;
 pub mod pubsub_client;
 pub mod report_sender;
+pub mod rpc;
 pub mod to_pubsub;
 pub mod transport;

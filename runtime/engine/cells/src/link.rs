@@ -41,7 +41,7 @@ pub enum LinkError {
     Broker(#[from] BrokerFailure),
     #[error("a message between cells exceeds the limit of {WHOLE_BYTES_MAX} bytes")]
     TooLarge,
-    #[error("{CALLS_MAX} questions to other cells are waiting for their answers")]
+    #[error("{CALLS_MAX} RPCs to other cells are waiting for their answers")]
     TooManyCalls,
     #[error("{0} has not answered in time; its cell or the broker may be down")]
     NoReply(Channel),
@@ -165,11 +165,11 @@ impl Link {
         Ok(cells)
     }
 
-    /// Lets the [`Host`] of a cell, or of the owner of a partition, answer a question. A question to a partition comes
+    /// Lets the [`Host`] of a cell, or of the owner of a partition, answer an RPC. An RPC to a partition comes
     /// after the events that this cell has applied, and waits for the end of a move.
     ///
     /// # Errors
-    /// If no reply has come within this time. The question may have been answered nevertheless.
+    /// If no reply has come within this time. The RPC may have been answered nevertheless.
     pub async fn call(
         &self,
         channel: Channel,

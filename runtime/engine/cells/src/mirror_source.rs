@@ -1,6 +1,6 @@
 //! Answers a cell that [mirrors](tidings_types::cell::mirror) some topics with the next events of the owned partitions.
 //!
-//! The question has all cursors, so this cell keeps nothing for the other one, and any message may be lost. The events of
+//! The request has all cursors, so this cell keeps nothing for the other one, and any message may be lost. The events of
 //! a key keep their order, also across topics.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use crate::pack::RUNS_MAX;
 use crate::scan::{LogScan, find_start};
 use crate::view::Progress;
 
-/// The longest time for which a question waits for an event.
+/// The longest time for which a request waits for an event.
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(8);
 /// The uncompressed size of the events that one pass over the log takes. A larger event travels alone.
 const PASS_BYTES: usize = 240 << 10;
@@ -36,15 +36,15 @@ const SCANNED_BYTES_MAX: usize = 16 << 20;
 
 /// Asks a cell for the events after some cursors, of those partitions that it owns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MirrorQuestion {
+pub(crate) struct MirrorRequest {
     pub(crate) cursors: BTreeMap<TopicName, MirrorCursors>,
-    /// The partitions of the last answer, if the question has only their cursors.
+    /// The partitions of the last answer, if the request has only their cursors.
     pub(crate) owned: Option<BTreeSet<u16>>,
     /// How long the answer may wait for an event.
     pub(crate) hold: Duration,
 }
 
-/// The answer to a [`MirrorQuestion`].
+/// The answer to a [`MirrorRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MirrorBatch {
     /// The cursors that have changed, with their next revisions.
@@ -52,7 +52,7 @@ pub(crate) struct MirrorBatch {
     pub(crate) sections: Vec<MirrorSection>,
     /// The partitions that the answering cell owns.
     pub(crate) owned: BTreeSet<u16>,
-    /// Whether some cursor has not reached the end of its topic, or the question may have lacked one.
+    /// Whether some cursor has not reached the end of its topic, or the request may have lacked one.
     pub(crate) has_more: bool,
     /// Whether retention has deleted events after a cursor that had caught up.
     pub(crate) has_gap: bool,
@@ -68,10 +68,8 @@ pub(crate) struct MirrorSection {
 /// Answers the call of another cell. An error is sent as its text.
 pub(crate) async fn answer_call(link: &Link, body: &[u8]) -> Bytes {
     let answer = match codec::decode(body) {
-        Ok(question) => answer(link, question).await.map_err(|error| error.to_string()),
-        Err(_) => {
-            Err("it cannot decode the question; run the same release in all cells".to_owned())
-        }
+        Ok(request) => answer(link, request).await.map_err(|error| error.to_string()),
+        Err(_) => Err("it cannot decode the request; run the same release in all cells".to_owned()),
     };
     codec::encode(&answer).into()
 }
@@ -80,21 +78,18 @@ pub(crate) async fn answer_call(link: &Link, body: &[u8]) -> Bytes {
 ///
 /// # Errors
 /// If the log cannot be read.
-pub(crate) async fn answer(
-    link: &Link,
-    question: MirrorQuestion,
-) -> Result<MirrorBatch, HostError> {
-    // The answer must not have the events of an erasure that has ended before the question.
+pub(crate) async fn answer(link: &Link, request: MirrorRequest) -> Result<MirrorBatch, HostError> {
+    // The answer must not have the events of an erasure that has ended before the request.
     link.host.catch_up().await?;
-    let deadline = Instant::now() + question.hold.min(HOLD_MAX);
+    let deadline = Instant::now() + request.hold.min(HOLD_MAX);
     let mut changed = link.progress_changed.notified();
     let mut progress = link.progress.borrow().clone();
-    let mut selection = Selection::new(link, &progress, question.cursors);
+    let mut selection = Selection::new(link, &progress, request.cursors);
     loop {
         let has_more = selection.read(&progress).await?;
         let owned: BTreeSet<_> = progress.layout.ownership.with_role(Role::Owned).collect();
-        let has_more = has_more || question.owned.as_ref().is_some_and(|it| !owned.is_subset(it));
-        let is_due = question.hold.is_zero() || has_more || selection.has_news();
+        let has_more = has_more || request.owned.as_ref().is_some_and(|it| !owned.is_subset(it));
+        let is_due = request.hold.is_zero() || has_more || selection.has_news();
         if is_due || timeout_at(deadline, changed).await.is_err() {
             return Ok(MirrorBatch { owned, ..selection.finish(&progress, has_more) });
         }
@@ -110,7 +105,7 @@ struct Strand {
     partition: u16,
 }
 
-/// The cursor of a strand in the question, and after the events of the answer.
+/// The cursor of a strand in the request, and after the events of the answer.
 struct Advance {
     asked: MirrorCursor,
     cursor: MirrorCursor,

@@ -20,12 +20,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::HostError;
 use crate::link::{Link, LinkError, RETRY_PAUSE};
-use crate::mirror_source::{self, HOLD_MAX, MirrorBatch, MirrorQuestion, MirrorSection};
+use crate::mirror_source::{self, HOLD_MAX, MirrorBatch, MirrorRequest, MirrorSection};
 use crate::wire::CallKind;
 
-/// How long a question waits for an event after an answer with news. It doubles with each empty answer.
+/// How long a request waits for an event after an answer with news. It doubles with each empty answer.
 const HOLD_MIN: Duration = Duration::from_secs(2);
-/// How long the answer of another cell may take beyond the hold of its question.
+/// How long the answer of another cell may take beyond the hold of its request.
 const ANSWER_MARGIN: Duration = Duration::from_secs(2);
 /// After so many refused answers in a row, the status shows that a mirror stands still.
 const QUIET_REFUSALS_MAX: u32 = 5;
@@ -141,8 +141,8 @@ struct Follower<'a> {
     cell: u16,
 }
 
-/// What the last answers of a cell say about the next question.
-struct NextQuestion {
+/// What the last answers of a cell say about the next request.
+struct NextRequest {
     /// The partitions that the cell owns, whose cursors suffice. `None` before its first answer.
     owned: Option<BTreeSet<u16>>,
     hold: Duration,
@@ -155,7 +155,7 @@ impl Follower<'_> {
         let mut is_behind = true;
         let mut failure = None;
         let mut pause = RETRY_PAUSE;
-        let mut next = NextQuestion { owned: None, hold: HOLD_MIN };
+        let mut next = NextRequest { owned: None, hold: HOLD_MIN };
         let mut n_refusals = 0_u32;
         loop {
             let result = self.step(is_behind, &mut next).await;
@@ -194,7 +194,7 @@ impl Follower<'_> {
 
     /// Stores the next events of the cell, for which it waits a while unless it `is_behind`. Returns whether that cell
     /// has more.
-    async fn step(&self, is_behind: bool, next: &mut NextQuestion) -> Result<bool, LinkError> {
+    async fn step(&self, is_behind: bool, next: &mut NextRequest) -> Result<bool, LinkError> {
         let Self { link, topics, cell } = *self;
         let names = topics.clone();
         let stored = link.read(move |state| {
@@ -216,9 +216,8 @@ impl Follower<'_> {
             }
         }
         let hold = if is_behind { Duration::ZERO } else { mem::replace(&mut next.hold, HOLD_MIN) };
-        let question = MirrorQuestion { cursors, owned: next.owned.clone(), hold };
-        let MirrorBatch { cursors, sections, owned, has_more, has_gap } =
-            self.ask(question).await?;
+        let request = MirrorRequest { cursors, owned: next.owned.clone(), hold };
+        let MirrorBatch { cursors, sections, owned, has_more, has_gap } = self.ask(request).await?;
         next.owned = Some(owned);
         if cursors.is_empty() {
             next.hold = (hold * 2).clamp(HOLD_MIN, HOLD_MAX);
@@ -241,14 +240,14 @@ impl Follower<'_> {
         Ok(has_more)
     }
 
-    async fn ask(&self, question: MirrorQuestion) -> Result<MirrorBatch, LinkError> {
+    async fn ask(&self, request: MirrorRequest) -> Result<MirrorBatch, LinkError> {
         if self.cell == self.link.cell.number {
-            return Ok(mirror_source::answer(self.link, question).await?);
+            return Ok(mirror_source::answer(self.link, request).await?);
         }
         let channel = Channel::Cell(self.cell);
-        let within = question.hold + ANSWER_MARGIN;
-        let question = codec::encode(&question).into();
-        let answer = self.link.call(channel, CallKind::Mirror, question, within).await?;
+        let within = request.hold + ANSWER_MARGIN;
+        let request = codec::encode(&request).into();
+        let answer = self.link.call(channel, CallKind::Mirror, request, within).await?;
         let answer: Result<MirrorBatch, String> = codec::decode(&answer).unwrap_or_else(|_| {
             Err("its answer cannot be decoded; run the same release in all cells".to_owned())
         });

@@ -117,7 +117,7 @@ pub struct Resend {
     pub round: u64,
 }
 
-/// A question for a cell, or for the owner of a partition.
+/// An RPC for a cell, or for the owner of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
     pub id: u64,

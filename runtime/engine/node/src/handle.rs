@@ -14,7 +14,7 @@ mod audit;
 pub(crate) mod cancel;
 mod cell;
 pub mod cell_calls;
-mod cell_question;
+pub mod cell_rpcs;
 pub mod control;
 mod credentials;
 mod owner;

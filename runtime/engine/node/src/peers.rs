@@ -11,13 +11,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::RpcReplyPort;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tidings_actors::cluster::BoxFuture;
 use tidings_actors::messages::address::Address;
 use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pending_requests::PeerResult;
+use tidings_actors::messages::rpc::{Rpc, RpcRequest};
+use tidings_actors::rpc;
 use tidings_link::cluster::{Carrier, LinkInfo};
+use tidings_types::codec::DecodeError;
 use tidings_types::id::NodeId;
 use tidings_types::limits::CALL_TIMEOUT;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::Clock;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -33,6 +38,24 @@ const ROUND_TRIP_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Takes a request of another node and gives the response. An empty response declines the request.
 pub type RequestHandler =
     Box<dyn Fn(Bytes) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync>;
+
+/// Serves an RPC from another node or cell. `None` declines it.
+pub type RpcHandler = Box<dyn Fn(RpcRequest) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+
+/// Lists the groups for which a node could take more events.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ServedGroups;
+rpc!(ServedGroups, "served_groups", Vec<GroupName>);
+
+/// Lists the shared topics whose backlog the leader has yet to read from the broker.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TopicsBehindBroker;
+rpc!(TopicsBehindBroker, "topics_behind_broker", Vec<TopicName>);
+
+/// Makes the leader publish all committed outbox rows. Returns whether it finished in time.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FlushOutboxes;
+rpc!(FlushOutboxes, "flush_outboxes", bool);
 
 /// A message to the PubSub actor of a node that concerns the other nodes.
 pub(crate) enum ToPeers {
@@ -51,8 +74,8 @@ pub(crate) struct Peers {
     pub(crate) carrier: Option<Arc<dyn Carrier>>,
     /// Answers HTTP requests that other nodes send to this node.
     pub(crate) http: OnceLock<RequestHandler>,
-    /// Answers the questions of the admins of other nodes.
-    pub(crate) admin: OnceLock<RequestHandler>,
+    /// Serves the RPCs that the node itself does not know.
+    pub(crate) admin: OnceLock<RpcHandler>,
     halted: Mutex<BTreeMap<NodeId, String>>,
     repairing: Mutex<BTreeMap<NodeId, String>>,
     clock: Arc<dyn Clock>,
@@ -108,36 +131,50 @@ impl Peers {
         self.address.call_within(waited_max, |port| ToPeers::Ask(peer, request, port)).await?
     }
 
-    /// Sends a request whose reply is JSON to all linked nodes. Returns the answers that arrive within `wait_max` and
-    /// one round trip.
-    pub(crate) async fn ask_all<T: DeserializeOwned>(
+    /// Calls all linked nodes. Returns the replies that arrive within `wait_max` and one round trip.
+    pub(crate) async fn call_all<R: Rpc>(
         &self,
-        request: &PeerRequest,
+        rpc: &R,
         wait_max: Duration,
-    ) -> BTreeMap<NodeId, T> {
+    ) -> BTreeMap<NodeId, R::Reply> {
+        let encoded = self.send_to_all(rpc.to_request(), wait_max).await;
+        let mut replies = BTreeMap::new();
+        for (peer, bytes) in encoded {
+            match R::decode_reply(&bytes) {
+                Ok(reply) => drop(replies.insert(peer, reply)),
+                Err(error) => warn_undecodable(peer, R::NAME, &error),
+            }
+        }
+        replies
+    }
+
+    async fn send_to_all(&self, request: RpcRequest, wait_max: Duration) -> Vec<(NodeId, Bytes)> {
         let links = self.links();
         let round_trip = links.iter().filter_map(|link| link.round_trip).max().unwrap_or_default();
         let mut pending = Vec::new();
         for link in links.into_iter().filter(|link| link.is_up) {
             let (port, reply) = oneshot::channel();
             // If the node is stopping, the reply fails.
-            self.address.tell(ToPeers::Ask(link.peer, request.clone(), port.into()));
+            self.address.tell(ToPeers::Ask(
+                link.peer,
+                PeerRequest::Rpc(request.clone()),
+                port.into(),
+            ));
             pending.push((link.peer, reply));
         }
         let deadline = self.clock.now() + wait_max + round_trip.min(ROUND_TRIP_WAIT_MAX);
-        let mut answers = BTreeMap::new();
+        let mut answers = Vec::new();
         for (peer, reply) in pending {
             // After the deadline, replies that have arrived still count.
             let left = deadline.saturating_sub(self.clock.now());
             if let Ok(Ok(Ok(PeerReply::Part { part, .. }))) = timeout(left, reply).await {
-                answers.extend(parse(peer, &part).map(|answer| (peer, answer)));
+                answers.push((peer, part));
             }
         }
         answers
     }
 }
 
-fn parse<T: DeserializeOwned>(peer: NodeId, answer: &Bytes) -> Option<T> {
-    let parsed = serde_json::from_slice(answer);
-    parsed.inspect_err(|error| warn!(%peer, %error, "cannot decode the answer of a node")).ok()
+fn warn_undecodable(peer: NodeId, rpc: &str, error: &DecodeError) {
+    warn!(%peer, rpc, %error, "cannot decode an RPC reply");
 }

@@ -137,9 +137,9 @@ impl NodeRole {
         );
         let handle = node.clone();
         let answers = PeerAnswers {
-            use_cell_link: Box::new(move |request| {
+            other_rpcs: Box::new(move |request| {
                 let node = handle.clone();
-                Box::pin(async move { node.use_link_for_peer(&request).await })
+                Box::pin(async move { node.serve_peer(request).await })
             }),
             process: node.process().clone(),
             peers: Arc::clone(peers),

@@ -75,14 +75,9 @@ impl Admin {
         });
         // Weak, because the admin holds the node. The tasks below keep the admin alive.
         let weak = Arc::downgrade(&admin);
-        admin.control.set_admin_handler(Box::new(move |question| {
+        admin.control.set_admin_handler(Box::new(move |request| {
             let admin = weak.upgrade();
-            Box::pin(async move {
-                match admin {
-                    Some(admin) => admin.answer(&question).await.unwrap_or_default(),
-                    None => Vec::new(),
-                }
-            })
+            Box::pin(async move { admin?.serve(&request).await })
         }));
         node.core().spawn(Arc::clone(&admin).record_history());
         node.core().spawn(Arc::clone(&admin).watch_problems());

@@ -18,15 +18,15 @@ use crate::backlog::{backlog_info, first_waiting};
 use crate::cell_facts::LinkView;
 use crate::error::{FindError, MembershipError};
 use crate::lock::lock;
+use crate::node_rpcs::{ContinueWithout, DescribeNode, Drain};
 use crate::problems::node::{ReplicaFindings, node_problems};
-use crate::question::Question;
 use crate::view::instance::{InstanceView, OpenInstance};
 use crate::view::leader::judge;
 use crate::view::{ClusterView, LocalView, PeerView, VIEW_TIMEOUT, disk_space_state, node_role};
 
 /// Time limit of a transfer of leadership, which takes a few round trips.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit of a question to another node. A node that is linked answers from memory.
+/// Time limit of an RPC to another node. A node that is linked answers from memory.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time without a view after which a linked node counts as not responding.
@@ -84,7 +84,7 @@ impl Admin {
             self.control.drain();
             return Ok(());
         }
-        match self.control.tell_admin(node, &Question::Drain).await {
+        match self.control.call_node(node, &Drain).await {
             Ok(()) => Ok(()),
             Err(CommandError::NotProposed) => {
                 let what = format!("a connected node {node} that can be drained");
@@ -101,8 +101,8 @@ impl Admin {
     /// # Errors
     /// [`FindError::NotFound`] if no node that can be reached waits for any of `nodes`.
     pub async fn continue_without(&self, nodes: Vec<NodeId>) -> Result<Vec<NodeId>, FindError> {
-        let question = Question::ContinueWithout(nodes.clone());
-        let mut has_waited = self.control.ask_admins::<bool>(&question, ANSWER_TIMEOUT).await;
+        let rpc = ContinueWithout(nodes.clone());
+        let mut has_waited = self.control.call_peers(&rpc, ANSWER_TIMEOUT).await;
         let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
         has_waited.insert(self.node.id(), self.control.continue_without(nodes).await?);
         has_waited.retain(|_, has_waited| *has_waited);
@@ -190,7 +190,7 @@ impl Admin {
 
     async fn node_views(&self, scope: &Scope) -> Result<Vec<LocalView>, CallError> {
         let wanted = scope.clone();
-        let question = Question::View(scope.clone());
+        let rpc = DescribeNode(scope.clone());
         let query = move |replica: &Replica| {
             let removed: Vec<_> = replica.removed().collect();
             (ReplicaReport::of(replica, &wanted), replica.members(), removed)
@@ -201,7 +201,7 @@ impl Admin {
         let links = report.links.clone();
         let halted = report.halted.clone();
         let own = (self.node.id(), self.describe_node(replica, report, scope).await?);
-        let mut answers = self.control.ask_admins::<LocalView>(&question, VIEW_TIMEOUT).await;
+        let mut answers = self.control.call_peers(&rpc, VIEW_TIMEOUT).await;
         let now = self.node.now();
         let ago = |time| Some(time_text(self.node.wall_ms().saturating_sub(millis(time))));
         let mut known = lock(&self.peer_views);

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{AskInfo, AuditRecord, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
 use tidings_node::error::ReadError;
+use tidings_node::handle::cell_calls::CellCall;
 use tidings_node_core::StateEdit;
 use tidings_state_machine::{EventState, GroupView, OpenAsk, OpenAsks, StateMachine};
 use tidings_store::Page;
@@ -21,7 +22,7 @@ use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table, successor};
 
 use crate::admin::{Admin, unreadable};
-use crate::cell_question::CellQuestion;
+use crate::cell_rpcs::{ReadState, RemoveState, SetState};
 use crate::error::{FindError, StateError};
 
 /// How long a read waits until the group has settled an event.
@@ -72,8 +73,8 @@ impl Admin {
             self.wait_until_settled(&self.find_stateful(name).await?, topic, offset).await?;
         }
         let here = self.key_state_here(name, key, with_asks).await;
-        let question = CellQuestion::KeyState { group: name.clone(), key: key.into(), with_asks };
-        self.or_ask_owner(here, question, None).await
+        let rpc = ReadState { group: name.clone(), key: key.into(), with_asks };
+        self.or_call_owner(here, CellCall::repeatable, &rpc).await
     }
 
     /// Waits until any group, also one without a state, has settled an event.
@@ -210,9 +211,8 @@ impl Admin {
     ) -> Result<StateEditInfo, StateError> {
         let here = self.set_state_here(name, key, state, version).await;
         let group = name.clone();
-        let question =
-            CellQuestion::SetState { group, key: key.into(), state: state.into(), version };
-        self.or_ask_owner(here, question, audit).await
+        let rpc = SetState { group, key: key.into(), state: state.into(), version, audit };
+        self.or_call_owner(here, CellCall::once, &rpc).await
     }
 
     pub(crate) async fn set_state_here(
@@ -247,8 +247,8 @@ impl Admin {
         audit: Option<AuditRecord>,
     ) -> Result<StateEditInfo, StateError> {
         let here = self.remove_state_here(name, key).await;
-        let question = CellQuestion::RemoveState { group: name.clone(), key: key.into() };
-        self.or_ask_owner(here, question, audit).await
+        let rpc = RemoveState { group: name.clone(), key: key.into(), audit };
+        self.or_call_owner(here, CellCall::once, &rpc).await
     }
 
     pub(crate) async fn remove_state_here(

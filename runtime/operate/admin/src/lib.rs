@@ -33,19 +33,19 @@ mod work;
 // The parts that these methods share.
 mod backlog;
 mod cell_facts;
-mod cell_question;
+mod cell_rpcs;
 mod erasure_jobs;
 mod history;
 mod lock;
 mod metrics;
+mod node_rpcs;
 mod problems;
-mod question;
 mod recorder;
 mod seek_terms;
 mod view;
 
 pub use admin::{Admin, NodeInternals};
-pub use cell_question::ScheduledSelection;
+pub use cell_rpcs::ScheduledSelection;
 pub use cells::changes::CellScope;
 pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
 pub use dead_letters::list::DeadLetterPage;

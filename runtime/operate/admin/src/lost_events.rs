@@ -14,11 +14,11 @@ use tidings_types::offset::Offset;
 
 use crate::admin::Admin;
 use crate::error::{FindError, GiveUpError};
-use crate::question::Question;
+use crate::node_rpcs::FirstIntact;
 
 /// The maximum number of ranges in one command.
 const RANGES_MAX: usize = 100;
-/// Time limit of the question to another node, which tries to read each damaged part.
+/// Time limit of the RPC to another node, which tries to read each damaged part.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The replica's facts about a loss.
@@ -49,9 +49,8 @@ impl Admin {
             return Err(GiveUpError::NotRetained { topic: name.to_string(), start, end });
         }
 
-        let question = Question::FirstIntact { topic, offsets: offsets.clone() };
-        let mut answers =
-            self.control.ask_admins::<Option<Offset>>(&question, ANSWER_TIMEOUT).await;
+        let rpc = FirstIntact { topic, offsets: offsets.clone() };
+        let mut answers = self.control.call_peers(&rpc, ANSWER_TIMEOUT).await;
         let own = self.first_intact(topic, &offsets).await.map_err(FindError::from)?;
         answers.insert(self.node.id(), own);
         if let Some((node, offset)) = answers.iter().find_map(|(&node, &it)| Some((node, it?))) {

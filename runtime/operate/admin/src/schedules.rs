@@ -6,6 +6,7 @@ use serde_json::value::RawValue;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{AuditRecord, ScheduleInfo, ScheduleState, TickInfo, time_text};
 use tidings_core::cron::Cron;
+use tidings_node::handle::cell_calls::CellCall;
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::cron::{Definition, ScheduleChange, ScheduleRefused, ScheduleRequest};
@@ -14,7 +15,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, ScheduleName};
 
 use crate::admin::Admin;
-use crate::cell_question::CellQuestion;
+use crate::cell_rpcs::RunSchedule;
 use crate::error::FindError;
 use crate::problems::schedule::is_late;
 
@@ -103,8 +104,8 @@ impl Admin {
         audit: Option<AuditRecord>,
     ) -> Result<ScheduleInfo, FindError> {
         let here = self.run_schedule_here(name).await;
-        let question = CellQuestion::RunSchedule(name.clone());
-        self.or_ask_owner(here, question, audit).await
+        let rpc = RunSchedule { name: name.clone(), audit };
+        self.or_call_owner(here, CellCall::once, &rpc).await
     }
 
     pub(crate) async fn run_schedule_here(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidings_actors::messages::rpc::Rpc;
 use tidings_actors::service::ServiceSpec;
 use tidings_node::handle::reports::Scope;
 use tidings_node::testkit::{TestNetwork, TestOptions};
@@ -10,8 +11,8 @@ use tidings_types::name::{GroupName, TopicName};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::node_rpcs::DescribeNode;
 use crate::node_test::{TestNode, group, publish, scripted_service};
-use crate::question::Question;
 
 const TOPICS: [&str; 2] = ["users", "users.unrelated"];
 
@@ -50,14 +51,14 @@ async fn no_node_describes_unrelated_groups_and_topics() {
     let topic = TopicName::new(TOPICS[0]).unwrap();
     for TestNode { admin, .. } in &start_cluster().await {
         for scope in [Scope::Everything, Scope::group(&group()), Scope::topic(&topic)] {
-            let question = serde_json::to_vec(&Question::View(scope.clone())).unwrap();
-            let answer = String::from_utf8(admin.answer(&question).await.unwrap()).unwrap();
+            let rpc = DescribeNode(scope.clone()).to_request();
+            let answer = String::from_utf8(admin.serve(&rpc).await.unwrap().into()).unwrap();
             assert_eq!(answer.contains("unrelated"), scope == Scope::Everything, "{answer}");
         }
     }
 }
 
-/// A question about everything would bring back the views that the test removes.
+/// An RPC about everything would bring back the views that the test removes.
 #[tokio::test(start_paused = true)]
 async fn no_query_about_one_thing_asks_for_everything() {
     let topic = TopicName::new(TOPICS[0]).unwrap();

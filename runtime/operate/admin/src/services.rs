@@ -1,6 +1,6 @@
 //! Services: their supervision trees, and restarting them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tidings_actors::error::CallError;
@@ -11,17 +11,16 @@ use tidings_api::{
 };
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{EventState, StateMachine};
-use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 use tidings_types::offset::TopicOffset;
 
 use crate::admin::Admin;
 use crate::error::FindError;
-use crate::question::Question;
+use crate::node_rpcs::{ListSupervisors, RestartService};
 use crate::view::instance::InstanceView;
 use crate::view::{ClusterView, LocalView};
 
-/// Time limit of a question about a service. A node shows or restarts its services at once, so a node that needs longer
+/// Time limit of an RPC about a service. A node shows or restarts its services at once, so a node that needs longer
 /// is suspended or stuck.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The busy workers of an instance that its tree lists.
@@ -50,9 +49,8 @@ impl Admin {
         &self,
         name: Option<&GroupName>,
     ) -> Result<Vec<ServiceInfo>, FindError> {
-        let question = Question::Supervisors(name.cloned());
-        let mut answers: BTreeMap<NodeId, Vec<ServiceInfo>> =
-            self.control.ask_admins(&question, PEER_TIMEOUT).await;
+        let rpc = ListSupervisors(name.cloned());
+        let mut answers = self.control.call_peers(&rpc, PEER_TIMEOUT).await;
         answers.insert(self.node.id(), self.own_supervisors(name));
         let view = self.view_of(name.map_or(Scope::Everything, Scope::group)).await?;
         let is_wanted = |group: &str| {
@@ -181,8 +179,8 @@ impl Admin {
     /// # Errors
     /// If no process that can be reached runs it.
     pub async fn restart_service(&self, name: &GroupName) -> Result<RestartInfo, FindError> {
-        let question = Question::RestartService(name.clone());
-        let others = self.control.ask_admins::<Vec<NodeId>>(&question, PEER_TIMEOUT).await;
+        let rpc = RestartService(name.clone());
+        let others = self.control.call_peers(&rpc, PEER_TIMEOUT).await;
         let nodes: BTreeSet<_> =
             others.into_values().flatten().chain(self.control.restart_service(name)).collect();
         if nodes.is_empty() {

@@ -1,6 +1,5 @@
 //! The whole system: readiness, its state at one moment, its last hour, and its incidents.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use crate::bridges::{bridge_check, merge_bridges};
 use crate::cell_facts::CellFacts;
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
+use crate::node_rpcs::ListIncidents;
 use crate::problems::cell::{divided_states, of_cell, unlisted_topics};
 use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
@@ -37,7 +37,6 @@ use crate::problems::steps::steps_full;
 use crate::problems::{
     disk, drop_explained, duplicates, problems, retention, sort, standstill, unread_sources,
 };
-use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
 use crate::view::{ClusterView, VIEW_TIMEOUT, disk_space_state, node_role};
 
@@ -287,8 +286,7 @@ impl Admin {
 
     /// Incidents of all nodes, the newest first.
     pub async fn incidents(&self) -> Vec<IncidentInfo> {
-        let others: BTreeMap<_, Vec<IncidentInfo>> =
-            self.control.ask_admins(&Question::Incidents, VIEW_TIMEOUT).await;
+        let others = self.control.call_peers(&ListIncidents, VIEW_TIMEOUT).await;
         let changes = self.recent_changes().await.unwrap_or_default();
         let losses = self.losses().await.unwrap_or_default();
         let node = self.node.id().to_string();

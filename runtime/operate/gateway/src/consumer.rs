@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tidings_actors::instance::question::Program;
+use tidings_actors::instance::rpcs::Program;
 use tidings_actors::service::{HandlerPolicy, OnMaxAttempts, headers};
 use tidings_api::error_codes;
 use tidings_api::{

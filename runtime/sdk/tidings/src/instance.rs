@@ -7,7 +7,7 @@ use std::{env, fs, process};
 use axum::Router;
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::instance::directory::DataDir;
-use tidings_actors::instance::question::Program;
+use tidings_actors::instance::rpcs::Program;
 use tidings_actors::instance::uplink::SecretSource;
 use tidings_actors::instance::{self, InstanceOptions, RunningInstance};
 use tidings_actors::process::ProcessHandle;

@@ -11,7 +11,7 @@ use tracing::{debug, warn};
 use crate::error::CommandError;
 use crate::instance::handle::InstanceHandle;
 use crate::instance::leader_view::LeaderView;
-use crate::instance::question::{InstanceReport, Program, Question, ReportAnswer, ask};
+use crate::instance::rpcs::{InstanceReport, Program, call};
 use crate::process::ProcessHandle;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ pub(crate) async fn run(instance: InstanceHandle, view: Arc<LeaderView>, program
         has_warned = has_warned || warn_of_unreached_nodes(&instance);
         let is_ready = instance.checks().iter().all(|check| check.ok);
         let report = report(&instance, program.clone(), is_ready);
-        // Both questions leave together, so that they wake the leader only once.
+        // Both RPCs leave together, so that they wake the leader only once.
         let (reported, refreshed) = join!(send(&instance, report), view.refresh());
         let refreshed = refreshed.map(|nodes| instance.uplink.set_nodes(nodes));
         if let Err(error) = reported.and(refreshed) {
@@ -50,7 +50,7 @@ pub async fn send(
     mut report: InstanceReport,
 ) -> Result<(), CommandError> {
     report.fit_calls();
-    let answer: ReportAnswer = ask(instance.pubsub(), &Question::Report(Box::new(report))).await?;
+    let answer = call(instance.pubsub(), &report).await?;
     for group in &answer.restarts {
         instance.registry().restart(group, instance.id());
     }

@@ -5,7 +5,6 @@ use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tidings_types::codec::{decode, encode};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Command;
@@ -22,9 +21,9 @@ use crate::cluster::{
     GroupPosition, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use crate::error::{CallError, CommandError};
-use crate::instance::question::{ClusterView, Question, ask, request};
-use crate::messages::peer_message::PeerRequest;
+use crate::instance::rpcs::{DescribeCluster, Position, ServedElsewhere, call, send};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
+use crate::messages::rpc::Rpc;
 
 /// The reads of the store that an instance has under way. Their pages share the link with its deliveries.
 const READS_MAX: usize = 32;
@@ -59,8 +58,8 @@ impl LeaderView {
         let catalog = &self.catalog;
         let topics: BTreeSet<_> = catalog.topics.names().into_iter().collect();
         let groups = catalog.groups.ids().into_iter().collect();
-        let question = Question::View { topics: topics.clone(), groups };
-        let view: ClusterView = ask(&self.pubsub, &question).await?;
+        let rpc = DescribeCluster { topics: topics.clone(), groups };
+        let view = call(&self.pubsub, &rpc).await?;
         catalog.topics.renew(&topics, view.topics);
         catalog.cell.send_replace(view.cell);
         self.has_view.store(true, Ordering::Release);
@@ -107,16 +106,15 @@ impl Cluster for LeaderView {
     ) -> BoxFuture<'a, Result<bool, CommandError>> {
         Box::pin(async {
             let wait = Wait { group: group.clone(), topic: topic.clone(), goal: Goal::Subscribed };
-            let end: WaitEnd = ask(&self.pubsub, &Question::Wait(wait)).await?;
-            Ok(end == WaitEnd::Reached)
+            let end = call(&self.pubsub, &wait).await?;
+            Ok(end == Some(WaitEnd::Reached))
         })
     }
 
     fn wait(&self, wait: Wait) -> BoxFuture<'_, Result<WaitEnd, CallError>> {
-        Box::pin(async {
-            let question = Question::Wait(wait);
+        Box::pin(async move {
             loop {
-                match ask(&self.pubsub, &question).await {
+                match call(&self.pubsub, &wait).await {
                     Ok(Some(end)) => return Ok(end),
                     Ok(None) => {}
                     Err(CommandError::Call(CallError::Stopped)) => return Err(CallError::Stopped),
@@ -128,8 +126,8 @@ impl Cluster for LeaderView {
 
     fn read_store(&self, query: StoreQuery) -> BoxFuture<'_, Result<StoreReading, ReadStateError>> {
         Box::pin(async move {
-            let query = encode(&query);
-            let n_bytes = query.len();
+            let request = query.to_request();
+            let n_bytes = request.body.len();
             if n_bytes > STORE_QUERY_BYTES_MAX {
                 let reason =
                     format!("query of {n_bytes} bytes exceeds {STORE_QUERY_BYTES_MAX} bytes");
@@ -137,37 +135,36 @@ impl Cluster for LeaderView {
             }
             let turn = timeout(LEADER_WAIT_MAX, self.reads.acquire()).await;
             let _turn = turn.map_err(|_| ReadStateError::no_leader())?;
-            let reply = request(&self.pubsub, PeerRequest::ReadStore(query.into())).await;
+            let reply = send(&self.pubsub, request).await;
             let reply = reply.map_err(|_| ReadStateError::no_leader())?;
-            decode(&reply).unwrap_or_else(|error| Err(ReadStateError::unavailable(error)))
+            StoreQuery::decode_reply(&reply)
+                .unwrap_or_else(|error| Err(ReadStateError::unavailable(error)))
         })
     }
 
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>> {
-        Box::pin(async {
-            let question = Question::Cancel(Box::new(request));
-            ask(&self.pubsub, &question).await.map_err(CancelError::unfinished)?
-        })
+        Box::pin(
+            async move { call(&self.pubsub, &request).await.map_err(CancelError::unfinished)? },
+        )
     }
 
     fn cancel_scheduled_elsewhere(
         &self,
         request: CancelScheduled,
     ) -> BoxFuture<'_, Result<Cancelled, CancelError>> {
-        Box::pin(async {
-            let question = Question::CancelScheduled(request);
-            ask(&self.pubsub, &question).await.map_err(CancelError::unfinished)?
-        })
+        Box::pin(
+            async move { call(&self.pubsub, &request).await.map_err(CancelError::unfinished)? },
+        )
     }
 
     fn position(&self, group: GroupName) -> BoxFuture<'_, Option<GroupPosition>> {
-        Box::pin(async { ask(&self.pubsub, &Question::Positions(group)).await.ok()? })
+        Box::pin(async { call(&self.pubsub, &Position(group)).await.ok()? })
     }
 
     fn served_elsewhere(
         &self,
         groups: BTreeSet<GroupName>,
     ) -> BoxFuture<'_, Result<Vec<(GroupId, GroupName)>, CommandError>> {
-        Box::pin(async { ask(&self.pubsub, &Question::ServedElsewhere(groups)).await })
+        Box::pin(async { call(&self.pubsub, &ServedElsewhere(groups)).await })
     }
 }

@@ -12,6 +12,8 @@ use tidings_types::offset::LogIndex;
 
 use crate::time::clock_agreement::ClockReading;
 
+use crate::messages::rpc::RpcRequest;
+
 /// A message between two processes of a cluster. It is encoded with bincode, so variants may only be added at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerMessage {
@@ -86,28 +88,16 @@ pub enum PeerRequest {
     CommitIndex(CommitMark),
     /// An HTTP request for the leader, in the layout of the gateway.
     Http(Bytes),
-    /// A question for the admin of the node. Question and reply are JSON.
-    Admin(Bytes),
-    /// The groups of which the node could take more events. The reply is a list of names in JSON.
-    ServedGroups,
-    /// A [question](crate::instance::question) of an instance for the leader.
-    Instance(Bytes),
+    /// The only kind of request that instances may send.
+    Rpc(RpcRequest),
     /// An HTTP request that only the receiver can answer, in the layout of the gateway.
     HttpForPeer(Bytes),
-    /// The shared topics whose backlog the cell has yet to read from the broker. The reply is a list of names in JSON.
-    TopicsBehindBroker,
-    /// A [query](crate::cluster::StoreQuery) of an instance for the leader. Query and reply are binary.
-    ReadStore(Bytes),
-    /// The leader publishes the committed rows of all outboxes. The reply is JSON, and says whether that has ended in time.
-    FlushOutboxes,
-    /// A request for the link of the cell, which only the leader runs. Request and reply are binary.
-    Cell(Bytes),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerReply {
     CommitIndex(LogIndex),
-    /// A part of an HTTP response, of JSON, or of a reading of the store.
+    /// A part of an HTTP response or an RPC reply.
     Part {
         part: Bytes,
         is_last: bool,
@@ -125,12 +115,12 @@ mod tests {
     fn layout_is_pinned() {
         let part = Bytes::from_static(b"ab");
         let mark = CommitMark { index: LogIndex::new(9), timeline: None };
-        let question = PeerRequest::Admin(Bytes::from_static(b"a"));
+        let rpc = RpcRequest { name: "n".to_owned(), body: Bytes::from_static(b"a") };
         let messages: [(PeerMessage, &[u8]); 8] = [
             (PeerMessage::Removed, &[4, 0, 0, 0]),
             (
-                PeerMessage::Request { id: 7, request: PeerRequest::ServedGroups },
-                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0],
+                PeerMessage::Request { id: 7, request: PeerRequest::HttpForPeer(Bytes::new()) },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
             ),
             (PeerMessage::Process(Message::IsLeader), &[0, 0, 0, 0, 2, 0, 0, 0]),
             (
@@ -147,8 +137,11 @@ mod tests {
             ),
             (PeerMessage::ShuttingDown { is_drained: true }, &[3, 0, 0, 0, 1]),
             (
-                PeerMessage::Request { id: 7, request: question },
-                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a'],
+                PeerMessage::Request { id: 7, request: PeerRequest::Rpc(rpc) },
+                &[
+                    1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'n',
+                    1, 0, 0, 0, 0, 0, 0, 0, b'a',
+                ],
             ),
         ];
         for (message, bytes) in messages {

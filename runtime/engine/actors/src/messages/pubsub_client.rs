@@ -1,4 +1,4 @@
-//! Requests to the PubSub actor of any process: inputs, commands for the replicated log, and questions for the leader.
+//! Requests to the PubSub actor of any process: inputs, commands for the replicated log, and RPCs for the leader.
 
 use std::time::Duration;
 
@@ -9,9 +9,11 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 use tidings_types::leader_request::LeaderRequest;
 
+use crate::error::CommandError;
 use crate::messages::address::Address;
-use crate::messages::peer_message::PeerRequest;
+use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::messages::pending_requests::PeerResult;
+use crate::messages::rpc::Rpc;
 use crate::messages::to_pubsub::{CommandPort, CommandResult, ToPubSub};
 
 /// The pause before a request is repeated that has found no leader.
@@ -54,6 +56,23 @@ impl PubSubClient {
     /// Sends a request to the leader, if that is another process, and waits this long for its reply.
     pub async fn ask_leader(&self, request: PeerRequest, waited_max: Duration) -> PeerResult {
         self.address.call_within(waited_max, |port| ToPubSub::AskLeader(request, port)).await?
+    }
+
+    /// Calls the leader once, if that is another process.
+    ///
+    /// # Errors
+    /// [`CommandError::NotProposed`] if there is no leader or it declines. After other errors the RPC may have run.
+    pub async fn call_leader<R: Rpc>(
+        &self,
+        rpc: &R,
+        waited_max: Duration,
+    ) -> Result<R::Reply, CommandError> {
+        match self.ask_leader(PeerRequest::Rpc(rpc.to_request()), waited_max).await? {
+            PeerReply::Part { part, .. } => {
+                R::decode_reply(&part).map_err(|_| CommandError::Unknown)
+            }
+            PeerReply::CommitIndex(_) => Err(CommandError::Unknown),
+        }
     }
 
     /// Gives the process an input, and waits until the log has its result.

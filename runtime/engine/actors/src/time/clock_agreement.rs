@@ -50,7 +50,7 @@ pub struct ClockReading {
 /// The clock of a linked node.
 #[derive(Clone, Copy, Debug)]
 struct PeerClock {
-    /// Bounds of its origin: it was read between the question and the answer.
+    /// Bounds of its origin: it was read between the request and the answer.
     low: i64,
     high: i64,
     /// The node's agreed time minus its clock.
@@ -141,7 +141,7 @@ impl ClockAgreement {
         ClockStatus { offset_ms, has_jumped, dissent: dissent.filter(|_| !self.has_majority) }
     }
 
-    /// Records the reading of a peer's clock. `round_trip` is the monotonic time from the question to the answer.
+    /// Records the reading of a peer's clock. `round_trip` is the monotonic time from the request to the answer.
     pub(crate) fn measured(
         &mut self,
         peer: NodeId,

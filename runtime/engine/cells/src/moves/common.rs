@@ -19,7 +19,7 @@ use crate::link::{Link, LinkError, OpenCall, RETRY_PAUSE};
 use crate::status::Part;
 use crate::wire::{Message, MoveMessage, MoveReply};
 
-/// The longest wait for the reply to a question.
+/// The longest wait for the reply to an RPC.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most rows that are read at a time.
 pub(super) const PAGE_ROWS: usize = 4_096;

@@ -1,4 +1,4 @@
-//! Questions to other cells, and the answers to theirs.
+//! Sends RPCs to other cells, and serves theirs.
 //!
 //! ```text
 //!   any node ──▶ its leader ──▶ channel of a partition or a cell ──▶ leader of that cell
@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use tidings_actors::cluster::{CancelScheduled, StoreQuery};
 use tidings_actors::error::CommandError;
-use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::RETRY_INTERVAL;
+use tidings_actors::messages::rpc::{Rpc, RpcRequest};
+use tidings_actors::rpc;
 use tidings_api::AuditRecord;
 use tidings_cells::link::{Link, LinkError};
 use tidings_cells::wire::CallKind;
@@ -31,10 +32,12 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::handle::NodeHandle;
-use crate::handle::cell_question::CellQuestion;
+use crate::handle::cell_rpcs::{
+    AwaitSettled, Barrier, FlushForCell, ForwardedCancel, RetiredCells,
+};
 use crate::handle::parts::ServerParts;
 
-/// The time for a question to another cell. It outlasts the pause of a move, and ends before an instance gives up.
+/// The time for an RPC to another cell. It outlasts the pause of a move, and ends before an instance gives up.
 pub const CELL_CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The further time in which the leader's own error must reach a follower.
 const FORWARD_TIME: Duration = Duration::from_millis(500);
@@ -49,11 +52,11 @@ pub struct CellError {
     /// `None` if the broker has not named the cells.
     pub channel: Option<Channel>,
     pub reason: String,
-    /// Whether the question may have changed something nevertheless.
+    /// Whether the RPC may have changed something nevertheless.
     pub is_outcome_unknown: bool,
 }
 
-/// Where a question goes, and how.
+/// Where an RPC goes, and how.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct CellCall {
     pub channel: Channel,
@@ -64,9 +67,16 @@ pub struct CellCall {
 /// What a node needs of the link, which only its leader has.
 #[derive(Serialize, Deserialize)]
 enum LinkRequest {
-    /// The bytes are the channel and the question.
+    /// The bytes are the channel and the RPC.
     Call(CellCall, Bytes),
     ListCells,
+}
+rpc!(LinkRequest, "use_link", Result<LinkReply, CellError>, Binary);
+
+#[derive(Serialize, Deserialize)]
+enum LinkReply {
+    Call(Bytes),
+    Cells(Vec<u16>),
 }
 
 impl CellCall {
@@ -80,8 +90,8 @@ impl CellCall {
         Self { channel, kind: CallKind::Once, within: CELL_CALL_TIMEOUT }
     }
 
-    fn undecodable(self, error: impl ToString) -> CellError {
-        LinkRequest::Call(self, Bytes::new()).unanswered(error)
+    fn decode<R: Rpc>(self, reply: Result<Bytes, CellError>) -> Result<R::Reply, CellError> {
+        R::decode_reply(&reply?).map_err(|it| LinkRequest::Call(self, Bytes::new()).unanswered(it))
     }
 }
 
@@ -125,16 +135,16 @@ impl LinkRequest {
         }
     }
 
-    async fn run(&self, link: &Link) -> Result<Bytes, CellError> {
+    async fn run(&self, link: &Link) -> Result<LinkReply, CellError> {
         let within = self.within();
         let late = || format!("no reply within {within:?}");
         let Self::Call(call, body) = self else {
             let cells = timeout(within, link.cells()).await;
             let cells = cells.map_err(|_| self.unsent(late()))?.map_err(|it| self.unsent(it))?;
-            return Ok(encode(&cells).into());
+            return Ok(LinkReply::Cells(cells));
         };
         let reply = link.call(call.channel, call.kind, body.clone(), within).await;
-        reply.map_err(|error| match error {
+        reply.map(LinkReply::Call).map_err(|error| match error {
             LinkError::NoReply(_) => self.unanswered(late()),
             LinkError::TooLarge | LinkError::TooManyCalls | LinkError::NoSuchCell(_) => {
                 self.unsent(error)
@@ -150,49 +160,67 @@ impl ServerParts {
         self.cell.link.borrow().upgrade().filter(|_| self.replica.is_leader())
     }
 
-    pub(crate) async fn ask_cell<T: DeserializeOwned>(
+    /// See [`NodeHandle::call_cell`].
+    pub(crate) async fn call_cell<R: Rpc>(
         &self,
         call: CellCall,
-        question: &CellQuestion,
-    ) -> Result<T, CellError> {
-        decode(&self.call_cell(call, question).await?).map_err(|error| call.undecodable(error))
+        rpc: &R,
+    ) -> Result<R::Reply, CellError> {
+        call.decode::<R>(self.send_to_cell(call, &rpc.to_request()).await)
     }
 
-    /// Asks all other cells at once. The question may run twice.
-    pub(crate) async fn ask_other_cells<T: DeserializeOwned>(
+    /// Calls all other cells at once. The RPC may run twice.
+    pub(crate) async fn call_other_cells<R: Rpc>(
         &self,
-        question: &CellQuestion,
-    ) -> Result<Vec<Result<T, CellError>>, CellError> {
-        let ask = |number| self.ask_cell(CellCall::repeatable(Channel::Cell(number)), question);
-        Ok(join_all(self.other_cells().await?.into_iter().map(ask)).await)
+        rpc: &R,
+    ) -> Result<Vec<Result<R::Reply, CellError>>, CellError> {
+        let cells = self.other_cells().await?;
+        let replies = self.send_to_cells(&cells, &rpc.to_request(), CELL_CALL_TIMEOUT).await;
+        Ok(replies.into_iter().map(|(call, reply)| call.decode::<R>(reply)).collect())
     }
 
     async fn other_cells(&self) -> Result<Vec<u16>, CellError> {
         let request = LinkRequest::ListCells;
-        let cells = decode::<Vec<u16>>(&self.use_link(&request).await?);
+        let LinkReply::Cells(cells) = self.use_link(&request).await? else {
+            return Err(request.unsent("unexpected reply"));
+        };
         let own = self.catalog.cell.borrow().as_ref().map(|it| it.cell.number);
-        let cells = cells.map_err(|error| request.unsent(error))?;
         Ok(cells.into_iter().filter(|&number| Some(number) != own).collect())
     }
 
-    async fn call_cell(&self, call: CellCall, question: &CellQuestion) -> Result<Bytes, CellError> {
-        self.use_link(&LinkRequest::Call(call, encode(&(call.channel, question)).into())).await
+    async fn send_to_cell(&self, call: CellCall, rpc: &RpcRequest) -> Result<Bytes, CellError> {
+        let request = LinkRequest::Call(call, encode(&(call.channel, rpc)).into());
+        match self.use_link(&request).await? {
+            LinkReply::Call(reply) => Ok(reply),
+            LinkReply::Cells(_) => Err(request.unanswered("unexpected reply")),
+        }
+    }
+
+    async fn send_to_cells(
+        &self,
+        cells: &[u16],
+        rpc: &RpcRequest,
+        within: Duration,
+    ) -> Vec<(CellCall, Result<Bytes, CellError>)> {
+        let mut calls = Vec::new();
+        for &number in cells {
+            let call = CellCall { within, ..CellCall::repeatable(Channel::Cell(number)) };
+            calls.push(async move { (call, self.send_to_cell(call, rpc).await) });
+        }
+        join_all(calls).await
     }
 
     /// Runs a request on the link of this node or of its leader. A new leader needs a moment to open the link.
-    async fn use_link(&self, request: &LinkRequest) -> Result<Bytes, CellError> {
+    async fn use_link(&self, request: &LinkRequest) -> Result<LinkReply, CellError> {
         let deadline = self.replica.clock.now() + request.within();
         while self.replica.clock.now() < deadline {
             if let Some(link) = self.cell_link() {
                 return request.run(&link).await;
             }
             if !self.replica.is_leader() {
-                let forwarded = PeerRequest::Cell(encode(request).into());
-                match self.pubsub.ask_leader(forwarded, request.within() + FORWARD_TIME).await {
-                    Ok(PeerReply::Part { part, .. }) => {
-                        return decode(&part).unwrap_or_else(|it| Err(request.unanswered(it)));
-                    }
-                    Ok(PeerReply::CommitIndex(_)) | Err(CommandError::NotProposed) => {}
+                match self.pubsub.call_leader(request, request.within() + FORWARD_TIME).await {
+                    Ok(reply) => return reply,
+                    Err(CommandError::NotProposed) => {}
                     Err(error) => return Err(request.unanswered(error)),
                 }
             }
@@ -237,7 +265,7 @@ impl NodeHandle {
 
     /// Returns whether all answers have come and are recorded.
     async fn ask_for_retirements(&self) -> bool {
-        let answers = self.parts.ask_other_cells::<BTreeSet<u16>>(&CellQuestion::Retired).await;
+        let answers = self.parts.call_other_cells(&RetiredCells).await;
         let known = self.read_state(|state| state.link().retired.clone()).await;
         let Some((answers, known)) = answers.ok().zip(known.ok()) else { return false };
         let mut is_complete = answers.iter().all(Result::is_ok);
@@ -248,34 +276,25 @@ impl NodeHandle {
         is_complete
     }
 
-    /// Asks the admin of the leader of a cell. A question to a partition reaches its owner, after the events that this
+    /// Calls a cell's leader. An RPC to a partition reaches its owner, after the events that this
     /// cell has stored.
     ///
     /// # Errors
     /// If no answer has come in time.
-    pub async fn ask_cell_admin<T: DeserializeOwned>(
-        &self,
-        call: CellCall,
-        question: &impl Serialize,
-    ) -> Result<T, CellError> {
-        let question = serde_json::to_vec(question).expect("questions are plain data");
-        let answer = self.parts.call_cell(call, &CellQuestion::Admin(question.into())).await?;
-        serde_json::from_slice(&answer).map_err(|error| call.undecodable(error))
+    pub async fn call_cell<R: Rpc>(&self, call: CellCall, rpc: &R) -> Result<R::Reply, CellError> {
+        self.parts.call_cell(call, rpc).await
     }
 
-    /// Asks the admins of several cells at once. The question may run twice.
-    pub async fn ask_cell_admins<T: DeserializeOwned>(
+    /// Calls several cells at once. The RPC may run twice.
+    pub async fn call_cells<R: Rpc>(
         &self,
         cells: &[u16],
-        question: &(impl Serialize + Sync),
+        rpc: &R,
         within: Duration,
-    ) -> BTreeMap<u16, Result<T, CellError>> {
-        let ask = |&number: &u16| {
-            let call = CellCall { within, ..CellCall::repeatable(Channel::Cell(number)) };
-            self.ask_cell_admin(call, question)
-        };
-        let answers = join_all(cells.iter().map(ask).collect::<Vec<_>>()).await;
-        cells.iter().copied().zip(answers).collect()
+    ) -> BTreeMap<u16, Result<R::Reply, CellError>> {
+        let replies = self.parts.send_to_cells(cells, &rpc.to_request(), within).await;
+        let replies = replies.into_iter().map(|(call, reply)| call.decode::<R>(reply));
+        cells.iter().copied().zip(replies).collect()
     }
 
     /// Makes a change that an operator has asked of another cell, between its two records in the audit topic of this
@@ -310,19 +329,21 @@ impl NodeHandle {
         self.append_audit(record.kind(), &json).await
     }
 
-    /// Runs the request of a follower on the link. The reply is empty if this node has no link.
-    pub(crate) async fn use_link_for_peer(&self, request: &[u8]) -> Vec<u8> {
-        match (decode::<LinkRequest>(request), self.cell_link()) {
-            (Ok(request), Some(link)) => encode(&request.run(&link).await),
-            _ => Vec::new(),
+    /// Runs a follower's request on the cell link, and passes any other RPC to the admin. `None` declines the request.
+    pub(crate) async fn serve_peer(&self, request: RpcRequest) -> Option<Bytes> {
+        if let Some((request, reply)) = request.parse::<LinkRequest>() {
+            let link = self.cell_link()?;
+            return Some(reply.encode(&request.run(&link).await));
         }
+        self.parts.peers.admin.get()?(request).await
     }
 
     /// See [`Host::answer`](tidings_cells::host::Host::answer).
     pub(crate) async fn answer_cell(&self, call: &[u8]) -> Option<Bytes> {
-        let call = decode::<(Channel, CellQuestion)>(call);
-        let call = call.inspect_err(|error| warn!(%error, "cannot decode the question of a cell"));
-        let (channel, question) = call.ok()?;
+        let call = decode::<(Channel, RpcRequest)>(call);
+        let call =
+            call.inspect_err(|error| warn!(%error, "cannot decode an RPC from another cell"));
+        let (channel, request) = call.ok()?;
         let parts = &self.parts;
         let is_receiver = || async move {
             match channel {
@@ -334,25 +355,25 @@ impl NodeHandle {
         if self.catch_up().await.is_err() || !is_receiver().await {
             return None;
         }
-        let answer = match question {
-            CellQuestion::Read(query) => encode(&parts.read_here(Arc::new(query)).await),
-            CellQuestion::Settled(group, event) => encode(&parts.wait_for_cell(group, event).await),
-            CellQuestion::Cancel(cancel) => encode(&self.cancel_for_cell(*cancel).await),
-            CellQuestion::CancelScheduled(request) => {
-                encode(&parts.cancel_scheduled_in_cell(request).await)
-            }
-            CellQuestion::FlushOutboxes { key } => encode(&parts.flush_for_cell(key).await),
-            CellQuestion::Barrier => encode(&true),
-            CellQuestion::Retired => {
-                encode(&self.read_state(|state| state.link().retired.clone()).await.ok()?)
-            }
-            // Only the admin knows whether its question may go to the next owner.
-            CellQuestion::Admin(question) => {
-                let answer = parts.peers.admin.get()?(question).await;
-                return (!answer.is_empty()).then(|| answer.into());
-            }
+        let answer = if let Some((query, reply)) = request.parse::<StoreQuery>() {
+            reply.encode(&parts.read_here(Arc::new(query)).await)
+        } else if let Some((AwaitSettled { group, event }, reply)) = request.parse() {
+            reply.encode(&parts.wait_for_cell(group, event).await)
+        } else if let Some((cancel, reply)) = request.parse::<ForwardedCancel>() {
+            reply.encode(&self.cancel_for_cell(cancel).await)
+        } else if let Some((cancel, reply)) = request.parse::<CancelScheduled>() {
+            reply.encode(&parts.cancel_scheduled_in_cell(cancel).await)
+        } else if let Some((FlushForCell { key }, reply)) = request.parse() {
+            reply.encode(&parts.flush_for_cell(key).await)
+        } else if let Some((Barrier, reply)) = request.parse() {
+            reply.encode(&self.cell_number())
+        } else if let Some((RetiredCells, reply)) = request.parse() {
+            reply.encode(&self.read_state(|state| state.link().retired.clone()).await.ok()?)
+        } else {
+            // Only the admin knows whether its RPC may go to the next owner.
+            return parts.peers.admin.get()?(request).await;
         };
         // A partition that has left meanwhile has taken its rows and its unsettled events along.
-        is_receiver().await.then(|| answer.into())
+        is_receiver().await.then_some(answer)
     }
 }

@@ -1,17 +1,15 @@
 //! The actions of operators that are no commands in the log, and the way to the admins of other nodes.
 //!
-//! Each node has one admin (`tidings-admin`). The node carries questions between admins as JSON, and
-//! does not know their meaning.
+//! Each node has one admin (`tidings-admin`). The node carries RPCs between admins without interpreting them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::messages::address::Address;
 use tidings_actors::messages::peer_message::PeerRequest;
+use tidings_actors::messages::rpc::Rpc;
 use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_node_core::{NodeInput, StateEdit};
 use tidings_replica::{MembershipChange, Replica};
@@ -23,7 +21,7 @@ use tidings_types::name::GroupName;
 use tokio::sync::watch;
 
 use crate::handle::NodeHandle;
-use crate::peers::RequestHandler;
+use crate::peers::RpcHandler;
 use crate::replica::ToReplica;
 
 /// Changes how a node runs. Cheap to clone.
@@ -156,37 +154,32 @@ impl Control {
         Ok(has_waited)
     }
 
-    /// Sets the handler that answers the questions of other admins. An empty answer declines the
-    /// question. Later calls have no effect.
-    pub fn set_admin_handler(&self, handler: RequestHandler) {
+    /// Sets the handler for the admin's RPCs. Later calls have no effect.
+    pub fn set_admin_handler(&self, handler: RpcHandler) {
         // The node has one admin.
         let _ = self.node.parts.peers.admin.set(handler);
     }
 
-    /// Sends a question to the admin of another node, and waits until that admin has answered.
+    /// Calls another node, and waits until it has run the RPC.
     ///
     /// # Errors
     /// [`CommandError::NotProposed`] if there is no link to the node, or its admin declines. After
-    /// other errors the admin may have received the question.
-    pub async fn tell_admin(
+    /// other errors the admin may have received the RPC.
+    pub async fn call_node(
         &self,
         node: NodeId,
-        question: &impl Serialize,
+        rpc: &impl Rpc<Reply = ()>,
     ) -> Result<(), CommandError> {
-        self.node.parts.peers.ask(node, admin_request(question), CALL_TIMEOUT).await.map(drop)
+        let request = PeerRequest::Rpc(rpc.to_request());
+        self.node.parts.peers.ask(node, request, CALL_TIMEOUT).await.map(drop)
     }
 
-    /// Asks the admins of all linked nodes. Returns the answers that arrive within `wait_max` and one
-    /// round trip.
-    pub async fn ask_admins<T: DeserializeOwned>(
+    /// Calls all linked nodes. Returns the replies that arrive within `wait_max` and one round trip.
+    pub async fn call_peers<R: Rpc>(
         &self,
-        question: &impl Serialize,
+        rpc: &R,
         wait_max: Duration,
-    ) -> BTreeMap<NodeId, T> {
-        self.node.parts.peers.ask_all(&admin_request(question), wait_max).await
+    ) -> BTreeMap<NodeId, R::Reply> {
+        self.node.parts.peers.call_all(rpc, wait_max).await
     }
-}
-
-fn admin_request(question: &impl Serialize) -> PeerRequest {
-    PeerRequest::Admin(serde_json::to_vec(question).expect("questions are plain data").into())
 }

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::ReadError;
 use crate::handle::cell_calls::CellCall;
-use crate::handle::cell_question::{CellQuestion, NamedEvent};
+use crate::handle::cell_rpcs::{AwaitSettled, NamedEvent};
 use crate::handle::parts::ServerParts;
 use crate::replica::ToReplica;
 use crate::storage::keyed_state::Lookup;
@@ -56,9 +56,8 @@ impl ServerParts {
                 partition
             }
         };
-        let question = CellQuestion::Read(Arc::unwrap_or_clone(query));
         let call = CellCall::repeatable(Channel::Partition(partition));
-        self.ask_cell(call, &question).await.unwrap_or_else(|error| {
+        self.call_cell(call, &*query).await.unwrap_or_else(|error| {
             Err(ReadStateError::OwnerUnavailable { partition, reason: error.reason })
         })
     }
@@ -116,9 +115,9 @@ impl ServerParts {
             }
         };
         let call = CellCall::repeatable(Channel::Partition(event.partition));
-        let question = CellQuestion::Settled(wait.group, event);
+        let rpc = AwaitSettled { group: wait.group, event };
         loop {
-            if let Ok(Some(end)) = self.ask_cell(call, &question).await {
+            if let Ok(Some(end)) = self.call_cell(call, &rpc).await {
                 return Ok(end);
             }
             sleep(ASK_AGAIN_AFTER).await;

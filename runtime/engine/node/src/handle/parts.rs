@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::catalog::Catalog;
-use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::PubSubClient;
 use tidings_actors::publish::TopicStore;
 use tidings_types::limits::CALL_TIMEOUT;
@@ -23,7 +22,7 @@ use crate::machine::shortages::Shortages;
 use crate::machine::suspensions::Suspensions;
 use crate::metrics::NodeMetrics;
 use crate::observer::Observer;
-use crate::peers::Peers;
+use crate::peers::{FlushOutboxes, Peers};
 use crate::replica::ReplicaClient;
 use crate::schemas::SchemaTable;
 use crate::storage::Storage;
@@ -82,8 +81,7 @@ impl ServerParts {
         if self.replica.is_leader() {
             return self.bridges.flush_outboxes().await;
         }
-        let reply = self.pubsub.ask_leader(PeerRequest::FlushOutboxes, CALL_TIMEOUT).await;
-        matches!(reply, Ok(PeerReply::Part { part, .. }) if part == "true")
+        self.pubsub.call_leader(&FlushOutboxes, CALL_TIMEOUT).await.unwrap_or(false)
     }
 
     pub(crate) fn reader(&self) -> EventReader {

@@ -1,6 +1,6 @@
 //! The replicated state as the services and publishers of a node see it: through its own replica.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,12 +9,11 @@ use tidings_actors::cluster::{
     ReadStateError, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use tidings_actors::error::{CallError, CommandError};
-use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_state_machine::StateMachine;
 use tidings_types::ask::is_answers_type;
 use tidings_types::effect::Refused;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::{GroupName, TopicName};
@@ -22,6 +21,7 @@ use tidings_types::timer::TIMER_TYPE;
 use tracing::warn;
 
 use crate::handle::parts::ServerParts;
+use crate::peers::{ServedGroups, TopicsBehindBroker};
 use crate::replica::group_position;
 use crate::storage::keyed_state::Lookup;
 use crate::storage::reader::FORGET_SEARCH_BYTES;
@@ -118,8 +118,7 @@ impl Cluster for ServerParts {
                 names.iter().filter_map(|name| state.group(name)).collect()
             };
             let mut groups: Vec<_> = self.replica.read_state(find).await?;
-            let served: BTreeMap<NodeId, Vec<GroupName>> =
-                self.peers.ask_all(&PeerRequest::ServedGroups, SERVED_TIMEOUT).await;
+            let served = self.peers.call_all(&ServedGroups, SERVED_TIMEOUT).await;
             groups.retain(|group| {
                 let mut of_members =
                     group.members.iter().filter_map(|member| served.get(&member.node));
@@ -149,10 +148,7 @@ impl ServerParts {
         if own.is_empty() || self.replica.is_leader() {
             return Some(own);
         }
-        match self.pubsub.ask_leader(PeerRequest::TopicsBehindBroker, CALL_TIMEOUT).await.ok()? {
-            PeerReply::Part { part, .. } => serde_json::from_slice(&part).ok(),
-            PeerReply::CommitIndex(_) => None,
-        }
+        self.pubsub.call_leader(&TopicsBehindBroker, CALL_TIMEOUT).await.ok()
     }
 
     /// The pending events of a type that the group forgets are acknowledged without a handler, which is a loss.

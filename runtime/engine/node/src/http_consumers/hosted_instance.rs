@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_actors::instance::question::Program;
+use tidings_actors::instance::rpcs::Program;
 use tidings_actors::instance::{heartbeat, role};
 use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
 use tidings_actors::messages::to_pubsub::ToPubSub;

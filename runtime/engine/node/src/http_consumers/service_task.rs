@@ -390,7 +390,7 @@ impl Service<'_> {
         let Membership { node, instance, consumer, .. } = self.member;
         let read_models = &instance.read_models();
         let Some(round) = read_models.round(&consumer.group) else { return };
-        // Without a leader, the question would hold up the requests of the client.
+        // Without a leader, the RPC would hold up the requests of the client.
         let asked = timeout(POSITIONS_TIMEOUT, node.cluster().position(consumer.group.clone()));
         let Ok(Some(position)) = asked.await else { return };
         self.goal.take_if(|goal| goal.round != round);

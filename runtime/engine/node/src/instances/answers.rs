@@ -1,16 +1,19 @@
-//! The leader's answers to the [questions](tidings_actors::instance::question) of instances.
+//! The [RPCs](tidings_actors::instance::rpcs) that instances may call, and the leader's replies.
 //!
 //! An instance learns nothing of the topics that its credential does not name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use bytes::Bytes;
 use tidings_actors::catalog::topics::VisibleTopic;
 use tidings_actors::cluster::{
-    CancelRequest, CancelScheduled, Goal, ReadStateError, StoreQuery, Wait, WaitEnd,
+    CancelRequest, CancelScheduled, Cancelled, Goal, ReadStateError, StoreQuery, Wait, WaitEnd,
 };
-use tidings_actors::instance::question::{ClusterView, InstanceReport, Question, ReportAnswer};
+use tidings_actors::instance::rpcs::{
+    ClusterView, DescribeCluster, InstanceReport, Position, ReportReply, ServedElsewhere,
+};
+use tidings_actors::messages::rpc::RpcRequest;
 use tidings_api::ServiceState;
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
@@ -24,9 +27,9 @@ use crate::instances::links::InstanceLinks;
 use crate::replica::group_position;
 use crate::storage::keyed_state::Lookup;
 
-/// The answer to a question.
+/// The reply to an RPC.
 pub(crate) enum Answer {
-    Ready(Value),
+    Ready(Bytes),
     /// It is known when this wait ends.
     Later(Wait),
     /// It is the result of this cancellation.
@@ -43,52 +46,58 @@ pub(crate) struct Sources<'a> {
     pub(crate) erased_at_ms: u64,
 }
 
-/// Answers the question of an instance; `None` if the instance is closed or its credential is revoked.
+/// The allowlist for instances: they may call only these RPCs, and store queries that pass [`authorize_read`].
+/// Returns `None` for any other RPC, and if the instance is closed or its credential is revoked.
 pub(crate) fn answer(
     sources: &Sources<'_>,
     replica: &Replica,
     instance: NodeId,
-    question: Question,
+    request: &RpcRequest,
 ) -> Option<Answer> {
     let state = replica.state();
     // An instance without a credential is hosted by a node, and only sends reports.
     let none = Permissions::default();
-    let permissions = match &state.instance(instance)?.credential {
+    let credential = &state.instance(instance)?.credential;
+    let permissions = match credential {
         Some(name) => &state.credential(name)?.permissions,
         None => &none,
     };
-    Some(Answer::Ready(match question {
-        Question::Report(report) => json!(take_report(sources, instance, *report)),
-        Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
-        Question::Wait(wait) if !permissions.may_use(&wait.topic) => json!(WaitEnd::NotSubscribed),
-        Question::Wait(mut wait) => {
+    let ready = if let Some((report, reply)) = request.parse::<InstanceReport>() {
+        reply.encode(&take_report(sources, instance, report))
+    } else if let Some((DescribeCluster { topics, groups }, reply)) = request.parse() {
+        reply.encode(&view(replica, permissions, topics, &groups))
+    } else if let Some((mut wait, reply)) = request.parse::<Wait>() {
+        if permissions.may_use(&wait.topic) {
             // An instance gets only its own answers, whichever caller it names.
             if let Goal::Answered { caller, .. } = &mut wait.goal {
-                *caller = Some(state.instance(instance)?.credential.clone()?);
+                *caller = Some(credential.clone()?);
             }
             return Some(Answer::Later(wait));
         }
-        Question::Cancel(mut request) => {
-            request.by = Some(state.instance(instance)?.credential.clone()?);
-            request.is_operator = false;
-            return Some(Answer::Cancel(request));
+        reply.encode(&Some(WaitEnd::NotSubscribed))
+    } else if let Some((mut cancel, _)) = request.parse::<CancelRequest>() {
+        cancel.by = Some(credential.clone()?);
+        cancel.is_operator = false;
+        return Some(Answer::Cancel(Box::new(cancel)));
+    } else if let Some((mut cancel, reply)) = request.parse::<CancelScheduled>() {
+        if permissions.may_publish(&cancel.topic) {
+            cancel.by = Some(credential.clone()?);
+            return Some(Answer::CancelScheduled(cancel));
         }
-        Question::CancelScheduled(request) if !permissions.may_publish(&request.topic) => {
-            json!(Ok::<u32, ()>(0))
+        reply.encode(&Ok(Cancelled::default()))
+    } else if let Some((Position(group), reply)) = request.parse() {
+        let mut position = None;
+        if permissions.may_join(&group) {
+            position = group_position(state, &group, &sources.bridges.topics_behind_broker());
         }
-        Question::CancelScheduled(mut request) => {
-            request.by = Some(state.instance(instance)?.credential.clone()?);
-            return Some(Answer::CancelScheduled(request));
-        }
-        Question::Positions(group) => {
-            let position = group_position(state, &group, &sources.bridges.topics_behind_broker());
-            json!(position.filter(|_| permissions.may_join(&group)))
-        }
-        Question::ServedElsewhere(mut groups) => {
-            groups.retain(|group| permissions.may_join(group));
-            json!(served_elsewhere(sources.links, state, instance, &groups))
-        }
-    }))
+        reply.encode(&position)
+    } else if let Some((ServedElsewhere(mut groups), reply)) = request.parse() {
+        groups.retain(|group| permissions.may_join(group));
+        reply.encode(&served_elsewhere(sources.links, state, instance, &groups))
+    } else {
+        return None;
+    };
+    Some(Answer::Ready(ready))
 }
 
 /// The lookup for the query of an instance, which may read the groups that its credential names.
@@ -103,17 +112,13 @@ pub(crate) fn authorize_read(
     Lookup::resolve(Arc::new(query), state)
 }
 
-fn take_report(
-    sources: &Sources<'_>,
-    instance: NodeId,
-    mut report: InstanceReport,
-) -> ReportAnswer {
+fn take_report(sources: &Sources<'_>, instance: NodeId, mut report: InstanceReport) -> ReportReply {
     let texts_since_ms = report.started_ms.max(report.erased_at_ms);
     let erased_at_ms = Some(sources.erased_at_ms).filter(|&at_ms| at_ms > texts_since_ms);
     if erased_at_ms.is_some() {
         report.forget_error_texts();
     }
-    ReportAnswer { restarts: sources.links.set_report(instance, report), erased_at_ms }
+    ReportReply { restarts: sources.links.set_report(instance, report), erased_at_ms }
 }
 
 fn view(

@@ -4,11 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use bytes::Bytes;
 use tidings_actors::actors::pubsub::clocks::Clocks;
-use tidings_actors::cluster::{BoxFuture, Goal, StoreQuery, StoreReading, Wait, WaitEnd};
-use tidings_actors::instance::question::QUESTION_BYTES_MAX;
+use tidings_actors::cluster::{
+    BoxFuture, CancelRequest, CancelScheduled, Goal, StoreQuery, Wait, WaitEnd,
+};
+use tidings_actors::instance::rpcs::RPC_BYTES_MAX;
 use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
+use tidings_actors::messages::rpc::{Rpc, RpcRequest};
 use tidings_actors::messages::to_pubsub::CommandPort;
 use tidings_actors::messages::transport::Transport;
 use tidings_actors::process::ProcessHandle;
@@ -18,7 +21,7 @@ use tidings_link::instances::End;
 use tidings_node_core::{NodeInput, NodeProcess};
 use tidings_replica::{Replica, Standstill};
 use tidings_state_machine::StateMachine;
-use tidings_types::codec::{decode, decode_shared, encode};
+use tidings_types::codec::decode_shared;
 use tidings_types::id::{NodeId, ProcessId};
 use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
 use tidings_types::name::CredentialName;
@@ -208,63 +211,65 @@ impl Gate {
             PeerMessage::AskTime { asked } => {
                 self.transport.send_message(from, cx.clocks.tell_time(asked))
             }
-            PeerMessage::Request { id, request: PeerRequest::Instance(question) } => {
-                self.answer(from, id, &question, cx)
-            }
-            PeerMessage::Request { id, request: PeerRequest::ReadStore(query) } => {
-                self.read_store(from, id, &query, &cx)
+            PeerMessage::Request { id, request: PeerRequest::Rpc(request) } => {
+                self.answer(from, id, &request, cx)
             }
             _ => self.transport.close_invalid(from, "only nodes may send this message"),
         }
     }
 
-    fn answer(&self, from: NodeId, id: u64, question: &[u8], cx: GateContext<'_>) {
-        if question.len() > QUESTION_BYTES_MAX {
-            let reason = format!("a question must have at most {QUESTION_BYTES_MAX} bytes");
+    fn answer(&self, from: NodeId, id: u64, request: &RpcRequest, cx: GateContext<'_>) {
+        if cx.core.leader() != Leader::This {
+            return self.transport.decline(from, id);
+        }
+        if let Some((query, _)) = request.parse::<StoreQuery>() {
+            return self.read_store(from, id, query, &cx);
+        }
+        if request.body.len() > RPC_BYTES_MAX {
+            let reason = format!("an RPC must have at most {RPC_BYTES_MAX} bytes");
             return self.transport.close_invalid(from, &reason);
         }
-        // A newer instance may know more questions. Its link stays, because its deliveries use the link too.
-        let question = serde_json::from_slice(question).ok();
-        let Some(question) = question.filter(|_| cx.core.leader() == Leader::This) else {
-            return self.transport.decline(from, id);
-        };
         let leader = cx.core.replica();
         let sources = Sources {
             links: &self.instances.links,
             bridges: &self.bridges,
             erased_at_ms: self.process.condition().erased_at_ms(),
         };
-        match answer(&sources, leader, from, question) {
-            Some(Answer::Ready(answer)) => {
-                self.transport.reply(from, id, answer.to_string().into())
-            }
+        match answer(&sources, leader, from, request) {
+            Some(Answer::Ready(answer)) => self.transport.reply(from, id, answer),
             Some(Answer::Later(wait)) => {
                 self.answer_later(from, id, wait, leader.state(), cx.waiters)
             }
             Some(Answer::Cancel(request)) => {
                 let cluster = Arc::clone(self.process.cluster());
                 let by = request.by.clone();
-                self.cancel(from, id, by, async move { json!(cluster.cancel(*request).await) });
+                self.cancel(from, id, by, async move {
+                    CancelRequest::encode_reply(&cluster.cancel(*request).await)
+                });
             }
             Some(Answer::CancelScheduled(request)) => {
                 let cluster = Arc::clone(self.process.cluster());
                 let by = request.by.clone();
-                let result =
-                    async move { json!(cluster.cancel_scheduled_elsewhere(request).await) };
+                let result = async move {
+                    CancelScheduled::encode_reply(
+                        &cluster.cancel_scheduled_elsewhere(request).await,
+                    )
+                };
                 self.cancel(from, id, by, result);
             }
+            // A newer instance may know more RPCs. Its link stays open, because its deliveries use it too.
             None => self.transport.decline(from, id),
         }
     }
 
-    /// Answers a question with the result of its cancellation. The instance asks again if too many calls of its
+    /// Answers an RPC with the result of its cancellation. The instance asks again if too many calls of its
     /// credential wait.
     fn cancel(
         &self,
         to: NodeId,
         id: u64,
         by: Option<CredentialName>,
-        result: impl Future<Output = Value> + Send + 'static,
+        result: impl Future<Output = Bytes> + Send + 'static,
     ) {
         let Some((credential, link)) = by.as_ref().zip(self.instances.links.get(to)) else {
             return;
@@ -279,13 +284,13 @@ impl Gate {
             let result = result.await;
             // Another instance may have its id by now.
             if instances.links.is_up(&link) {
-                transport.reply(to, id, result.to_string().into());
+                transport.reply(to, id, result);
             }
             drop(held);
         });
     }
 
-    /// Answers a question when its wait has ended. The instance asks again if the wait has not ended in time, or if too
+    /// Answers an RPC when its wait has ended. The instance asks again if the wait has not ended in time, or if too
     /// many calls of its credential wait.
     fn answer_later(
         &self,
@@ -316,7 +321,7 @@ impl Gate {
             let end = timeout(WAIT_HELD_MAX, ended).await.ok().flatten();
             // Another instance may have its id by now.
             if instances.links.is_up(&link) {
-                transport.reply(to, id, json!(end).to_string().into());
+                transport.reply(to, id, Wait::encode_reply(&end));
             }
             drop(held);
         });
@@ -324,23 +329,19 @@ impl Gate {
 
     /// Answers a query from the store. The instance asks again if this node cannot be sure of the result, or if too many
     /// reads of its credential are under way.
-    fn read_store(&self, to: NodeId, id: u64, query: &[u8], cx: &GateContext<'_>) {
+    fn read_store(&self, to: NodeId, id: u64, query: StoreQuery, cx: &GateContext<'_>) {
         let leader = cx.core.replica();
         let state = leader.state();
         // An instance without a credential is hosted, and its node reads for its client.
         let credential = state.instance(to).and_then(|it| it.credential.as_ref());
-        // A newer instance may know more queries.
-        let query = decode::<StoreQuery>(query).ok().filter(|_| cx.core.leader() == Leader::This);
-        let (Some(credential), Some(query), Some(link)) =
-            (credential, query, self.instances.links.get(to))
-        else {
+        let (Some(credential), Some(link)) = (credential, self.instances.links.get(to)) else {
             return self.transport.decline(to, id);
         };
         let is_self_checking = query.is_self_checking();
         let lookup = match authorize_read(state, credential, query) {
             Ok(lookup) => lookup,
             Err(error) => {
-                return self.transport.reply(to, id, encode(&Err::<StoreReading, _>(error)).into());
+                return self.transport.reply(to, id, StoreQuery::encode_reply(&Err(error)));
             }
         };
         // Without the lease, another leader may have committed more.
@@ -369,7 +370,7 @@ impl Gate {
             match result {
                 // Another instance may have its id by now.
                 _ if !instances.links.is_up(&link) => {}
-                Some(result) => transport.reply(to, id, encode(&result).into()),
+                Some(result) => transport.reply(to, id, StoreQuery::encode_reply(&result)),
                 None => transport.decline(to, id),
             }
             drop(read);

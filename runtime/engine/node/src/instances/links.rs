@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tidings_actors::instance::question::InstanceReport;
+use tidings_actors::instance::rpcs::InstanceReport;
 use tidings_actors::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 use tidings_link::Body;
 use tidings_link::instances::{End, Sender};

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_actors::cluster::BoxFuture;
 use tidings_actors::messages::peer_message::{PeerMessage, PeerReply, PeerRequest};
+use tidings_actors::messages::rpc::RpcRequest;
 use tidings_actors::messages::to_pubsub::CommandPort;
 use tidings_actors::messages::transport::Transport;
 use tidings_actors::process::ProcessHandle;
@@ -15,7 +17,9 @@ use tidings_types::layout::entry::CommitMark;
 use tidings_types::seam::StepTime;
 
 use crate::bridges::Bridges;
-use crate::peers::{Peers, RequestHandler};
+use crate::peers::{
+    FlushOutboxes, Peers, RequestHandler, RpcHandler, ServedGroups, TopicsBehindBroker,
+};
 
 /// Answers the requests of other nodes, in the PubSub actor.
 pub(crate) struct PeerAnswers {
@@ -23,8 +27,8 @@ pub(crate) struct PeerAnswers {
     pub(crate) peers: Arc<Peers>,
     pub(crate) bridges: Arc<Bridges>,
     pub(crate) transport: Arc<dyn Transport>,
-    /// Runs the request of a follower on the link of the cell.
-    pub(crate) use_cell_link: RequestHandler,
+    /// Serves the RPCs for the cell link and the admin.
+    pub(crate) other_rpcs: RpcHandler,
 }
 
 impl PeerAnswers {
@@ -48,45 +52,38 @@ impl PeerAnswers {
             PeerRequest::HttpForPeer(request) => {
                 self.pass_on(from, id, request, self.peers.http.get())
             }
-            PeerRequest::Admin(question) => {
-                self.pass_on(from, id, question, self.peers.admin.get())
-            }
-            PeerRequest::Instance(_) | PeerRequest::ReadStore(_) => {
-                self.transport.decline(from, id)
-            }
-            PeerRequest::ServedGroups => {
-                let groups = serde_json::to_vec(&self.process.served_groups());
-                self.transport.reply(from, id, groups.expect("names are strings").into());
-            }
-            PeerRequest::FlushOutboxes => {
-                let bridges = Arc::clone(&self.bridges);
-                let transport = Arc::clone(&self.transport);
-                self.process.core().spawn(async move {
-                    let is_flushed = bridges.flush_outboxes().await;
-                    transport.reply(from, id, is_flushed.to_string().into());
-                });
-            }
-            PeerRequest::Cell(request) => {
-                self.pass_on(from, id, request, Some(&self.use_cell_link))
-            }
-            PeerRequest::TopicsBehindBroker => {
-                let topics = serde_json::to_vec(&self.bridges.topics_behind_broker());
-                self.transport.reply(from, id, topics.expect("names are strings").into());
-            }
+            PeerRequest::Rpc(request) => self.serve(from, id, request),
         }
     }
 
-    /// Lets a handler answer on the core runtime. Without a handler, the request is declined.
+    fn serve(&self, from: NodeId, id: u64, request: RpcRequest) {
+        if let Some((ServedGroups, reply)) = request.parse() {
+            self.transport.reply(from, id, reply.encode(&self.process.served_groups()));
+        } else if let Some((TopicsBehindBroker, reply)) = request.parse() {
+            self.transport.reply(from, id, reply.encode(&self.bridges.topics_behind_broker()));
+        } else if let Some((FlushOutboxes, reply)) = request.parse() {
+            let bridges = Arc::clone(&self.bridges);
+            let flush = async move { Some(reply.encode(&bridges.flush_outboxes().await)) };
+            self.reply_later(from, id, Box::pin(flush));
+        } else {
+            self.reply_later(from, id, (self.other_rpcs)(request));
+        }
+    }
+
+    /// Passes an HTTP request to its handler. Without a handler, the request is declined.
     fn pass_on(&self, from: NodeId, id: u64, request: Bytes, handler: Option<&RequestHandler>) {
         let Some(handler) = handler else { return self.transport.decline(from, id) };
         let response = handler(request);
+        self.reply_later(from, id, Box::pin(async { Some(response.await.into()) }));
+    }
+
+    /// Awaits a reply on the core runtime. A missing or empty reply declines the request.
+    fn reply_later(&self, to: NodeId, id: u64, reply: BoxFuture<'static, Option<Bytes>>) {
         let transport = Arc::clone(&self.transport);
         self.process.core().spawn(async move {
-            let response = response.await;
-            if response.is_empty() {
-                transport.decline(from, id);
-            } else {
-                transport.reply(from, id, response.into());
+            match reply.await {
+                Some(reply) if !reply.is_empty() => transport.reply(to, id, reply),
+                _ => transport.decline(to, id),
             }
         });
     }

@@ -3,67 +3,80 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
+use bytes::Bytes;
+use tidings_actors::messages::rpc::RpcRequest;
 use tidings_api::AuditRecord;
 use tokio::time::timeout;
+use tracing::warn;
 
 use crate::admin::Admin;
-use crate::cell_question::{CellQuestion, FromCell, KeyError};
+use crate::cell_rpcs::{
+    ApplyChange, CancelSelected, CellStatus, CheckRetirement, Erase, FlushLink, FlushTicketAnswers,
+    HasMirrors, KeyError, ListHoldings, Move, PendingErasures, ReadState, RemoveState, Retire,
+    RunSchedule, Seek, SetState,
+};
 use crate::erasures::Asker;
 use crate::error::{EraseError, FindError, MoveError};
 
-/// How long a question waits for the broker to confirm the events of this cell.
+/// How long an RPC waits for the broker to confirm the events of this cell.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Admin {
     /// `None` if the key has left this cell, or this node cannot answer.
-    pub(crate) async fn answer_cell(self: &Arc<Self>, asked: FromCell) -> Option<Vec<u8>> {
-        let FromCell { question, audit } = asked;
-        match question {
-            CellQuestion::Number => json(&self.node.cell_number()),
-            CellQuestion::Status => json(&self.cell_status().await.ok()?),
-            CellQuestion::KeyState { group, key, with_asks } => {
-                self.as_owner(None, self.key_state_here(&group, &key, with_asks)).await
-            }
-            CellQuestion::SetState { group, key, state, version } => {
-                self.as_owner(audit, self.set_state_here(&group, &key, &state, version)).await
-            }
-            CellQuestion::RemoveState { group, key } => {
-                self.as_owner(audit, self.remove_state_here(&group, &key)).await
-            }
-            CellQuestion::RunSchedule(name) => {
-                self.as_owner(audit, self.run_schedule_here(&name)).await
-            }
-            CellQuestion::CancelScheduled(selection) => {
-                self.as_owner(audit, self.cancel_scheduled_here(&selection)).await
-            }
-            CellQuestion::Erase(request) => {
-                let erasing = self.erase_for(*request, Asker::OtherCell);
-                let result = self.node.audit_for_cell(audit, erasing, EraseError::retry).await;
-                json(&result.unwrap_or_else(|error| Err(FindError::from(error).into())))
-            }
-            CellQuestion::Holdings => json(&self.holdings().await.ok()?),
-            CellQuestion::Move(order) => {
-                let result =
-                    self.node.audit_for_cell(audit, self.move_here(order), MoveError::retry).await;
-                json(&result.unwrap_or_else(|error| Err(FindError::from(error).into())))
-            }
-            CellQuestion::Flush => json(&self.flush_link().await),
-            CellQuestion::FlushTicketAnswers => json(&self.flush_ticket_answers().await),
-            CellQuestion::Change { change, credential } => {
-                self.as_owner(audit, Box::pin(self.change_here(change, credential))).await
-            }
-            CellQuestion::Seek { seek, credential } => {
-                self.as_owner(audit, Box::pin(self.seek_here(seek, credential))).await
-            }
-            CellQuestion::CheckRetirement => json(&self.check_own_retirement().await),
-            CellQuestion::Retire(cell) => {
-                let retiring = async { self.node.retire_cell(cell).await.map_err(FindError::from) };
-                self.as_owner(audit, retiring).await
-            }
-            CellQuestion::HasMirrors => json(&self.has_mirrors().await),
-            CellQuestion::PendingErasures(id) => json(&self.pending_erasures(id).await.ok()?),
-        }
+    pub(crate) async fn serve_cell(self: &Arc<Self>, request: &RpcRequest) -> Option<Bytes> {
+        let encoded = if let Some((CellStatus, reply)) = request.parse() {
+            reply.encode(&self.cell_status().await.ok()?)
+        } else if let Some((ReadState { group, key, with_asks }, reply)) = request.parse() {
+            let work = self.key_state_here(&group, &key, with_asks);
+            reply.encode(&self.as_owner(None, work).await?)
+        } else if let Some((SetState { group, key, state, version, audit }, reply)) =
+            request.parse()
+        {
+            let work = self.set_state_here(&group, &key, &state, version);
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else if let Some((RemoveState { group, key, audit }, reply)) = request.parse() {
+            let work = self.remove_state_here(&group, &key);
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else if let Some((RunSchedule { name, audit }, reply)) = request.parse() {
+            let work = self.run_schedule_here(&name);
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else if let Some((CancelSelected { selection, audit }, reply)) = request.parse() {
+            let work = self.cancel_scheduled_here(&selection);
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else if let Some((Erase { request, audit }, reply)) = request.parse() {
+            let work = self.erase_for(request, Asker::OtherCell);
+            let result = self.node.audit_for_cell(audit, work, EraseError::retry).await;
+            reply.encode(&result.unwrap_or_else(|error| Err(FindError::from(error).into())))
+        } else if let Some((FlushLink, reply)) = request.parse() {
+            reply.encode(&self.flush_link().await)
+        } else if let Some((FlushTicketAnswers, reply)) = request.parse() {
+            reply.encode(&self.flush_ticket_answers().await)
+        } else if let Some((HasMirrors, reply)) = request.parse() {
+            reply.encode(&self.has_mirrors().await)
+        } else if let Some((PendingErasures(id), reply)) = request.parse() {
+            reply.encode(&self.pending_erasures(id).await.ok()?)
+        } else if let Some((ListHoldings, reply)) = request.parse() {
+            reply.encode(&self.holdings().await.ok()?)
+        } else if let Some((Move { order, audit }, reply)) = request.parse() {
+            let work = self.move_here(order);
+            let result = self.node.audit_for_cell(audit, work, MoveError::retry).await;
+            reply.encode(&result.unwrap_or_else(|error| Err(FindError::from(error).into())))
+        } else if let Some((ApplyChange { change, credential, audit }, reply)) = request.parse() {
+            let work = Box::pin(self.change_here(change, credential));
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else if let Some((Seek { seek, credential, audit }, reply)) = request.parse() {
+            let work = Box::pin(self.seek_here(seek, credential));
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else if let Some((CheckRetirement, reply)) = request.parse() {
+            reply.encode(&self.check_own_retirement().await)
+        } else if let Some((Retire { cell, audit }, reply)) = request.parse() {
+            let work = async { self.node.retire_cell(cell).await.map_err(FindError::from) };
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else {
+            warn!(rpc = request.name, "declining an unknown or malformed RPC");
+            return None;
+        };
+        Some(encoded)
     }
 
     /// Whether the broker has confirmed, in time, all events that this cell has stored.
@@ -84,20 +97,16 @@ impl Admin {
     }
 
     /// Carries out a request, and records it if it is a change. `None` leaves it to the next owner of its key.
-    async fn as_owner<T: Serialize, E: KeyError>(
+    async fn as_owner<T, E: KeyError>(
         &self,
         audit: Option<AuditRecord>,
         request: impl Future<Output = Result<T, E>>,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<Result<T, E>> {
         let result = self.node.audit_for_cell(audit, request, E::retry_class).await;
         let result = result.unwrap_or_else(|error| Err(FindError::from(error).into()));
         if result.as_ref().is_err_and(|error| error.foreign_partition().is_some()) {
             return None;
         }
-        json(&result)
+        Some(result)
     }
-}
-
-fn json(answer: &impl Serialize) -> Option<Vec<u8>> {
-    serde_json::to_vec(answer).ok()
 }

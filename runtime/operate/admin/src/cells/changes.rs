@@ -6,11 +6,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
+use tidings_actors::messages::rpc::Rpc;
 use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{AuditRecord, GroupInfo, RemovedSchemasInfo, SeekInfo};
+use tidings_node::handle::cell_calls::{CELL_CALL_TIMEOUT, CellCall};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
 use tidings_types::credential::Role;
@@ -18,9 +20,12 @@ use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::schema::RegisteredSchema;
 
 use crate::admin::Admin;
-use crate::cell_question::{CellQuestion, Change};
+use crate::cell_rpcs::{ApplyChange, Change, Seek};
 use crate::error::{FindError, SeekError};
 use crate::seek_terms::{CellSeek, SeekTo};
+
+/// The timeout for a seek, which waits for running handlers.
+const SEEK_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The cells that a change covers. It makes no difference in a cluster that is no cell.
 #[derive(Clone, Debug)]
@@ -256,8 +261,9 @@ impl Admin {
         scope: CellScope,
         change: Change,
     ) -> Result<BTreeMap<u16, u32>, FindError> {
-        let question = |credential| CellQuestion::Change { change, credential };
-        let changed = self.ask_other_cells::<u32, FindError>(scope, question).await;
+        let CellScope::AllCells { audit, credential } = scope else { return Ok(BTreeMap::new()) };
+        let rpc = ApplyChange { change, credential, audit: audit.map(|it| *it) };
+        let changed = self.call_other_cells(&rpc, CELL_CALL_TIMEOUT).await;
         changed.map_err(|failures| FindError::Cells { failures })
     }
 
@@ -266,32 +272,29 @@ impl Admin {
         scope: CellScope,
         seek: CellSeek,
     ) -> Result<BTreeMap<u16, SeekInfo>, String> {
-        let question = |credential| CellQuestion::Seek { seek, credential };
-        self.ask_other_cells::<SeekInfo, SeekError>(scope, question).await
+        let CellScope::AllCells { audit, credential } = scope else { return Ok(BTreeMap::new()) };
+        let rpc = Seek { seek, credential, audit: audit.map(|it| *it) };
+        self.call_other_cells(&rpc, SEEK_TIMEOUT).await
     }
 
-    /// The answers of the other cells that have the subject of a question. The error names the cells that have failed.
-    async fn ask_other_cells<T: DeserializeOwned, E: DeserializeOwned + Display>(
+    /// Returns the replies from the cells that have the RPC's subject. The error names the cells that failed.
+    async fn call_other_cells<T, E: Display>(
         &self,
-        scope: CellScope,
-        question: impl FnOnce(Option<CredentialName>) -> CellQuestion,
+        rpc: &impl Rpc<Reply = Result<Option<T>, E>>,
+        within: Duration,
     ) -> Result<BTreeMap<u16, T>, String> {
         let mut changed = BTreeMap::new();
-        let CellScope::AllCells { audit, credential } = scope else { return Ok(changed) };
         if self.number_if_cell().is_none() {
             return Ok(changed);
         }
-        let audit = audit.map(|it| *it);
-        let question = question(credential);
         let cells = self.node.other_cells().await.map_err(|error| error.to_string())?;
-        let ask = |&cell: &u16| {
-            self.ask_cell::<Result<Option<T>, E>>(
-                Channel::Cell(cell),
-                question.clone(),
-                audit.clone(),
-            )
-        };
-        let answers = join_all(cells.iter().map(ask).collect::<Vec<_>>()).await;
+        let mut calls = Vec::new();
+        for &cell in &cells {
+            // A late repeat would undo the next change, or deliver a seek's events again.
+            let call = CellCall { within, ..CellCall::once(Channel::Cell(cell)) };
+            calls.push(self.node.call_cell(call, rpc));
+        }
+        let answers = join_all(calls).await;
         let mut failures = Vec::new();
         for (cell, answer) in cells.into_iter().zip(answers) {
             match answer {

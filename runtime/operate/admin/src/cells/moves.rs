@@ -11,19 +11,21 @@ use tidings_actors::error::CallError;
 use tidings_api::{AuditRecord, MoveInfo, MovePhase, MoveRequest, MovesInfo, ranges_text};
 use tidings_cells::moves::{self, Choice, ImportEnd, MovePlan};
 use tidings_config::quantity::show_rounded_size;
-use tidings_node::handle::cell_calls::CellError;
+use tidings_node::handle::cell_calls::{CellCall, CellError};
 use tidings_types::cell::moves::{MoveLoad, MoveRefused};
 use tidings_types::cell::{Cell, Channel};
 use tokio::time::sleep;
 
 use crate::admin::Admin;
 use crate::cell_facts::{CellFacts, Holdings, LinkView};
-use crate::cell_question::{CellQuestion, MoveOrder};
+use crate::cell_rpcs::{ListHoldings, Move, MoveOrder};
 use crate::error::{FindError, MoveError};
 use crate::problems::text::count;
 
 /// The time that a cell has to say what it owns.
 const HOLDINGS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for checking a move, which measures its data and calls another cell.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long an erasure waits for the end of moves, and how often it asks for them meanwhile.
 const MOVES_WAIT_MAX: Duration = Duration::from_secs(300);
 const MOVES_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -113,9 +115,7 @@ impl Admin {
 
     pub(super) async fn all_holdings(&self) -> Result<AllHoldings, FindError> {
         let others = self.node.other_cells().await?;
-        let question = CellQuestion::Holdings.with(None);
-        let mut all: AllHoldings =
-            self.node.ask_cell_admins(&others, &question, HOLDINGS_TIMEOUT).await;
+        let mut all = self.node.call_cells(&others, &ListHoldings, HOLDINGS_TIMEOUT).await;
         all.insert(self.node.cell_number(), Ok(self.holdings().await?));
         Ok(all)
     }
@@ -135,7 +135,13 @@ impl Admin {
         if cell == self.node.cell_number() {
             return self.move_here(order).await;
         }
-        let answer = self.ask_cell(Channel::Cell(cell), CellQuestion::Move(order), audit).await;
+        let mut call = match order {
+            MoveOrder::Plan { .. } => CellCall::repeatable(Channel::Cell(cell)),
+            // A late repeat would restart an aborted move, or abort the next one.
+            _ => CellCall::once(Channel::Cell(cell)),
+        };
+        call.within = MOVE_TIMEOUT;
+        let answer = self.node.call_cell(call, &Move { order, audit }).await;
         answer.map_err(FindError::Cell)?
     }
 

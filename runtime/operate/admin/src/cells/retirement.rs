@@ -8,13 +8,15 @@
 
 use futures_util::future::join_all;
 use tidings_api::{AuditRecord, BridgeDirection, RetireRequest, RetirementInfo, ranges_text};
+use tidings_node::handle::cell_calls::CellCall;
+use tidings_node::handle::cell_rpcs::Barrier;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, Channel, SENDER_GROUP};
 use tidings_types::ownership::Role;
 
 use crate::admin::Admin;
 use crate::cell_facts::is_entrance;
-use crate::cell_question::CellQuestion;
+use crate::cell_rpcs::{CheckRetirement, Retire};
 use crate::cells::moves::AllHoldings;
 use crate::error::{FindError, RetireError};
 use crate::problems::text::count;
@@ -70,10 +72,8 @@ impl Admin {
             None => return Err(FindError::NotFound { what: format!("cell {cell}") }.into()),
             Some(Ok(_)) if cell == own.number => self.check_own_retirement().await?,
             Some(Ok(_)) => {
-                let question = CellQuestion::CheckRetirement;
-                let answer =
-                    self.ask_cell::<Result<_, RetireError>>(Channel::Cell(cell), question, None);
-                answer.await.map_err(FindError::Cell)??
+                let call = CellCall::repeatable(Channel::Cell(cell));
+                self.node.call_cell(call, &CheckRetirement).await.map_err(FindError::Cell)??
             }
             Some(Err(_)) if force => {
                 vec!["It does not answer, so all that only it has is lost.".to_owned()]
@@ -88,8 +88,8 @@ impl Admin {
         {
             return Err(needed("partitions are moving to or from it".to_owned()));
         }
-        // The questions come after the packs of the cell, which it could not send again.
-        let ask = |it| self.ask_cell::<u16>(Channel::Partition(it), CellQuestion::Number, None);
+        // The RPCs come after the packs of the cell, which it could not send again.
+        let ask = |it| self.node.call_cell(CellCall::repeatable(Channel::Partition(it)), &Barrier);
         let owners = join_all((0..own.n_partitions).map(ask).collect::<Vec<_>>()).await;
         let is_unowned =
             |(partition, owner)| (!matches!(owner, Ok(it) if it != cell)).then_some(partition);
@@ -137,7 +137,8 @@ impl Admin {
         if receiver == self.node.cell_number() {
             return Ok(self.node.retire_cell(cell).await?);
         }
-        self.ask_cell(Channel::Cell(receiver), CellQuestion::Retire(cell), audit).await?
+        let call = CellCall::repeatable(Channel::Cell(receiver));
+        self.node.call_cell(call, &Retire { cell, audit }).await?
     }
 }
 

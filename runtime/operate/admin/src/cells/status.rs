@@ -8,7 +8,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, SENDER_GROUP};
 
 use crate::admin::Admin;
-use crate::cell_question::CellQuestion;
+use crate::cell_rpcs::CellStatus;
 use crate::error::FindError;
 
 /// The time that a cell has to describe itself. It waits half a second for a node that is slow.
@@ -22,11 +22,10 @@ impl Admin {
     pub async fn cells(&self) -> Result<CellList, FindError> {
         let Cell { number, n_founders, n_partitions, .. } = self.own_cell().await?;
         let others = self.node.other_cells().await;
-        let question = CellQuestion::Status.with(None);
         let asked = others.as_deref().unwrap_or_default();
         let (own, answers) = tokio::join!(
             self.cell_status(),
-            self.node.ask_cell_admins::<CellStatusInfo>(asked, &question, STATUS_TIMEOUT)
+            self.node.call_cells(asked, &CellStatus, STATUS_TIMEOUT)
         );
         let silent =
             |number, error| CellStatusInfo { number, error: Some(error), ..Default::default() };

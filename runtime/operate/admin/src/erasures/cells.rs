@@ -4,7 +4,7 @@
 //!   find the owners ─▶ erase in all other cells ─▶ flush all cells ─▶ ask the owners again ─▶ erase in the owners
 //! ```
 //!
-//! The second question to a partition comes after all flushed events, so its owner has them when it erases. Until then, it
+//! The second RPC to a partition comes after all flushed events, so its owner has them when it erases. Until then, it
 //! gives the events to the cells with read models, so only those erase a second time. A cell that fails keeps no other
 //! cell from erasing.
 //!
@@ -14,16 +14,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
+use tidings_actors::messages::rpc::Rpc;
 use tidings_api::{
-    AuditRecord, BrokerCopyInfo, CellErasureInfo, EraseInfo, EraseRequest, ranges_text, time_text,
+    BrokerCopyInfo, CellErasureInfo, EraseInfo, EraseRequest, ranges_text, time_text,
 };
-use tidings_node::handle::cell_calls::CellError;
+use tidings_node::handle::cell_calls::{CellCall, CellError};
+use tidings_node::handle::cell_rpcs::Barrier;
 use tidings_types::cell::{Cell, Channel};
 use tidings_types::seam::millis;
 
 use crate::cell_facts::is_link;
-use crate::cell_question::CellQuestion;
+use crate::cell_rpcs::{Erase, FlushLink, FlushTicketAnswers, HasMirrors};
 use crate::erasures::eraser::{Asker, Eraser};
 use crate::error::EraseError;
 
@@ -80,7 +81,7 @@ impl Eraser {
     }
 
     async fn find_owners(&self, partitions: BTreeSet<u16>, progress: &mut Progress) -> Owners {
-        let ask = |&it: &u16| self.ask(Channel::Partition(it), CellQuestion::Number, None);
+        let ask = |&it: &u16| self.call(Channel::Partition(it), &Barrier);
         let answers = join_all(partitions.iter().map(ask).collect::<Vec<_>>()).await;
         let mut owners = Owners::new();
         let mut silent = Vec::new();
@@ -121,7 +122,7 @@ impl Eraser {
         let is_delivered = if cell == self.admin.node.cell_number() {
             Ok(self.admin.flush_ticket_answers().await)
         } else {
-            self.ask(Channel::Cell(cell), CellQuestion::FlushTicketAnswers, None).await
+            self.call(Channel::Cell(cell), &FlushTicketAnswers).await
         };
         match is_delivered {
             Ok(true) => None,
@@ -147,7 +148,7 @@ impl Eraser {
         if cell == self.admin.node.cell_number() {
             return Ok(self.admin.flush_link().await);
         }
-        self.ask(Channel::Cell(cell), CellQuestion::Flush, None).await
+        self.call(Channel::Cell(cell), &FlushLink).await
     }
 
     /// A cell that does not answer counts too, so that its erasure reports the failure.
@@ -163,7 +164,7 @@ impl Eraser {
         if cell == self.admin.node.cell_number() {
             return self.admin.has_mirrors().await;
         }
-        self.ask(Channel::Cell(cell), CellQuestion::HasMirrors, None).await.unwrap_or(true)
+        self.call(Channel::Cell(cell), &HasMirrors).await.unwrap_or(true)
     }
 
     /// Lets each cell erase its keys, all cells at once.
@@ -200,9 +201,9 @@ impl Eraser {
         let mut audit = self.asker.audit();
         let mut n_counted = 0;
         loop {
-            let question = CellQuestion::Erase(Box::new(request.clone()));
-            let answer = self.ask(Channel::Cell(cell), question, audit.take()).await;
-            let answer: Result<EraseInfo, EraseError> =
+            let rpc = Erase { request: request.clone(), audit: audit.take() };
+            let answer = self.call(Channel::Cell(cell), &rpc).await;
+            let answer =
                 answer.map_err(|error| EraseError::Cells { failures: error.to_string() })?;
             let info = answer?;
             self.count_searched(info.searched.saturating_sub(n_counted) as usize);
@@ -214,17 +215,13 @@ impl Eraser {
         }
     }
 
-    /// Asks twice, because a question is lost if its cell elects a leader meanwhile.
-    async fn ask<T: DeserializeOwned>(
-        &self,
-        channel: Channel,
-        question: CellQuestion,
-        audit: Option<AuditRecord>,
-    ) -> Result<T, CellError> {
-        if let Ok(answer) = self.admin.ask_cell(channel, question.clone(), audit.clone()).await {
-            return Ok(answer);
+    /// Tries twice, because an RPC is lost if its cell elects a leader meanwhile.
+    async fn call<R: Rpc>(&self, channel: Channel, rpc: &R) -> Result<R::Reply, CellError> {
+        let call = CellCall::repeatable(channel);
+        if let Ok(reply) = self.admin.node.call_cell(call, rpc).await {
+            return Ok(reply);
         }
-        self.admin.ask_cell(channel, question, audit).await
+        self.admin.node.call_cell(call, rpc).await
     }
 
     /// What the channels of the cells still have of the keys, and until when.

@@ -2,13 +2,14 @@
 
 use tidings_actors::error::CallError;
 use tidings_api::{ErasureList, PendingErasureInfo, ProblemInfo};
+use tidings_node::handle::cell_calls::CellCall;
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
 use tidings_types::seam::millis;
 
 use crate::admin::{Admin, first_and_count};
-use crate::cell_question::CellQuestion;
+use crate::cell_rpcs::PendingErasures;
 use crate::error::FindError;
 use crate::problems::erasures::wipe_overdue;
 
@@ -58,7 +59,8 @@ impl Admin {
             return Ok(self.pending_erasures(id).await?);
         }
         self.own_cell().await?;
-        Ok(self.ask_cell(Channel::Cell(cell), CellQuestion::PendingErasures(id), None).await?)
+        let call = CellCall::repeatable(Channel::Cell(cell));
+        Ok(self.node.call_cell(call, &PendingErasures(id)).await?)
     }
 
     /// Updates the gauges of erasures, and returns the problem if a wipe is overdue.

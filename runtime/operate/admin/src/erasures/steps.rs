@@ -34,7 +34,7 @@ use crate::erasures::selection::stateful_groups;
 use crate::erasures::tally::Found;
 use crate::error::{EraseError, FindError};
 use crate::lock::lock;
-use crate::question::Question;
+use crate::node_rpcs::ForgetErased;
 use crate::view::VIEW_TIMEOUT;
 
 /// How long an erasure waits for unhandled events. A healthy group handles an event within this time, so such an event
@@ -80,7 +80,7 @@ impl Eraser {
         drop(hold);
         info!(id = index.get(), n_keys = self.scope.keys.len(), "keys were erased");
         // Reads of data catch up by themselves, but the status of a node does not.
-        self.admin.control.ask_admins::<bool>(&Question::ForgetErased, VIEW_TIMEOUT).await;
+        self.admin.control.call_peers(&ForgetErased, VIEW_TIMEOUT).await;
         self.admin.forget_erased().await;
         Ok(self.describe(&cut, Some(index), unknown_keys))
     }

@@ -20,7 +20,7 @@ use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::store::Table;
 
 use crate::admin::{Admin, unreadable};
-use crate::cell_question::{CellQuestion, ScheduledSelection};
+use crate::cell_rpcs::{CancelSelected, ScheduledSelection};
 use crate::error::FindError;
 
 /// Events with the same id that are read for one request.
@@ -68,11 +68,10 @@ impl Admin {
         if here.count > 0 || !may_be_elsewhere {
             return Ok(here);
         }
-        let question = CellQuestion::CancelScheduled(selection).with(audit);
+        let rpc = CancelSelected { selection, audit };
         let cells = self.node.other_cells().await?;
-        let answers = self.node.ask_cell_admins(&cells, &question, CELL_CALL_TIMEOUT).await;
-        let mut results: Vec<Result<Cancelled, FindError>> =
-            answers.into_values().map(|it| it?).collect();
+        let answers = self.node.call_cells(&cells, &rpc, CELL_CALL_TIMEOUT).await;
+        let mut results: Vec<_> = answers.into_values().map(|it| it?).collect();
         results.push(Ok(here));
         Cancelled::combine(results)
     }

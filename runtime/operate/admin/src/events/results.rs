@@ -1,6 +1,6 @@
 //! The results of many events of a topic in each group, for a list of events.
 //!
-//! It says less than a delivery history, and so needs only a few questions for each group.
+//! It says less than a delivery history, and so needs only a few lookups for each group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

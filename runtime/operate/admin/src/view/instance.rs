@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tidings_actors::delivery::activity::Activity;
-use tidings_actors::instance::question::InstanceReport;
+use tidings_actors::instance::rpcs::InstanceReport;
 use tidings_actors::status::summary::{
     CallSummary, SUMMARY_CALLS_MAX, SUMMARY_CHILDREN_MAX, ServiceSummary,
 };

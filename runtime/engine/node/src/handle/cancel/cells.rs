@@ -20,7 +20,7 @@ use super::{ReadTopic, Scope};
 use crate::error::ReadError;
 use crate::handle::NodeHandle;
 use crate::handle::cell_calls::CellCall;
-use crate::handle::cell_question::{CellQuestion, ForwardedCancel, NamedEvent};
+use crate::handle::cell_rpcs::{Barrier, ForwardedCancel, NamedEvent};
 use crate::handle::parts::ServerParts;
 
 impl ServerParts {
@@ -39,9 +39,9 @@ impl ServerParts {
             return self.indirect_partition(key).await?.map_or(Ok(result), |it| Err(has_moved(it)));
         };
         let at_owner = scope.topics.extract_if(.., |topic| topic.is_at_owner);
-        let question = self.forwarded(request, at_owner.map(|topic| topic.name).collect(), None);
+        let rpc = self.forwarded(request, at_owner.map(|topic| topic.name).collect(), None);
         let mut result = self.cancel_key(request, &scope, key).await?;
-        let of_owner = self.ask_owner(partition, &question).await?;
+        let of_owner = self.call_owner(partition, &rpc).await?;
         result.add_events(of_owner.count, of_owner.was_running);
         result.refused += of_owner.refused;
         Ok(result)
@@ -77,8 +77,8 @@ impl ServerParts {
         }
         let event = foreign.expect("the other case has returned");
         let partition = event.partition;
-        let question = self.forwarded(request, vec![topic.name.clone()], Some(event));
-        self.ask_owner(partition, &question).await
+        let rpc = self.forwarded(request, vec![topic.name.clone()], Some(event));
+        self.call_owner(partition, &rpc).await
     }
 
     /// Cancels an event that this cell does not have. Its id does not tell its partition, so all cells look for it.
@@ -88,8 +88,8 @@ impl ServerParts {
         topic: &ReadTopic,
         id: &str,
     ) -> Result<Cancelled, CancelError> {
-        let question = self.forwarded(request, vec![topic.name.clone()], None);
-        let answers = self.ask_other_cells(&question).await.map_err(CancelError::unfinished)?;
+        let rpc = self.forwarded(request, vec![topic.name.clone()], None);
+        let answers = self.call_other_cells(&rpc).await.map_err(CancelError::unfinished)?;
         let results = answers.into_iter().map(|answer| answer.map_err(CancelError::unfinished)?);
         let rank = |result: &Result<Cancelled, CancelError>| match result {
             Ok(done) if done.outcome == CancelOutcome::Cancelled => 4 + u8::from(done.was_running),
@@ -127,10 +127,8 @@ impl ServerParts {
         &self,
         request: CancelScheduled,
     ) -> Result<Cancelled, CancelError> {
-        let question = CellQuestion::CancelScheduled(request);
-        let answers = self.ask_other_cells(&question).await.map_err(CancelError::unfinished)?;
+        let answers = self.call_other_cells(&request).await.map_err(CancelError::unfinished)?;
         let results = answers.into_iter().map(|answer| answer.map_err(CancelError::unfinished)?);
-        let results: Vec<Result<Cancelled, CancelError>> = results.collect();
         Cancelled::combine(results)
     }
 
@@ -156,7 +154,7 @@ impl ServerParts {
     pub(super) async fn wait_for_owner(&self, key: &str) -> Result<(), CancelError> {
         let Some(partition) = self.indirect_partition(key).await? else { return Ok(()) };
         let call = CellCall::repeatable(Channel::Partition(partition));
-        let answer = self.ask_cell::<bool>(call, &CellQuestion::Barrier).await;
+        let answer = self.call_cell(call, &Barrier).await;
         answer.map(drop).map_err(CancelError::unfinished)
     }
 
@@ -177,19 +175,19 @@ impl ServerParts {
         request: &CancelRequest,
         topics: Vec<TopicName>,
         event: Option<NamedEvent>,
-    ) -> CellQuestion {
+    ) -> ForwardedCancel {
         let asker = self.catalog.cell.borrow().as_ref().map_or(0, |it| it.cell.number);
         let audit = request.audit.as_ref().and_then(|it| serde_json::to_string(it).ok());
         let request = request.clone();
-        CellQuestion::Cancel(Box::new(ForwardedCancel { request, asker, topics, event, audit }))
+        ForwardedCancel { request, asker, topics, event, audit }
     }
 
-    async fn ask_owner(
+    async fn call_owner(
         &self,
         partition: u16,
-        question: &CellQuestion,
+        rpc: &ForwardedCancel,
     ) -> Result<Cancelled, CancelError> {
-        let answer = self.ask_cell(CellCall::repeatable(Channel::Partition(partition)), question);
+        let answer = self.call_cell(CellCall::repeatable(Channel::Partition(partition)), rpc);
         answer.await.map_err(|it| CancelError::OwnerUnavailable { partition, reason: it.reason })?
     }
 }

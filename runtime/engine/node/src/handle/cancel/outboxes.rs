@@ -11,7 +11,7 @@ use tidings_actors::cluster::{
 use tidings_types::cell::Channel;
 
 use crate::handle::cell_calls::CellCall;
-use crate::handle::cell_question::CellQuestion;
+use crate::handle::cell_rpcs::FlushForCell;
 use crate::handle::parts::ServerParts;
 
 /// The cell that runs the outboxes.
@@ -74,13 +74,13 @@ impl ServerParts {
         if scope.cancellable_topics().all(|topic| topic.cell_filter.is_none()) {
             return Ok(true);
         }
-        let question = CellQuestion::FlushOutboxes { key: key.map(str::to_owned) };
+        let rpc = FlushForCell { key: key.map(str::to_owned) };
         let call = CellCall {
             within: RELAY_CELL_TIMEOUT,
             ..CellCall::repeatable(Channel::Cell(RELAY_CELL))
         };
         // Stored events must stay cancellable while that cell is down.
-        Ok(self.ask_cell(call, &question).await.unwrap_or(false))
+        Ok(self.call_cell(call, &rpc).await.unwrap_or(false))
     }
 
     /// Flushes the outboxes for another cell, which then cancels the stored events itself.

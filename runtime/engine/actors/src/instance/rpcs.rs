@@ -1,11 +1,8 @@
-//! The questions that an instance asks the leader, because it has no replica to read.
-//!
-//! Questions and answers are JSON. [Reads of the store](crate::cluster::StoreQuery) carry payloads, and are binary.
+//! The RPCs that an instance sends to the leader, because it has no replica to read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidings_api::Language;
 use tidings_types::cell::CellSettings;
@@ -17,38 +14,46 @@ use tidings_types::name::{GroupName, TopicName};
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::topics::VisibleTopic;
-use crate::cluster::{CancelRequest, CancelScheduled, Wait};
+use crate::cluster::{
+    CancelError, CancelRequest, CancelScheduled, Cancelled, GroupPosition, ReadStateError,
+    StoreQuery, StoreReading, Wait, WaitEnd,
+};
 use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
+use crate::messages::rpc::{Rpc, RpcRequest};
+use crate::rpc;
 use crate::status::condition::LastError;
 use crate::status::summary::ServiceSummary;
 
-/// The largest question. The leader keeps one report of each instance.
-pub const QUESTION_BYTES_MAX: usize = 256 * 1_024;
-/// The size above which a report leaves out running calls. The rest is for the question around it.
-const REPORT_BYTES_AIM: usize = QUESTION_BYTES_MAX - 1_024;
+/// The largest request, except for store queries. The leader keeps one report of each instance.
+pub const RPC_BYTES_MAX: usize = 256 * 1_024;
 
-/// A question of an instance for the leader.
+rpc!(InstanceReport, "report", ReportReply);
+// The reply is `None` if the wait has not ended after a few seconds.
+rpc!(Wait, "wait", Option<WaitEnd>);
+rpc!(CancelRequest, "cancel", Result<Cancelled, CancelError>);
+// Cells also send these two to each other.
+rpc!(CancelScheduled, "cancel_scheduled", Result<Cancelled, CancelError>);
+rpc!(StoreQuery, "read_store", Result<StoreReading, ReadStateError>, Binary);
+
+/// Describes the cluster, with these topics and all topics that these groups read.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Question {
-    /// Tells operators how the instance is. The answer is a [`ReportAnswer`].
-    Report(Box<InstanceReport>),
-    /// The answer is a [`ClusterView`] with these topics, and with all topics that these groups read.
-    View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
-    /// The answer is the end of the wait, as soon as it has ended. After some seconds it is `null` instead.
-    Wait(Wait),
-    /// The answer is as in [`Cluster::position`](crate::cluster::Cluster::position). It is also `null`
-    /// if the instance may not join the group.
-    Positions(GroupName),
-    /// The answer has the ids and names of the groups among these whose handlers also run in another process.
-    ServedElsewhere(BTreeSet<GroupName>),
-    /// The answer is the result of [`Cluster::cancel`](crate::cluster::Cluster::cancel).
-    Cancel(Box<CancelRequest>),
-    /// The answer is the result of
-    /// [`Cluster::cancel_scheduled_elsewhere`](crate::cluster::Cluster::cancel_scheduled_elsewhere).
-    CancelScheduled(CancelScheduled),
+pub struct DescribeCluster {
+    pub topics: BTreeSet<TopicName>,
+    pub groups: BTreeSet<GroupId>,
 }
+rpc!(DescribeCluster, "describe_cluster", ClusterView);
+
+/// See [`Cluster::position`](crate::cluster::Cluster::position). Also `None` if the instance may not join the group.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Position(pub GroupName);
+rpc!(Position, "position", Option<GroupPosition>);
+
+/// Selects the groups whose handlers also run in another process.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ServedElsewhere(pub BTreeSet<GroupName>);
+rpc!(ServedElsewhere, "served_elsewhere", Vec<(GroupId, GroupName)>);
 
 /// The part of the replicated state that an instance needs.
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,7 +64,7 @@ pub struct ClusterView {
     pub full_schedules: BTreeSet<TopicId>,
     /// The shares of the disk. Of the holders, they have only topics to which the instance may publish.
     pub disk_shares: DiskShares,
-    /// The topics of the question that exist and that the instance may use.
+    /// The topics of the RPC that exist and that the instance may use.
     pub topics: Vec<VisibleTopic>,
     /// The cell, with the shared topics that the instance may use.
     pub cell: Option<CellSettings>,
@@ -104,10 +109,10 @@ impl InstanceReport {
         }
     }
 
-    /// Drops the services' youngest calls and last children until the report fits into a question.
+    /// Drops the services' youngest calls and last children until the report fits into an RPC.
     pub(crate) fn fit_calls(&mut self) {
         while self.services.values().any(|service| service.calls.len() + service.children.len() > 0)
-            && serde_json::to_vec(&*self).is_ok_and(|json| json.len() > REPORT_BYTES_AIM)
+            && serde_json::to_vec(&*self).is_ok_and(|json| json.len() > RPC_BYTES_MAX)
         {
             for service in self.services.values_mut() {
                 service.calls.truncate(service.calls.len() / 2);
@@ -119,7 +124,7 @@ impl InstanceReport {
 
 /// The requests of the leader to an instance.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ReportAnswer {
+pub struct ReportReply {
     /// The groups whose services it has to restart.
     pub restarts: BTreeSet<GroupName>,
     /// Wall time of an erasure for which it has to forget its error texts.
@@ -142,33 +147,29 @@ pub struct Program {
     pub drain_timeout_ms: Option<u64>,
 }
 
-/// Asks the leader.
+/// Calls the leader, and retries until one replies.
 ///
 /// # Errors
-/// [`CommandError::NotProposed`] if there is no leader for [`LEADER_WAIT_MAX`], or the question is too large.
-pub(crate) async fn ask<T: DeserializeOwned>(
-    pubsub: &PubSubClient,
-    question: &Question,
-) -> Result<T, CommandError> {
-    let question = serde_json::to_vec(question).expect("questions are plain data");
-    if question.len() > QUESTION_BYTES_MAX {
+/// [`CommandError::NotProposed`] if there is no leader for [`LEADER_WAIT_MAX`], or the RPC is too large.
+pub(crate) async fn call<R: Rpc>(pubsub: &PubSubClient, rpc: &R) -> Result<R::Reply, CommandError> {
+    let request = rpc.to_request();
+    if request.body.len() > RPC_BYTES_MAX {
         return Err(CommandError::NotProposed);
     }
-    let answer = request(pubsub, PeerRequest::Instance(question.into())).await?;
-    serde_json::from_slice(&answer).map_err(|_| CommandError::Unknown)
+    R::decode_reply(&send(pubsub, request).await?).map_err(|_| CommandError::Unknown)
 }
 
 /// Sends a request until a leader replies to it, and returns that reply.
 ///
 /// # Errors
 /// [`CommandError::NotProposed`] if there is no leader for [`LEADER_WAIT_MAX`].
-pub(crate) async fn request(
+pub(crate) async fn send(
     pubsub: &PubSubClient,
-    request: PeerRequest,
+    request: RpcRequest,
 ) -> Result<Bytes, CommandError> {
     let deadline = Instant::now() + LEADER_WAIT_MAX;
     loop {
-        match pubsub.ask_leader(request.clone(), CALL_TIMEOUT).await {
+        match pubsub.ask_leader(PeerRequest::Rpc(request.clone()), CALL_TIMEOUT).await {
             Ok(PeerReply::Part { part, .. }) => return Ok(part),
             Err(error @ CommandError::Call(_)) => return Err(error),
             _ if Instant::now() >= deadline => return Err(CommandError::NotProposed),
@@ -192,7 +193,6 @@ mod tests {
         let mut report = InstanceReport { services, ..InstanceReport::default() };
         report.fit_calls();
         assert!(!report.services["mail"].calls.is_empty());
-        let question = serde_json::to_vec(&Question::Report(Box::new(report))).unwrap();
-        assert!(question.len() <= QUESTION_BYTES_MAX);
+        assert!(report.to_request().body.len() <= RPC_BYTES_MAX);
     }
 }

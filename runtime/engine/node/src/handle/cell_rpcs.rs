@@ -1,10 +1,12 @@
-//! The questions that cells ask each other.
+//! The RPCs between the leaders of two cells, beside those that instances and admins define.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_actors::cluster::{CancelRequest, CancelScheduled, StoreQuery};
+use tidings_actors::cluster::{CancelError, CancelRequest, Cancelled, WaitEnd};
+use tidings_actors::rpc;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Channel, Serial};
 use tidings_types::name::{GroupName, TopicName};
@@ -12,25 +14,30 @@ use tidings_types::ownership::{CellFilter, Role};
 
 use crate::storage::reader::StoredEvent;
 
-/// A question for the leader of a cell. Questions and answers are binary.
+/// Waits until a group has settled an event. Returns `None` if the caller must call again.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum CellQuestion {
-    Read(StoreQuery),
-    /// The answer is the end of the wait for the event, or `None` if the caller has to ask again.
-    Settled(GroupName, NamedEvent),
-    Cancel(Box<ForwardedCancel>),
-    CancelScheduled(CancelScheduled),
-    /// A question for the admin. It and its answer are JSON.
-    Admin(Bytes),
-    /// The answer is the set of the cells that are retired.
-    Retired,
-    /// Asks the cell that runs the outboxes to publish their rows.
-    FlushOutboxes {
-        key: Option<String>,
-    },
-    /// The answer is `true`. Sent to a partition, it tells that the owner has the earlier events of the asking cell.
-    Barrier,
+pub(crate) struct AwaitSettled {
+    pub(crate) group: GroupName,
+    pub(crate) event: NamedEvent,
 }
+rpc!(AwaitSettled, "await_settled", Option<WaitEnd>, Binary);
+
+/// Lists the cells that the receiver knows to be retired.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RetiredCells;
+rpc!(RetiredCells, "retired_cells", BTreeSet<u16>);
+
+/// Flushes the outboxes, and waits until the key's owner has their events. Returns whether both finished in time.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FlushForCell {
+    pub(crate) key: Option<String>,
+}
+rpc!(FlushForCell, "flush_for_cell", bool);
+
+/// Returns the receiver's cell number. Sent to a partition, it arrives after the caller's earlier events.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Barrier;
+rpc!(Barrier, "barrier", u16);
 
 /// A cancellation that one cell asks of another.
 #[derive(Serialize, Deserialize)]
@@ -45,6 +52,7 @@ pub(crate) struct ForwardedCancel {
     /// The audit record of the request, as JSON.
     pub(super) audit: Option<String>,
 }
+rpc!(ForwardedCancel, "cancel_for_cell", Result<Cancelled, CancelError>, Binary);
 
 /// An event that another cell handles, where it has another offset.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -79,7 +87,7 @@ impl NamedEvent {
         })
     }
 
-    /// Whether the owner has got the event. A question overtakes an event whose pack the broker has lost.
+    /// Whether the owner has got the event. An RPC overtakes an event whose pack the broker has lost.
     pub(super) fn has_arrived(&self, state: &StateMachine) -> bool {
         let marks = state.link().cursor(Channel::Partition(self.partition)).marks;
         self.sender.is_none_or(|cell| marks.get(&cell).is_some_and(|mark| *mark >= self.serial))
