@@ -1,9 +1,12 @@
-//! The entry for operators, and the state that its methods share.
+//! The entry for operators, and the state that its features share.
+
+pub(crate) mod erasure_jobs;
+pub(crate) mod history;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tidings_api::time_text;
@@ -14,8 +17,8 @@ use tidings_node::handle::reports::{NodeReport, Reports};
 use tidings_node::storage::reader::EventReader;
 use tidings_types::id::NodeId;
 
-use crate::erasure_jobs::Jobs;
-use crate::history::History;
+use crate::admin::erasure_jobs::Jobs;
+use crate::admin::history::History;
 use crate::metrics::Metrics;
 use crate::problems::log::ProblemLog;
 use crate::recorder::Recorder;
@@ -26,6 +29,7 @@ use crate::view::PeerView;
 /// A node has one admin. Each response is built from the state that this node has applied; call
 /// [`NodeHandle::catch_up`] first to include everything that any node has acknowledged.
 pub struct Admin {
+    this: Weak<Self>,
     pub(crate) node: NodeHandle,
     pub(crate) reader: EventReader,
     pub(crate) reports: Reports,
@@ -59,7 +63,8 @@ impl Admin {
     /// [observer](tidings_node::lifecycle::NodeOptions::observer).
     pub fn start(node: &NodeHandle, recorder: Arc<Recorder>) -> Arc<Self> {
         let NodeReport { data_dir, .. } = node.reports().node();
-        let admin = Arc::new(Self {
+        let admin = Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
             node: node.clone(),
             reader: node.reader(),
             reports: node.reports(),
@@ -79,14 +84,21 @@ impl Admin {
             let admin = weak.upgrade();
             Box::pin(async move { admin?.serve(&request).await })
         }));
-        node.core().spawn(Arc::clone(&admin).record_history());
-        node.core().spawn(Arc::clone(&admin).watch_problems());
+        let sampler = Arc::clone(&admin);
+        node.core().spawn(async move { sampler.health().record_history().await });
+        let watcher = Arc::clone(&admin);
+        node.core().spawn(async move { watcher.health().watch_problems().await });
         admin
     }
 
     /// The node of this admin.
     pub const fn node(&self) -> &NodeHandle {
         &self.node
+    }
+
+    /// An owned reference, for a task that outlives its caller.
+    pub(crate) fn shared(&self) -> Arc<Self> {
+        self.this.upgrade().expect("an admin only exists inside its `Arc`")
     }
 
     /// Formats a cluster time as wall time. Cluster time can lag behind after a downtime, so the

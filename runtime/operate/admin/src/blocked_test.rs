@@ -96,7 +96,7 @@ impl Cluster {
         let mut last = None;
         let found = timeout(Duration::from_secs(90), async {
             loop {
-                let overview = last.insert(self.nodes[0].admin.overview().await.unwrap());
+                let overview = last.insert(self.nodes[0].admin.health().overview().await.unwrap());
                 let readers = overview.groups.iter().find(|it| it.name == group().as_str());
                 if readers.is_some_and(|readers| holds(readers, &overview.problems)) {
                     return overview.clone();
@@ -147,8 +147,10 @@ async fn a_node_with_blocked_threads_leaves_its_groups_until_they_run() {
     assert_eq!(problem.title, "The handlers of n2 are blocked");
     assert!(problem.detail.contains("readers worker"), "{problem:?}");
     assert_eq!(found.groups.iter().find(|it| it.name == "local.n2").unwrap().members, ["n2"]);
-    assert!(cluster.nodes[1].admin.checks().iter().any(|it| it.check == "handlers" && !it.ok));
-    let metrics = cluster.nodes[1].admin.metrics();
+    assert!(
+        cluster.nodes[1].admin.health().checks().iter().any(|it| it.check == "handlers" && !it.ok)
+    );
+    let metrics = cluster.nodes[1].admin.gauges().metrics();
     assert!(metrics.contains("tidings_handlers_blocked_total{group=\"readers\"} 1\n"), "{metrics}");
 
     cluster.gate.close_for(&[]);
@@ -187,7 +189,7 @@ async fn an_event_that_blocks_every_node_is_named() {
     assert!(problem.unwrap().command.starts_with("tidings service dead-letter readers users@0 "));
     // Long enough for two checks and a commit.
     sleep(Duration::from_millis(1_500)).await;
-    assert_eq!(cluster.nodes[0].admin.group(&group()).await.unwrap().members.len(), 1);
+    assert_eq!(cluster.nodes[0].admin.groups().get(&group()).await.unwrap().members.len(), 1);
     cluster.gate.close_for(&[]);
     cluster
         .until("all is handled", |readers, _| readers.members.len() == 3 && readers.lag == 0)
@@ -207,5 +209,5 @@ async fn one_blocked_handler_is_a_problem_and_its_node_stays() {
     let found = cluster.until("the handler is named", is_named).await;
     let [problem] = &found.problems[..] else { panic!("{:?}", found.problems) };
     assert!(problem.command.starts_with("tidings service dead-letter readers users@0 "));
-    assert_eq!(cluster.nodes[0].admin.group(&group()).await.unwrap().members.len(), 3);
+    assert_eq!(cluster.nodes[0].admin.groups().get(&group()).await.unwrap().members.len(), 3);
 }

@@ -5,24 +5,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidings_actors::error::CallError;
 use tidings_actors::status::bridge::{bridge_group, bridge_name};
 use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, CheckInfo, GroupInfo, GroupState};
+use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
 use tidings_types::name::GroupName;
 
 use crate::admin::Admin;
 
+/// Reports on bridges, outboxes and webhooks.
+#[derive(Clone, Copy)]
+pub struct Bridges<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+}
+
 impl Admin {
+    pub const fn bridges(&self) -> Bridges<'_> {
+        Bridges { admin: self, node: &self.node }
+    }
+}
+
+impl Bridges<'_> {
     /// The bridges that nodes of the cluster run.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn bridges(&self) -> Result<Vec<BridgeInfo>, CallError> {
-        let of_nodes = self.view_of(Scope::NOTHING).await?;
+    pub async fn list(self) -> Result<Vec<BridgeInfo>, CallError> {
+        let of_nodes = self.admin.cluster().view_of(Scope::NOTHING).await?;
         let scope = Scope::Groups(of_nodes.bridges().map(|it| bridge_group(&it.name)).collect());
-        let view = self.view_of(scope.clone()).await?;
+        let view = self.admin.cluster().view_of(scope.clone()).await?;
         let groups = self.node.read_state(move |state| {
             scope.group_ids(state).into_iter().filter_map(|id| state.group_by_id(id)).collect()
         });
-        let groups = self.group_infos(groups.await?, &view).await?;
+        let groups = self.admin.groups().infos(groups.await?, &view).await?;
         Ok(merge_bridges(of_nodes.bridges(), &groups))
     }
 }

@@ -6,7 +6,10 @@ use std::time::Duration;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{DrainState, InstanceInfo, Membership, NodeInfo, NodeRole, NodeState, time_text};
 use tidings_link::cluster::LinkInfo;
-use tidings_node::handle::reports::{NodeReport, Scope};
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::control::Control;
+use tidings_node::handle::reports::{NodeReport, Reports, Scope};
+use tidings_node::storage::reader::EventReader;
 use tidings_replica::{MemberStatus, Replica, ReplicaStatus, Role};
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::seam::millis;
@@ -14,12 +17,13 @@ use tidings_types::version::ClusterVersion;
 use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;
-use crate::backlog::{backlog_info, first_waiting};
 use crate::cell_facts::LinkView;
 use crate::error::{FindError, MembershipError};
 use crate::lock::lock;
-use crate::node_rpcs::{ContinueWithout, DescribeNode, Drain};
 use crate::problems::node::{ReplicaFindings, node_problems};
+use crate::recorder::Recorder;
+use crate::rpcs::nodes::{ContinueWithout, DescribeNode, Drain};
+use crate::view::backlog::{backlog_info, first_waiting};
 use crate::view::instance::{InstanceView, OpenInstance};
 use crate::view::leader::judge;
 use crate::view::{ClusterView, LocalView, PeerView, VIEW_TIMEOUT, disk_space_state, node_role};
@@ -57,29 +61,53 @@ impl ReplicaReport {
     }
 }
 
+/// Lists, drains and removes nodes, and collects their views.
+#[derive(Clone, Copy)]
+pub struct Cluster<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+    reports: &'a Reports,
+    control: &'a Control,
+    recorder: &'a Recorder,
+}
+
 impl Admin {
+    pub fn cluster(&self) -> Cluster<'_> {
+        Cluster {
+            admin: self,
+            node: &self.node,
+            reader: &self.reader,
+            reports: &self.reports,
+            control: &self.control,
+            recorder: &self.recorder,
+        }
+    }
+}
+
+impl Cluster<'_> {
     /// All nodes of the cluster, including nodes that cannot be reached.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn nodes(&self) -> Result<Vec<NodeInfo>, CallError> {
-        Ok(self.cluster_view().await?.nodes())
+    pub async fn nodes(self) -> Result<Vec<NodeInfo>, CallError> {
+        Ok(self.view().await?.nodes())
     }
 
     /// The open service instances, as the leader sees them. Without a leader they lack their reports.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn instances(&self) -> Result<Vec<InstanceInfo>, CallError> {
-        Ok(self.cluster_view().await?.instances())
+    pub async fn instances(self) -> Result<Vec<InstanceInfo>, CallError> {
+        Ok(self.view().await?.instances())
     }
 
     /// Lets a node finish its events and hand over its groups and leadership. It stays a replica until
-    /// it is stopped. Returns at once: [`Admin::nodes`] shows its progress.
+    /// it is stopped. Returns at once: [`Cluster::nodes`] shows its progress.
     ///
     /// # Errors
     /// If the node cannot be reached.
-    pub async fn drain_node(&self, node: NodeId) -> Result<(), FindError> {
+    pub async fn drain_node(self, node: NodeId) -> Result<(), FindError> {
         if node == self.node.id() {
             self.control.drain();
             return Ok(());
@@ -100,7 +128,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`FindError::NotFound`] if no node that can be reached waits for any of `nodes`.
-    pub async fn continue_without(&self, nodes: Vec<NodeId>) -> Result<Vec<NodeId>, FindError> {
+    pub async fn continue_without(self, nodes: Vec<NodeId>) -> Result<Vec<NodeId>, FindError> {
         let rpc = ContinueWithout(nodes.clone());
         let mut has_waited = self.control.call_peers(&rpc, ANSWER_TIMEOUT).await;
         let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
@@ -121,7 +149,7 @@ impl Admin {
     /// If the cluster could not go on without them, the successor votes already, or this node does not
     /// lead (any more).
     pub async fn remove_nodes(
-        &self,
+        self,
         nodes: Vec<NodeId>,
         successor: Option<NodeId>,
         dry_run: bool,
@@ -146,7 +174,7 @@ impl Admin {
     }
 
     /// Makes a node lead that is not one of these.
-    async fn pass_leadership(&self, except: Vec<NodeId>) -> Result<(), CommandError> {
+    async fn pass_leadership(self, except: Vec<NodeId>) -> Result<(), CommandError> {
         let successor = self.reports.replica(move |replica| replica.successor(&except)).await?;
         self.control.transfer_leadership(successor.ok_or(CommandError::NotProposed)?);
         let passed = async {
@@ -160,12 +188,12 @@ impl Admin {
 
     /// The state of all nodes as they report it, and the last known state of the nodes that do not
     /// answer.
-    pub(crate) async fn cluster_view(&self) -> Result<ClusterView, CallError> {
+    pub(crate) async fn view(self) -> Result<ClusterView, CallError> {
         self.view_of(Scope::Everything).await
     }
 
-    /// As [`Admin::cluster_view`], but each node describes only the groups and topics within a scope.
-    pub(crate) async fn view_of(&self, scope: Scope) -> Result<ClusterView, CallError> {
+    /// As [`Cluster::view`], but each node describes only the groups and topics within a scope.
+    pub(crate) async fn view_of(self, scope: Scope) -> Result<ClusterView, CallError> {
         let mut nodes = self.node_views(&scope).await?;
         let instances = match nodes
             .iter_mut()
@@ -178,7 +206,7 @@ impl Admin {
         Ok(ClusterView { nodes, instances })
     }
 
-    async fn instance_views(&self, scope: &Scope) -> Result<Vec<InstanceView>, CallError> {
+    async fn instance_views(self, scope: &Scope) -> Result<Vec<InstanceView>, CallError> {
         let reports = self.reports.clone();
         let wanted = scope.clone();
         let reporting = reports.instances_within(scope);
@@ -188,7 +216,7 @@ impl Admin {
         Ok(open.await?.into_iter().map(|instance| instance.view(scope)).collect())
     }
 
-    async fn node_views(&self, scope: &Scope) -> Result<Vec<LocalView>, CallError> {
+    async fn node_views(self, scope: &Scope) -> Result<Vec<LocalView>, CallError> {
         let wanted = scope.clone();
         let rpc = DescribeNode(scope.clone());
         let query = move |replica: &Replica| {
@@ -204,7 +232,7 @@ impl Admin {
         let mut answers = self.control.call_peers(&rpc, VIEW_TIMEOUT).await;
         let now = self.node.now();
         let ago = |time| Some(time_text(self.node.wall_ms().saturating_sub(millis(time))));
-        let mut known = lock(&self.peer_views);
+        let mut known = lock(&self.admin.peer_views);
         let mut views = BTreeMap::new();
         // A node that joins has a link before it is a member. A node that was removed may still
         // have one.
@@ -247,7 +275,7 @@ impl Admin {
                 Some(false) => Membership::Learner,
                 None => Membership::Joining,
             };
-            view.node.can_revive = self.is_launched;
+            view.node.can_revive = self.admin.is_launched;
             if view.node.state != NodeState::Up {
                 view.node.problems.clear();
             }
@@ -257,14 +285,14 @@ impl Admin {
     }
 
     /// The state of this node, as it describes itself to all nodes.
-    pub(crate) async fn local_view(&self, scope: &Scope) -> Result<LocalView, CallError> {
+    pub(crate) async fn local_view(self, scope: &Scope) -> Result<LocalView, CallError> {
         let wanted = scope.clone();
         let replica = self.reports.replica(move |it| ReplicaReport::of(it, &wanted)).await?;
         self.describe_node(replica, self.reports.node_within(scope), scope).await
     }
 
     async fn describe_node(
-        &self,
+        self,
         replica: ReplicaReport,
         report: NodeReport,
         scope: &Scope,
@@ -280,7 +308,7 @@ impl Admin {
             if backlog.n_running > 0 {
                 waiting.insert(group.clone(), first_waiting(&backlog));
             }
-            backlogs.insert(group, backlog_info(backlog, &self.reader));
+            backlogs.insert(group, backlog_info(backlog, self.reader));
         }
         let instances = match status.role {
             Role::Leader => Some(self.instance_views(scope).await?),
@@ -295,7 +323,7 @@ impl Admin {
             findings.map(|it| node_problems(&report, &it, &self.reports.schemas(), wall_ms));
         let uptime_ms = millis(report.uptime);
         Ok(LocalView {
-            link: LinkView::of(&self.node),
+            link: LinkView::of(self.node),
             node: NodeInfo {
                 name: self.node.id().to_string(),
                 state: NodeState::Up,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::instance::Secret;
 use tidings_api::{CredentialInfo, IssuedCredential, time_text};
+use tidings_node::handle::NodeHandle;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Credential, Expiry, Permissions};
 use tidings_types::layout::command::{Command, CredentialChange};
@@ -15,12 +16,24 @@ use tracing::info;
 use crate::admin::Admin;
 use crate::error::FindError;
 
+/// Manages credentials.
+#[derive(Clone, Copy)]
+pub struct Credentials<'a> {
+    node: &'a NodeHandle,
+}
+
 impl Admin {
+    pub const fn credentials(&self) -> Credentials<'_> {
+        Credentials { node: &self.node }
+    }
+}
+
+impl Credentials<'_> {
     /// All credentials, by name.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn credentials(&self) -> Result<Vec<CredentialInfo>, CallError> {
+    pub async fn list(self) -> Result<Vec<CredentialInfo>, CallError> {
         let wall_ms = self.node.wall_ms();
         let query = move |state: &StateMachine| {
             state.credentials().filter_map(|(name, _)| describe(state, name, wall_ms)).collect()
@@ -32,7 +45,7 @@ impl Admin {
     ///
     /// # Errors
     /// If the credential does not exist, or the node does not reply.
-    pub async fn credential(&self, name: &CredentialName) -> Result<CredentialInfo, FindError> {
+    pub async fn get(self, name: &CredentialName) -> Result<CredentialInfo, FindError> {
         let wanted = name.clone();
         let wall_ms = self.node.wall_ms();
         let found = self.node.read_state(move |state| describe(state, &wanted, wall_ms)).await?;
@@ -43,8 +56,8 @@ impl Admin {
     ///
     /// # Errors
     /// If the credential exists, a limit is reached, or the command fails.
-    pub async fn create_credential(
-        &self,
+    pub async fn create(
+        self,
         name: &CredentialName,
         permissions: Permissions,
         lifetime: Option<Duration>,
@@ -55,7 +68,7 @@ impl Admin {
         let expiry = lifetime.map(|lifetime| Expiry::after(issued_ms, millis(lifetime)));
         let credential = Credential { expiry, ..Credential::new(permissions, verifier, issued_ms) };
         self.change_credential(name, CredentialChange::Create(Box::new(credential))).await?;
-        Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })
+        Ok(IssuedCredential { credential: self.get(name).await?, secret: secret.expose() })
     }
 
     /// Replaces the permissions of a credential, also for its running instances.
@@ -63,12 +76,12 @@ impl Admin {
     /// # Errors
     /// If the credential does not exist, the permissions have too many names, or the command fails.
     pub async fn set_permissions(
-        &self,
+        self,
         name: &CredentialName,
         permissions: Permissions,
     ) -> Result<CredentialInfo, FindError> {
         self.change_credential(name, CredentialChange::SetPermissions(permissions)).await?;
-        self.credential(name).await
+        self.get(name).await
     }
 
     /// Lets a credential expire after a lifetime that begins now, or never. Its secrets stay.
@@ -76,13 +89,13 @@ impl Admin {
     /// # Errors
     /// If the credential does not exist, or the command fails.
     pub async fn set_expiry(
-        &self,
+        self,
         name: &CredentialName,
         lifetime: Option<Duration>,
     ) -> Result<CredentialInfo, FindError> {
         let expiry = lifetime.map(|lifetime| Expiry::after(self.node.wall_ms(), millis(lifetime)));
         self.change_credential(name, CredentialChange::SetExpiry(expiry)).await?;
-        self.credential(name).await
+        self.get(name).await
     }
 
     /// Gives a credential a new secret, and its whole lifetime again. The replaced secret stays valid for `keep_old`,
@@ -90,8 +103,8 @@ impl Admin {
     ///
     /// # Errors
     /// If the credential does not exist, or the command fails.
-    pub async fn rotate_credential(
-        &self,
+    pub async fn rotate(
+        self,
         name: &CredentialName,
         keep_old: Duration,
     ) -> Result<IssuedCredential, FindError> {
@@ -100,25 +113,22 @@ impl Admin {
         let wall_ms = self.node.wall_ms();
         let rotate = CredentialChange::Rotate { verifier, wall_ms, keep_old_ms: millis(keep_old) };
         self.change_credential(name, rotate).await?;
-        Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })
+        Ok(IssuedCredential { credential: self.get(name).await?, secret: secret.expose() })
     }
 
     /// Deletes a credential, so that its instances exit and its leases and schemas end. Returns its last description.
     ///
     /// # Errors
     /// If the credential does not exist, or the command fails.
-    pub async fn revoke_credential(
-        &self,
-        name: &CredentialName,
-    ) -> Result<CredentialInfo, FindError> {
-        let info = self.credential(name).await?;
+    pub async fn revoke(self, name: &CredentialName) -> Result<CredentialInfo, FindError> {
+        let info = self.get(name).await?;
         self.change_credential(name, CredentialChange::Revoke).await?;
         Ok(info)
     }
 
     /// Commits a change of a credential. Every change leaves a line in the node's log, for audits.
     async fn change_credential(
-        &self,
+        self,
         name: &CredentialName,
         change: CredentialChange,
     ) -> Result<(), CommandError> {

@@ -1,5 +1,7 @@
 //! Dead letters: show, edit and add one. [`list`] and [`bulk`] work on many.
 
+pub(crate) mod handle;
+
 pub(crate) mod selection;
 
 pub(crate) mod rows;
@@ -24,7 +26,7 @@ use tidings_types::limits::DEAD_LETTER_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EventPosition, GroupEpoch, LogIndex};
 
-use crate::admin::Admin;
+use crate::dead_letters::handle::DeadLetters;
 use crate::dead_letters::rows::{CONFLICTS_MAX, Scope, too_many_conflicts};
 use crate::error::{EditError, FindError};
 use crate::topics::topic_of;
@@ -37,13 +39,13 @@ struct FoundDeadLetter {
     row: DeadLetterRow,
 }
 
-impl Admin {
+impl DeadLetters<'_> {
     /// One dead letter.
     ///
     /// # Errors
     /// If the dead letter does not exist or cannot be read, or the node does not reply.
-    pub async fn dead_letter(
-        &self,
+    pub async fn get(
+        self,
         group: &GroupName,
         topic: &TopicName,
         position: EventPosition,
@@ -57,12 +59,12 @@ impl Admin {
     /// Reads the dead letter at a position. An event at a broker can be a dead letter twice, if it was read twice;
     /// its position then refers to the older dead letter.
     async fn find_dead_letter(
-        &self,
+        self,
         group: &GroupName,
         topic: &TopicName,
         position: EventPosition,
     ) -> Result<FoundDeadLetter, FindError> {
-        let id = self.find_group(group).await?.id;
+        let id = self.admin.groups().find(group).await?.id;
         let positions = self.with_topic_ids(id, vec![(topic.clone(), position)]).await?;
         let mut chunk = self.read_chunk(id, &Scope::Positions(positions.into()), None).await?;
         let row = chunk.rows.pop().ok_or_else(|| no_dead_letter(group, topic, position))?;
@@ -75,8 +77,8 @@ impl Admin {
     /// # Errors
     /// If the dead letter does not exist, its group's quota is used up, both payloads together exceed
     /// [`DEAD_LETTER_BYTES_MAX`], or the command fails.
-    pub async fn edit_dead_letter(
-        &self,
+    pub async fn edit(
+        self,
         group: &GroupName,
         topic: &TopicName,
         position: EventPosition,
@@ -118,14 +120,14 @@ impl Admin {
     ///
     /// # Errors
     /// If the event does not exist or is settled already, or the command fails.
-    pub async fn add_dead_letter(
-        &self,
+    pub async fn add(
+        self,
         group: &GroupName,
         topic: &TopicName,
         position: EventPosition,
         reason: &str,
     ) -> Result<DeadLetterInfo, FindError> {
-        let view = self.find_group(group).await?;
+        let view = self.admin.groups().find(group).await?;
         let id = view.id;
         let topic_name = topic.clone();
         let no_event =
@@ -170,13 +172,13 @@ impl Admin {
         let emitted = Vec::new();
         let add = Command::AddDeadLetter { dead_letter, wall_ms, is_forced: true, emitted };
         self.node.run(add).await?;
-        self.dead_letter(group, topic, position).await
+        self.get(group, topic, position).await
     }
 
     /// Replaces topic names by ids. Events of unknown topics are left out: none of them is a dead
     /// letter.
     pub(crate) async fn with_topic_ids(
-        &self,
+        self,
         group: GroupId,
         events: Vec<(TopicName, EventPosition)>,
     ) -> Result<BTreeSet<(TopicId, EventPosition)>, CallError> {
@@ -190,17 +192,17 @@ impl Admin {
     }
 
     fn info_with_attempts(
-        &self,
+        self,
         id: GroupId,
         group: &GroupName,
         row: DeadLetterRow,
     ) -> Option<DeadLetterInfo> {
-        let attempt_history = self.recent_attempts(id, row.topic, row.offset);
+        let attempt_history = self.admin.deliveries().recent_attempts(id, row.topic, row.offset);
         Some(DeadLetterInfo { attempt_history, ..self.dead_letter_info(group, row)? })
     }
 
     fn dead_letter_info(
-        &self,
+        self,
         group: &GroupName,
         dead_letter: DeadLetterRow,
     ) -> Option<DeadLetterInfo> {

@@ -7,7 +7,7 @@ mod tally;
 
 mod brokers;
 
-mod eraser;
+pub(crate) mod eraser;
 
 mod search;
 
@@ -21,4 +21,23 @@ mod jobs;
 
 mod pending;
 
-pub(crate) use eraser::Asker;
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::reports::Reports;
+
+use crate::admin::Admin;
+use crate::metrics::Metrics;
+
+/// Erases keys, and tracks the wipes that follow.
+#[derive(Clone, Copy)]
+pub struct Erasures<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reports: &'a Reports,
+    metrics: &'a Metrics,
+}
+
+impl Admin {
+    pub const fn erasures(&self) -> Erasures<'_> {
+        Erasures { admin: self, node: &self.node, reports: &self.reports, metrics: &self.metrics }
+    }
+}

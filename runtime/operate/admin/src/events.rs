@@ -5,7 +5,8 @@ use std::ops::Bound::{Included, Unbounded};
 
 use tidings_api::{EventInfo, ScheduledEventInfo, time_text};
 use tidings_node::error::ReadError;
-use tidings_node::storage::reader::StoredEvent;
+use tidings_node::handle::NodeHandle;
+use tidings_node::storage::reader::{EventReader, StoredEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::layout::scheduled::ScheduledRef;
@@ -17,21 +18,35 @@ use crate::error::FindError;
 
 mod cancel;
 pub(crate) mod chain;
-mod delivery_history;
+pub(crate) mod delivery_history;
 mod results;
 pub(crate) mod search;
 
 /// Size limit of a page. A larger event gets a page of its own.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// Reads and searches events, and cancels scheduled ones.
+#[derive(Clone, Copy)]
+pub struct Events<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+}
+
 impl Admin {
+    pub const fn events(&self) -> Events<'_> {
+        Events { admin: self, node: &self.node, reader: &self.reader }
+    }
+}
+
+impl Events<'_> {
     /// Events starting at `from`: at most `limit` events and about 4 MiB. Empty at the end of the
     /// topic.
     ///
     /// # Errors
     /// If the topic does not exist, the events are no longer retained, or the log cannot be read.
     pub async fn read(
-        &self,
+        self,
         topic: &TopicName,
         from: Offset,
         limit: usize,
@@ -61,7 +76,7 @@ impl Admin {
     /// # Errors
     /// [`FindError::OtherHistory`] if not, as after a restore. Also if the topic does not exist.
     pub async fn check_seen(
-        &self,
+        self,
         topic: &TopicName,
         end: Offset,
         seen_in: Option<String>,
@@ -88,12 +103,12 @@ impl Admin {
     /// # Errors
     /// If the topic does not exist, the node does not reply, or the store cannot be read.
     pub async fn scheduled(
-        &self,
+        self,
         topic: Option<&TopicName>,
         max: usize,
     ) -> Result<(Vec<ScheduledEventInfo>, u64), FindError> {
         let topic = match topic {
-            Some(name) => Some(self.find_topic(name).await?.id),
+            Some(name) => Some(self.admin.topics().find(name).await?.id),
             None => None,
         };
         let wanted = topic.map_or((Unbounded, Unbounded), |it| (Included(it), Included(it)));
@@ -109,7 +124,7 @@ impl Admin {
         Ok((events.iter().map(info).collect(), n_all.max(events.len() as u64)))
     }
 
-    fn scheduled_info(&self, topic: TopicId, event: &Event) -> ScheduledEventInfo {
+    fn scheduled_info(self, topic: TopicId, event: &Event) -> ScheduledEventInfo {
         let EventInfo { id, kind, key, data, data_base64, headers, .. } =
             EventInfo::new(Offset::ZERO, event);
         let topic = self.reader.topic_text(topic);

@@ -6,35 +6,59 @@ use std::time::Duration;
 use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, CellInfo, OverviewInfo};
 use tidings_log::RepairProgress;
-use tidings_node::handle::reports::NodeReport;
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::reports::{NodeReport, Reports};
+use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::StateMachine;
 use tidings_types::name::GroupName;
 use tokio::time::timeout;
 
 use crate::admin::Admin;
-use crate::metrics::{BridgeLabel, CellLabel, CertificateLabel, GroupLabel, PeerLabel};
+use crate::metrics::{BridgeLabel, CellLabel, CertificateLabel, GroupLabel, Metrics, PeerLabel};
 
 /// The bridges of this node, by group.
 type Bridges = BTreeMap<GroupName, BridgeInfo>;
 
+/// Refreshes and renders the metrics.
+#[derive(Clone, Copy)]
+pub struct Gauges<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+    reports: &'a Reports,
+    metrics: &'a Metrics,
+}
+
 impl Admin {
-    /// All metrics of this node as OpenMetrics text. Call [`Self::refresh_gauges`] first.
-    pub fn metrics(&self) -> String {
+    pub const fn gauges(&self) -> Gauges<'_> {
+        Gauges {
+            admin: self,
+            node: &self.node,
+            reader: &self.reader,
+            reports: &self.reports,
+            metrics: &self.metrics,
+        }
+    }
+}
+
+impl Gauges<'_> {
+    /// All metrics of this node as OpenMetrics text. Call [`Self::refresh`] first.
+    pub fn metrics(self) -> String {
         self.reports.metrics() + &self.metrics.encode()
     }
 
     /// Counts a finished HTTP request; `route` is its pattern, never its path.
-    pub fn count_request(&self, route: &'static str, code: u16, duration: Duration) {
+    pub fn count_request(self, route: &'static str, code: u16, duration: Duration) {
         self.metrics.count_request(route, code, duration);
     }
 
     /// Counts a socket that was opened.
-    pub fn count_socket_opened(&self) {
+    pub fn count_socket_opened(self) {
         self.metrics.http_sockets.inc();
     }
 
     /// Counts a socket that has closed.
-    pub fn count_socket_closed(&self) {
+    pub fn count_socket_closed(self) {
         self.metrics.http_sockets.dec();
     }
 
@@ -42,8 +66,8 @@ impl Admin {
     ///
     /// Takes at most `wait`, so that metrics of a stuck node can still be read. Gauges that are not
     /// read in time keep their old values.
-    pub async fn refresh_gauges(&self, wait: Duration) {
-        let metrics = &self.metrics;
+    pub async fn refresh(self, wait: Duration) {
+        let metrics = self.metrics;
         let NodeReport { links, certificates, bridges, log, .. } = self.reports.node();
         metrics.store_buffer_bytes.set(gauge(log.store_buffer_bytes));
         let n_repairs = log.repairs.n_finished + log.repaired_files.len() as u64;
@@ -75,8 +99,8 @@ impl Admin {
         let _ = timeout(wait, queries).await;
     }
 
-    fn refresh_bridges(&self, bridges: &Bridges) {
-        let metrics = &self.metrics;
+    fn refresh_bridges(self, bridges: &Bridges) {
+        let metrics = self.metrics;
         for (group, bridge) in bridges {
             let label = bridge_label(group);
             let &BridgeInfo { copied, repeated, refused, lag, .. } = bridge;
@@ -100,7 +124,7 @@ impl Admin {
         }
     }
 
-    async fn refresh_topics(&self) {
+    async fn refresh_topics(self) {
         let query = |state: &StateMachine| state.topics().collect::<Vec<_>>();
         let Ok(topics) = self.node.read_state(query).await else { return };
         let ends = topics.into_iter().filter_map(|topic| {
@@ -109,15 +133,18 @@ impl Admin {
         self.metrics.of_topics.set(ends.collect());
     }
 
-    async fn refresh_node(&self) {
-        let Ok(OverviewInfo { nodes, groups, cell, .. }) = self.overview().await else { return };
+    async fn refresh_node(self) {
+        let Ok(OverviewInfo { nodes, groups, cell, .. }) = self.admin.health().overview().await
+        else {
+            return;
+        };
         self.metrics.of_groups.set(groups);
         cell.iter().for_each(|cell| self.refresh_cell(cell));
         let name = self.node.id().to_string();
         let Some(node) = nodes.iter().find(|node| node.name == name) else {
             return;
         };
-        let metrics = &self.metrics;
+        let metrics = self.metrics;
         metrics.entries_behind.set(gauge(node.entries_behind));
         metrics.term.set(gauge(node.term));
         if let Some(n_bytes) = node.disk_free_bytes {
@@ -126,8 +153,8 @@ impl Admin {
         metrics.safe_to_stop.set(node.safe_to_stop.into());
     }
 
-    fn refresh_cell(&self, cell: &CellInfo) {
-        let metrics = &self.metrics;
+    fn refresh_cell(self, cell: &CellInfo) {
+        let metrics = self.metrics;
         let label = CellLabel { cell: cell.number };
         let seconds =
             |age_ms: Option<u64>| Duration::from_millis(age_ms.unwrap_or(0)).as_secs_f64();
@@ -139,9 +166,9 @@ impl Admin {
         metrics.cell_oldest_unread_seconds.get_or_create(&label).set(seconds(cell.unread_age_ms));
     }
 
-    async fn refresh_groups(&self, bridges: &Bridges) {
-        let Ok(groups) = self.group_views().await else { return };
-        let metrics = &self.metrics;
+    async fn refresh_groups(self, bridges: &Bridges) {
+        let Ok(groups) = self.admin.groups().views().await else { return };
+        let metrics = self.metrics;
         let labels = groups.iter().map(|group| GroupLabel { group: group.name.to_string() });
         metrics.keep_groups(labels.clone().collect());
         let labelled: Vec<_> = labels.zip(&groups).collect();
@@ -163,7 +190,7 @@ impl Admin {
         }
         // After all lags, because reading an old event may need the disk.
         for (label, group) in &labelled {
-            let Some(age) = self.oldest(group).await else { continue };
+            let Some(age) = self.admin.groups().oldest(group).await else { continue };
             metrics.group_oldest_seconds.get_or_create(label).set(age.as_secs_f64());
         }
     }

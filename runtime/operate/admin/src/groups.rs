@@ -9,7 +9,9 @@ use tidings_api::{
     BacklogInfo, GroupInfo, GroupState, HandlerMsInfo, KeyedStateInfo, LargeStateInfo,
     PatternScopeInfo, PausedBy, SubscriptionInfo, UnreadableStateInfo, time_text,
 };
+use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
+use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::{
     GroupView, RequestTotals, StateMachine, StateTotals, SubscriptionView,
 };
@@ -23,20 +25,20 @@ use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
 use crate::admin::Admin;
-use crate::backlog::runnable;
 use crate::bridges::is_failing_bridge;
 use crate::error::{FindError, RemoveError};
 use crate::problems::is_failing;
 use crate::recorder::deliveries::{DeliverySummary, operator_pause};
 use crate::recorder::waiting_events::WaitingSummary;
 use crate::view::ClusterView;
+use crate::view::backlog::runnable;
 
 mod forget;
 mod long_jobs;
 pub(crate) mod retrying;
 pub(crate) mod seek;
 
-/// The options of [`Admin::remove_group`].
+/// The options of [`Groups::remove`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupRemoval {
     /// Allows the removal of a stateful group, with the state and the timers of all its keys.
@@ -45,28 +47,42 @@ pub struct GroupRemoval {
     pub dry_run: bool,
 }
 
+/// Inspects and manages consumer groups.
+#[derive(Clone, Copy)]
+pub struct Groups<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+}
+
 impl Admin {
+    pub const fn groups(&self) -> Groups<'_> {
+        Groups { admin: self, node: &self.node, reader: &self.reader }
+    }
+}
+
+impl Groups<'_> {
     /// All groups.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn groups(&self) -> Result<Vec<GroupInfo>, CallError> {
-        let view = self.cluster_view().await?;
-        self.group_infos(self.group_views().await?, &view).await
+    pub async fn list(self) -> Result<Vec<GroupInfo>, CallError> {
+        let view = self.admin.cluster().view().await?;
+        self.infos(self.views().await?, &view).await
     }
 
     /// One group.
     ///
     /// # Errors
     /// If the group does not exist, or the node does not reply.
-    pub async fn group(&self, name: &GroupName) -> Result<GroupInfo, FindError> {
-        let group = self.find_group(name).await?;
+    pub async fn get(self, name: &GroupName) -> Result<GroupInfo, FindError> {
+        let group = self.find(name).await?;
         Ok(self.describe(group).await?)
     }
 
-    async fn describe(&self, group: GroupView) -> Result<GroupInfo, CallError> {
-        let view = self.view_of(Scope::group(&group.name)).await?;
-        Ok(self.group_infos(vec![group], &view).await?.swap_remove(0))
+    async fn describe(self, group: GroupView) -> Result<GroupInfo, CallError> {
+        let view = self.admin.cluster().view_of(Scope::group(&group.name)).await?;
+        Ok(self.infos(vec![group], &view).await?.swap_remove(0))
     }
 
     /// Stops delivery to a group until it is [resumed](Self::resume), also across restarts. Events
@@ -74,7 +90,7 @@ impl Admin {
     ///
     /// # Errors
     /// If the group does not exist, or the command fails.
-    pub async fn pause(&self, group: &GroupName) -> Result<GroupInfo, FindError> {
+    pub async fn pause(self, group: &GroupName) -> Result<GroupInfo, FindError> {
         self.set_paused(group, true).await
     }
 
@@ -82,18 +98,18 @@ impl Admin {
     ///
     /// # Errors
     /// If the group does not exist, or the command fails.
-    pub async fn resume(&self, group: &GroupName) -> Result<GroupInfo, FindError> {
+    pub async fn resume(self, group: &GroupName) -> Result<GroupInfo, FindError> {
         self.set_paused(group, false).await
     }
 
     pub(crate) async fn set_paused(
-        &self,
+        self,
         name: &GroupName,
         is_paused: bool,
     ) -> Result<GroupInfo, FindError> {
-        let group = self.find_group(name).await?.id;
+        let group = self.find(name).await?.id;
         self.node.run(Command::SetPaused { group, is_paused }).await?;
-        self.group(name).await
+        self.get(name).await
     }
 
     /// Replaces the limit of a stateful group for its keyed state, in bytes. With `None`, only its share of the
@@ -102,11 +118,11 @@ impl Admin {
     /// # Errors
     /// If the group does not exist or is not stateful, or the command fails.
     pub async fn limit_state(
-        &self,
+        self,
         name: &GroupName,
         n_bytes: Option<u64>,
     ) -> Result<(), FindError> {
-        let group = self.find_group(name).await?.id;
+        let group = self.find(name).await?.id;
         self.node.run(Command::SetStateLimit { group, n_bytes }).await?;
         Ok(())
     }
@@ -117,11 +133,11 @@ impl Admin {
     /// # Errors
     /// If the group does not exist, or the command fails.
     pub async fn limit_dead_letters(
-        &self,
+        self,
         name: &GroupName,
         n_bytes: Option<u64>,
     ) -> Result<(), FindError> {
-        let group = self.find_group(name).await?.id;
+        let group = self.find(name).await?.id;
         let n_bytes = n_bytes.unwrap_or(GROUP_DEAD_LETTER_BYTES_DEFAULT);
         self.node.run(Command::SetDeadLetterQuota { group, n_bytes }).await?;
         Ok(())
@@ -132,12 +148,12 @@ impl Admin {
     /// # Errors
     /// If the group does not exist, a node runs it, it is stateful and `delete_state` is not set, or the command
     /// fails.
-    pub async fn remove_group(
-        &self,
+    pub async fn remove(
+        self,
         name: &GroupName,
         GroupRemoval { delete_state, dry_run }: GroupRemoval,
     ) -> Result<GroupInfo, RemoveError> {
-        let found = self.find_group(name).await?;
+        let found = self.find(name).await?;
         let group = found.id;
         if !found.members.is_empty() {
             return Err(FindError::Command(Refused::GroupInUse { group }.into()).into());
@@ -159,15 +175,15 @@ impl Admin {
     /// If the group does not exist, does not read the topic, has a member, a pattern or dead letters for it, or the
     /// command fails.
     pub async fn unsubscribe(
-        &self,
+        self,
         name: &GroupName,
         topic: &TopicName,
         dry_run: bool,
     ) -> Result<SubscriptionInfo, FindError> {
-        let found = self.find_group(name).await?;
-        let topic_id = self.find_topic(topic).await?.id;
+        let found = self.find(name).await?;
+        let topic_id = self.admin.topics().find(topic).await?.id;
         let group = found.id;
-        let view = self.view_of(Scope::group(&found.name)).await?;
+        let view = self.admin.cluster().view_of(Scope::group(&found.name)).await?;
         let is_in_use =
             !view.members_with(&found, |it| it.topic.includes(topic.as_str())).is_empty();
         let is_timer_topic = found.state.is_some() && found.name.is_timer_topic(topic);
@@ -189,13 +205,13 @@ impl Admin {
         Ok(info)
     }
 
-    pub(crate) async fn group_views(&self) -> Result<Vec<GroupView>, CallError> {
+    pub(crate) async fn views(self) -> Result<Vec<GroupView>, CallError> {
         self.node.read_state(|state| state.groups().collect()).await
     }
 
     /// Finds a group by name. A broadcast service has a group on each node; its plain
     /// name finds that group only if there is one.
-    pub(crate) async fn find_group(&self, name: &GroupName) -> Result<GroupView, FindError> {
+    pub(crate) async fn find(self, name: &GroupName) -> Result<GroupView, FindError> {
         let wanted = name.clone();
         let query = move |state: &StateMachine| {
             if let Some(group) = state.group(&wanted) {
@@ -216,8 +232,8 @@ impl Admin {
     }
 
     /// Describes groups, with the workers of all nodes.
-    pub(crate) async fn group_infos(
-        &self,
+    pub(crate) async fn infos(
+        self,
         groups: Vec<GroupView>,
         view: &ClusterView,
     ) -> Result<Vec<GroupInfo>, CallError> {
@@ -251,7 +267,7 @@ impl Admin {
     }
 
     async fn keyed_state_info(
-        &self,
+        self,
         group: &GroupView,
         requests: RequestTotals,
         view: &ClusterView,
@@ -286,7 +302,7 @@ impl Admin {
         })
     }
 
-    async fn unreadable_info(&self, summary: WaitingSummary) -> UnreadableStateInfo {
+    async fn unreadable_info(self, summary: WaitingSummary) -> UnreadableStateInfo {
         let WaitingSummary { n_events, topic, offset, error } = summary;
         let event = self.reader.event_at(topic, offset).await.ok().flatten();
         UnreadableStateInfo {
@@ -297,7 +313,7 @@ impl Admin {
         }
     }
 
-    fn group_info(&self, group: &GroupView, view: &ClusterView) -> GroupInfo {
+    fn group_info(self, group: &GroupView, view: &ClusterView) -> GroupInfo {
         let sum = |count: fn(&SubscriptionView) -> u64| group.subscriptions.iter().map(count).sum();
         let (service, node) = service_of(group.name.as_str());
         let mut info = GroupInfo {
@@ -335,7 +351,7 @@ impl Admin {
     }
 
     /// Adds whether delivery is paused or failing, as the leader knows it.
-    fn add_delivery(&self, info: &mut GroupInfo, group: &GroupView, delivery: DeliverySummary) {
+    fn add_delivery(self, info: &mut GroupInfo, group: &GroupView, delivery: DeliverySummary) {
         let ms = |micros: u64| micros as f64 / 1_000.0;
         let handler_ms = |(p50, p99)| HandlerMsInfo { p50: ms(p50), p99: ms(p99) };
         info.handler_ms = delivery.duration_us.map(handler_ms);
@@ -365,7 +381,7 @@ impl Admin {
         }
     }
 
-    fn subscription_info(&self, subscription: &SubscriptionView) -> SubscriptionInfo {
+    fn subscription_info(self, subscription: &SubscriptionView) -> SubscriptionInfo {
         let shown =
             |offset| self.reader.shown_offset(subscription.topic, offset).map(|it| it.get());
         SubscriptionInfo {
@@ -381,7 +397,7 @@ impl Admin {
 
     /// The time since the oldest unsettled event was stored: 0 if all events are settled, `None` if
     /// it cannot be read.
-    pub(crate) async fn oldest(&self, group: &GroupView) -> Option<Duration> {
+    pub(crate) async fn oldest(self, group: &GroupView) -> Option<Duration> {
         let now_ms = self.node.wall_ms();
         let mut oldest_ms = None;
         let mut is_settled = true;
@@ -396,20 +412,21 @@ impl Admin {
         oldest_ms.map(|time_ms| Duration::from_millis(now_ms.saturating_sub(time_ms)))
     }
 
-    async fn first_unsettled_ms(&self, subscription: &SubscriptionView) -> Option<u64> {
+    async fn first_unsettled_ms(self, subscription: &SubscriptionView) -> Option<u64> {
         self.reader.stored_ms_at(subscription.topic, subscription.floor).await.ok()?
     }
 
     /// Says when a group without members stops keeping its oldest unsettled event, which has this age.
-    fn retention_warning(&self, group: &GroupView, oldest: Duration) -> Option<String> {
+    fn retention_warning(self, group: &GroupView, oldest: Duration) -> Option<String> {
         let has_events = group.subscriptions.iter().any(|subscription| subscription.lag > 0);
         let is_kept = group.state.is_some() || group.name.as_str() == SENDER_GROUP;
         let idle_since_ms = group.idle_since_ms.filter(|_| has_events && !is_kept)?;
         let waited_ms = self.node.cluster_ms().saturating_sub(idle_since_ms).min(millis(oldest));
         let since_ms = self.node.wall_ms().saturating_sub(waited_ms);
         // Whole seconds, so that the text does not change with each request.
-        let from =
-            time_text(since_ms.checked_add(millis(self.idle_group_retention))? / 1_000 * 1_000);
+        let from = time_text(
+            since_ms.checked_add(millis(self.admin.idle_group_retention))? / 1_000 * 1_000,
+        );
         Some(format!(
             "no instance runs it; from {from} on, retention can delete its events, unless the service is paused"
         ))

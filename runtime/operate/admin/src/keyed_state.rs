@@ -9,7 +9,10 @@ use bytes::Bytes;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{AskInfo, AuditRecord, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
 use tidings_node::error::ReadError;
+use tidings_node::handle::NodeHandle;
 use tidings_node::handle::cell_calls::CellCall;
+use tidings_node::handle::control::Control;
+use tidings_node::storage::reader::EventReader;
 use tidings_node_core::StateEdit;
 use tidings_state_machine::{EventState, GroupView, OpenAsk, OpenAsks, StateMachine};
 use tidings_store::Page;
@@ -22,8 +25,8 @@ use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table, successor};
 
 use crate::admin::{Admin, unreadable};
-use crate::cell_rpcs::{ReadState, RemoveState, SetState};
 use crate::error::{FindError, StateError};
+use crate::rpcs::cells::{ReadState, RemoveState, SetState};
 
 /// How long a read waits until the group has settled an event.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -54,15 +57,30 @@ pub struct AwaitedEvent {
     pub offset: Offset,
 }
 
+/// Reads and edits keyed state.
+#[derive(Clone, Copy)]
+pub struct KeyedStates<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+    control: &'a Control,
+}
+
 impl Admin {
+    pub const fn keyed_states(&self) -> KeyedStates<'_> {
+        KeyedStates { admin: self, node: &self.node, reader: &self.reader, control: &self.control }
+    }
+}
+
+impl KeyedStates<'_> {
     /// The state, the timers and the maps of a key. With `after`, it first waits until the group has settled that event.
     /// Its asks come only on request, because their search holds up the node's other work.
     ///
     /// # Errors
     /// If the group is not stateful, the key has none of these, the group does not read the event or has
     /// not settled it after 3 s, or the store cannot be read.
-    pub async fn key_state(
-        &self,
+    pub async fn get(
+        self,
         name: &GroupName,
         key: &str,
         after: Option<AwaitedEvent>,
@@ -72,9 +90,9 @@ impl Admin {
         if let Some(AwaitedEvent { topic, offset }) = after {
             self.wait_until_settled(&self.find_stateful(name).await?, topic, offset).await?;
         }
-        let here = self.key_state_here(name, key, with_asks).await;
+        let here = self.get_here(name, key, with_asks).await;
         let rpc = ReadState { group: name.clone(), key: key.into(), with_asks };
-        self.or_call_owner(here, CellCall::repeatable, &rpc).await
+        self.admin.cells().or_call_owner(here, CellCall::repeatable, &rpc).await
     }
 
     /// Waits until any group, also one without a state, has settled an event.
@@ -82,15 +100,16 @@ impl Admin {
     /// # Errors
     /// If the group does not exist, does not read the event, or has not settled it after 3 s.
     pub async fn wait_for_event(
-        &self,
+        self,
         name: &GroupName,
         event: AwaitedEvent,
     ) -> Result<(), StateError> {
-        self.wait_until_settled(&self.find_group(name).await?, event.topic, event.offset).await
+        self.wait_until_settled(&self.admin.groups().find(name).await?, event.topic, event.offset)
+            .await
     }
 
-    pub(crate) async fn key_state_here(
-        &self,
+    pub(crate) async fn get_here(
+        self,
         name: &GroupName,
         key: &str,
         with_asks: bool,
@@ -113,7 +132,7 @@ impl Admin {
 
     /// Runs a search of all open asks on a thread for blocking work, so that it does not hold up the replica.
     async fn search_asks<T: Send + 'static>(
-        &self,
+        self,
         search: impl FnOnce(&OpenAsks) -> T + Send + 'static,
     ) -> Result<T, FindError> {
         let asks = self.node.read_state(StateMachine::open_asks).await?;
@@ -125,8 +144,8 @@ impl Admin {
     ///
     /// # Errors
     /// If the group is not stateful, or the store cannot be read.
-    pub async fn key_states(
-        &self,
+    pub async fn list(
+        self,
         name: &GroupName,
         StateQuery { prefix, cursor, limit, with_asks }: StateQuery,
     ) -> Result<(Vec<KeyStateInfo>, Option<Bytes>), StateError> {
@@ -176,7 +195,7 @@ impl Admin {
     /// # Errors
     /// If the group is not stateful, or the store cannot be read.
     pub async fn timers(
-        &self,
+        self,
         name: &GroupName,
         StateQuery { prefix, cursor, limit, .. }: StateQuery,
     ) -> Result<(Vec<TimerInfo>, Option<Bytes>), StateError> {
@@ -201,22 +220,22 @@ impl Admin {
     ///
     /// # Errors
     /// If the key or the state is invalid, the group is not stateful, or the command fails.
-    pub async fn set_state(
-        &self,
+    pub async fn set(
+        self,
         name: &GroupName,
         key: &str,
         state: &str,
         version: Option<u32>,
         audit: Option<AuditRecord>,
     ) -> Result<StateEditInfo, StateError> {
-        let here = self.set_state_here(name, key, state, version).await;
+        let here = self.set_here(name, key, state, version).await;
         let group = name.clone();
         let rpc = SetState { group, key: key.into(), state: state.into(), version, audit };
-        self.or_call_owner(here, CellCall::once, &rpc).await
+        self.admin.cells().or_call_owner(here, CellCall::once, &rpc).await
     }
 
-    pub(crate) async fn set_state_here(
-        &self,
+    pub(crate) async fn set_here(
+        self,
         name: &GroupName,
         key: &str,
         state: &str,
@@ -240,19 +259,19 @@ impl Admin {
     ///
     /// # Errors
     /// If the group is not stateful, the key has neither state nor timers, or the command fails.
-    pub async fn remove_state(
-        &self,
+    pub async fn remove(
+        self,
         name: &GroupName,
         key: &str,
         audit: Option<AuditRecord>,
     ) -> Result<StateEditInfo, StateError> {
-        let here = self.remove_state_here(name, key).await;
+        let here = self.remove_here(name, key).await;
         let rpc = RemoveState { group: name.clone(), key: key.into(), audit };
-        self.or_call_owner(here, CellCall::once, &rpc).await
+        self.admin.cells().or_call_owner(here, CellCall::once, &rpc).await
     }
 
-    pub(crate) async fn remove_state_here(
-        &self,
+    pub(crate) async fn remove_here(
+        self,
         name: &GroupName,
         key: &str,
     ) -> Result<StateEditInfo, StateError> {
@@ -265,19 +284,20 @@ impl Admin {
     }
 
     /// Fails if another cell has the state of the key.
-    async fn check_owner(&self, group: GroupId, key: &str) -> Result<(), FindError> {
+    async fn check_owner(self, group: GroupId, key: &str) -> Result<(), FindError> {
         let key = key.to_owned();
         let checked = self.node.read_state(move |state| state.check_key(group, key.as_bytes()));
         Ok(checked.await?.map_err(|it| CommandError::Refused(Refused::ForeignKey(it)))?)
     }
 
-    async fn find_stateful(&self, name: &GroupName) -> Result<GroupView, StateError> {
-        let group = Some(self.find_group(name).await?).filter(|group| group.state.is_some());
+    async fn find_stateful(self, name: &GroupName) -> Result<GroupView, StateError> {
+        let group =
+            Some(self.admin.groups().find(name).await?).filter(|group| group.state.is_some());
         group.ok_or_else(|| StateError::NotStateful { group: name.to_string() })
     }
 
     async fn wait_until_settled(
-        &self,
+        self,
         group: &GroupView,
         topic: TopicName,
         offset: Offset,
@@ -300,7 +320,7 @@ impl Admin {
     }
 
     pub(crate) async fn state_row(
-        &self,
+        self,
         group: GroupId,
         key: Bytes,
     ) -> Result<Option<Row>, ReadError> {
@@ -312,7 +332,7 @@ impl Admin {
             .await
     }
 
-    async fn scan(&self, table: Table, keys: KeyRange, limit: usize) -> Result<Page, ReadError> {
+    async fn scan(self, table: Table, keys: KeyRange, limit: usize) -> Result<Page, ReadError> {
         self.reader
             .read_store(move |store| {
                 Ok(store.scan(table, &keys, limit, PAGE_BYTES).map_err(unreadable)?.value)

@@ -1,7 +1,7 @@
 //! The queries and commands of operators, for the HTTP API and for tests.
 //!
-//! [`Admin`] is the entry. Its methods are in one module for each thing that operators work with, and
-//! their results are the plain types of `tidings-api`. It uses a node only through
+//! [`Admin`] is the entry. It returns a handle for each feature, as in `admin.topics().list()`.
+//! Results are the plain types of `tidings-api`. It uses a node only through
 //! [`NodeHandle`](tidings_node::handle::NodeHandle), and a [`Recorder`] observes the node for it. No
 //! event passes through this crate on its way to a handler.
 //!
@@ -10,8 +10,7 @@
 mod admin;
 pub mod error;
 
-// The methods of `Admin`.
-mod audit;
+// The features.
 mod bridges;
 mod cells;
 mod cluster;
@@ -22,7 +21,6 @@ mod events;
 mod gauges;
 mod groups;
 mod keyed_state;
-mod lost_events;
 mod schedules;
 mod schemas;
 mod services;
@@ -30,33 +28,47 @@ mod status;
 mod topics;
 mod work;
 
-// The parts that these methods share.
-mod backlog;
+// The parts that the features share.
 mod cell_facts;
-mod cell_rpcs;
-mod erasure_jobs;
-mod history;
 mod lock;
 mod metrics;
-mod node_rpcs;
 mod problems;
 mod recorder;
-mod seek_terms;
+mod rpcs;
 mod view;
 
 pub use admin::{Admin, NodeInternals};
-pub use cell_rpcs::ScheduledSelection;
+pub use bridges::Bridges;
+pub use cells::Cells;
 pub use cells::changes::CellScope;
+pub use cluster::Cluster;
+pub use credentials::Credentials;
 pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
+pub use dead_letters::handle::DeadLetters;
 pub use dead_letters::list::DeadLetterPage;
 pub use dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};
+pub use erasures::Erasures;
+pub use events::Events;
 pub use events::chain::ChainOf;
+pub use events::chain::handle::Chains;
+pub use events::delivery_history::Deliveries;
 pub use events::search::EventFilter;
+pub use gauges::Gauges;
 pub use groups::GroupRemoval;
+pub use groups::Groups;
 pub use groups::retrying::RetrySelection;
+pub use groups::seek::Seeks;
+pub use keyed_state::KeyedStates;
 pub use keyed_state::{AwaitedEvent, StateQuery};
 pub use recorder::Recorder;
-pub use seek_terms::{CellSeek, SeekOptions, SeekTo};
+pub use rpcs::cells::ScheduledSelection;
+pub use rpcs::seek_terms::{CellSeek, SeekOptions, SeekTo};
+pub use schedules::Schedules;
+pub use schemas::Schemas;
+pub use services::Services;
+pub use status::Health;
+pub use topics::Topics;
+pub use work::handle::Work;
 
 #[cfg(test)]
 mod blocked_test;

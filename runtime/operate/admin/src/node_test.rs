@@ -176,7 +176,7 @@ async fn publish_with(node: &TestNode, key: &str, payload: &str, headers: &[u8])
 async fn wait_until_settled(node: &TestNode) {
     let settled = async {
         loop {
-            let group = node.admin.group(&group()).await;
+            let group = node.admin.groups().get(&group()).await;
             if group.is_ok_and(|group| group.lag == 0 && group.redriven == 0) {
                 return;
             }
@@ -205,10 +205,10 @@ async fn events_are_handled_once_and_in_order_per_key() {
     assert_eq!(by_key.values().map(Vec::len).sum::<usize>(), 30);
     assert!(by_key.values().all(|offsets| offsets.is_sorted()), "{by_key:?}");
 
-    let read = node.admin.read(&topic(), Offset::new(10), 5).await.unwrap();
+    let read = node.admin.events().read(&topic(), Offset::new(10), 5).await.unwrap();
     let offsets: Vec<_> = read.iter().map(|(offset, _)| offset.get()).collect();
     assert_eq!(offsets, [10, 11, 12, 13, 14]);
-    assert!(node.admin.read(&topic(), Offset::new(30), 5).await.unwrap().is_empty());
+    assert!(node.admin.events().read(&topic(), Offset::new(30), 5).await.unwrap().is_empty());
 }
 
 /// A failing event must be retried by its policy and block only its own key, and must end as a dead
@@ -244,7 +244,7 @@ async fn failing_events_block_only_their_own_key() {
         assert!(last < followed, "{key} was overtaken");
     }
 
-    let dead = node.admin.dead_letters(None).await.unwrap();
+    let dead = node.admin.dead_letters().list(None).await.unwrap();
     let shown: Vec<_> = dead.iter().map(|d| (d.event.offset, d.attempts, &d.reason)).collect();
     let exhausted = &DeadLetterReason::AttemptsExhausted;
     assert_eq!(shown, [(0, 4, exhausted), (2, 4, exhausted)]);
@@ -252,10 +252,10 @@ async fn failing_events_block_only_their_own_key() {
     assert!(dead[1].message.contains("timeout"), "{}", dead[1].message);
 
     // A redriven dead letter starts at attempt 1. It fails again, because the handler is unchanged.
-    assert_eq!(node.admin.redrive(&group(), DeadLetterSelection::All).await, Ok(2));
+    assert_eq!(node.admin.dead_letters().redrive(&group(), DeadLetterSelection::All).await, Ok(2));
     wait_until_settled(&node).await;
     assert_eq!(attempts(0), [1, 2, 3, 4, 1, 2, 3, 4]);
-    assert_eq!(node.admin.dead_letters(Some(&group())).await.unwrap().len(), 2);
+    assert_eq!(node.admin.dead_letters().list(Some(&group())).await.unwrap().len(), 2);
 }
 
 /// Acknowledged events must survive a crash, and settled events must not be redelivered. The power
@@ -281,7 +281,7 @@ async fn acknowledged_events_survive_power_failures() {
     wait_until_settled(&node).await;
     let last: Vec<_> = journal.entries().into_iter().filter(|it| it.offset == 20).collect();
     assert!(!last.is_empty(), "an acknowledged event was lost");
-    assert_eq!(node.admin.topic(&topic()).await.unwrap().end, 21);
+    assert_eq!(node.admin.topics().get(&topic()).await.unwrap().end, 21);
 }
 
 /// A drained node must finish running handlers, and must redeliver nothing at its next start.
@@ -307,7 +307,7 @@ async fn drained_node_redelivers_nothing() {
 async fn wait_for_problem(node: &TestNode, title: Option<&str>) -> OverviewInfo {
     let found = async {
         loop {
-            let overview = node.admin.overview().await.unwrap();
+            let overview = node.admin.health().overview().await.unwrap();
             if overview.problems.first().map(|problem| problem.title.as_str()) == title {
                 return overview;
             }
@@ -351,9 +351,9 @@ async fn a_failing_task_is_named_until_it_recovers() {
     has_port.store(true, Ordering::Relaxed);
     wait_for_problem(&node, None).await;
 
-    assert_eq!(node.admin.restart_service(&group()).await.unwrap().nodes, ["n1"]);
+    assert_eq!(node.admin.services().restart(&group()).await.unwrap().nodes, ["n1"]);
     let stranger = GroupName::new("strangers").unwrap();
-    assert!(node.admin.restart_service(&stranger).await.is_err());
+    assert!(node.admin.services().restart(&stranger).await.is_err());
 }
 
 /// A bridge that reads has no events to deliver. It can be paused like every group, and stays paused when
@@ -370,13 +370,13 @@ async fn a_paused_bridge_stays_paused() {
         let spec = ServiceSpec { bridge: Some(Arc::clone(&bridge)), ..spec };
         (TestNode::with(disk, spec).await, bridge)
     };
-    let state = async |node: &TestNode| node.admin.bridges().await.unwrap()[0].state.clone();
+    let state = async |node: &TestNode| node.admin.bridges().list().await.unwrap()[0].state.clone();
     let wait = Duration::from_secs(5);
 
     let (node, bridge) = start(Arc::default()).await;
     timeout(wait, bridge.wait_until(false)).await.unwrap();
     wait_for_problem(&node, None).await;
-    while node.admin.pause(&group).await.is_err() {
+    while node.admin.groups().pause(&group).await.is_err() {
         sleep(Duration::from_millis(10)).await;
     }
     timeout(wait, bridge.wait_until(true)).await.unwrap();
@@ -384,7 +384,7 @@ async fn a_paused_bridge_stays_paused() {
 
     let (node, bridge) = start(node.core.crash().await).await;
     timeout(wait, bridge.wait_until(true)).await.unwrap();
-    node.admin.resume(&group).await.unwrap();
+    node.admin.groups().resume(&group).await.unwrap();
     timeout(wait, bridge.wait_until(false)).await.unwrap();
     assert_eq!(state(&node).await, BridgeState::Idle);
 }
@@ -395,18 +395,19 @@ async fn causes_and_consequences_are_found() {
     let node = start_on(Arc::default(), &Journal::default(), 1).await;
     publish(&node, "ada", "first").await;
     wait_until_settled(&node).await;
-    let first = node.admin.read(&topic(), Offset::new(0), 1).await.unwrap()[0].1.id().to_owned();
+    let first =
+        node.admin.events().read(&topic(), Offset::new(0), 1).await.unwrap()[0].1.id().to_owned();
     let mut headers = Vec::new();
     headers::put(&mut headers, headers::CAUSE, &first);
     headers::put(&mut headers, headers::SOURCE, "readers");
     publish_with(&node, "ada", "second", &headers).await;
     wait_until_settled(&node).await;
 
-    let history = node.admin.delivery_history(&first, true).await.unwrap();
+    let history = node.admin.deliveries().history(&first, true).await.unwrap();
     assert_eq!(history.caused_by, None);
     let emitted = &history.groups[0].emitted;
     assert_eq!(emitted.iter().map(|event| event.offset).collect::<Vec<_>>(), [1]);
-    let history = node.admin.delivery_history(&emitted[0].id, true).await.unwrap();
+    let history = node.admin.deliveries().history(&emitted[0].id, true).await.unwrap();
     let cause = history.caused_by.unwrap();
     assert_eq!((cause.id, cause.service), (first, "readers".to_owned()));
 }
@@ -424,7 +425,7 @@ async fn searches_continue_where_the_last_one_ended() {
         text: text.map(str::to_owned),
     };
     let search = async |before, filter| {
-        let page = node.admin.search(&topic(), before, &filter, 3).await.unwrap();
+        let page = node.admin.events().search(&topic(), before, &filter, 3).await.unwrap();
         let offsets = page.events.iter().map(|(offset, _)| offset.get()).collect::<Vec<_>>();
         (offsets, page.searched_to.get())
     };

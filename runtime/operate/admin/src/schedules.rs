@@ -6,8 +6,10 @@ use serde_json::value::RawValue;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{AuditRecord, ScheduleInfo, ScheduleState, TickInfo, time_text};
 use tidings_core::cron::Cron;
+use tidings_node::handle::NodeHandle;
 use tidings_node::handle::cell_calls::CellCall;
 use tidings_node::handle::reports::Scope;
+use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::cron::{Definition, ScheduleChange, ScheduleRefused, ScheduleRequest};
 use tidings_types::filter::EventFilter;
@@ -15,9 +17,9 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, ScheduleName};
 
 use crate::admin::Admin;
-use crate::cell_rpcs::RunSchedule;
 use crate::error::FindError;
 use crate::problems::schedule::is_late;
+use crate::rpcs::cells::RunSchedule;
 
 /// The due times after the next one that a single schedule shows.
 const LATER_TIMES: usize = 4;
@@ -49,12 +51,26 @@ impl FoundSchedule {
     }
 }
 
+/// Manages cron schedules.
+#[derive(Clone, Copy)]
+pub struct Schedules<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+}
+
 impl Admin {
+    pub const fn schedules(&self) -> Schedules<'_> {
+        Schedules { admin: self, node: &self.node, reader: &self.reader }
+    }
+}
+
+impl Schedules<'_> {
     /// All schedules, by name.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn schedules(&self) -> Result<Vec<ScheduleInfo>, CallError> {
+    pub async fn list(self) -> Result<Vec<ScheduleInfo>, CallError> {
         let wall_ms = self.node.wall_ms();
         let all = self.node.read_state(move |state| {
             let schedules = state.cron_schedules().iter();
@@ -69,7 +85,7 @@ impl Admin {
     ///
     /// # Errors
     /// If the schedule does not exist, or the node does not reply.
-    pub async fn schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
+    pub async fn get(self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
         let wanted = name.clone();
         let wall_ms = self.node.wall_ms();
         let found = self.node.read_state(move |state| {
@@ -84,13 +100,13 @@ impl Admin {
     ///
     /// # Errors
     /// If the schedule is invalid, or the command fails.
-    pub async fn set_schedule(
-        &self,
+    pub async fn set(
+        self,
         name: &ScheduleName,
         definition: Definition,
     ) -> Result<ScheduleInfo, FindError> {
         self.node.run(ScheduleRequest::Set { name: name.clone(), definition }).await?;
-        self.schedule(name).await
+        self.get(name).await
     }
 
     /// Publishes an extra tick now. The next due time stays. The schedule of a service ticks in the cell that owns its
@@ -98,35 +114,32 @@ impl Admin {
     ///
     /// # Errors
     /// If the schedule does not exist, or the command fails.
-    pub async fn run_schedule(
-        &self,
+    pub async fn run(
+        self,
         name: &ScheduleName,
         audit: Option<AuditRecord>,
     ) -> Result<ScheduleInfo, FindError> {
-        let here = self.run_schedule_here(name).await;
+        let here = self.run_here(name).await;
         let rpc = RunSchedule { name: name.clone(), audit };
-        self.or_call_owner(here, CellCall::once, &rpc).await
+        self.admin.cells().or_call_owner(here, CellCall::once, &rpc).await
     }
 
-    pub(crate) async fn run_schedule_here(
-        &self,
-        name: &ScheduleName,
-    ) -> Result<ScheduleInfo, FindError> {
+    pub(crate) async fn run_here(self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
         self.node.run(ScheduleRequest::Run { name: name.clone() }).await?;
-        self.schedule(name).await
+        self.get(name).await
     }
 
     /// Removes a schedule. Returns its last description.
     ///
     /// # Errors
     /// If the schedule does not exist, a running service declares it, or the command fails.
-    pub async fn remove_schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
-        let info = self.schedule(name).await?;
+    pub async fn remove(self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
+        let info = self.get(name).await?;
         let name = name.clone();
         if let Some(group) = info.group.as_ref().and_then(|group| GroupName::new(group).ok()) {
-            let found = self.find_group(&group).await?;
+            let found = self.admin.groups().find(&group).await?;
             let ticks = EventFilter::of_ticks(&info.kind);
-            let view = self.view_of(Scope::group(&found.name)).await?;
+            let view = self.admin.cluster().view_of(Scope::group(&found.name)).await?;
             if !view.members_with(&found, |it| *it == ticks).is_empty() {
                 return Err(CommandError::Refused(
                     ScheduleRefused::Declared { name, group }.into(),
@@ -138,7 +151,7 @@ impl Admin {
         Ok(info)
     }
 
-    fn schedule_info(&self, found: FoundSchedule, n_later: usize) -> ScheduleInfo {
+    fn schedule_info(self, found: FoundSchedule, n_later: usize) -> ScheduleInfo {
         let FoundSchedule { name, schedule, group, is_pending, is_late } = found;
         let Definition { timing, topic, event, .. } = schedule.definition;
         let cron = Cron::parse(&timing).ok();

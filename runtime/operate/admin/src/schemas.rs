@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{RemovedSchemasInfo, SchemaInfo, SchemaRole, TopicTypeInfo, TopicTypesInfo};
+use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
+use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::StateMachine;
 use tidings_types::ask::is_answers_type;
 use tidings_types::effect::CommandReply;
@@ -17,16 +19,31 @@ use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 use crate::admin::Admin;
 use crate::error::FindError;
 
+/// Manages event schemas.
+#[derive(Clone, Copy)]
+pub struct Schemas<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+}
+
 impl Admin {
+    pub const fn schemas(&self) -> Schemas<'_> {
+        Schemas { admin: self, node: &self.node, reader: &self.reader }
+    }
+}
+
+impl Schemas<'_> {
     /// The types of all topics, or of `only` this topic. Topics for timers are left out of all topics.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
     pub async fn topic_types(
-        &self,
+        self,
         only: Option<&TopicName>,
     ) -> Result<Vec<TopicTypesInfo>, CallError> {
-        let view = self.view_of(only.map_or(Scope::Everything, Scope::topic)).await?;
+        let view =
+            self.admin.cluster().view_of(only.map_or(Scope::Everything, Scope::topic)).await?;
         let topics = match only.cloned() {
             Some(name) => {
                 Vec::from_iter(self.node.read_state(move |it| types_of(it, name.as_str())).await?)
@@ -69,8 +86,8 @@ impl Admin {
     ///
     /// # Errors
     /// If the command fails.
-    pub async fn register_schema(
-        &self,
+    pub async fn register(
+        self,
         topic: TopicName,
         schema: RegisteredSchema,
         credential: Option<&CredentialName>,
@@ -85,14 +102,14 @@ impl Admin {
     ///
     /// # Errors
     /// If the topic does not exist, or the command fails.
-    pub async fn remove_schemas(
-        &self,
+    pub async fn remove(
+        self,
         topic: &TopicName,
         event_type: String,
         owner: Option<String>,
         keeps_newest: bool,
     ) -> Result<RemovedSchemasInfo, FindError> {
-        let topic = self.find_topic(topic).await?.id;
+        let topic = self.admin.topics().find(topic).await?.id;
         match self
             .node
             .run(Command::RemoveSchemas { topic, event_type, owner, keeps_newest })
@@ -107,7 +124,7 @@ impl Admin {
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn asyncapi(&self) -> Result<Value, CallError> {
+    pub async fn asyncapi(self) -> Result<Value, CallError> {
         let topics = self.topic_types(None).await?;
         // It parses every schema.
         let document = self.node.core().spawn_blocking(move || tidings_schema::asyncapi(&topics));

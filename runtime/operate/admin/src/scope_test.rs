@@ -11,8 +11,8 @@ use tidings_types::name::{GroupName, TopicName};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::node_rpcs::DescribeNode;
 use crate::node_test::{TestNode, group, publish, scripted_service};
+use crate::rpcs::nodes::DescribeNode;
 
 const TOPICS: [&str; 2] = ["users", "users.unrelated"];
 
@@ -64,12 +64,16 @@ async fn no_query_about_one_thing_asks_for_everything() {
     let topic = TopicName::new(TOPICS[0]).unwrap();
     for TestNode { admin, .. } in &start_cluster().await {
         admin.peer_views.lock().unwrap().clear();
-        admin.group(&group()).await.unwrap();
-        admin.topic(&topic).await.unwrap();
-        admin.topic_types(Some(&topic)).await.unwrap();
-        admin.bridges().await.unwrap();
-        admin.unsubscribe(&group(), &topic, true).await.unwrap_err();
-        admin.supervision_tree(Some(&GroupName::new("missing").unwrap())).await.unwrap_err();
+        admin.groups().get(&group()).await.unwrap();
+        admin.topics().get(&topic).await.unwrap();
+        admin.schemas().topic_types(Some(&topic)).await.unwrap();
+        admin.bridges().list().await.unwrap();
+        admin.groups().unsubscribe(&group(), &topic, true).await.unwrap_err();
+        admin
+            .services()
+            .supervision_tree(Some(&GroupName::new("missing").unwrap()))
+            .await
+            .unwrap_err();
         let known = format!("{:?}", admin.peer_views);
         assert!(known.contains("readers") && !known.contains("unrelated"), "{known}");
     }
@@ -79,16 +83,22 @@ async fn no_query_about_one_thing_asks_for_everything() {
 async fn one_group_or_topic_is_described_as_in_the_list_also_while_a_node_is_down() {
     async fn compare(nodes: &[TestNode]) {
         for TestNode { admin, .. } in nodes {
-            for listed in admin.groups().await.unwrap() {
+            for listed in admin.groups().list().await.unwrap() {
                 assert!(
                     listed.workers_by_node.len() == 3 && listed.backlog.is_some(),
                     "{listed:?}"
                 );
-                assert_eq!(admin.group(&GroupName::new(&listed.name).unwrap()).await, Ok(listed));
+                assert_eq!(
+                    admin.groups().get(&GroupName::new(&listed.name).unwrap()).await,
+                    Ok(listed)
+                );
             }
-            for listed in admin.topics().await.unwrap() {
+            for listed in admin.topics().list().await.unwrap() {
                 assert_eq!((listed.publishers.len(), listed.groups.len()), (3, 1));
-                assert_eq!(admin.topic(&TopicName::new(&listed.name).unwrap()).await, Ok(listed));
+                assert_eq!(
+                    admin.topics().get(&TopicName::new(&listed.name).unwrap()).await,
+                    Ok(listed)
+                );
             }
         }
     }

@@ -9,14 +9,17 @@ use tidings_api::{
     ChildInfo, ChildState, InstanceState, RestartInfo, RestartPolicy, RunningInfo, ServiceInfo,
     WorkersState,
 };
-use tidings_node::handle::reports::Scope;
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::control::Control;
+use tidings_node::handle::reports::{Reports, Scope};
+use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::name::{GroupName, service_of};
 use tidings_types::offset::TopicOffset;
 
 use crate::admin::Admin;
 use crate::error::FindError;
-use crate::node_rpcs::{ListSupervisors, RestartService};
+use crate::rpcs::nodes::{ListSupervisors, RestartService};
 use crate::view::instance::InstanceView;
 use crate::view::{ClusterView, LocalView};
 
@@ -26,17 +29,39 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The busy workers of an instance that its tree lists.
 const LISTED_WORKERS_MAX: usize = 8;
 
+/// Shows supervision trees, and restarts services.
+#[derive(Clone, Copy)]
+pub struct Services<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+    reports: &'a Reports,
+    control: &'a Control,
+}
+
 impl Admin {
+    pub const fn services(&self) -> Services<'_> {
+        Services {
+            admin: self,
+            node: &self.node,
+            reader: &self.reader,
+            reports: &self.reports,
+            control: &self.control,
+        }
+    }
+}
+
+impl Services<'_> {
     /// All services of this process, each with its children in start order. Does not wait.
-    pub fn services(&self) -> Vec<ServiceInfo> {
+    pub fn list(self) -> Vec<ServiceInfo> {
         self.reports.service_trees()
     }
 
     /// This node's supervisors, for one service or for all.
-    pub(crate) fn own_supervisors(&self, name: Option<&GroupName>) -> Vec<ServiceInfo> {
+    pub(crate) fn own_supervisors(self, name: Option<&GroupName>) -> Vec<ServiceInfo> {
         match name {
             Some(name) => self.reports.service_tree(name).into_iter().collect(),
-            None => self.services(),
+            None => self.list(),
         }
     }
 
@@ -46,13 +71,14 @@ impl Admin {
     /// # Errors
     /// If no process runs the named service, or this node does not reply.
     pub async fn supervision_tree(
-        &self,
+        self,
         name: Option<&GroupName>,
     ) -> Result<Vec<ServiceInfo>, FindError> {
         let rpc = ListSupervisors(name.cloned());
         let mut answers = self.control.call_peers(&rpc, PEER_TIMEOUT).await;
         answers.insert(self.node.id(), self.own_supervisors(name));
-        let view = self.view_of(name.map_or(Scope::Everything, Scope::group)).await?;
+        let view =
+            self.admin.cluster().view_of(name.map_or(Scope::Everything, Scope::group)).await?;
         let is_wanted = |group: &str| {
             name.is_none_or(|name| [group, service_of(group).0].contains(&name.as_str()))
         };
@@ -87,7 +113,7 @@ impl Admin {
 
     /// A supervisor in an instance, as far as the instance's last report describes it.
     async fn instance_supervisor(
-        &self,
+        self,
         view: &ClusterView,
         group: &str,
         instance: &str,
@@ -122,7 +148,7 @@ impl Admin {
     /// The workers with the first of these calls. An instance is not trusted, so a call counts only if its event is
     /// unsettled in the group.
     async fn busy_workers(
-        &self,
+        self,
         group: &str,
         calls: &[CallSummary],
         age_ms: u64,
@@ -178,7 +204,7 @@ impl Admin {
     ///
     /// # Errors
     /// If no process that can be reached runs it.
-    pub async fn restart_service(&self, name: &GroupName) -> Result<RestartInfo, FindError> {
+    pub async fn restart(self, name: &GroupName) -> Result<RestartInfo, FindError> {
         let rpc = RestartService(name.clone());
         let others = self.control.call_peers(&rpc, PEER_TIMEOUT).await;
         let nodes: BTreeSet<_> =

@@ -1,5 +1,7 @@
 //! The whole system: readiness, its state at one moment, its last hour, and its incidents.
 
+mod audit;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +14,10 @@ use tidings_api::{
 };
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
-use tidings_node::handle::reports::{BlockedThreads, NodeReport};
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::control::Control;
+use tidings_node::handle::reports::{BlockedThreads, NodeReport, Reports};
+use tidings_node::storage::reader::EventReader;
 use tidings_replica::Replica;
 use tidings_state_machine::{GroupView, LossRecord, StateMachine, TopicView};
 use tidings_types::seam::millis;
@@ -20,11 +25,11 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::admin::Admin;
+use crate::admin::history::{SAMPLE_INTERVAL, Sample};
 use crate::bridges::{bridge_check, merge_bridges};
 use crate::cell_facts::CellFacts;
-use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
-use crate::node_rpcs::ListIncidents;
+use crate::metrics::Metrics;
 use crate::problems::cell::{divided_states, of_cell, unlisted_topics};
 use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
@@ -37,7 +42,9 @@ use crate::problems::steps::steps_full;
 use crate::problems::{
     disk, drop_explained, duplicates, problems, retention, sort, standstill, unread_sources,
 };
+use crate::recorder::Recorder;
 use crate::recorder::incidents::merge_incidents;
+use crate::rpcs::nodes::ListIncidents;
 use crate::view::{ClusterView, VIEW_TIMEOUT, disk_space_state, node_role};
 
 /// How often a node looks for problems while no client asks.
@@ -45,9 +52,35 @@ const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long it is a problem that a group has started after deleted events, or has repeated emitted events.
 const MISSED_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
+/// Reports readiness, status, history and incidents.
+#[derive(Clone, Copy)]
+pub struct Health<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+    reports: &'a Reports,
+    control: &'a Control,
+    recorder: &'a Recorder,
+    metrics: &'a Metrics,
+}
+
 impl Admin {
+    pub fn health(&self) -> Health<'_> {
+        Health {
+            admin: self,
+            node: &self.node,
+            reader: &self.reader,
+            reports: &self.reports,
+            control: &self.control,
+            recorder: &self.recorder,
+            metrics: &self.metrics,
+        }
+    }
+}
+
+impl Health<'_> {
     /// The readiness checks of this node. Does not wait.
-    pub fn checks(&self) -> Vec<CheckInfo> {
+    pub fn checks(self) -> Vec<CheckInfo> {
         let node = self.reports.node();
         let check = |check: &str, ok, detail: &str| CheckInfo {
             check: check.to_owned(),
@@ -105,7 +138,7 @@ impl Admin {
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn status(&self) -> Result<StatusInfo, CallError> {
+    pub async fn status(self) -> Result<StatusInfo, CallError> {
         let checks = self.checks();
         let OverviewInfo { problems, nodes, instances, cell, .. } = self.overview().await?;
         let NodeReport { identity, data_dir, uptime, log, .. } = self.reports.node();
@@ -150,12 +183,12 @@ impl Admin {
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn overview(&self) -> Result<OverviewInfo, CallError> {
-        let view = self.cluster_view().await?;
+    pub async fn overview(self) -> Result<OverviewInfo, CallError> {
+        let view = self.admin.cluster().view().await?;
         let (topics, groups) = self.sample(&view).await?;
-        let topics = self.topic_infos(topics, &groups, &view);
+        let topics = self.admin.topics().infos(topics, &groups, &view);
         let nodes = view.nodes();
-        let groups = self.group_infos(groups, &view).await?;
+        let groups = self.admin.groups().infos(groups, &view).await?;
         let bridges = merge_bridges(view.bridges(), &groups);
         let instances = view.instances();
         let found = problems(&nodes, &instances, &groups, &bridges);
@@ -194,9 +227,9 @@ impl Admin {
             }
             problems.extend(self.node.read_state(divided_states).await?);
         }
-        problems.extend(self.check_wipes().await?);
+        problems.extend(self.admin.erasures().check_wipes().await?);
         sort(&mut problems);
-        lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
+        lock(&self.admin.problem_log).update(self.reports.uptime(), &problems, self.metrics);
         Ok(OverviewInfo {
             cell,
             time_ms: self.node.wall_ms(),
@@ -209,14 +242,11 @@ impl Admin {
         })
     }
 
-    async fn losses(&self) -> Result<Vec<LossRecord>, CallError> {
+    async fn losses(self) -> Result<Vec<LossRecord>, CallError> {
         self.node.read_state(|state| state.losses().cloned().collect()).await
     }
 
-    async fn retention_problems(
-        &self,
-        groups: &[GroupInfo],
-    ) -> Result<Vec<ProblemInfo>, CallError> {
+    async fn retention_problems(self, groups: &[GroupInfo]) -> Result<Vec<ProblemInfo>, CallError> {
         let cluster = self.reports.retention();
         let now_ms = self.node.cluster_ms();
         let held = self.node.read_state(move |state| state.held_back(&cluster, now_ms)).await?;
@@ -233,7 +263,7 @@ impl Admin {
         Ok(held.chain(missed).collect())
     }
 
-    async fn replay_problems(&self, groups: &[GroupInfo]) -> Result<Vec<ProblemInfo>, CallError> {
+    async fn replay_problems(self, groups: &[GroupInfo]) -> Result<Vec<ProblemInfo>, CallError> {
         let since_ms = self.node.wall_ms().saturating_sub(millis(MISSED_SHOWN_FOR));
         let replays = self.node.read_state(move |state| state.repeating_replays(since_ms)).await?;
         let problems = replays.iter().filter_map(|replay| {
@@ -245,7 +275,7 @@ impl Admin {
         Ok(problems.collect())
     }
 
-    async fn duplicate_window_problems(&self) -> Result<Vec<ProblemInfo>, CallError> {
+    async fn duplicate_window_problems(self) -> Result<Vec<ProblemInfo>, CallError> {
         let now_ms = self.node.cluster_ms();
         let wall_ms = self.node.wall_ms();
         let query = move |state: &StateMachine| {
@@ -268,7 +298,7 @@ impl Admin {
     }
 
     /// The problems with the events and answers that a group emits.
-    fn emit_problems(&self, group: &GroupInfo, view: &ClusterView) -> Vec<ProblemInfo> {
+    fn emit_problems(self, group: &GroupInfo, view: &ClusterView) -> Vec<ProblemInfo> {
         let delivery = view.delivery(&group.name);
         let duplicate = delivery
             .duplicate
@@ -279,13 +309,13 @@ impl Admin {
     }
 
     /// The last hour, since this node was started.
-    pub fn history(&self) -> HistoryInfo {
+    pub fn history(self) -> HistoryInfo {
         let group_name = |group| self.reports.group_text(group);
-        lock(&self.history).info(|topic| self.reader.topic_text(topic), group_name)
+        lock(&self.admin.history).info(|topic| self.reader.topic_text(topic), group_name)
     }
 
     /// Incidents of all nodes, the newest first.
-    pub async fn incidents(&self) -> Vec<IncidentInfo> {
+    pub async fn incidents(self) -> Vec<IncidentInfo> {
         let others = self.control.call_peers(&ListIncidents, VIEW_TIMEOUT).await;
         let changes = self.recent_changes().await.unwrap_or_default();
         let losses = self.losses().await.unwrap_or_default();
@@ -295,12 +325,12 @@ impl Admin {
         merge_incidents(noticed.chain(losses).chain(changes).collect())
     }
 
-    pub(crate) fn own_incidents(&self) -> Vec<IncidentInfo> {
+    pub(crate) fn own_incidents(self) -> Vec<IncidentInfo> {
         self.recorder.incidents.list(&self.node.id().to_string())
     }
 
     /// Looks for problems until the node stops.
-    pub(crate) async fn watch_problems(self: Arc<Self>) {
+    pub(crate) async fn watch_problems(self) {
         loop {
             beat::wait(self.node.now(), PROBLEMS_INTERVAL).await;
             match self.overview().await {
@@ -312,20 +342,20 @@ impl Admin {
     }
 
     /// Records the history until the node stops.
-    pub(crate) async fn record_history(self: Arc<Self>) {
+    pub(crate) async fn record_history(self) {
         // An overloaded node does not answer in time, and misses a sample.
         while !matches!(self.sample_cluster().await, Err(CallError::Stopped)) {
             sleep(SAMPLE_INTERVAL).await;
         }
     }
 
-    async fn sample_cluster(&self) -> Result<(), CallError> {
-        self.sample(&self.cluster_view().await?).await.map(drop)
+    async fn sample_cluster(self) -> Result<(), CallError> {
+        self.sample(&self.admin.cluster().view().await?).await.map(drop)
     }
 
     /// Reads all topics and groups, and notes in the history how far they are.
     pub(crate) async fn sample(
-        &self,
+        self,
         view: &ClusterView,
     ) -> Result<(Vec<TopicView>, Vec<GroupView>), CallError> {
         let query = |state: &StateMachine| {
@@ -336,7 +366,7 @@ impl Admin {
         let (topics, groups) = self.node.read_state(query).await?;
         let handled = |group: &GroupView| view.delivery(group.name.as_str()).handled_per_second;
         let sample = Sample::new(self.node.now(), &topics, &groups, handled);
-        lock(&self.history).add(&Arc::new(sample));
+        lock(&self.admin.history).add(&Arc::new(sample));
         Ok((topics, groups))
     }
 }

@@ -141,11 +141,15 @@ impl Cluster {
     }
 
     async fn can_read(&self, node: u32) -> bool {
-        self.admin(node).read(&topic(), Offset::new(0), 1).await.is_ok_and(|it| it.len() == 1)
+        self.admin(node)
+            .events()
+            .read(&topic(), Offset::new(0), 1)
+            .await
+            .is_ok_and(|it| it.len() == 1)
     }
 
     async fn problems(&self, asked: u32) -> Vec<ProblemInfo> {
-        self.admin(asked).overview().await.unwrap().problems
+        self.admin(asked).health().overview().await.unwrap().problems
     }
 
     /// Waits until the log reports a problem although no client asks. Then the status and the metrics of
@@ -159,18 +163,18 @@ impl Cluster {
         let problem =
             until(kind.as_str(), async || self.problems(asked).await.into_iter().find(is_it)).await;
         let metric = format!("tidings_problem_severity{{kind=\"{kind}\",subject=\"{name}\"}}");
-        let metrics = self.admin(asked).metrics();
+        let metrics = self.admin(asked).gauges().metrics();
         assert!(metrics.contains(&format!("{metric} {}\n", problem.severity)), "{metrics}");
         problem
     }
 
     async fn until_no_problem(&self, asked: u32) {
         until("no problem", async || self.problems(asked).await.is_empty().then_some(())).await;
-        assert!(!self.admin(asked).metrics().contains("tidings_problem_severity{"));
+        assert!(!self.admin(asked).gauges().metrics().contains("tidings_problem_severity{"));
     }
 
     async fn safe_to_stop(&self, asked: u32, node: u32) -> (bool, String) {
-        let nodes = self.admin(asked).nodes().await.unwrap();
+        let nodes = self.admin(asked).cluster().nodes().await.unwrap();
         let node = nodes.into_iter().find(|it| it.name == format!("n{node}")).unwrap();
         (node.safe_to_stop, node.safe_to_stop_reason)
     }
@@ -208,8 +212,11 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
     cluster.restart_all().await;
     for node in 1..=3 {
         let metric = "tidings_problem_severity{kind=\"events_lost\",subject=\"nightly\"} 3";
-        until(metric, async || cluster.admin(node).metrics().contains(metric).then_some(())).await;
-        let incidents = cluster.admin(node).incidents().await.into_iter();
+        until(metric, async || {
+            cluster.admin(node).gauges().metrics().contains(metric).then_some(())
+        })
+        .await;
+        let incidents = cluster.admin(node).health().incidents().await.into_iter();
         let lost: Vec<_> = incidents
             .filter(|it| it.kind == IncidentKind::EventsLost)
             .map(|it| it.message)
@@ -259,7 +266,7 @@ async fn a_wrong_clock_is_a_problem() {
     let problem = cluster.problem(follower, ProblemKind::ClocksDiffer, leader).await;
     assert_eq!(problem.title, format!("The clock of n{leader} is 1h 30m behind"));
     assert_eq!(cluster.problems(follower).await.len(), 1);
-    let metrics = cluster.admin(leader).metrics();
+    let metrics = cluster.admin(leader).gauges().metrics();
     assert!(metrics.contains("tidings_clock_offset_seconds -5400.0\n"), "{metrics}");
     cluster.nodes[&leader].core.set_wall_clock(5_400_000);
     cluster.until_no_problem(follower).await;
@@ -286,7 +293,7 @@ async fn an_event_without_a_good_copy_is_a_problem_until_it_is_given_up() {
     let give_up = async |offset: u64| {
         let offsets = vec![OffsetSpan { first: offset, last: offset }];
         let lost = LostEvents { offsets, force: false, dry_run: false };
-        cluster.admin(leader).give_up_events(&topic(), &lost).await
+        cluster.admin(leader).topics().give_up_events(&topic(), &lost).await
     };
     assert!(matches!(give_up(0).await, Err(GiveUpError::Readable { offset: 0, .. })));
     (1..=3).for_each(|node| cluster.flip(node));
@@ -304,7 +311,7 @@ async fn an_event_without_a_good_copy_is_a_problem_until_it_is_given_up() {
         problems.iter().all(|it| it.kind != ProblemKind::NoGoodCopy).then_some(())
     })
     .await;
-    let events = cluster.admin(leader).read(&topic(), Offset::new(0), 9).await.unwrap();
+    let events = cluster.admin(leader).events().read(&topic(), Offset::new(0), 9).await.unwrap();
     assert_eq!(events.len(), 1);
 }
 
@@ -473,12 +480,12 @@ async fn a_round_trip_that_is_too_long_is_a_problem() {
 async fn an_admin_reaches_the_other_nodes() {
     let mut cluster = Cluster::start().await;
     let [leader, drained, other] = cluster.roles().await;
-    let incidents = cluster.admin(other).incidents().await;
+    let incidents = cluster.admin(other).health().incidents().await;
     assert_eq!(incidents.iter().filter(|it| it.kind == IncidentKind::NodeStarted).count(), 3);
 
-    cluster.admin(other).drain_node(NodeId::new(drained)).await.unwrap();
+    cluster.admin(other).cluster().drain_node(NodeId::new(drained)).await.unwrap();
     let drained_nodes = async || {
-        let nodes = cluster.admin(leader).nodes().await.unwrap().into_iter();
+        let nodes = cluster.admin(leader).cluster().nodes().await.unwrap().into_iter();
         let nodes = nodes.filter(|it| it.drain == Some(DrainState::Drained));
         Some(nodes.map(|it| it.name).collect::<Vec<_>>()).filter(|names| !names.is_empty())
     };
@@ -486,6 +493,6 @@ async fn an_admin_reaches_the_other_nodes() {
 
     cluster.crash(drained).await;
     cluster.problem(other, ProblemKind::NodeDown, drained).await;
-    let refused = cluster.admin(other).drain_node(NodeId::new(drained)).await;
+    let refused = cluster.admin(other).cluster().drain_node(NodeId::new(drained)).await;
     assert!(matches!(refused, Err(FindError::NotFound { .. })), "{refused:?}");
 }

@@ -1,11 +1,16 @@
 //! Topics: list, show, create, change and remove.
 
+mod lost_events;
+
 use std::collections::BTreeMap;
 
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{OverrunPolicy, RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_config::quantity::show_duration;
-use tidings_node::handle::reports::Scope;
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::control::Control;
+use tidings_node::handle::reports::{Reports, Scope};
+use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::{GroupView, StateMachine, TopicView};
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Refused};
@@ -19,31 +24,53 @@ use crate::error::FindError;
 use crate::lock::lock;
 use crate::view::ClusterView;
 
+/// Manages topics.
+#[derive(Clone, Copy)]
+pub struct Topics<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+    reports: &'a Reports,
+    control: &'a Control,
+}
+
 impl Admin {
+    pub const fn topics(&self) -> Topics<'_> {
+        Topics {
+            admin: self,
+            node: &self.node,
+            reader: &self.reader,
+            reports: &self.reports,
+            control: &self.control,
+        }
+    }
+}
+
+impl Topics<'_> {
     /// All topics.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn topics(&self) -> Result<Vec<TopicInfo>, CallError> {
-        let view = self.cluster_view().await?;
-        let (topics, groups) = self.sample(&view).await?;
-        Ok(self.topic_infos(topics, &groups, &view))
+    pub async fn list(self) -> Result<Vec<TopicInfo>, CallError> {
+        let view = self.admin.cluster().view().await?;
+        let (topics, groups) = self.admin.health().sample(&view).await?;
+        Ok(self.infos(topics, &groups, &view))
     }
 
     /// One topic by its name.
     ///
     /// # Errors
     /// If the topic does not exist, or the node does not reply.
-    pub async fn topic(&self, name: &TopicName) -> Result<TopicInfo, FindError> {
-        self.describe_topic(self.find_topic(name).await?).await
+    pub async fn get(self, name: &TopicName) -> Result<TopicInfo, FindError> {
+        self.describe_topic(self.find(name).await?).await
     }
 
     /// Creates a topic within the share of `credential`. Returns `false` if it exists already.
     ///
     /// # Errors
     /// If the command fails.
-    pub async fn create_topic(
-        &self,
+    pub async fn create(
+        self,
         name: TopicName,
         credential: Option<&CredentialName>,
     ) -> Result<bool, CommandError> {
@@ -59,13 +86,13 @@ impl Admin {
     /// # Errors
     /// If the topic does not exist, a timer topic would drop events, or the command fails.
     pub async fn change_retention(
-        &self,
+        self,
         name: &TopicName,
         change: impl FnOnce(&mut TopicRetention),
         dry_run: bool,
     ) -> Result<TopicChangeInfo, FindError> {
         Forbidden::check_changeable(name).map_err(|it| CommandError::Refused(it.into()))?;
-        let found = self.find_topic(name).await?;
+        let found = self.find(name).await?;
         let topic = found.id;
         let info = self.describe_topic(found).await?;
         let mut retention = self.reader.topic(name).await?.retention;
@@ -99,13 +126,9 @@ impl Admin {
     ///
     /// # Errors
     /// If the topic does not exist, a group needs it, or the command fails.
-    pub async fn remove_topic(
-        &self,
-        name: &TopicName,
-        dry_run: bool,
-    ) -> Result<TopicInfo, FindError> {
+    pub async fn remove(self, name: &TopicName, dry_run: bool) -> Result<TopicInfo, FindError> {
         Forbidden::check_changeable(name).map_err(|it| CommandError::Refused(it.into()))?;
-        let found = self.find_topic(name).await?;
+        let found = self.find(name).await?;
         let topic = found.id;
         let info = self.describe_topic(found).await?;
         if !dry_run {
@@ -122,13 +145,13 @@ impl Admin {
         Ok(info)
     }
 
-    pub(crate) async fn find_topic(&self, name: &TopicName) -> Result<TopicView, FindError> {
+    pub(crate) async fn find(self, name: &TopicName) -> Result<TopicView, FindError> {
         let wanted = name.clone();
         let found = self.node.read_state(move |state| state.topic(state.topic_id(&wanted)?));
         found.await?.ok_or_else(|| FindError::NotFound { what: format!("topic {name}") })
     }
 
-    async fn describe_topic(&self, topic: TopicView) -> Result<TopicInfo, FindError> {
+    async fn describe_topic(self, topic: TopicView) -> Result<TopicInfo, FindError> {
         let name = topic.name.clone();
         let what = format!("topic {}", topic.name);
         let query = move |state: &StateMachine| {
@@ -137,14 +160,13 @@ impl Admin {
         };
         let mut readers: Vec<GroupName> = self.node.read_state(query).await?;
         readers.retain(|group| !self.reader.only_forwards(group, topic.name.as_str()));
-        let view = self.view_of(Scope::topic(&topic.name)).await?;
-        let info =
-            self.topic_infos(vec![topic], &[], &view).pop().ok_or(FindError::NotFound { what })?;
+        let view = self.admin.cluster().view_of(Scope::topic(&topic.name)).await?;
+        let info = self.infos(vec![topic], &[], &view).pop().ok_or(FindError::NotFound { what })?;
         Ok(TopicInfo { groups: readers.iter().map(ToString::to_string).collect(), ..info })
     }
 
-    pub(crate) fn topic_infos(
-        &self,
+    pub(crate) fn infos(
+        self,
         topics: Vec<TopicView>,
         groups: &[GroupView],
         view: &ClusterView,
@@ -160,7 +182,7 @@ impl Admin {
         }
         let now = self.node.now();
         let cluster = self.reports.retention();
-        let history = lock(&self.history);
+        let history = lock(&self.admin.history);
         let published = |topic: &TopicView| history.published(now, topic.id, topic.end.get());
         let info = |(topic, published_per_second): (TopicView, f64)| TopicInfo {
             name: topic.name.to_string(),

@@ -24,6 +24,7 @@ use crate::cell_facts::LinkView;
 use crate::recorder::deliveries::DeliverySummary;
 use crate::view::instance::{InstanceView, copy};
 
+pub(crate) mod backlog;
 pub(crate) mod instance;
 pub(crate) mod leader;
 

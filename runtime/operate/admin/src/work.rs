@@ -3,6 +3,8 @@
 //! The list is put together for each request, and delivery keeps nothing for it. Its parts are read one after the
 //! other, so an event that changes its state meanwhile can be missing.
 
+pub(crate) mod handle;
+
 pub(crate) mod facts;
 
 use std::cmp::Reverse;
@@ -20,11 +22,11 @@ use tidings_types::seam::millis;
 use tidings_types::step::Step;
 use tidings_types::store::KeyRange;
 
-use crate::admin::Admin;
 use crate::dead_letters::rows::Scope;
 use crate::error::FindError;
 use crate::recorder::recent_attempts::AttemptRecord;
 use crate::work::facts::{RunningAttempt, step_times};
+use crate::work::handle::Work;
 
 /// The steps that the list has of each event. The history of an event has all of them.
 const LISTED_STEPS_MAX: usize = 20;
@@ -56,19 +58,19 @@ impl Item {
     }
 }
 
-impl Admin {
+impl Work<'_> {
     /// The work of a group: one part of it or all four, with at most `limit` events of each part. Only the leader knows
     /// which events run, why others wait, and which are done.
     ///
     /// # Errors
     /// If the group does not exist, the log or the store cannot be read, or the node does not reply.
-    pub async fn work(
-        &self,
+    pub async fn list(
+        self,
         name: &GroupName,
         part: Option<WorkPart>,
         limit: usize,
     ) -> Result<WorkList, FindError> {
-        let group = self.find_group(name).await?.id;
+        let group = self.admin.groups().find(name).await?.id;
         let attempts = self.running_attempts(group, None).await?;
         let running: BTreeSet<_> = attempts.keys().copied().collect();
         let has = |wanted| part.is_none_or(|part| part == wanted);
@@ -94,7 +96,7 @@ impl Admin {
     }
 
     async fn running_work(
-        &self,
+        self,
         group: GroupId,
         attempts: BTreeMap<TopicOffset, RunningAttempt>,
         limit: usize,
@@ -120,7 +122,7 @@ impl Admin {
     }
 
     async fn waiting_work(
-        &self,
+        self,
         group: GroupId,
         running: BTreeSet<TopicOffset>,
         limit: usize,
@@ -145,7 +147,7 @@ impl Admin {
     }
 
     async fn retrying_work(
-        &self,
+        self,
         group: GroupId,
         running: BTreeSet<TopicOffset>,
         limit: usize,
@@ -171,8 +173,9 @@ impl Admin {
         self.with_recorded_steps(group, items).await
     }
 
-    async fn dead_work(&self, group: GroupId, limit: usize) -> Result<Vec<Item>, FindError> {
-        let chunk = self.read_chunk(group, &Scope::Range(KeyRange::ALL), None).await?;
+    async fn dead_work(self, group: GroupId, limit: usize) -> Result<Vec<Item>, FindError> {
+        let chunk =
+            self.admin.dead_letters().read_chunk(group, &Scope::Range(KeyRange::ALL), None).await?;
         let mut items = Vec::new();
         for row in chunk.rows.into_iter().take(limit) {
             let Some(event) = only_event(row.records) else { continue };
@@ -188,7 +191,7 @@ impl Admin {
         Ok(items)
     }
 
-    async fn done_work(&self, group: GroupId, limit: usize) -> Result<Vec<Item>, FindError> {
+    async fn done_work(self, group: GroupId, limit: usize) -> Result<Vec<Item>, FindError> {
         let mut seen = BTreeSet::new();
         let attempts = self.recorder.attempts.newest(limit, |attempt| {
             attempt.group == group
@@ -235,7 +238,7 @@ impl Admin {
 
     /// The item of an event; `None` if the event was erased or is no longer retained.
     async fn read_item(
-        &self,
+        self,
         group: GroupId,
         address: TopicOffset,
         state: WorkState,
@@ -253,7 +256,7 @@ impl Admin {
         Ok(event.map(|event| self.work_item(address, &event, state)))
     }
 
-    fn work_item(&self, address: TopicOffset, event: &Event, state: WorkState) -> Item {
+    fn work_item(self, address: TopicOffset, event: &Event, state: WorkState) -> Item {
         let position = event.position(address.offset);
         let key = event.key();
         let info = WorkInfo {
@@ -269,7 +272,7 @@ impl Admin {
         Item { event: address, key_hash: event.key_hash, info }
     }
 
-    async fn add_waits(&self, group: GroupId, items: &mut [Item]) -> Result<(), FindError> {
+    async fn add_waits(self, group: GroupId, items: &mut [Item]) -> Result<(), FindError> {
         let events: Vec<_> = items
             .iter()
             .map(|it| UnsettledEvent { event: it.event, key_hash: it.key_hash })
@@ -281,7 +284,7 @@ impl Admin {
         Ok(())
     }
 
-    fn add_last_attempts(&self, group: GroupId, items: &mut [Item]) {
+    fn add_last_attempts(self, group: GroupId, items: &mut [Item]) {
         let mut wanted: BTreeSet<_> = items.iter().map(|item| item.event).collect();
         let attempts = self.recorder.attempts.newest(items.len(), |attempt| {
             attempt.group == group && wanted.remove(&attempt.event())
@@ -294,7 +297,7 @@ impl Admin {
     }
 
     async fn with_recorded_steps(
-        &self,
+        self,
         group: GroupId,
         mut items: Vec<Item>,
     ) -> Result<Vec<Item>, FindError> {

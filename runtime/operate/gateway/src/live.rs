@@ -146,7 +146,7 @@ async fn send_ticks(shared: Arc<Shared>) {
     let mut previous = String::new();
     loop {
         // An error means that the node is stopping or overloaded. Viewers then see no new tick.
-        if let Ok(overview) = shared.admin.overview().await {
+        if let Ok(overview) = shared.admin.health().overview().await {
             let tick = Tick::new(number, &overview, &mut previous);
             number += 1;
             // The lock is held meanwhile, so that nothing follows the end of the stream.

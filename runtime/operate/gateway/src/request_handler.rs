@@ -121,7 +121,7 @@ impl RequestHandler {
         if let Some(host) = ui_host {
             self.origins.announce(&host, response.headers_mut());
         }
-        self.admin.count_request(label, response.status().as_u16(), began.elapsed());
+        self.admin.gauges().count_request(label, response.status().as_u16(), began.elapsed());
         response
     }
 

@@ -369,7 +369,7 @@ impl<'a> Socket<'a> {
 
     /// Responds to a request that the responder does not answer, and so does not count.
     fn refuse(&mut self, reply_to: ReplyTo, pattern: &'static str, problem: &Problem) {
-        self.api.admin().count_request(pattern, problem.status().as_u16(), Duration::ZERO);
+        self.api.admin().gauges().count_request(pattern, problem.status().as_u16(), Duration::ZERO);
         self.respond(reply_to, &problem.into());
     }
 
@@ -580,13 +580,13 @@ impl End {
 
 impl<'a> Counted<'a> {
     fn new(admin: &'a Admin) -> Self {
-        admin.count_socket_opened();
+        admin.gauges().count_socket_opened();
         Self(admin)
     }
 }
 
 impl Drop for Counted<'_> {
     fn drop(&mut self) {
-        self.0.count_socket_closed();
+        self.0.gauges().count_socket_closed();
     }
 }

@@ -128,7 +128,7 @@ impl Process for EmbeddedNode {
     }
 
     fn checks(&self) -> Vec<CheckInfo> {
-        self.admin.checks()
+        self.admin.health().checks()
     }
 
     fn failed(&self) -> BoxFuture<'_, Error> {

@@ -42,7 +42,7 @@ pub async fn start(node: Node) -> Result<(Running, Duration), CliError> {
     let began = Instant::now();
     let running = node.start().await.map_err(not_started)?;
     if tokio::time::timeout(READY_TIMEOUT, ready(&running)).await.is_err() {
-        let checks = running.admin().checks();
+        let checks = running.admin().health().checks();
         let failed = checks.into_iter().find(|check| !check.ok).map(|check| check.detail);
         let detail = failed.unwrap_or_default();
         running.stop().await;
@@ -58,7 +58,7 @@ pub async fn start(node: Node) -> Result<(Running, Duration), CliError> {
 
 /// Waits until the node is ready.
 pub async fn ready(running: &Running) {
-    while running.admin().checks().iter().any(|check| !check.ok) {
+    while running.admin().health().checks().iter().any(|check| !check.ok) {
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
 }

@@ -1,6 +1,5 @@
 //! The answers of this cell to the admins of other cells, which have authorized their callers.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,42 +8,42 @@ use tidings_api::AuditRecord;
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::admin::Admin;
-use crate::cell_rpcs::{
+use crate::cells::Cells;
+use crate::erasures::eraser::Asker;
+use crate::error::{EraseError, FindError, MoveError};
+use crate::rpcs::cells::{
     ApplyChange, CancelSelected, CellStatus, CheckRetirement, Erase, FlushLink, FlushTicketAnswers,
     HasMirrors, KeyError, ListHoldings, Move, PendingErasures, ReadState, RemoveState, Retire,
     RunSchedule, Seek, SetState,
 };
-use crate::erasures::Asker;
-use crate::error::{EraseError, FindError, MoveError};
 
 /// How long an RPC waits for the broker to confirm the events of this cell.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Admin {
+impl Cells<'_> {
     /// `None` if the key has left this cell, or this node cannot answer.
-    pub(crate) async fn serve_cell(self: &Arc<Self>, request: &RpcRequest) -> Option<Bytes> {
+    pub(crate) async fn serve(self, request: &RpcRequest) -> Option<Bytes> {
         let encoded = if let Some((CellStatus, reply)) = request.parse() {
             reply.encode(&self.cell_status().await.ok()?)
         } else if let Some((ReadState { group, key, with_asks }, reply)) = request.parse() {
-            let work = self.key_state_here(&group, &key, with_asks);
+            let work = self.admin.keyed_states().get_here(&group, &key, with_asks);
             reply.encode(&self.as_owner(None, work).await?)
         } else if let Some((SetState { group, key, state, version, audit }, reply)) =
             request.parse()
         {
-            let work = self.set_state_here(&group, &key, &state, version);
+            let work = self.admin.keyed_states().set_here(&group, &key, &state, version);
             reply.encode(&self.as_owner(audit, work).await?)
         } else if let Some((RemoveState { group, key, audit }, reply)) = request.parse() {
-            let work = self.remove_state_here(&group, &key);
+            let work = self.admin.keyed_states().remove_here(&group, &key);
             reply.encode(&self.as_owner(audit, work).await?)
         } else if let Some((RunSchedule { name, audit }, reply)) = request.parse() {
-            let work = self.run_schedule_here(&name);
+            let work = self.admin.schedules().run_here(&name);
             reply.encode(&self.as_owner(audit, work).await?)
         } else if let Some((CancelSelected { selection, audit }, reply)) = request.parse() {
-            let work = self.cancel_scheduled_here(&selection);
+            let work = self.admin.events().cancel_scheduled_here(&selection);
             reply.encode(&self.as_owner(audit, work).await?)
         } else if let Some((Erase { request, audit }, reply)) = request.parse() {
-            let work = self.erase_for(request, Asker::OtherCell);
+            let work = self.admin.erasures().erase_for(request, Asker::OtherCell);
             let result = self.node.audit_for_cell(audit, work, EraseError::retry).await;
             reply.encode(&result.unwrap_or_else(|error| Err(FindError::from(error).into())))
         } else if let Some((FlushLink, reply)) = request.parse() {
@@ -54,7 +53,7 @@ impl Admin {
         } else if let Some((HasMirrors, reply)) = request.parse() {
             reply.encode(&self.has_mirrors().await)
         } else if let Some((PendingErasures(id), reply)) = request.parse() {
-            reply.encode(&self.pending_erasures(id).await.ok()?)
+            reply.encode(&self.admin.erasures().pending(id).await.ok()?)
         } else if let Some((ListHoldings, reply)) = request.parse() {
             reply.encode(&self.holdings().await.ok()?)
         } else if let Some((Move { order, audit }, reply)) = request.parse() {
@@ -80,25 +79,25 @@ impl Admin {
     }
 
     /// Whether the broker has confirmed, in time, all events that this cell has stored.
-    pub(crate) async fn flush_link(&self) -> bool {
+    pub(crate) async fn flush_link(self) -> bool {
         let Some(link) = self.node.cell_link() else { return false };
         matches!(timeout(FLUSH_TIMEOUT, link.flush()).await, Ok(Ok(())))
     }
 
     /// Whether the other cells have confirmed, in time, the answers that this cell has given to their tickets.
-    pub(crate) async fn flush_ticket_answers(&self) -> bool {
+    pub(crate) async fn flush_ticket_answers(self) -> bool {
         let Some(link) = self.node.cell_link() else { return false };
         matches!(timeout(FLUSH_TIMEOUT, link.flush_ticket_answers()).await, Ok(Ok(())))
     }
 
     /// Whether this cell may get the events of other cells for its read models.
-    pub(crate) async fn has_mirrors(&self) -> bool {
+    pub(crate) async fn has_mirrors(self) -> bool {
         self.node.read_state(|state| state.has_mirrors()).await.unwrap_or(true)
     }
 
     /// Carries out a request, and records it if it is a change. `None` leaves it to the next owner of its key.
     async fn as_owner<T, E: KeyError>(
-        &self,
+        self,
         audit: Option<AuditRecord>,
         request: impl Future<Output = Result<T, E>>,
     ) -> Option<Result<T, E>> {

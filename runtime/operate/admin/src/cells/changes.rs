@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,10 +18,10 @@ use tidings_types::credential::Role;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::schema::RegisteredSchema;
 
-use crate::admin::Admin;
-use crate::cell_rpcs::{ApplyChange, Change, Seek};
+use crate::cells::Cells;
 use crate::error::{FindError, SeekError};
-use crate::seek_terms::{CellSeek, SeekTo};
+use crate::rpcs::cells::{ApplyChange, Change, Seek};
+use crate::rpcs::seek_terms::{CellSeek, SeekTo};
 
 /// The timeout for a seek, which waits for running handlers.
 const SEEK_TIMEOUT: Duration = Duration::from_secs(7);
@@ -79,18 +78,18 @@ impl<'a> Subject<'a> {
 /// The number of things that a change has found in a cell. `None` if the cell lacks its group or its topic.
 pub(super) type Changed = Option<u32>;
 
-impl Admin {
+impl Cells<'_> {
     /// [Pauses](Self::pause) or [resumes](Self::resume) a group in the cells that have it.
     ///
     /// # Errors
     /// If this cell lacks the group, or a cell has not made the change.
     pub async fn set_paused_in(
-        &self,
+        self,
         scope: CellScope,
         group: &GroupName,
         is_paused: bool,
     ) -> Result<GroupInfo, FindError> {
-        let info = self.set_paused(group, is_paused).await?;
+        let info = self.admin.groups().set_paused(group, is_paused).await?;
         let change = Change::SetPaused { group: group.clone(), is_paused };
         let others = self.change_other_cells(scope.for_group(group), change).await?;
         Ok(GroupInfo { cells: self.with_own_cell(others), ..info })
@@ -104,11 +103,7 @@ impl Admin {
     /// # Errors
     /// If the seek fails in this cell, or its dry run in any cell; no cell has then moved the group. Also if another
     /// cell fails after that.
-    pub async fn seek_in(
-        self: &Arc<Self>,
-        scope: CellScope,
-        seek: CellSeek,
-    ) -> Result<SeekInfo, SeekError> {
+    pub async fn seek_in(self, scope: CellScope, seek: CellSeek) -> Result<SeekInfo, SeekError> {
         let scope = scope.for_group(&seek.group);
         if self.number_if_cell().is_none()
             || matches!(scope, CellScope::ThisCell)
@@ -127,15 +122,17 @@ impl Admin {
         if seek.options.dry_run {
             return Ok(self.sum_of_seeks(own, others));
         }
-        let admin = Arc::clone(self);
-        self.run_to_end(Box::pin(async move {
-            let own = admin.seek_own(&seek).await?;
-            match admin.seek_other_cells(scope, seek).await {
-                Ok(others) => Ok(admin.sum_of_seeks(own, others)),
-                Err(failures) => Err(SeekError::CellsNotMoved { group, failures }),
-            }
-        }))
-        .await
+        let admin = self.admin.shared();
+        self.admin
+            .seeks()
+            .run_to_end(Box::pin(async move {
+                let own = admin.cells().seek_own(&seek).await?;
+                match admin.cells().seek_other_cells(scope, seek).await {
+                    Ok(others) => Ok(admin.cells().sum_of_seeks(own, others)),
+                    Err(failures) => Err(SeekError::CellsNotMoved { group, failures }),
+                }
+            }))
+            .await
     }
 
     /// [Registers](Self::register_schema) a schema, and returns the cells that have it now.
@@ -143,13 +140,13 @@ impl Admin {
     /// # Errors
     /// If a cell has not made the change.
     pub async fn register_schema_in(
-        &self,
+        self,
         scope: CellScope,
         topic: TopicName,
         schema: RegisteredSchema,
         credential: Option<&CredentialName>,
     ) -> Result<Vec<u16>, FindError> {
-        self.register_schema(topic.clone(), schema.clone(), credential).await?;
+        self.admin.schemas().register(topic.clone(), schema.clone(), credential).await?;
         let change = Change::RegisterSchema { topic, schema };
         Ok(self.with_own_cell(self.change_other_cells(scope, change).await?))
     }
@@ -159,15 +156,18 @@ impl Admin {
     /// # Errors
     /// If this cell lacks the topic, or a cell has not made the change.
     pub async fn remove_schemas_in(
-        &self,
+        self,
         scope: CellScope,
         topic: TopicName,
         event_type: String,
         owner: Option<String>,
         keeps_newest: bool,
     ) -> Result<RemovedSchemasInfo, FindError> {
-        let own =
-            self.remove_schemas(&topic, event_type.clone(), owner.clone(), keeps_newest).await?;
+        let own = self
+            .admin
+            .schemas()
+            .remove(&topic, event_type.clone(), owner.clone(), keeps_newest)
+            .await?;
         let change = Change::RemoveSchemas { topic, event_type, owner, keeps_newest };
         let others = self.change_other_cells(scope, change).await?;
         Ok(RemovedSchemasInfo { removed: own.removed + others.values().sum::<u32>() })
@@ -175,7 +175,7 @@ impl Admin {
 
     /// Makes the change of another cell.
     pub(super) async fn change_here(
-        &self,
+        self,
         change: Change,
         credential: Option<CredentialName>,
     ) -> Result<Changed, FindError> {
@@ -184,14 +184,16 @@ impl Admin {
         }
         let changed = match change {
             Change::SetPaused { group, is_paused } => {
-                self.set_paused(&group, is_paused).await.map(|_| 1)
+                self.admin.groups().set_paused(&group, is_paused).await.map(|_| 1)
             }
             Change::RegisterSchema { topic, schema } => {
-                self.register_schema(topic, schema, credential.as_ref()).await?;
+                self.admin.schemas().register(topic, schema, credential.as_ref()).await?;
                 Ok(1)
             }
             Change::RemoveSchemas { topic, event_type, owner, keeps_newest } => self
-                .remove_schemas(&topic, event_type, owner, keeps_newest)
+                .admin
+                .schemas()
+                .remove(&topic, event_type, owner, keeps_newest)
                 .await
                 .map(|it| it.removed),
         };
@@ -203,7 +205,7 @@ impl Admin {
 
     /// Makes the seek of another cell. `None` if this cell lacks the group, or the group does not read the topic here.
     pub(super) async fn seek_here(
-        self: &Arc<Self>,
+        self,
         seek: CellSeek,
         credential: Option<CredentialName>,
     ) -> Result<Option<SeekInfo>, SeekError> {
@@ -216,13 +218,14 @@ impl Admin {
         }
     }
 
-    async fn seek_own(self: &Arc<Self>, seek: &CellSeek) -> Result<SeekInfo, SeekError> {
-        Box::pin(self.seek_with(&seek.group, &seek.topic, seek.to, seek.options)).await
+    async fn seek_own(self, seek: &CellSeek) -> Result<SeekInfo, SeekError> {
+        Box::pin(self.admin.seeks().seek_with(&seek.group, &seek.topic, seek.to, seek.options))
+            .await
     }
 
     /// Checks that the credential of this name could ask this cell for a change of the subject.
     async fn check_permission(
-        &self,
+        self,
         name: &CredentialName,
         subject: Subject<'_>,
     ) -> Result<(), FindError> {
@@ -257,7 +260,7 @@ impl Admin {
 
     /// The other cells that have made a change, each with the number of things that it has found.
     async fn change_other_cells(
-        &self,
+        self,
         scope: CellScope,
         change: Change,
     ) -> Result<BTreeMap<u16, u32>, FindError> {
@@ -268,7 +271,7 @@ impl Admin {
     }
 
     async fn seek_other_cells(
-        &self,
+        self,
         scope: CellScope,
         seek: CellSeek,
     ) -> Result<BTreeMap<u16, SeekInfo>, String> {
@@ -279,7 +282,7 @@ impl Admin {
 
     /// Returns the replies from the cells that have the RPC's subject. The error names the cells that failed.
     async fn call_other_cells<T, E: Display>(
-        &self,
+        self,
         rpc: &impl Rpc<Reply = Result<Option<T>, E>>,
         within: Duration,
     ) -> Result<BTreeMap<u16, T>, String> {
@@ -306,7 +309,7 @@ impl Admin {
         if failures.is_empty() { Ok(changed) } else { Err(failures.join("; ")) }
     }
 
-    fn sum_of_seeks(&self, mut sum: SeekInfo, others: BTreeMap<u16, SeekInfo>) -> SeekInfo {
+    fn sum_of_seeks(self, mut sum: SeekInfo, others: BTreeMap<u16, SeekInfo>) -> SeekInfo {
         for other in others.values() {
             sum.redelivers += other.redelivers;
             sum.silent += other.silent;
@@ -317,7 +320,7 @@ impl Admin {
         SeekInfo { cells: self.with_own_cell(others), ..sum }
     }
 
-    fn with_own_cell<T>(&self, others: BTreeMap<u16, T>) -> Vec<u16> {
+    fn with_own_cell<T>(self, others: BTreeMap<u16, T>) -> Vec<u16> {
         let mut cells: Vec<_> = others.into_keys().chain(self.number_if_cell()).collect();
         cells.sort_unstable();
         cells

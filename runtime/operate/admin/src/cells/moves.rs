@@ -16,11 +16,11 @@ use tidings_types::cell::moves::{MoveLoad, MoveRefused};
 use tidings_types::cell::{Cell, Channel};
 use tokio::time::sleep;
 
-use crate::admin::Admin;
 use crate::cell_facts::{CellFacts, Holdings, LinkView};
-use crate::cell_rpcs::{ListHoldings, Move, MoveOrder};
+use crate::cells::Cells;
 use crate::error::{FindError, MoveError};
 use crate::problems::text::count;
+use crate::rpcs::cells::{ListHoldings, Move, MoveOrder};
 
 /// The time that a cell has to say what it owns.
 const HOLDINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,14 +32,14 @@ const MOVES_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) type AllHoldings = BTreeMap<u16, Result<Holdings, CellError>>;
 
-impl Admin {
+impl Cells<'_> {
     /// Begins or checks the moves that bring partitions to a cell. Repeating it goes on, or finds the moves done. Only the
     /// leader can do this. The cell that gives partitions away stores the `audit` record too.
     ///
     /// # Errors
     /// If the request is invalid, a move is refused, or a cell that it needs does not answer.
     pub async fn move_partitions(
-        &self,
+        self,
         request: MoveRequest,
         audit: Option<AuditRecord>,
     ) -> Result<MovesInfo, MoveError> {
@@ -82,10 +82,7 @@ impl Admin {
     ///
     /// # Errors
     /// If a move is past its copy. Other moves may have been aborted.
-    pub async fn abort_moves(
-        &self,
-        audit: Option<AuditRecord>,
-    ) -> Result<Vec<MoveInfo>, MoveError> {
+    pub async fn abort_moves(self, audit: Option<AuditRecord>) -> Result<Vec<MoveInfo>, MoveError> {
         self.own_cell().await?;
         let all = self.all_holdings().await?;
         let mut abortions = Vec::new();
@@ -104,7 +101,7 @@ impl Admin {
 
     /// Waits some minutes at most until no cell takes part in a move. It does not wait for a move with a cell that does
     /// not answer.
-    pub(crate) async fn wait_for_moves(&self) {
+    pub(crate) async fn wait_for_moves(self) {
         let deadline = self.node.now() + MOVES_WAIT_MAX;
         while self.node.now() < deadline
             && self.all_holdings().await.is_ok_and(|all| moves_go_on(&all))
@@ -113,21 +110,21 @@ impl Admin {
         }
     }
 
-    pub(super) async fn all_holdings(&self) -> Result<AllHoldings, FindError> {
+    pub(super) async fn all_holdings(self) -> Result<AllHoldings, FindError> {
         let others = self.node.other_cells().await?;
         let mut all = self.node.call_cells(&others, &ListHoldings, HOLDINGS_TIMEOUT).await;
         all.insert(self.node.cell_number(), Ok(self.holdings().await?));
         Ok(all)
     }
 
-    pub(crate) async fn holdings(&self) -> Result<Holdings, FindError> {
+    pub(crate) async fn holdings(self) -> Result<Holdings, FindError> {
         let facts = self.node.read_state(CellFacts::of).await?;
-        let link = LinkView::of(&self.node);
+        let link = LinkView::of(self.node);
         Ok(facts.map(|facts| facts.holdings(link.as_ref())).unwrap_or_default())
     }
 
     async fn move_in(
-        &self,
+        self,
         cell: u16,
         order: MoveOrder,
         audit: Option<AuditRecord>,
@@ -146,7 +143,7 @@ impl Admin {
     }
 
     /// Checks, begins or aborts a move away from this cell, or ends the move to it.
-    pub(crate) async fn move_here(&self, order: MoveOrder) -> Result<MoveInfo, MoveError> {
+    pub(crate) async fn move_here(self, order: MoveOrder) -> Result<MoveInfo, MoveError> {
         let cell = self.node.cell_number();
         let reason = "its bridge `cell` does not run".to_owned();
         let link = self.node.cell_link().ok_or(MoveError::Unavailable { cell, reason })?;

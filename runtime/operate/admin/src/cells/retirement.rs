@@ -14,20 +14,20 @@ use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, Channel, SENDER_GROUP};
 use tidings_types::ownership::Role;
 
-use crate::admin::Admin;
 use crate::cell_facts::is_entrance;
-use crate::cell_rpcs::{CheckRetirement, Retire};
+use crate::cells::Cells;
 use crate::cells::moves::AllHoldings;
 use crate::error::{FindError, RetireError};
 use crate::problems::text::count;
+use crate::rpcs::cells::{CheckRetirement, Retire};
 
-impl Admin {
+impl Cells<'_> {
     /// Retires a cell, or checks that. Only the leader can do this. The other cells store the `audit` record too.
     ///
     /// # Errors
     /// If the cell is still needed, or a cell that has to say so does not answer. The request can be repeated.
-    pub async fn retire_cell(
-        &self,
+    pub async fn retire(
+        self,
         request: RetireRequest,
         audit: Option<AuditRecord>,
     ) -> Result<RetirementInfo, RetireError> {
@@ -62,7 +62,7 @@ impl Admin {
 
     /// Returns what ends with the cell.
     async fn check_retirement(
-        &self,
+        self,
         RetireRequest { cell, force, .. }: RetireRequest,
         own: Cell,
         all: &AllHoldings,
@@ -102,7 +102,7 @@ impl Admin {
     }
 
     /// Checks that this cell has nothing left, and returns what ends with it.
-    pub(super) async fn check_own_retirement(&self) -> Result<Vec<String>, RetireError> {
+    pub(super) async fn check_own_retirement(self) -> Result<Vec<String>, RetireError> {
         let cell = self.node.cell_number();
         let state = self.node.read_state(|state| Box::new(state.clone()));
         let state = state.await.map_err(FindError::from)?;
@@ -129,7 +129,7 @@ impl Admin {
     }
 
     async fn tell_retirement(
-        &self,
+        self,
         receiver: u16,
         cell: u16,
         audit: Option<AuditRecord>,

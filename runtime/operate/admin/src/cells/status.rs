@@ -7,19 +7,19 @@ use tidings_api::{CellList, CellStatusInfo, MovePhase, NodeState, OverviewInfo};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, SENDER_GROUP};
 
-use crate::admin::Admin;
-use crate::cell_rpcs::CellStatus;
+use crate::cells::Cells;
 use crate::error::FindError;
+use crate::rpcs::cells::CellStatus;
 
 /// The time that a cell has to describe itself. It waits half a second for a node that is slow.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Admin {
+impl Cells<'_> {
     /// All cells that the broker knows of. A cell that does not answer within two seconds is listed with its error.
     ///
     /// # Errors
     /// If the cluster is no cell, or this node does not answer.
-    pub async fn cells(&self) -> Result<CellList, FindError> {
+    pub async fn list(self) -> Result<CellList, FindError> {
         let Cell { number, n_founders, n_partitions, .. } = self.own_cell().await?;
         let others = self.node.other_cells().await;
         let asked = others.as_deref().unwrap_or_default();
@@ -55,13 +55,14 @@ impl Admin {
         Ok(CellList { asked: number, n_partitions, cells, unowned, error })
     }
 
-    pub(crate) async fn own_cell(&self) -> Result<Cell, FindError> {
+    pub(crate) async fn own_cell(self) -> Result<Cell, FindError> {
         let what = "the setting cell.number of this cluster".to_owned();
         self.node.read_state(StateMachine::cell).await?.ok_or(FindError::NotFound { what })
     }
 
-    pub(crate) async fn cell_status(&self) -> Result<CellStatusInfo, CallError> {
-        let OverviewInfo { problems, nodes, groups, cell, .. } = self.overview().await?;
+    pub(crate) async fn cell_status(self) -> Result<CellStatusInfo, CallError> {
+        let OverviewInfo { problems, nodes, groups, cell, .. } =
+            self.admin.health().overview().await?;
         Ok(CellStatusInfo {
             number: self.node.cell_number(),
             cell,

@@ -19,7 +19,7 @@ use tidings_types::offset::{EventPosition, LogIndex, Offset};
 use tidings_types::retry::RetryClass;
 use tokio::time::sleep;
 
-use crate::admin::Admin;
+use crate::dead_letters::handle::DeadLetters;
 use crate::dead_letters::rows::Scope;
 use crate::dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};
 use crate::error::FindError;
@@ -73,13 +73,13 @@ struct Work {
     began_ms: u64,
 }
 
-impl Admin {
+impl DeadLetters<'_> {
     /// Counts the selected dead letters.
     ///
     /// # Errors
     /// As [`Self::bulk_step`].
-    pub async fn count_dead_letters(
-        &self,
+    pub async fn count(
+        self,
         group: &GroupName,
         selection: DeadLetterSelection,
     ) -> Result<u32, FindError> {
@@ -92,7 +92,7 @@ impl Admin {
     /// # Errors
     /// As [`Self::bulk_step`].
     pub async fn redrive(
-        &self,
+        self,
         group: &GroupName,
         selection: DeadLetterSelection,
     ) -> Result<u32, FindError> {
@@ -104,7 +104,7 @@ impl Admin {
     /// # Errors
     /// As [`Self::bulk_step`].
     pub async fn discard(
-        &self,
+        self,
         group: &GroupName,
         selection: DeadLetterSelection,
     ) -> Result<u32, FindError> {
@@ -112,7 +112,7 @@ impl Admin {
     }
 
     async fn all_steps(
-        &self,
+        self,
         action: BulkAction,
         group: &GroupName,
         selection: DeadLetterSelection,
@@ -135,14 +135,14 @@ impl Admin {
     /// If the group does not exist, the store cannot be read, or a command fails. Nothing was changed,
     /// unless the error says that the outcome is unknown.
     pub async fn bulk_step(
-        &self,
+        self,
         action: BulkAction,
         group: &GroupName,
         selection: DeadLetterSelection,
         cursor: Option<BulkCursor>,
         n_max: u32,
     ) -> Result<BulkStep, FindError> {
-        let group = self.find_group(group).await?.id;
+        let group = self.admin.groups().find(group).await?.id;
         let deadline = self.node.now() + STEP_MAX;
         if cursor.is_some_and(|cursor| cursor.cluster != self.cluster_hash()) {
             let what = "the cursor".to_owned();
@@ -177,12 +177,12 @@ impl Admin {
         }
     }
 
-    fn cluster_hash(&self) -> u64 {
+    fn cluster_hash(self) -> u64 {
         key_hash(self.node.cluster_id().as_bytes(), "")
     }
 
     /// Continues a step with the next rows.
-    async fn work_on_chunk(&self, work: &Work, step: BulkStep) -> Result<BulkStep, FindError> {
+    async fn work_on_chunk(self, work: &Work, step: BulkStep) -> Result<BulkStep, FindError> {
         let after = step.next.and_then(|cursor| cursor.after);
         let mut chunk = self.read_chunk(work.group, &work.scope, after).await?;
         let cut_off = step.next.map_or(chunk.read_at, |cursor| cursor.cut_off);
@@ -205,7 +205,7 @@ impl Admin {
 
     /// Acts on the first rows, and returns their number.
     async fn act(
-        &self,
+        self,
         &Work { action, group, .. }: &Work,
         read_at: LogIndex,
         rows: &[DeadLetterRow],

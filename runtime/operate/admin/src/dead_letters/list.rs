@@ -8,7 +8,7 @@ use tidings_types::layout::dead_letter::DeadLetterKey;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
-use crate::admin::Admin;
+use crate::dead_letters::handle::DeadLetters;
 use crate::dead_letters::rows::Scope;
 use crate::dead_letters::selection::DeadLetterFilter;
 use crate::error::FindError;
@@ -51,15 +51,12 @@ impl Search {
     }
 }
 
-impl Admin {
-    /// All dead letters of one group, or of all groups, at once. Operators use [`Self::find_dead_letters`].
+impl DeadLetters<'_> {
+    /// All dead letters of one group, or of all groups, at once. Operators use [`Self::search`].
     ///
     /// # Errors
-    /// As [`Self::find_dead_letters`].
-    pub async fn dead_letters(
-        &self,
-        group: Option<&GroupName>,
-    ) -> Result<Vec<DeadLetterInfo>, FindError> {
+    /// As [`Self::search`].
+    pub async fn list(self, group: Option<&GroupName>) -> Result<Vec<DeadLetterInfo>, FindError> {
         let mut found = Vec::new();
         for group in self.groups_with_dead_letters(group).await? {
             let scope = self.scope_of(group.id, None).await?;
@@ -81,8 +78,8 @@ impl Admin {
     ///
     /// # Errors
     /// If the group does not exist, the store cannot be read, or the node does not reply.
-    pub async fn find_dead_letters(
-        &self,
+    pub async fn search(
+        self,
         group: Option<&GroupName>,
         filter: DeadLetterFilter,
         behind: Option<(TopicName, EventPosition)>,
@@ -124,7 +121,7 @@ impl Admin {
     }
 
     async fn search_group(
-        &self,
+        self,
         search: &mut Search,
         group: &GroupView,
         scope: &Scope,
@@ -159,12 +156,12 @@ impl Admin {
     }
 
     async fn groups_with_dead_letters(
-        &self,
+        self,
         only: Option<&GroupName>,
     ) -> Result<Vec<GroupView>, FindError> {
         let mut groups = match only {
-            Some(name) => vec![self.find_group(name).await?],
-            None => self.group_views().await?,
+            Some(name) => vec![self.admin.groups().find(name).await?],
+            None => self.admin.groups().views().await?,
         };
         groups.retain(|group| group.n_dead > 0);
         Ok(groups)

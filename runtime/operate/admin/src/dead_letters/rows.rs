@@ -17,7 +17,8 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::{EventPosition, LogIndex, Offset, TopicOffset};
 use tidings_types::store::{KeyRange, Table};
 
-use crate::admin::{Admin, unreadable};
+use crate::admin::unreadable;
+use crate::dead_letters::handle::DeadLetters;
 use crate::error::FindError;
 use crate::topics::topic_of;
 
@@ -45,10 +46,10 @@ pub(crate) struct Chunk {
     pub(crate) next: Option<DeadLetterKey>,
 }
 
-impl Admin {
+impl DeadLetters<'_> {
     /// All rows of a group, or its rows of one topic.
     pub(super) async fn scope_of(
-        &self,
+        self,
         group: GroupId,
         topic: Option<TopicName>,
     ) -> Result<Scope, CallError> {
@@ -61,7 +62,7 @@ impl Admin {
 
     /// The first rows of a scope, or the rows after a key.
     pub(crate) async fn read_chunk(
-        &self,
+        self,
         group: GroupId,
         scope: &Scope,
         after: Option<DeadLetterKey>,
@@ -81,7 +82,7 @@ impl Admin {
 
     /// The dead letter of one event of the log.
     pub(crate) async fn read_row(
-        &self,
+        self,
         group: GroupId,
         key: DeadLetterKey,
     ) -> Result<Option<DeadLetterRow>, ReadError> {
@@ -91,7 +92,7 @@ impl Admin {
 
     /// Counts the dead letters of a topic from an offset on.
     pub(crate) async fn count_from(
-        &self,
+        self,
         group: GroupId,
         from: TopicOffset,
     ) -> Result<DeadLetterCount, ReadError> {
@@ -111,7 +112,7 @@ impl Admin {
     /// Runs a command that describes rows. `None`: they may have changed since they were read, so the
     /// command had no effect. The next read includes the change.
     pub(crate) async fn run_unless_changed(
-        &self,
+        self,
         command: Command,
     ) -> Result<Option<CommandReply>, FindError> {
         match self.node.run(command).await {

@@ -24,9 +24,9 @@ use tidings_types::cell::{Cell, Channel};
 use tidings_types::seam::millis;
 
 use crate::cell_facts::is_link;
-use crate::cell_rpcs::{Erase, FlushLink, FlushTicketAnswers, HasMirrors};
 use crate::erasures::eraser::{Asker, Eraser};
 use crate::error::EraseError;
+use crate::rpcs::cells::{Erase, FlushLink, FlushTicketAnswers, HasMirrors};
 
 /// The cell that owns each partition, as far as it has answered.
 type Owners = BTreeMap<u16, u16>;
@@ -120,7 +120,7 @@ impl Eraser {
 
     async fn deliver_ticket_answers_of(&self, cell: u16) -> Option<String> {
         let is_delivered = if cell == self.admin.node.cell_number() {
-            Ok(self.admin.flush_ticket_answers().await)
+            Ok(self.admin.cells().flush_ticket_answers().await)
         } else {
             self.call(Channel::Cell(cell), &FlushTicketAnswers).await
         };
@@ -146,7 +146,7 @@ impl Eraser {
 
     async fn flush_cell(&self, cell: u16) -> Result<bool, CellError> {
         if cell == self.admin.node.cell_number() {
-            return Ok(self.admin.flush_link().await);
+            return Ok(self.admin.cells().flush_link().await);
         }
         self.call(Channel::Cell(cell), &FlushLink).await
     }
@@ -162,7 +162,7 @@ impl Eraser {
 
     async fn has_mirrors(&self, cell: u16) -> bool {
         if cell == self.admin.node.cell_number() {
-            return self.admin.has_mirrors().await;
+            return self.admin.cells().has_mirrors().await;
         }
         self.call(Channel::Cell(cell), &HasMirrors).await.unwrap_or(true)
     }

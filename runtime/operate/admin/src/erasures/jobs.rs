@@ -9,8 +9,8 @@ use tidings_api::{AuditRecord, EraseInfo, EraseRequest};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::admin::Admin;
-use crate::erasure_jobs::Job;
+use crate::admin::erasure_jobs::Job;
+use crate::erasures::Erasures;
 use crate::erasures::eraser::{Asker, Eraser};
 use crate::error::{EraseError, FindError};
 use crate::lock::lock;
@@ -23,14 +23,14 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The time without a request after which a dry run ends, and a result is dropped.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
-impl Admin {
+impl Erasures<'_> {
     /// Erases keys, or counts their data. Only the leader can do this. If the result has a cursor, the work goes on:
     /// repeat the request with that cursor. Other cells store the `audit` record too.
     ///
     /// # Errors
     /// See [`EraseError`]. After any error, the request can be repeated.
     pub async fn erase(
-        self: &Arc<Self>,
+        self,
         request: EraseRequest,
         audit: Option<AuditRecord>,
     ) -> Result<EraseInfo, EraseError> {
@@ -38,7 +38,7 @@ impl Admin {
     }
 
     pub(crate) async fn erase_for(
-        self: &Arc<Self>,
+        self,
         mut request: EraseRequest,
         asker: Asker,
     ) -> Result<EraseInfo, EraseError> {
@@ -47,7 +47,7 @@ impl Admin {
         let known = request.cursor.take().and_then(|cursor| self.resume_job(cursor, &request));
         let (cursor, Job { request, n_searched, mut result, .. }) = match known {
             Some(known) => known,
-            None => self.start_job(Eraser::new(Arc::clone(self), request, asker).await?)?,
+            None => self.start_job(Eraser::new(self.admin.shared(), request, asker).await?)?,
         };
         let Ok(ended) = timeout(ANSWER_WITHIN, result.wait_for(Option::is_some)).await else {
             let searched = n_searched.load(Ordering::Relaxed);
@@ -59,19 +59,19 @@ impl Admin {
                 ..EraseInfo::default()
             });
         };
-        lock(&self.erasure_jobs).open.remove(&cursor);
+        lock(&self.admin.erasure_jobs).open.remove(&cursor);
         ended.ok().and_then(|it| it.clone()).ok_or(FindError::Call(CallError::Stopped))?
     }
 
-    fn resume_job(&self, cursor: String, request: &EraseRequest) -> Option<(String, Job)> {
-        let mut jobs = lock(&self.erasure_jobs);
+    fn resume_job(self, cursor: String, request: &EraseRequest) -> Option<(String, Job)> {
+        let mut jobs = lock(&self.admin.erasure_jobs);
         let job = jobs.open.get_mut(&cursor).filter(|job| *job.request == *request)?;
         job.asked_at = self.node.now();
         Some((cursor, job.clone()))
     }
 
-    fn start_job(self: &Arc<Self>, eraser: Eraser) -> Result<(String, Job), EraseError> {
-        let mut jobs = lock(&self.erasure_jobs);
+    fn start_job(self, eraser: Eraser) -> Result<(String, Job), EraseError> {
+        let mut jobs = lock(&self.admin.erasure_jobs);
         if jobs.open.len() >= JOBS_MAX {
             return Err(EraseError::Busy { n_running: JOBS_MAX });
         }
@@ -83,24 +83,24 @@ impl Admin {
         let n_searched = Arc::clone(&eraser.n_searched);
         let job = Job { request, n_searched, result, asked_at: self.node.now() };
         jobs.open.insert(cursor.clone(), job.clone());
-        let admin = Arc::clone(self);
+        let admin = self.admin.shared();
         let own = cursor.clone();
         self.node.core().spawn(async move {
             // An erasure that has begun is finished also without its caller.
             tokio::select! {
                 result = Box::pin(eraser.run_job()) => drop(sender.send_replace(Some(result))),
-                () = admin.await_abandonment(&own), if eraser.request.dry_run => {}
+                () = admin.erasures().await_abandonment(&own), if eraser.request.dry_run => {}
             }
             tokio::select! {
                 () = sender.closed() => {}
-                () = admin.await_abandonment(&own) => drop(lock(&admin.erasure_jobs).open.remove(&own)),
+                () = admin.erasures().await_abandonment(&own) => drop(lock(&admin.erasure_jobs).open.remove(&own)),
             }
         });
         Ok((cursor, job))
     }
 
-    async fn await_abandonment(&self, cursor: &str) {
-        let asked_at = || lock(&self.erasure_jobs).open.get(cursor).map(|job| job.asked_at);
+    async fn await_abandonment(self, cursor: &str) {
+        let asked_at = || lock(&self.admin.erasure_jobs).open.get(cursor).map(|job| job.asked_at);
         while asked_at().is_some_and(|at| self.node.now() < at + ABANDONED_AFTER) {
             sleep(ANSWER_WITHIN).await;
         }
@@ -114,7 +114,7 @@ impl Eraser {
             return self.run_steps().await;
         };
         if !self.request.dry_run {
-            self.admin.wait_for_moves().await;
+            self.admin.cells().wait_for_moves().await;
         }
         let mut info = if self.request.this_cell {
             self.run_steps().await?

@@ -8,19 +8,20 @@ use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
 use tidings_types::seam::millis;
 
-use crate::admin::{Admin, first_and_count};
-use crate::cell_rpcs::PendingErasures;
+use crate::admin::first_and_count;
+use crate::erasures::Erasures;
 use crate::error::FindError;
 use crate::problems::erasures::wipe_overdue;
+use crate::rpcs::cells::PendingErasures;
 
 const LISTED_MAX: usize = 100;
 
-impl Admin {
+impl Erasures<'_> {
     /// The oldest pending erasures, or the erasure with this id while it is pending.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn pending_erasures(&self, id: Option<u64>) -> Result<ErasureList, CallError> {
+    pub async fn pending(self, id: Option<u64>) -> Result<ErasureList, CallError> {
         let query = |replica: &Replica| (replica.state().clone(), replica.members());
         let (state, members) = self.reports.replica(query).await?;
         let selected =
@@ -31,8 +32,9 @@ impl Admin {
             PendingErasureInfo {
                 id: erasure.index.get(),
                 keys: erasure.scope.keys.len() as u64,
-                erased_at: self.time_text_of(erasure.ts_ms),
+                erased_at: self.admin.time_text_of(erasure.ts_ms),
                 wipe_by: self
+                    .admin
                     .time_text_of(erasure.ts_ms.saturating_add(millis(self.reports.wipe_within()))),
                 waiting_for: waiting_for.map(ToString::to_string).collect(),
             }
@@ -46,25 +48,21 @@ impl Admin {
         })
     }
 
-    /// As [`Self::pending_erasures`], in the cell with this number.
+    /// As [`Self::pending`], in the cell with this number.
     ///
     /// # Errors
     /// If that cell does not answer.
-    pub async fn pending_erasures_in(
-        &self,
-        cell: u16,
-        id: Option<u64>,
-    ) -> Result<ErasureList, FindError> {
+    pub async fn pending_in(self, cell: u16, id: Option<u64>) -> Result<ErasureList, FindError> {
         if cell == self.node.cell_number() {
-            return Ok(self.pending_erasures(id).await?);
+            return Ok(self.pending(id).await?);
         }
-        self.own_cell().await?;
+        self.admin.cells().own_cell().await?;
         let call = CellCall::repeatable(Channel::Cell(cell));
         Ok(self.node.call_cell(call, &PendingErasures(id)).await?)
     }
 
     /// Updates the gauges of erasures, and returns the problem if a wipe is overdue.
-    pub(crate) async fn check_wipes(&self) -> Result<Option<ProblemInfo>, CallError> {
+    pub(crate) async fn check_wipes(self) -> Result<Option<ProblemInfo>, CallError> {
         let due_ms = self.node.cluster_ms().saturating_sub(millis(self.reports.wipe_within()));
         let count = move |state: &StateMachine| {
             (state.erasures().len(), state.erasures().partition_point(|it| it.ts_ms < due_ms))
@@ -75,7 +73,7 @@ impl Admin {
         if n_overdue == 0 {
             return Ok(None);
         }
-        let mut pending = self.pending_erasures(None).await?.erasures.into_iter().take(n_overdue);
+        let mut pending = self.pending(None).await?.erasures.into_iter().take(n_overdue);
         let oldest = pending.find(|it| !it.waiting_for.is_empty());
         Ok(oldest.map(|oldest| wipe_overdue(oldest, n_overdue as u64)))
     }

@@ -27,6 +27,7 @@ use tokio::time::sleep;
 use tracing::info;
 
 use crate::admin::{Admin, first_and_count};
+use crate::erasures::Erasures;
 use crate::erasures::brokers::copies_at_brokers;
 use crate::erasures::eraser::{Eraser, RETRY_INTERVAL};
 use crate::erasures::search::{BacklogSearch, Unhandled};
@@ -34,7 +35,7 @@ use crate::erasures::selection::stateful_groups;
 use crate::erasures::tally::Found;
 use crate::error::{EraseError, FindError};
 use crate::lock::lock;
-use crate::node_rpcs::ForgetErased;
+use crate::rpcs::nodes::ForgetErased;
 use crate::view::VIEW_TIMEOUT;
 
 /// How long an erasure waits for unhandled events. A healthy group handles an event within this time, so such an event
@@ -81,7 +82,7 @@ impl Eraser {
         info!(id = index.get(), n_keys = self.scope.keys.len(), "keys were erased");
         // Reads of data catch up by themselves, but the status of a node does not.
         self.admin.control.call_peers(&ForgetErased, VIEW_TIMEOUT).await;
-        self.admin.forget_erased().await;
+        self.admin.erasures().forget_erased().await;
         Ok(self.describe(&cut, Some(index), unknown_keys))
     }
 
@@ -284,11 +285,11 @@ impl Eraser {
     }
 }
 
-impl Admin {
+impl Erasures<'_> {
     /// Applies all erasures so far, which clears the records of this node. Returns whether that has succeeded.
-    pub(crate) async fn forget_erased(&self) -> bool {
+    pub(crate) async fn forget_erased(self) -> bool {
         // The last view of a peer is shown while that peer is slow, and names the keys that wait.
-        for peer in lock(&self.peer_views).values_mut() {
+        for peer in lock(&self.admin.peer_views).values_mut() {
             (peer.view.backlogs, peer.view.deliveries) = Default::default();
             peer.view.services.values_mut().for_each(|service| service.undecodable.clear());
         }

@@ -19,16 +19,17 @@ use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::store::Table;
 
-use crate::admin::{Admin, unreadable};
-use crate::cell_rpcs::{CancelSelected, ScheduledSelection};
+use crate::admin::unreadable;
 use crate::error::FindError;
+use crate::events::Events;
+use crate::rpcs::cells::{CancelSelected, ScheduledSelection};
 
 /// Events with the same id that are read for one request.
 const READ_EVENTS_MAX: usize = 1_000;
 /// Topics and sources that an error names.
 const NAMED_MAX: usize = 5;
 
-impl Admin {
+impl Events<'_> {
     /// Cancels the scheduled events with this id. `topic` and `source` select among
     /// equal ids. The source of an event without that header is empty.
     ///
@@ -36,7 +37,7 @@ impl Admin {
     /// [`FindError::Ambiguous`] if events of several topics or sources match; nothing is cancelled then.
     /// Also if the topic does not exist, the store cannot be read, or the command fails.
     pub async fn cancel_scheduled(
-        &self,
+        self,
         id: &str,
         topic: Option<&TopicName>,
         source: Option<&str>,
@@ -56,7 +57,7 @@ impl Admin {
     /// # Errors
     /// As [`Self::cancel_scheduled`]. Also if no event is found, and a cell does not answer.
     pub async fn cancel_selected(
-        &self,
+        self,
         selection: ScheduledSelection,
         audit: Option<AuditRecord>,
     ) -> Result<Cancelled, FindError> {
@@ -78,7 +79,7 @@ impl Admin {
 
     /// Flushes the outboxes first, because the caller may have just committed the event to one.
     pub(crate) async fn cancel_scheduled_here(
-        &self,
+        self,
         selection: &ScheduledSelection,
     ) -> Result<Cancelled, FindError> {
         let is_flushed = self.node.flush_outboxes().await;
@@ -91,13 +92,13 @@ impl Admin {
     }
 
     async fn cancel_stored_scheduled(
-        &self,
+        self,
         selection: &ScheduledSelection,
     ) -> Result<u32, FindError> {
         let ScheduledSelection { id, topic, source, credential } = selection.clone();
         self.node.catch_up().await?;
         let only = match &topic {
-            Some(name) => Some(self.find_topic(name).await?.id),
+            Some(name) => Some(self.admin.topics().find(name).await?.id),
             None => None,
         };
         let name = credential.clone();

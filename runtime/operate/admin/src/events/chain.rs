@@ -16,10 +16,12 @@ use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::admin::Admin;
 use crate::error::FindError;
 use crate::events::chain::asks::{REQUESTS_MAX, is_further_request};
+use crate::events::chain::handle::Chains;
 use crate::events::search::Cause;
+
+pub(crate) mod handle;
 
 mod asks;
 mod timers;
@@ -80,7 +82,7 @@ impl Chain {
     }
 }
 
-impl Admin {
+impl Chains<'_> {
     /// The events that have led to an event, and all events that they have led to, each with its state in every
     /// group. For a key, only the consequences of its own events are followed.
     ///
@@ -90,11 +92,13 @@ impl Admin {
     /// # Errors
     /// If the event does not exist, the search for its id runs out of time, the log cannot be read, or the node
     /// does not reply.
-    pub async fn chain(&self, of: &ChainOf) -> Result<ChainInfo, FindError> {
+    pub async fn get(self, of: &ChainOf) -> Result<ChainInfo, FindError> {
         let mut chain = Chain::default();
         let found = match of {
-            ChainOf::Id(id) => vec![self.find_event(id, LOOKUP_MAX).await?],
-            ChainOf::Position(topic, offset) => vec![self.find_event_at(topic, *offset).await?],
+            ChainOf::Id(id) => vec![self.admin.events().find_event(id, LOOKUP_MAX).await?],
+            ChainOf::Position(topic, offset) => {
+                vec![self.admin.deliveries().find_event_at(topic, *offset).await?]
+            }
             ChainOf::Key(key) => self.find_key(key, &mut chain.gaps).await?,
         };
         for stored in found {
@@ -112,13 +116,13 @@ impl Admin {
 
     /// The newest events with this key, oldest first.
     async fn find_key(
-        &self,
+        self,
         key: &str,
         gaps: &mut BTreeSet<String>,
     ) -> Result<Vec<StoredEvent>, FindError> {
         let deadline = self.node.now() + SEARCH_MAX;
         let mut found = Vec::new();
-        let mut spans = self.spans().await?;
+        let mut spans = self.admin.events().spans().await?;
         // Small topics come first, and leave their time to the large topics.
         spans.sort_by_key(|span| span.end.get() - span.start.get());
         for (n_left, &span) in (1..=spans.len()).rev().zip(&spans) {
@@ -142,7 +146,7 @@ impl Admin {
         Ok(found)
     }
 
-    async fn follow_causes(&self, chain: &mut Chain) -> Result<(), FindError> {
+    async fn follow_causes(self, chain: &mut Chain) -> Result<(), FindError> {
         let deadline = self.node.now() + SEARCH_MAX;
         let mut idx = 0;
         let mut n_timers = 0;
@@ -154,7 +158,9 @@ impl Admin {
             let event = &stored.event;
             let limit = deadline.saturating_sub(self.node.now());
             let found = match (Cause::of(event), self.timer_of(&stored)) {
-                (Some(cause), _) => self.find_cause(cause, stored.stored_ms, limit).await,
+                (Some(cause), _) => {
+                    self.admin.events().find_cause(cause, stored.stored_ms, limit).await
+                }
                 (None, Some(timer)) if n_timers < EARLIER_TIMERS_MAX => {
                     n_timers += 1;
                     self.find_setter(&timer, stored.stored_ms, limit).await
@@ -179,7 +185,7 @@ impl Admin {
         Ok(())
     }
 
-    fn has_cause_among(&self, events: &[StoredEvent], stored: &StoredEvent) -> bool {
+    fn has_cause_among(self, events: &[StoredEvent], stored: &StoredEvent) -> bool {
         match Cause::of(&stored.event) {
             Some(cause) => events.iter().any(|other| other.event.id() == cause.id),
             None => {
@@ -188,9 +194,9 @@ impl Admin {
         }
     }
 
-    async fn follow_consequences(&self, chain: &mut Chain) -> Result<(), FindError> {
+    async fn follow_consequences(self, chain: &mut Chain) -> Result<(), FindError> {
         let deadline = self.node.now() + SEARCH_MAX;
-        let spans = self.spans().await?;
+        let spans = self.admin.events().spans().await?;
         let newest_ms = self.newest_stored_ms(&spans).await?;
         let mut gap = "the search for emitted events ran out of time".to_owned();
         for (horizon_ms, horizon) in HORIZONS {
@@ -220,7 +226,7 @@ impl Admin {
     /// Adds the events that were stored at these times, and whose cause is in the chain. Returns `None` if the
     /// chain is full.
     async fn add_emitted(
-        &self,
+        self,
         chain: &mut Chain,
         spans: &[Span],
         times: &[RangeInclusive<u64>],
@@ -244,7 +250,12 @@ impl Admin {
                 }
                 chain.add(self.reader.topic_text(stored.topic), stored).is_none().then_some(())
             };
-            let full = self.scan_stored_within(spans, times.clone(), deadline, add_until_full);
+            let full = self.admin.events().scan_stored_within(
+                spans,
+                times.clone(),
+                deadline,
+                add_until_full,
+            );
             if full.await?.is_some() {
                 return Ok(None);
             }
@@ -253,7 +264,7 @@ impl Admin {
     }
 
     /// When the newest of these events was stored. The clock cannot tell, because it may have been set back.
-    async fn newest_stored_ms(&self, spans: &[Span]) -> Result<u64, FindError> {
+    async fn newest_stored_ms(self, spans: &[Span]) -> Result<u64, FindError> {
         let mut newest_ms = 0;
         for span in spans.iter().rev() {
             if !self.reader.has_stored_since(span.topic, newest_ms + 1) {
@@ -266,7 +277,7 @@ impl Admin {
     }
 
     async fn chain_info(
-        &self,
+        self,
         Chain { mut events, gaps, .. }: Chain,
     ) -> Result<ChainInfo, FindError> {
         events.sort_by_key(|stored| (stored.stored_ms, stored.topic, stored.offset));
@@ -297,13 +308,13 @@ impl Admin {
     }
 
     async fn chain_event_info(
-        &self,
+        self,
         stored: &StoredEvent,
         cause: Option<CauseInfo>,
         chain: &[StoredEvent],
     ) -> Result<ChainEventInfo, FindError> {
         let (StoredEvent { topic, offset, event, .. }, groups) =
-            self.deliveries_of(stored.clone(), false).await?;
+            self.admin.deliveries().deliveries_of(stored.clone(), false).await?;
         let pending_timers = self.pending_timers(stored, &groups, chain).await?;
         let position = event.position(offset);
         let key = event.key();

@@ -12,9 +12,10 @@ use tidings_api::{
     RelatedEventInfo, SettledAs, StepInfo, time_text,
 };
 use tidings_node::error::ReadError;
-use tidings_node::handle::reports::Scope;
-use tidings_node::storage::reader::StoredEvent;
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::reports::{Reports, Scope};
 use tidings_node::storage::reader::search::LOOKUP_MAX;
+use tidings_node::storage::reader::{EventReader, StoredEvent};
 use tidings_node_core::work::UnsettledEvent;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::cell::PLACEHOLDER_TYPE;
@@ -32,6 +33,7 @@ use crate::dead_letters::rows;
 use crate::error::FindError;
 use crate::events::search::Cause;
 use crate::lock::lock;
+use crate::recorder::Recorder;
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
 use crate::recorder::recent_attempts::AttemptRecord;
 use crate::work::facts::{RunningAttempt, step_times};
@@ -53,26 +55,48 @@ const FORGOTTEN_NOTE: &str =
 
 const INCOMPLETE_NOTE: &str = "the search for related events ran out of time and is incomplete";
 
+/// Reports what each group did with an event.
+#[derive(Clone, Copy)]
+pub struct Deliveries<'a> {
+    pub(super) admin: &'a Admin,
+    pub(super) node: &'a NodeHandle,
+    pub(super) reader: &'a EventReader,
+    pub(super) reports: &'a Reports,
+    pub(super) recorder: &'a Recorder,
+}
+
 impl Admin {
+    pub fn deliveries(&self) -> Deliveries<'_> {
+        Deliveries {
+            admin: self,
+            node: &self.node,
+            reader: &self.reader,
+            reports: &self.reports,
+            recorder: &self.recorder,
+        }
+    }
+}
+
+impl Deliveries<'_> {
     /// The delivery history of the event with this id. Without the related events it needs no search
     /// in other topics.
     ///
     /// # Errors
     /// If the event does not exist, the search for it runs out of time, or the node does not reply.
-    pub async fn delivery_history(
-        &self,
+    pub async fn history(
+        self,
         id: &str,
         with_related: bool,
     ) -> Result<DeliveryHistoryInfo, FindError> {
-        self.history_of(self.find_event(id, LOOKUP_MAX).await?, with_related).await
+        self.history_of(self.admin.events().find_event(id, LOOKUP_MAX).await?, with_related).await
     }
 
     /// The delivery history of the event at this offset, which needs no search for the event.
     ///
     /// # Errors
     /// If the topic or the event does not exist, or the node does not reply.
-    pub async fn delivery_history_at(
-        &self,
+    pub async fn history_at(
+        self,
         topic: &TopicName,
         offset: Offset,
         with_related: bool,
@@ -81,7 +105,7 @@ impl Admin {
     }
 
     pub(super) async fn find_event_at(
-        &self,
+        self,
         topic: &TopicName,
         offset: Offset,
     ) -> Result<StoredEvent, FindError> {
@@ -99,7 +123,7 @@ impl Admin {
 
     /// The event at the position that operators need, and its state in each group.
     pub(super) async fn deliveries_of(
-        &self,
+        self,
         mut found: StoredEvent,
         with_steps: bool,
     ) -> Result<(StoredEvent, Vec<GroupDeliveryInfo>), FindError> {
@@ -120,7 +144,7 @@ impl Admin {
 
     /// Finds an event's dead letters that moved here from another cell, and so have offsets of their own.
     async fn follow_moves(
-        &self,
+        self,
         found: &mut StoredEvent,
         groups: &mut [GroupDeliveryInfo],
         with_steps: bool,
@@ -155,19 +179,19 @@ impl Admin {
 
     /// The offset that the dead letter of an event has got in this cell, which is later than `after`.
     async fn find_moved_dead_letter(
-        &self,
+        self,
         group: &str,
         StoredEvent { topic, event, .. }: &StoredEvent,
         after: Offset,
     ) -> Result<Option<Offset>, FindError> {
         let Ok(name) = GroupName::new(group) else { return Ok(None) };
-        let group = self.find_group(&name).await?.id;
+        let group = self.admin.groups().find(&name).await?.id;
         let scope = rows::Scope::Range(DeadLetterKey::range_from(*topic, after));
         let is_same = |it: Event| it.id() == event.id() && it.key() == event.key();
         let deadline = self.node.now() + MOVED_SEARCH_MAX;
         let mut last = None;
         loop {
-            let chunk = self.read_chunk(group, &scope, last).await?;
+            let chunk = self.admin.dead_letters().read_chunk(group, &scope, last).await?;
             let row =
                 chunk.rows.iter().find(|it| only_event(it.records.clone()).is_some_and(is_same));
             if row.is_some() || chunk.next.is_none() || self.node.now() >= deadline {
@@ -178,7 +202,7 @@ impl Admin {
     }
 
     async fn history_of(
-        &self,
+        self,
         found: StoredEvent,
         with_related: bool,
     ) -> Result<DeliveryHistoryInfo, FindError> {
@@ -205,7 +229,7 @@ impl Admin {
 
     /// Recent attempts of one group on an event, as recorded by this process.
     pub(crate) fn recent_attempts(
-        &self,
+        self,
         group: GroupId,
         topic: TopicId,
         offset: Offset,
@@ -214,14 +238,14 @@ impl Admin {
     }
 
     /// Recent attempts of all groups on an event, as recorded by this process.
-    fn attempts_on(&self, found: &StoredEvent) -> Vec<AttemptRecord> {
+    fn attempts_on(self, found: &StoredEvent) -> Vec<AttemptRecord> {
         let since_ms = found.stored_ms.saturating_sub(CLOCK_SLACK_MS);
         self.recorder.attempts.of(found.topic, found.offset, since_ms)
     }
 
     /// The state of an event in each group, with the attempts that this process remembers.
     async fn group_deliveries(
-        &self,
+        self,
         found: &StoredEvent,
         with_steps: bool,
     ) -> Result<Vec<GroupDeliveryInfo>, FindError> {
@@ -243,7 +267,7 @@ impl Admin {
             } else if state == EventState::Settled {
                 let position = found.event.position(found.offset);
                 let key = DeadLetterKey { topic: found.topic, position, offset: found.offset };
-                if let Some(dead_letter) = self.read_row(group, key).await? {
+                if let Some(dead_letter) = self.admin.dead_letters().read_row(group, key).await? {
                     info.state = DeliveryState::Dead;
                     info.settled_as = None;
                     info.error = Some(dead_letter.message).filter(|error| !error.is_empty());
@@ -268,15 +292,17 @@ impl Admin {
 
     /// Adds where an unsettled event runs, or why it waits.
     async fn add_activity(
-        &self,
+        self,
         info: &mut GroupDeliveryInfo,
         group: GroupId,
         found: &StoredEvent,
     ) -> Result<(), FindError> {
         let event = TopicOffset::new(found.topic, found.offset);
-        let Some(running) = self.running_attempts(group, Some(event)).await?.remove(&event) else {
+        let Some(running) =
+            self.admin.work().running_attempts(group, Some(event)).await?.remove(&event)
+        else {
             let unsettled = UnsettledEvent { event, key_hash: found.event.key_hash };
-            info.waits_for = self.waits(group, vec![unsettled]).await?.remove(&event);
+            info.waits_for = self.admin.work().waits(group, vec![unsettled]).await?.remove(&event);
             return Ok(());
         };
         let RunningAttempt { instance, attempt, since_ms, progress, step, step_started_ms } =
@@ -294,7 +320,7 @@ impl Admin {
     }
 
     fn group_delivery_info(
-        &self,
+        self,
         group: String,
         event_state: &EventState,
         attempts: Vec<AttemptInfo>,
@@ -310,15 +336,15 @@ impl Admin {
             let due_ms = next.due_ms().filter(|_| *attempts > 0);
             info.failed_attempts = *attempts;
             info.uncounted_attempts = *n_uncounted;
-            info.next_attempt_at = due_ms.map(|at_ms| self.time_text_of(at_ms));
+            info.next_attempt_at = due_ms.map(|at_ms| self.admin.time_text_of(at_ms));
         }
         info
     }
 
     /// The event whose handler emitted this event.
-    async fn cause_of(&self, stored: &StoredEvent) -> Result<Option<RelatedEventInfo>, FindError> {
+    async fn cause_of(self, stored: &StoredEvent) -> Result<Option<RelatedEventInfo>, FindError> {
         let Some(cause) = Cause::of(&stored.event) else { return Ok(None) };
-        match self.find_cause(cause, stored.stored_ms, RELATED_SEARCH_MAX).await {
+        match self.admin.events().find_cause(cause, stored.stored_ms, RELATED_SEARCH_MAX).await {
             Ok(found) => Ok(Some(self.related(&found, cause.group))),
             // Retention has deleted it, or another program has set the header.
             Err(FindError::NotFound { .. }) => Ok(None),
@@ -329,7 +355,7 @@ impl Admin {
     /// Adds to each group the events that its handler emitted for this event. Returns `false` if
     /// the time was up before all topics were searched.
     async fn add_consequences(
-        &self,
+        self,
         cause: &StoredEvent,
         groups: &mut [GroupDeliveryInfo],
     ) -> Result<bool, FindError> {
@@ -341,7 +367,7 @@ impl Admin {
         }
         let times = self.handled_between(cause);
         let deadline = self.node.now() + RELATED_SEARCH_MAX;
-        let mut spans = self.spans().await?;
+        let mut spans = self.admin.events().spans().await?;
         spans.retain(|span| self.reader.has_stored_since(span.topic, *times.start()));
         // Topics to which services of this node publish come first, in case there are too many.
         spans.sort_by_cached_key(|span| {
@@ -356,12 +382,12 @@ impl Admin {
             n_left -= 1;
             (n_left == 0).then_some(())
         };
-        self.scan_stored_within(&spans, times, deadline, add).await?;
+        self.admin.events().scan_stored_within(&spans, times, deadline, add).await?;
         Ok(self.node.now() < deadline)
     }
 
     /// The wall times between which the event was handled.
-    fn handled_between(&self, found: &StoredEvent) -> RangeInclusive<u64> {
+    fn handled_between(self, found: &StoredEvent) -> RangeInclusive<u64> {
         let attempts = self.attempts_on(found);
         let started = |at_ms: u64, duration| at_ms.saturating_sub(millis(duration));
         let first = attempts.iter().map(|it| started(it.at_ms, it.duration)).min();
@@ -371,7 +397,7 @@ impl Admin {
         first..=last
     }
 
-    fn related(&self, stored: &StoredEvent, group: &str) -> RelatedEventInfo {
+    fn related(self, stored: &StoredEvent, group: &str) -> RelatedEventInfo {
         let &StoredEvent { topic, offset, ref event, .. } = stored;
         let position = event.position(offset);
         RelatedEventInfo {

@@ -12,10 +12,9 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::{TopicName, service_of};
 use tidings_types::offset::{EventPosition, Offset};
 
-use crate::admin::Admin;
 use crate::dead_letters::rows::Scope;
 use crate::error::FindError;
-use crate::events::delivery_history::{delivery_state, settled_as};
+use crate::events::delivery_history::{Deliveries, delivery_state, settled_as};
 
 /// The states of some events in one group, as the log has them.
 struct GroupStates {
@@ -25,13 +24,13 @@ struct GroupStates {
     outcomes: BTreeMap<Offset, SettledAs>,
 }
 
-impl Admin {
+impl Deliveries<'_> {
     /// The result of each of these events in each group that subscribes to the topic, by offset.
     ///
     /// # Errors
     /// If the topic does not exist or is at a broker, the store cannot be read, or the node does not reply.
     pub async fn results(
-        &self,
+        self,
         topic: &TopicName,
         offsets: BTreeSet<Offset>,
     ) -> Result<Vec<EventResultsInfo>, FindError> {
@@ -73,7 +72,7 @@ impl Admin {
     }
 
     async fn running_in(
-        &self,
+        self,
         group: GroupId,
         topic: TopicId,
     ) -> Result<BTreeSet<Offset>, FindError> {
@@ -84,7 +83,7 @@ impl Admin {
 
     /// The offsets among these whose events are dead letters of a group.
     async fn dead_among(
-        &self,
+        self,
         group: &GroupView,
         topic: TopicId,
         offsets: &BTreeSet<Offset>,
@@ -97,7 +96,7 @@ impl Admin {
         let scope = Scope::Positions(Arc::new(positions));
         let mut after = None;
         loop {
-            let chunk = self.read_chunk(group.id, &scope, after).await?;
+            let chunk = self.admin.dead_letters().read_chunk(group.id, &scope, after).await?;
             dead.extend(chunk.rows.iter().map(|row| row.offset));
             after = chunk.next;
             if after.is_none() {

@@ -21,8 +21,8 @@ use tidings_types::layout::records::Event;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
-use crate::admin::Admin;
 use crate::error::FindError;
+use crate::events::Events;
 
 /// Time limit of one search. The caller continues where it ended.
 const SEARCH_MAX: Duration = Duration::from_secs(1);
@@ -84,13 +84,13 @@ impl<'a> Cause<'a> {
     }
 }
 
-impl Admin {
+impl Events<'_> {
     /// Finds the newest events before this offset, or the newest of all.
     ///
     /// # Errors
     /// If the topic does not exist, or the log cannot be read.
     pub async fn search(
-        &self,
+        self,
         topic: &TopicName,
         before: Option<Offset>,
         filter: &EventFilter,
@@ -106,7 +106,7 @@ impl Admin {
     }
 
     /// The retained events of all topics that have any.
-    pub(crate) async fn spans(&self) -> Result<Vec<Span>, CallError> {
+    pub(crate) async fn spans(self) -> Result<Vec<Span>, CallError> {
         let query = |state: &StateMachine| {
             let filled = state.retained().filter(|(_, events)| !events.is_empty());
             filled
@@ -119,7 +119,7 @@ impl Admin {
     /// Finds an event by its id, within a time limit. [`FindError::NotFound`] means that all events
     /// were read.
     pub(crate) async fn find_event(
-        &self,
+        self,
         id: &str,
         limit: Duration,
     ) -> Result<StoredEvent, FindError> {
@@ -131,7 +131,7 @@ impl Admin {
     /// Other topics and later events can have the same id. So the topics of the group are read first, back from
     /// that time.
     pub(crate) async fn find_cause(
-        &self,
+        self,
         cause: Cause<'_>,
         stored_ms: u64,
         limit: Duration,
@@ -148,7 +148,7 @@ impl Admin {
 
     /// The events of the topics of a group that were stored until this wall time.
     pub(crate) async fn spans_of_group_until(
-        &self,
+        self,
         group: &str,
         stored_ms: u64,
     ) -> Result<Vec<Span>, FindError> {
@@ -160,7 +160,7 @@ impl Admin {
     }
 
     /// The retained events of the topics of a group; empty if no group has this name.
-    async fn spans_of_group(&self, name: &str) -> Result<Vec<Span>, CallError> {
+    async fn spans_of_group(self, name: &str) -> Result<Vec<Span>, CallError> {
         let name = GroupName::new(name).ok();
         let query = move |state: &StateMachine| {
             let subscriptions = state.group(&name?)?.subscriptions;
@@ -173,13 +173,13 @@ impl Admin {
     ///
     /// # Errors
     /// If the topic or the event does not exist, the search runs out of time, or the log cannot be read.
-    pub async fn find_offset(&self, topic: &TopicName, id: &str) -> Result<Offset, FindError> {
+    pub async fn find_offset(self, topic: &TopicName, id: &str) -> Result<Offset, FindError> {
         let TopicView { id: topic, start, end, .. } = self.reader.topic(topic).await?;
         Ok(self.find_event_in(vec![Span { topic, start, end }], id, LOOKUP_MAX).await?.offset)
     }
 
     async fn find_event_in(
-        &self,
+        self,
         spans: Vec<Span>,
         id: &str,
         limit: Duration,
@@ -194,7 +194,7 @@ impl Admin {
 
     /// Reads the spans in turns, from their newest events back, until an event matches. Errors name it as `what`.
     pub(crate) async fn find_in_turns(
-        &self,
+        self,
         spans: Vec<Span>,
         what: String,
         matches: impl Fn(TopicId, &Event) -> bool,
@@ -231,7 +231,7 @@ impl Admin {
 
     /// Looks among the events that were stored around the time in the id, if it has one.
     async fn find_by_hint(
-        &self,
+        self,
         spans: &[Span],
         id: &str,
         deadline: Duration,
@@ -251,7 +251,7 @@ impl Admin {
     /// deadline has come. It ends at the first later event, so it can miss events if a clock was set
     /// back.
     pub(crate) async fn scan_stored_within<T>(
-        &self,
+        self,
         spans: &[Span],
         times: RangeInclusive<u64>,
         deadline: Duration,
@@ -276,7 +276,7 @@ impl Admin {
     }
 
     async fn scan_span_within<T>(
-        &self,
+        self,
         Span { topic, start, end }: Span,
         times: RangeInclusive<u64>,
         deadline: Duration,
@@ -315,7 +315,7 @@ mod tests {
         let event =
             NewEvent { id: "e-1", kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload: b"1" };
         publisher.publish_all(topic, &[event], &[]).await.unwrap();
-        let find = async |id, limit| admin.find_event(id, limit).await.map(|it| it.offset);
+        let find = async |id, limit| admin.events().find_event(id, limit).await.map(|it| it.offset);
         assert_eq!(find("e-1", LOOKUP_MAX).await, Ok(Offset::ZERO));
         assert!(matches!(find("e-2", LOOKUP_MAX).await, Err(FindError::NotFound { .. })));
         assert!(matches!(find("e-1", Duration::ZERO).await, Err(FindError::Incomplete { .. })));

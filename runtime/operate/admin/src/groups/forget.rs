@@ -10,10 +10,10 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::GroupName;
 use tidings_types::timer::EXPIRY_TYPE;
 
-use crate::admin::Admin;
 use crate::error::{FindError, ForgetError};
+use crate::groups::Groups;
 
-impl Admin {
+impl Groups<'_> {
     /// Removes an event type, with its version, from the types that a group remembers: for one topic or pattern, or
     /// for all. The type of a catch-all is `*`. Waiting and later events of this type are acknowledged unhandled, until
     /// a service that handles it starts. With `dry_run` it only counts the waiting events.
@@ -22,13 +22,13 @@ impl Admin {
     /// If the group does not exist or does not remember the type, a running node handles the type, it is
     /// the type of expiries, or the command fails.
     pub async fn forget_type(
-        &self,
+        self,
         name: &GroupName,
         topic: Option<&TopicPattern>,
         kind: &str,
         dry_run: bool,
     ) -> Result<ForgetInfo, ForgetError> {
-        let found = self.find_group(name).await?;
+        let found = self.find(name).await?;
         let group = self.describe(found.clone()).await.map_err(FindError::from)?;
         let filters = found
             .filters
@@ -68,12 +68,12 @@ impl Admin {
     /// # Errors
     /// If the group does not exist or has no such pattern, a running node has the pattern, or the command fails.
     pub async fn unsubscribe_pattern(
-        &self,
+        self,
         name: &GroupName,
         pattern: &TopicPattern,
         dry_run: bool,
     ) -> Result<SubscriptionInfo, ForgetError> {
-        let found = self.find_group(name).await?;
+        let found = self.find(name).await?;
         let filters = found.filters.select(|it| it.topic == *pattern);
         if filters.is_empty() {
             return Err(FindError::NotFound {
@@ -95,12 +95,17 @@ impl Admin {
 
     /// Returns the unsettled events that lose their handler.
     async fn forget(
-        &self,
+        self,
         group: &GroupView,
         filters: EventFilters,
         dry_run: bool,
     ) -> Result<UnsettledOfType, ForgetError> {
-        let view = self.view_of(Scope::group(&group.name)).await.map_err(FindError::from)?;
+        let view = self
+            .admin
+            .cluster()
+            .view_of(Scope::group(&group.name))
+            .await
+            .map_err(FindError::from)?;
         for filter in filters.iter() {
             let nodes = view.members_with(group, |it| it == filter);
             if !nodes.is_empty() {

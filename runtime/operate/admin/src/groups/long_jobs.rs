@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::offset::TopicOffset;
 
-use crate::admin::Admin;
+use crate::groups::Groups;
 use crate::view::ClusterView;
 
 /// The run time from which a call is a long job.
@@ -16,10 +16,10 @@ const LONG_JOB_MS: u64 = 5_000;
 /// The time without new progress or a new step after which a job no longer counts as working.
 const QUIET_MAX_MS: u64 = 300_000;
 
-impl Admin {
+impl Groups<'_> {
     /// The value of [`GroupInfo::oldest_waiting_ms`](tidings_api::GroupInfo::oldest_waiting_ms).
     pub(super) async fn oldest_waiting_ms(
-        &self,
+        self,
         group: &GroupView,
         view: &ClusterView,
     ) -> Option<u64> {
@@ -39,7 +39,7 @@ impl Admin {
 
     /// The long jobs of a group that report progress or record steps; `None` if it has none.
     async fn working_jobs(
-        &self,
+        self,
         group: &GroupView,
         view: &ClusterView,
     ) -> Option<BTreeSet<TopicOffset>> {

@@ -11,8 +11,9 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EventPosition, TopicOffset};
 
-use crate::admin::{Admin, first_and_count};
+use crate::admin::first_and_count;
 use crate::error::FindError;
+use crate::groups::Groups;
 
 /// Events that one command retries. A million failing events do not fit into one entry.
 const COMMAND_EVENTS_MAX: usize = 20_000;
@@ -26,18 +27,18 @@ pub enum RetrySelection {
     These(Vec<(TopicName, EventPosition)>),
 }
 
-impl Admin {
+impl Groups<'_> {
     /// The retrying events of a group, including paused events, by topic and offset. Returns at
     /// most `max` of them and their total number.
     ///
     /// # Errors
     /// If the group does not exist, or the node does not reply.
     pub async fn retrying(
-        &self,
+        self,
         group: &GroupName,
         max: usize,
     ) -> Result<(Vec<RetryingEventInfo>, usize), FindError> {
-        let group = self.find_group(group).await?.id;
+        let group = self.find(group).await?.id;
         let query = move |state: &StateMachine| first_and_count(state.failing(group), max);
         let (failing, n_all) = self.node.read_state(query).await?;
         let mut events = Vec::with_capacity(failing.len());
@@ -53,14 +54,18 @@ impl Admin {
     /// # Errors
     /// If the group does not exist, or the command fails.
     pub async fn retry_now(
-        &self,
+        self,
         group: &GroupName,
         which: RetrySelection,
     ) -> Result<u32, FindError> {
-        let group = self.find_group(group).await?.id;
+        let group = self.find(group).await?.id;
         let events = match which {
             RetrySelection::These(events) => {
-                self.retrying_at(group, self.with_topic_ids(group, events).await?).await?
+                self.retrying_at(
+                    group,
+                    self.admin.dead_letters().with_topic_ids(group, events).await?,
+                )
+                .await?
             }
             RetrySelection::All => self.retrying_offsets(group).await?,
         };
@@ -74,14 +79,14 @@ impl Admin {
         Ok(n_retried)
     }
 
-    async fn retrying_offsets(&self, group: GroupId) -> Result<Vec<TopicOffset>, CallError> {
+    async fn retrying_offsets(self, group: GroupId) -> Result<Vec<TopicOffset>, CallError> {
         let offset_of = |view: RetryingEventView| TopicOffset::new(view.topic, view.offset);
         self.node.read_state(move |state| state.failing(group).map(offset_of).collect()).await
     }
 
     /// The log offsets of the retrying events at these positions.
     async fn retrying_at(
-        &self,
+        self,
         group: GroupId,
         positions: BTreeSet<(TopicId, EventPosition)>,
     ) -> Result<Vec<TopicOffset>, FindError> {
@@ -101,7 +106,7 @@ impl Admin {
     }
 
     async fn retrying_event_info(
-        &self,
+        self,
         group: GroupId,
         view: RetryingEventView,
     ) -> Result<RetryingEventInfo, FindError> {
@@ -116,7 +121,7 @@ impl Admin {
             id,
             failed_attempts: view.attempts,
             uncounted_attempts: view.n_uncounted,
-            next_attempt_at: view.next.due_ms().map(|at_ms| self.time_text_of(at_ms)),
+            next_attempt_at: view.next.due_ms().map(|at_ms| self.admin.time_text_of(at_ms)),
             message: view.message,
         })
     }

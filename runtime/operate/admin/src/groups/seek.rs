@@ -1,11 +1,13 @@
 //! Seek: moves a group's position on a topic, or lets a stateful group start again.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{ResetInfo, ResetRequest, ResetTopicInfo, SeekInfo};
-use tidings_node::handle::control::DeliveryHold;
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::control::{Control, DeliveryHold};
+use tidings_node::handle::reports::Reports;
+use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::{SilenceRefused, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, ReplayEmits};
@@ -17,7 +19,7 @@ use tokio::time::sleep;
 use crate::admin::Admin;
 use crate::dead_letters::rows::{CONFLICTS_MAX, too_many_conflicts};
 use crate::error::{FindError, SeekError};
-use crate::seek_terms::{SeekOptions, SeekTo};
+use crate::rpcs::seek_terms::{SeekOptions, SeekTo};
 
 /// How long a seek waits until no event of the group is in flight.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,7 +72,29 @@ impl GapsAhead {
     }
 }
 
+/// Moves a group's position, or resets its state.
+#[derive(Clone, Copy)]
+pub struct Seeks<'a> {
+    admin: &'a Admin,
+    node: &'a NodeHandle,
+    reader: &'a EventReader,
+    reports: &'a Reports,
+    control: &'a Control,
+}
+
 impl Admin {
+    pub const fn seeks(&self) -> Seeks<'_> {
+        Seeks {
+            admin: self,
+            node: &self.node,
+            reader: &self.reader,
+            reports: &self.reports,
+            control: &self.control,
+        }
+    }
+}
+
+impl Seeks<'_> {
     /// Moves a group's position on a topic. Earlier events are marked settled, later events are
     /// redelivered. Those that the group has handled before emit nothing.
     ///
@@ -85,7 +109,7 @@ impl Admin {
     /// command fails. In a stateful group, also if an event would be redelivered, or the topic is its timer
     /// topic. Also if the emitted events cannot be left out. The position is then unchanged.
     pub async fn seek(
-        self: &Arc<Self>,
+        self,
         group: &GroupName,
         topic: &TopicName,
         to: SeekTo,
@@ -101,7 +125,7 @@ impl Admin {
     /// If the group does not exist or is not stateful, handlers are still running after 5 s, or the command fails. Also
     /// if the group would emit events again that it handles itself, or cannot leave out its emitted events.
     pub async fn reset_state(
-        self: &Arc<Self>,
+        self,
         name: &GroupName,
         ResetRequest { emit_again, dry_run }: ResetRequest,
     ) -> Result<ResetInfo, SeekError> {
@@ -112,11 +136,11 @@ impl Admin {
         if dry_run {
             return Ok(ResetInfo { topics, missing_timers, dry_run, ..preview });
         }
-        let admin = Arc::clone(self);
+        let admin = self.admin.shared();
         let name = name.clone();
         self.run_to_end(async move {
-            let _hold = admin.hold_delivery(group, &name).await?;
-            let (_, done) = admin.preview_reset(&name, emits).await?;
+            let _hold = admin.seeks().hold_delivery(group, &name).await?;
+            let (_, done) = admin.seeks().preview_reset(&name, emits).await?;
             let command = Command::ResetState { group, emits };
             admin.node.run(command).await.map_err(FindError::from)?;
             Ok(ResetInfo { topics, missing_timers, ..done })
@@ -129,7 +153,7 @@ impl Admin {
     /// # Errors
     /// The errors of [`Self::seek`] that the options do not allow.
     pub async fn seek_with(
-        self: &Arc<Self>,
+        self,
         group: &GroupName,
         topic: &TopicName,
         to: SeekTo,
@@ -147,12 +171,13 @@ impl Admin {
                 return Ok(gaps.add_to(SeekInfo { dry_run, ..preview }));
             }
         }
-        let admin = Arc::clone(self);
-        let done = self.run_to_end(async move { admin.seek_now(context.group, &seek).await });
+        let admin = self.admin.shared();
+        let done =
+            self.run_to_end(async move { admin.seeks().seek_now(context.group, &seek).await });
         Ok(gaps.add_to(done.await?))
     }
 
-    async fn count_gaps(&self, context: SeekContext, to: Offset) -> Result<GapsAhead, FindError> {
+    async fn count_gaps(self, context: SeekContext, to: Offset) -> Result<GapsAhead, FindError> {
         let floor = context.ack_floor.max(to);
         Ok(GapsAhead {
             n_settled: self.reader.count_gaps(context.topic, to..floor).await?,
@@ -162,13 +187,13 @@ impl Admin {
 
     /// Runs a task that goes on without its caller, so that delivery stays on hold until its command is applied.
     pub(crate) async fn run_to_end<T: Send + 'static>(
-        &self,
+        self,
         task: impl Future<Output = Result<T, SeekError>> + Send + 'static,
     ) -> Result<T, SeekError> {
         self.node.core().spawn(task).await.map_err(|_| FindError::Call(CallError::Stopped))?
     }
 
-    async fn seek_now(&self, group: GroupId, seek: &Seek) -> Result<SeekInfo, SeekError> {
+    async fn seek_now(self, group: GroupId, seek: &Seek) -> Result<SeekInfo, SeekError> {
         let _hold = self.hold_delivery(group, &seek.group).await?;
         // Events may have been settled or purged in the meantime.
         let context = self.context(seek).await?;
@@ -179,16 +204,16 @@ impl Admin {
             let &Seek { keeps_state, emits, .. } = seek;
             let command =
                 Command::Seek { group: context.group, topic, to, dead_letters, keeps_state, emits };
-            if self.run_unless_changed(command).await?.is_some() {
+            if self.admin.dead_letters().run_unless_changed(command).await?.is_some() {
                 return Ok(preview);
             }
         }
         Err(too_many_conflicts().into())
     }
 
-    async fn context(&self, Seek { group, topic, .. }: &Seek) -> Result<SeekContext, SeekError> {
+    async fn context(self, Seek { group, topic, .. }: &Seek) -> Result<SeekContext, SeekError> {
         self.reader.check_in_log(topic).map_err(FindError::from)?;
-        let view = self.find_group(group).await?;
+        let view = self.admin.groups().find(group).await?;
         let is_stateful = view.state.is_some();
         if is_stateful && view.name.is_timer_topic(topic) {
             return Err(SeekError::TimerTopic {
@@ -219,7 +244,7 @@ impl Admin {
     }
 
     async fn offset_of(
-        &self,
+        self,
         context: SeekContext,
         topic: &TopicName,
         to: SeekTo,
@@ -243,14 +268,18 @@ impl Admin {
 
     /// The effect of a seek, and the dead letters that it deletes.
     async fn preview(
-        &self,
+        self,
         context: SeekContext,
         seek: &Seek,
         to: Offset,
     ) -> Result<(SeekInfo, DeadLetterCount), SeekError> {
         let SeekContext { group, topic, start, end, ack_floor, is_stateful } = context;
-        let count =
-            self.count_from(group, TopicOffset::new(topic, to)).await.map_err(FindError::from)?;
+        let count = self
+            .admin
+            .dead_letters()
+            .count_from(group, TopicOffset::new(topic, to))
+            .await
+            .map_err(FindError::from)?;
         let query = move |state: &StateMachine| {
             let settled = |events| state.n_settled(group, topic, events).unwrap_or_default();
             let n_dead_letters =
@@ -270,7 +299,7 @@ impl Admin {
         let from = ack_floor.get();
         let to = to.get();
         let info = SeekInfo {
-            cell: self.number_if_cell(),
+            cell: self.admin.cells().number_if_cell(),
             cells: Vec::new(),
             topic,
             from,
@@ -286,11 +315,11 @@ impl Admin {
     }
 
     async fn preview_reset(
-        &self,
+        self,
         name: &GroupName,
         emits: ReplayEmits,
     ) -> Result<(GroupId, ResetInfo), SeekError> {
-        let group = self.find_group(name).await?;
+        let group = self.admin.groups().find(name).await?;
         let totals =
             group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
         let id = group.id;
@@ -305,7 +334,7 @@ impl Admin {
             }
         }
         let info = ResetInfo {
-            cell: self.number_if_cell(),
+            cell: self.admin.cells().number_if_cell(),
             deletes_keys: totals.n_keys,
             discards_dead_letters: (group.n_dead + group.n_redriven) as u64,
             topics: Vec::new(),
@@ -317,11 +346,11 @@ impl Admin {
 
     /// The events from which a reset would build the state, and the events that it would lack.
     async fn reset_events(
-        &self,
+        self,
         name: &GroupName,
         emits: ReplayEmits,
     ) -> Result<ResetEvents, SeekError> {
-        let group = self.find_group(name).await?;
+        let group = self.admin.groups().find(name).await?;
         let ids: Vec<_> = group.subscriptions.iter().map(|it| it.topic).collect();
         let query = move |state: &StateMachine| {
             ids.into_iter().filter_map(|id| state.topic(id)).collect::<Vec<_>>()
@@ -348,7 +377,7 @@ impl Admin {
 
     /// The offsets from `to` on whose events would emit nothing after a seek there.
     async fn count_silent(
-        &self,
+        self,
         group: GroupId,
         name: &GroupName,
         topic: &TopicName,
@@ -370,7 +399,7 @@ impl Admin {
     /// Puts delivery to a group on hold, and waits until none of its events is in flight. A successful seek resumes
     /// delivery itself; resuming it a second time is harmless.
     async fn hold_delivery(
-        &self,
+        self,
         group: GroupId,
         name: &GroupName,
     ) -> Result<DeliveryHold, SeekError> {

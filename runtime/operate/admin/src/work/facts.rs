@@ -15,10 +15,10 @@ use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
 use tidings_types::step::Step;
 
-use crate::admin::Admin;
-use crate::backlog::wait_info;
 use crate::error::FindError;
 use crate::recorder::ended_steps::without_result;
+use crate::view::backlog::wait_info;
+use crate::work::handle::Work;
 
 /// An attempt whose handler runs.
 #[derive(Clone, Debug)]
@@ -33,10 +33,10 @@ pub(crate) struct RunningAttempt {
     pub(crate) step_started_ms: Option<u64>,
 }
 
-impl Admin {
+impl Work<'_> {
     /// The running attempts of a group, or only that of one event. There are none unless this node leads.
     pub(crate) async fn running_attempts(
-        &self,
+        self,
         group: GroupId,
         only: Option<TopicOffset>,
     ) -> Result<BTreeMap<TopicOffset, RunningAttempt>, CallError> {
@@ -46,7 +46,8 @@ impl Admin {
             return Ok(BTreeMap::new());
         }
         let name = self.reports.group_text(group);
-        let view = Box::pin(self.view_of(Scope::Groups([name.clone()].into()))).await?;
+        let view =
+            Box::pin(self.admin.cluster().view_of(Scope::Groups([name.clone()].into()))).await?;
         let calls: BTreeMap<(&str, TopicOffset), &CallSummary> =
             view.calls(&name).map(|(member, call)| ((member, call.event), call)).collect();
         let wall_ms = self.node.wall_ms();
@@ -81,7 +82,7 @@ impl Admin {
 
     /// Why these unsettled events of a group do not run. It is empty unless this node leads.
     pub(crate) async fn waits(
-        &self,
+        self,
         group: GroupId,
         events: Vec<UnsettledEvent>,
     ) -> Result<BTreeMap<TopicOffset, WaitInfo>, FindError> {
@@ -100,7 +101,7 @@ impl Admin {
     }
 
     async fn behind(
-        &self,
+        self,
         group: GroupId,
         first: TopicOffset,
         wait: Option<WaitInfo>,

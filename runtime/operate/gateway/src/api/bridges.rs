@@ -6,5 +6,5 @@ use tidings_api::routes::ListBridges;
 use crate::api::{Api, ApiResult, Call, ok_for};
 
 pub(crate) async fn list(api: Api, call: Call<ListBridges>) -> ApiResult<Vec<BridgeInfo>> {
-    ok_for(&call.request.identity(), api.admin().bridges().await?)
+    ok_for(&call.request.identity(), api.admin().bridges().list().await?)
 }

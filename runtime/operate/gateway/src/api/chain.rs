@@ -15,7 +15,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowChain>) -> ApiResult<ChainInfo
         (Some(id), None, None, None) => ChainOf::Id(id),
         (Some(id), None, Some(name), None) => {
             let name = topic(name)?;
-            let offset = api.admin().find_offset(&name, &id).await?;
+            let offset = api.admin().events().find_offset(&name, &id).await?;
             ChainOf::Position(name, offset)
         }
         (None, Some(key), None, None) if !key.is_empty() => ChainOf::Key(key),
@@ -27,5 +27,5 @@ pub(crate) async fn show(api: Api, call: Call<ShowChain>) -> ApiResult<ChainInfo
             return Err(Problem::new(error_codes::BAD_QUERY, detail));
         }
     };
-    ok_for(&call.request.identity(), api.admin().chain(&of).await?)
+    ok_for(&call.request.identity(), api.admin().chains().get(&of).await?)
 }

@@ -36,13 +36,13 @@ pub(crate) async fn live(api: Api, call: Call<Watch>) -> ApiResult {
 }
 
 pub(crate) async fn nodes(api: Api, call: Call<ListNodes>) -> ApiResult<Vec<NodeInfo>> {
-    ok_for(&call.request.identity(), api.admin().nodes().await?)
+    ok_for(&call.request.identity(), api.admin().cluster().nodes().await?)
 }
 
 pub(crate) async fn drain(api: Api, call: Call<DrainNode>) -> ApiResult<NodeChangeInfo> {
     let node = call.path.node.parse().map_err(|why| Problem::new(error_codes::BAD_PATH, why))?;
     let Empty {} = api.read_json(call.request).await?;
-    api.admin().drain_node(node).await?;
+    api.admin().cluster().drain_node(node).await?;
     let started = NodeChangeInfo { nodes: vec![node.to_string()], done: NodeAction::Draining };
     json(StatusCode::ACCEPTED, &started)
 }
@@ -52,7 +52,7 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveNodes>) -> ApiResult<NodeC
     let nodes = node_ids(&nodes)?;
     let successor = successor.as_deref().map(node_id).transpose()?;
     let names = nodes.iter().map(ToString::to_string).collect();
-    api.admin().remove_nodes(nodes, successor, dry_run).await?;
+    api.admin().cluster().remove_nodes(nodes, successor, dry_run).await?;
     let done = if dry_run { NodeAction::Checked } else { NodeAction::Removed };
     ok(&NodeChangeInfo { nodes: names, done })
 }
@@ -62,7 +62,7 @@ pub(crate) async fn continue_without(
     call: Call<ContinueWithout>,
 ) -> ApiResult<NodeChangeInfo> {
     let LostNodes { nodes } = api.read_json(call.request).await?;
-    let waiting = api.admin().continue_without(node_ids(&nodes)?).await?;
+    let waiting = api.admin().cluster().continue_without(node_ids(&nodes)?).await?;
     ok(&NodeChangeInfo {
         nodes: waiting.iter().map(ToString::to_string).collect(),
         done: NodeAction::Continued,
@@ -70,15 +70,15 @@ pub(crate) async fn continue_without(
 }
 
 pub(crate) async fn instances(api: Api, call: Call<ListInstances>) -> ApiResult<Vec<InstanceInfo>> {
-    ok_for(&call.request.identity(), api.admin().instances().await?)
+    ok_for(&call.request.identity(), api.admin().cluster().instances().await?)
 }
 
 pub(crate) async fn history(api: Api, _: Call<ShowHistory>) -> ApiResult<HistoryInfo> {
-    ok(&api.admin().history())
+    ok(&api.admin().health().history())
 }
 
 pub(crate) async fn incidents(api: Api, call: Call<ListIncidents>) -> ApiResult<Vec<IncidentInfo>> {
-    ok_for(&call.request.identity(), api.admin().incidents().await)
+    ok_for(&call.request.identity(), api.admin().health().incidents().await)
 }
 
 /// Parses the names of at least one node. A node that is named twice counts once.

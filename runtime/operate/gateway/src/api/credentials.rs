@@ -33,11 +33,11 @@ pub(crate) async fn caller(api: Api, call: Call<ShowCaller>) -> ApiResult<Caller
 }
 
 pub(crate) async fn list(api: Api, _: Call<ListCredentials>) -> ApiResult<Vec<CredentialInfo>> {
-    ok(&api.admin().credentials().await?)
+    ok(&api.admin().credentials().list().await?)
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowCredential>) -> ApiResult<CredentialInfo> {
-    ok(&api.admin().credential(&credential(call.path.name)?).await?)
+    ok(&api.admin().credentials().get(&credential(call.path.name)?).await?)
 }
 
 pub(crate) async fn create(api: Api, call: Call<CreateCredential>) -> ApiResult<IssuedCredential> {
@@ -45,7 +45,7 @@ pub(crate) async fn create(api: Api, call: Call<CreateCredential>) -> ApiResult<
         api.read_json(call.request).await?;
     let permissions = Permissions { consume, publish, own, publish_rate, role };
     let created =
-        api.admin().create_credential(&name, permissions, lifetime(expires_in_ms)?).await?;
+        api.admin().credentials().create(&name, permissions, lifetime(expires_in_ms)?).await?;
     json(StatusCode::CREATED, &created).map(Reply::uncached)
 }
 
@@ -58,6 +58,7 @@ pub(crate) async fn set_permissions(
         api.read_json(call.request).await?;
     ok(&api
         .admin()
+        .credentials()
         .set_permissions(&name, Permissions { consume, publish, own, publish_rate, role })
         .await?)
 }
@@ -68,18 +69,19 @@ pub(crate) async fn set_expiry(api: Api, call: Call<SetExpiry>) -> ApiResult<Cre
     if expires_in_ms.is_some() == cancel_expiry {
         return Err(wrong("send exactly one of expires_in_ms and cancel_expiry"));
     }
-    ok(&api.admin().set_expiry(&name, lifetime(expires_in_ms)?).await?)
+    ok(&api.admin().credentials().set_expiry(&name, lifetime(expires_in_ms)?).await?)
 }
 
 pub(crate) async fn rotate(api: Api, call: Call<RotateCredential>) -> ApiResult<IssuedCredential> {
     let name = credential(call.path.name)?;
     let RotateRequest { keep_old_ms } = api.read_json(call.request).await?;
-    let rotated = api.admin().rotate_credential(&name, Duration::from_millis(keep_old_ms)).await?;
+    let rotated =
+        api.admin().credentials().rotate(&name, Duration::from_millis(keep_old_ms)).await?;
     ok(&rotated).map(Reply::uncached)
 }
 
 pub(crate) async fn revoke(api: Api, call: Call<RevokeCredential>) -> ApiResult<CredentialInfo> {
-    ok(&api.admin().revoke_credential(&credential(call.path.name)?).await?)
+    ok(&api.admin().credentials().revoke(&credential(call.path.name)?).await?)
 }
 
 fn lifetime(expires_in_ms: Option<NonZeroU64>) -> Result<Option<Duration>, Problem> {

@@ -70,7 +70,8 @@ async fn list_page(
     let now_ms = api.handle().wall_ms();
     let filter = parse_filter(conditions, error_codes::BAD_QUERY, |time| time.past_ms(now_ms))?;
     let n_max = limit.unwrap_or(DEAD_LETTERS_MAX).clamp(1, DEAD_LETTERS_MAX);
-    let list = bounded(api.admin().find_dead_letters(name.as_ref(), filter, after, n_max).await?);
+    let list =
+        bounded(api.admin().dead_letters().search(name.as_ref(), filter, after, n_max).await?);
     ok_for(identity, DeadLetterList { next: list.next.filter(|_| name.is_some()), ..list })
 }
 
@@ -114,7 +115,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowDeadLetter>) -> ApiResult<Dead
     let name = group(call.path.group)?;
     let of = topic(call.path.topic)?;
     let at = position(&call.path.offset)?;
-    ok_for(&call.request.identity(), api.admin().dead_letter(&name, &of, at).await?)
+    ok_for(&call.request.identity(), api.admin().dead_letters().get(&name, &of, at).await?)
 }
 
 pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<DeadLetterInfo> {
@@ -125,7 +126,10 @@ pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<Dead
     let clearance = call.request.identity().clear_topic(&of)?;
     let new = api.read_json_up_to(call.request, BODY_BYTES_MAX).await?;
     let payload = edited_payload(&new)?;
-    ok_cleared(clearance, &api.admin().edit_dead_letter(&name, &of, at, &payload, new.steps).await?)
+    ok_cleared(
+        clearance,
+        &api.admin().dead_letters().edit(&name, &of, at, &payload, new.steps).await?,
+    )
 }
 
 /// Unlike a publish, an edit overwrites data, so its payload has no default.
@@ -172,7 +176,10 @@ async fn run_step(
     let now_ms = cursor.map_or_else(|| api.handle().wall_ms(), |cursor| cursor.began_ms);
     let (selection, dry_run) = parse_selection(request, |time| time.past_ms(now_ms))?;
     let action = if dry_run { BulkAction::Count } else { action };
-    Ok((api.admin().bulk_step(action, &name, selection, cursor, n_max).await?, dry_run))
+    Ok((
+        api.admin().dead_letters().bulk_step(action, &name, selection, cursor, n_max).await?,
+        dry_run,
+    ))
 }
 
 fn parse_cursor(text: &str) -> Result<BulkCursor, Problem> {

@@ -28,7 +28,7 @@ pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPag
     let events_max = query.limit.unwrap_or(PAGE_EVENTS_DEFAULT).clamp(1, PAGE_EVENTS_MAX);
     // A search may begin beyond the end.
     if let Some(seen) = query.from.or_else(|| query.cluster.as_ref().and(query.before)) {
-        api.admin().check_seen(&name, Offset::new(seen), query.cluster.clone()).await?;
+        api.admin().events().check_seen(&name, Offset::new(seen), query.cluster.clone()).await?;
     }
     let PageQuery { key, kind, text, .. } = query.clone();
     let filter = EventFilter { key, kind, text };
@@ -37,7 +37,7 @@ pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPag
     }
     let from = match query.from {
         Some(from) => Offset::new(from),
-        None => Offset::new(api.admin().topic(&name).await?.start),
+        None => Offset::new(api.admin().topics().get(&name).await?.start),
     };
     let format = page_format(call.request.http.headers());
     let page = fill(&api, &name, Page::new(format, &name, from, events_max)).await?;
@@ -59,7 +59,7 @@ async fn search(
         return Err(Problem::new(error_codes::BAD_QUERY, detail));
     }
     let before = query.before.map(Offset::new);
-    let page = api.admin().search(name, before, &filter, events_max).await?;
+    let page = api.admin().events().search(name, before, &filter, events_max).await?;
     let events = page.events.iter().map(|(offset, event)| EventInfo::new(*offset, event));
     let topic = name.to_string();
     let searched_to = Some(page.searched_to.get());
@@ -73,7 +73,7 @@ async fn fill(api: &Api, name: &TopicName, mut page: Page) -> Result<Page, Probl
     let mut n_step = READ_EVENTS_FIRST;
     while !page.is_full() {
         let n_events = n_step.min(page.n_left());
-        let events = api.admin().read(name, page.next(), n_events).await?;
+        let events = api.admin().events().read(name, page.next(), n_events).await?;
         if events.is_empty() {
             page.skip_to(end);
             break;
@@ -102,12 +102,16 @@ pub(crate) async fn history(api: Api, call: Call<ShowEvent>) -> ApiResult<Delive
     let id = call.path.id;
     let with_related = call.query.related.unwrap_or(true);
     let Some(name) = field(error_codes::BAD_QUERY, "topic", call.query.topic)? else {
-        return ok_for(&call.request.identity(), admin.delivery_history(&id, with_related).await?);
+        return ok_for(
+            &call.request.identity(),
+            admin.deliveries().history(&id, with_related).await?,
+        );
     };
     ok_for(
         &call.request.identity(),
         admin
-            .delivery_history_at(&name, admin.find_offset(&name, &id).await?, with_related)
+            .deliveries()
+            .history_at(&name, admin.events().find_offset(&name, &id).await?, with_related)
             .await?,
     )
 }
@@ -122,7 +126,7 @@ pub(crate) async fn history_at(
     let with_related = call.query.related.unwrap_or(true);
     ok_for(
         &call.request.identity(),
-        api.admin().delivery_history_at(&name, Offset::new(offset), with_related).await?,
+        api.admin().deliveries().history_at(&name, Offset::new(offset), with_related).await?,
     )
 }
 

@@ -24,11 +24,11 @@ use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
 pub(crate) async fn list(api: Api, call: Call<ListGroups>) -> ApiResult<Vec<GroupInfo>> {
-    ok_for(&call.request.identity(), api.admin().groups().await?)
+    ok_for(&call.request.identity(), api.admin().groups().list().await?)
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowGroup>) -> ApiResult<GroupInfo> {
-    ok_for(&call.request.identity(), api.admin().group(&group(call.path.group)?).await?)
+    ok_for(&call.request.identity(), api.admin().groups().get(&group(call.path.group)?).await?)
 }
 
 pub(crate) async fn change(api: Api, call: Call<ChangeGroup>) -> ApiResult<GroupInfo> {
@@ -38,19 +38,19 @@ pub(crate) async fn change(api: Api, call: Call<ChangeGroup>) -> ApiResult<Group
     let parse = |field, text: Option<String>| text.map(|it| parse_bytes(field, &it)).transpose();
     let dead_letter_bytes = parse("dead_letter_bytes", limits.dead_letter_bytes)?;
     if let Some(n_bytes) = parse("state_bytes", limits.state_bytes)? {
-        api.admin().limit_state(&name, n_bytes).await?;
+        api.admin().groups().limit_state(&name, n_bytes).await?;
     }
     if let Some(n_bytes) = dead_letter_bytes {
-        api.admin().limit_dead_letters(&name, n_bytes).await?;
+        api.admin().groups().limit_dead_letters(&name, n_bytes).await?;
     }
-    ok_for(&identity, api.admin().group(&name).await?)
+    ok_for(&identity, api.admin().groups().get(&name).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveGroup>) -> ApiResult<GroupInfo> {
     let RemoveGroupQuery { delete_state, dry_run } = call.query;
     let name = group(call.path.group)?;
     let removal = GroupRemoval { delete_state, dry_run };
-    ok_for(&call.request.identity(), api.admin().remove_group(&name, removal).await?)
+    ok_for(&call.request.identity(), api.admin().groups().remove(&name, removal).await?)
 }
 
 pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<SubscriptionInfo> {
@@ -58,8 +58,10 @@ pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<
     let dry_run = call.query.dry_run;
     let pattern = call.path.topic.parse::<TopicPattern>().ok().filter(|it| it.prefix().is_some());
     ok(&match pattern {
-        Some(pattern) => api.admin().unsubscribe_pattern(&group, &pattern, dry_run).await?,
-        None => api.admin().unsubscribe(&group, &topic(call.path.topic)?, dry_run).await?,
+        Some(pattern) => {
+            api.admin().groups().unsubscribe_pattern(&group, &pattern, dry_run).await?
+        }
+        None => api.admin().groups().unsubscribe(&group, &topic(call.path.topic)?, dry_run).await?,
     })
 }
 
@@ -69,7 +71,7 @@ pub(crate) async fn pause(api: Api, call: Call<PauseGroup>) -> ApiResult<GroupIn
     let all_cells = call.request.all_cells();
     let PauseRequest { this_cell } = api.read_json(call.request).await?;
     let scope = if this_cell { CellScope::ThisCell } else { all_cells };
-    ok_for(&identity, api.admin().set_paused_in(scope, &name, true).await?)
+    ok_for(&identity, api.admin().cells().set_paused_in(scope, &name, true).await?)
 }
 
 pub(crate) async fn resume(api: Api, call: Call<ResumeGroup>) -> ApiResult<GroupInfo> {
@@ -78,14 +80,14 @@ pub(crate) async fn resume(api: Api, call: Call<ResumeGroup>) -> ApiResult<Group
     let all_cells = call.request.all_cells();
     let PauseRequest { this_cell } = api.read_json(call.request).await?;
     let scope = if this_cell { CellScope::ThisCell } else { all_cells };
-    ok_for(&identity, api.admin().set_paused_in(scope, &name, false).await?)
+    ok_for(&identity, api.admin().cells().set_paused_in(scope, &name, false).await?)
 }
 
 pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<ForgetInfo> {
     let name = group(call.path.group)?;
     let ForgetRequest { topic, kind, dry_run } = api.read_json(call.request).await?;
     let topic: Option<TopicPattern> = field(error_codes::WRONG_SHAPE, "topic", topic)?;
-    ok(&api.admin().forget_type(&name, topic.as_ref(), &kind, dry_run).await?)
+    ok(&api.admin().groups().forget_type(&name, topic.as_ref(), &kind, dry_run).await?)
 }
 
 pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {
@@ -98,7 +100,7 @@ pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {
     let emits = ReplayEmits::from_flag(emit_again);
     let options = SeekOptions { keeps_state: keep_state, emits, dry_run };
     let scope = if this_cell { CellScope::ThisCell } else { all_cells };
-    ok(&api.admin().seek_in(scope, CellSeek { group: name, topic, to, options }).await?)
+    ok(&api.admin().cells().seek_in(scope, CellSeek { group: name, topic, to, options }).await?)
 }
 
 fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
@@ -123,12 +125,12 @@ pub(crate) async fn dead_letter(api: Api, call: Call<AddDeadLetter>) -> ApiResul
         api.read_json(call.request).await?;
     let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
     let position = EventPosition::new(partition, offset);
-    ok_for(&identity, api.admin().add_dead_letter(&name, &topic, position, &reason).await?)
+    ok_for(&identity, api.admin().dead_letters().add(&name, &topic, position, &reason).await?)
 }
 
 pub(crate) async fn retrying(api: Api, call: Call<ListRetrying>) -> ApiResult<RetryingList> {
     let name = group(call.path.group)?;
-    let (events, n_all) = api.admin().retrying(&name, DEAD_LETTERS_MAX).await?;
+    let (events, n_all) = api.admin().groups().retrying(&name, DEAD_LETTERS_MAX).await?;
     let more = n_all - events.len();
     let list = RetryingList { events, more };
     let identity = call.request.identity();
@@ -141,7 +143,7 @@ pub(crate) async fn retrying(api: Api, call: Call<ListRetrying>) -> ApiResult<Re
 pub(crate) async fn retry(api: Api, call: Call<Retry>) -> ApiResult<RetryInfo> {
     let name = group(call.path.group)?;
     let events = retry_selection(api.read_json(call.request).await?)?;
-    let retried = api.admin().retry_now(&name, events).await?;
+    let retried = api.admin().groups().retry_now(&name, events).await?;
     ok(&RetryInfo { retried })
 }
 

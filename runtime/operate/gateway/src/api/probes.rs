@@ -15,16 +15,16 @@ pub(crate) async fn live(api: Api, _: Call<impl Endpoint>) -> ApiResult {
 }
 
 pub(crate) async fn ready(api: Api, call: Call<Readyz>) -> ApiResult {
-    untyped(probes::readiness(api.admin().checks(), &call.query))
+    untyped(probes::readiness(api.admin().health().checks(), &call.query))
 }
 
 pub(crate) async fn metrics(api: Api, _: Call<Metrics>) -> ApiResult {
-    api.admin().refresh_gauges(SCRAPE_TIMEOUT).await;
-    untyped(probes::metrics(api.admin().metrics()))
+    api.admin().gauges().refresh(SCRAPE_TIMEOUT).await;
+    untyped(probes::metrics(api.admin().gauges().metrics()))
 }
 
 pub(crate) async fn status(api: Api, call: Call<ShowStatus>) -> ApiResult<StatusInfo> {
-    ok_for(&call.request.identity(), api.admin().status().await?)
+    ok_for(&call.request.identity(), api.admin().health().status().await?)
 }
 
 pub(crate) async fn problem(_: Api, call: Call<ExplainCode>) -> ApiResult<ErrorCodeInfo> {

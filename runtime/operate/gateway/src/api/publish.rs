@@ -117,7 +117,7 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
     }
     // The topic may be new, and this node may not have applied that yet.
     api.handle().catch_up().await?;
-    match api.admin().topic(name).await {
+    match api.admin().topics().get(name).await {
         Ok(_) => Ok(api.publisher().topic(name).await?),
         Err(FindError::NotFound { .. }) => {
             Err(PublishError::NoSuchTopic { name: name.clone() }.into())

@@ -22,7 +22,7 @@ pub(crate) async fn list(api: Api, call: Call<ListScheduled>) -> ApiResult<Sched
         return Err(Problem::new(error_codes::BAD_QUERY, detail));
     }
     let name = call.query.topic.map(topic).transpose()?;
-    let (events, n_all) = api.admin().scheduled(name.as_ref(), limit).await?;
+    let (events, n_all) = api.admin().events().scheduled(name.as_ref(), limit).await?;
     let more = n_all - events.len() as u64;
     ok_for(&call.request.identity(), ScheduledList { events, more })
 }
@@ -45,7 +45,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelScheduled>) -> ApiResult<C
         source: call.query.source,
         credential: credential.cloned(),
     };
-    let cancelled = api.admin().cancel_selected(selection, audit).await?;
+    let cancelled = api.admin().events().cancel_selected(selection, audit).await?;
     if cancelled.outcome == CancelOutcome::TooLate {
         let of = credential.map(|name| format!(" of the credential {name}")).unwrap_or_default();
         return Err(FindError::NotFound { what: format!("scheduled event {id}{of}") }.into());

@@ -15,11 +15,11 @@ use crate::params::{field, schedule};
 use crate::payload::value_or_null;
 
 pub(crate) async fn list(api: Api, call: Call<ListSchedules>) -> ApiResult<Vec<ScheduleInfo>> {
-    ok_for(&call.request.identity(), api.admin().schedules().await?)
+    ok_for(&call.request.identity(), api.admin().schedules().list().await?)
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowSchedule>) -> ApiResult<ScheduleInfo> {
-    ok_for(&call.request.identity(), api.admin().schedule(&schedule(call.path.name)?).await?)
+    ok_for(&call.request.identity(), api.admin().schedules().get(&schedule(call.path.name)?).await?)
 }
 
 pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<ScheduleInfo> {
@@ -65,7 +65,7 @@ pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<Schedule
     };
 
     let definition = Definition { timing, topic, group: None, event: TickEvent { key, ..event } };
-    ok_for(&identity, api.admin().set_schedule(&name, definition).await?)
+    ok_for(&identity, api.admin().schedules().set(&name, definition).await?)
 }
 
 pub(crate) async fn run(api: Api, call: Call<RunSchedule>) -> ApiResult<ScheduleInfo> {
@@ -73,11 +73,14 @@ pub(crate) async fn run(api: Api, call: Call<RunSchedule>) -> ApiResult<Schedule
     let identity = call.request.identity();
     let audit = call.request.audit();
     let Empty {} = api.read_json(call.request).await?;
-    ok_for(&identity, api.admin().run_schedule(&name, audit).await?)
+    ok_for(&identity, api.admin().schedules().run(&name, audit).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveSchedule>) -> ApiResult<ScheduleInfo> {
-    ok_for(&call.request.identity(), api.admin().remove_schedule(&schedule(call.path.name)?).await?)
+    ok_for(
+        &call.request.identity(),
+        api.admin().schedules().remove(&schedule(call.path.name)?).await?,
+    )
 }
 
 /// The data of a tick at this time, unless the schedule has data of its own.

@@ -24,17 +24,17 @@ use crate::params::{field, topic};
 use crate::problem::Problem;
 
 pub(crate) async fn list(api: Api, _: Call<ListSchemas>) -> ApiResult<Vec<TopicTypesInfo>> {
-    ok(&api.admin().topic_types(None).await?)
+    ok(&api.admin().schemas().topic_types(None).await?)
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowSchemas>) -> ApiResult<TopicTypesInfo> {
     let name = topic(call.path.topic)?;
     let missing = || FindError::NotFound { what: format!("topic {name}") };
-    ok(&api.admin().topic_types(Some(&name)).await?.pop().ok_or_else(missing)?)
+    ok(&api.admin().schemas().topic_types(Some(&name)).await?.pop().ok_or_else(missing)?)
 }
 
 pub(crate) async fn asyncapi(api: Api, _: Call<DescribeEvents>) -> ApiResult<Value> {
-    description(api.admin().asyncapi().await?.to_string())
+    description(api.admin().schemas().asyncapi().await?.to_string())
 }
 
 /// Registers a schema. The response has nothing of other owners, because credentials may use this route.
@@ -59,8 +59,11 @@ pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<
     let (json, warnings) = caller.in_turn(api.handle(), || checked_text(&sent, &owner)).await?;
     let owner_name = owner.name().to_owned();
     let schema = RegisteredSchema::new(event_type.clone(), owner, json.into());
-    let cells =
-        api.admin().register_schema_in(scope, topic.clone(), schema, caller.credential()).await?;
+    let cells = api
+        .admin()
+        .cells()
+        .register_schema_in(scope, topic.clone(), schema, caller.credential())
+        .await?;
     ok(&RegistrationInfo {
         owner: owner_name,
         topic: topic.to_string(),
@@ -74,7 +77,7 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveSchemas>) -> ApiResult<Rem
     let RemoveSchemasQuery { owner, keep_newest, this_cell } = call.query;
     let scope = if this_cell { CellScope::ThisCell } else { call.request.all_cells() };
     let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
-    ok(&api.admin().remove_schemas_in(scope, topic, event_type, owner, keep_newest).await?)
+    ok(&api.admin().cells().remove_schemas_in(scope, topic, event_type, owner, keep_newest).await?)
 }
 
 /// Compiles a schema, and writes it again, so that other white space is no other version. Also returns its warnings.

@@ -7,16 +7,16 @@ use crate::api::{Api, ApiResult, Call, ok, ok_for};
 use crate::params::group;
 
 pub(crate) async fn list(api: Api, call: Call<ListServices>) -> ApiResult<Vec<ServiceInfo>> {
-    ok_for(&call.request.identity(), api.admin().supervision_tree(None).await?)
+    ok_for(&call.request.identity(), api.admin().services().supervision_tree(None).await?)
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowService>) -> ApiResult<Vec<ServiceInfo>> {
     let name = group(call.path.group)?;
-    ok_for(&call.request.identity(), api.admin().supervision_tree(Some(&name)).await?)
+    ok_for(&call.request.identity(), api.admin().services().supervision_tree(Some(&name)).await?)
 }
 
 pub(crate) async fn restart(api: Api, call: Call<RestartService>) -> ApiResult<RestartInfo> {
     let name = group(call.path.group)?;
     let Empty {} = api.read_json(call.request).await?;
-    ok(&api.admin().restart_service(&name).await?)
+    ok(&api.admin().services().restart(&name).await?)
 }

@@ -35,9 +35,12 @@ pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateI
     if let Some(AwaitedEvent { topic, offset }) = &after
         && cluster.is_some()
     {
-        api.admin().check_seen(topic, offset.checked_plus(1).unwrap_or(*offset), cluster).await?;
+        api.admin()
+            .events()
+            .check_seen(topic, offset.checked_plus(1).unwrap_or(*offset), cluster)
+            .await?;
     }
-    ok_cleared(clearance, &api.admin().key_state(&name, &key, after, with_asks).await?)
+    ok_cleared(clearance, &api.admin().keyed_states().get(&name, &key, after, with_asks).await?)
 }
 
 pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Empty> {
@@ -48,7 +51,7 @@ pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Em
     let reserve = |name| shares.reservation(name, Share::WaitingRequests, WAITING_REQUESTS_MAX);
     let mut share = caller.credential().map(reserve);
     share.iter_mut().try_for_each(|share| share.grow(1))?;
-    api.admin().wait_for_event(&name, awaited).await?;
+    api.admin().keyed_states().wait_for_event(&name, awaited).await?;
     ok(&Empty {})
 }
 
@@ -67,13 +70,13 @@ pub(crate) async fn set(api: Api, call: Call<SetState>) -> ApiResult<StateEditIn
     let Some(state) = value_or_null("state", state.as_deref(), state_is_null)? else {
         return Err(wrong("the new state is missing; send state or state_is_null"));
     };
-    ok(&api.admin().set_state(&name, &call.query.key, state.get(), version, audit).await?)
+    ok(&api.admin().keyed_states().set(&name, &call.query.key, state.get(), version, audit).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveState>) -> ApiResult<StateEditInfo> {
     let name = group(call.path.group)?;
     let audit = call.request.audit();
-    ok(&api.admin().remove_state(&name, &call.query.key, audit).await?)
+    ok(&api.admin().keyed_states().remove(&name, &call.query.key, audit).await?)
 }
 
 fn checked(query: KeyPageQuery) -> Result<StateQuery, Problem> {
@@ -102,21 +105,21 @@ fn cursor_text(cursor: Option<Bytes>) -> Option<String> {
 pub(crate) async fn keys(api: Api, call: Call<ListStates>) -> ApiResult<KeyStatePage> {
     let name = group(call.path.group)?;
     let clearance = call.request.identity().clear_group(&name)?;
-    let (keys, cursor) = api.admin().key_states(&name, checked(call.query)?).await?;
+    let (keys, cursor) = api.admin().keyed_states().list(&name, checked(call.query)?).await?;
     ok_cleared(clearance, &KeyStatePage { keys, cell: own_cell(&api), cursor: cursor_text(cursor) })
 }
 
 pub(crate) async fn timers(api: Api, call: Call<ListTimers>) -> ApiResult<TimerPage> {
     let name = group(call.path.group)?;
     let clearance = call.request.identity().clear_group(&name)?;
-    let (timers, cursor) = api.admin().timers(&name, checked(call.query)?).await?;
+    let (timers, cursor) = api.admin().keyed_states().timers(&name, checked(call.query)?).await?;
     ok_cleared(clearance, &TimerPage { timers, cell: own_cell(&api), cursor: cursor_text(cursor) })
 }
 
 pub(crate) async fn reset(api: Api, call: Call<ResetState>) -> ApiResult<ResetInfo> {
     let name = group(call.path.group)?;
     let request: ResetRequest = api.read_json(call.request).await?;
-    ok(&api.admin().reset_state(&name, request).await?)
+    ok(&api.admin().seeks().reset_state(&name, request).await?)
 }
 
 fn bad_query(detail: impl Into<String>) -> Problem {

@@ -20,11 +20,11 @@ use crate::params::{field, topic};
 use crate::problem::Problem;
 
 pub(crate) async fn list(api: Api, _: Call<ListTopics>) -> ApiResult<Vec<TopicInfo>> {
-    ok(&api.admin().topics().await?)
+    ok(&api.admin().topics().list().await?)
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowTopic>) -> ApiResult<TopicInfo> {
-    ok(&api.admin().topic(&topic(call.path.topic)?).await?)
+    ok(&api.admin().topics().get(&topic(call.path.topic)?).await?)
 }
 
 pub(crate) async fn create(api: Api, call: Call<CreateTopic>) -> ApiResult<TopicInfo> {
@@ -32,9 +32,9 @@ pub(crate) async fn create(api: Api, call: Call<CreateTopic>) -> ApiResult<Topic
     let NewTopic { name } = api.read_json(call.request).await?;
     let name: TopicName = field(error_codes::WRONG_SHAPE, "topic", name)?;
     caller.check(api.handle(), Action::Publish(name.clone())).await?;
-    let is_new = api.admin().create_topic(name.clone(), caller.credential()).await?;
+    let is_new = api.admin().topics().create(name.clone(), caller.credential()).await?;
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    let mut info = api.admin().topic(&name).await?;
+    let mut info = api.admin().topics().get(&name).await?;
     if caller.credential().is_some() {
         (info.groups, info.publishers, info.broker) = Default::default();
     }
@@ -91,15 +91,15 @@ pub(crate) async fn change(api: Api, call: Call<ChangeTopic>) -> ApiResult<Topic
         retention.compacts = compact.unwrap_or(retention.compacts);
         retention.drops = overrun.map_or(retention.drops, |overrun| overrun == Overrun::Drop);
     };
-    ok(&api.admin().change_retention(&name, change, call.query.dry_run).await?)
+    ok(&api.admin().topics().change_retention(&name, change, call.query.dry_run).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveTopic>) -> ApiResult<TopicInfo> {
-    ok(&api.admin().remove_topic(&topic(call.path.topic)?, call.query.dry_run).await?)
+    ok(&api.admin().topics().remove(&topic(call.path.topic)?, call.query.dry_run).await?)
 }
 
 pub(crate) async fn give_up(api: Api, call: Call<GiveUpEvents>) -> ApiResult<GivenUpEvents> {
     let name = topic(call.path.topic)?;
     let lost: LostEvents = api.read_json(call.request).await?;
-    ok(&api.admin().give_up_events(&name, &lost).await?)
+    ok(&api.admin().topics().give_up_events(&name, &lost).await?)
 }

@@ -20,7 +20,7 @@ pub(crate) async fn list(api: Api, call: Call<ListWork>) -> ApiResult<WorkList> 
     let name = group(call.path.group)?;
     let limit = call.query.limit.unwrap_or(WORK_EVENTS_DEFAULT).clamp(1, WORK_EVENTS_MAX);
     let identity = call.request.identity();
-    let list = api.admin().work(&name, call.query.state, limit).await?;
+    let list = api.admin().work().list(&name, call.query.state, limit).await?;
     match identity.clear_group(&name) {
         Ok(clearance) => ok_cleared(clearance, &list),
         Err(_) => ok_for(&identity, list),
@@ -30,7 +30,7 @@ pub(crate) async fn list(api: Api, call: Call<ListWork>) -> ApiResult<WorkList> 
 pub(crate) async fn results(api: Api, call: Call<ListResults>) -> ApiResult<Vec<EventResultsInfo>> {
     let name = topic(call.path.topic)?;
     let offsets = offsets(&call.query.offsets.unwrap_or_default())?;
-    ok(&api.admin().results(&name, offsets).await?)
+    ok(&api.admin().deliveries().results(&name, offsets).await?)
 }
 
 fn offsets(list: &str) -> Result<BTreeSet<Offset>, Problem> {

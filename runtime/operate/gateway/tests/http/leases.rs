@@ -205,7 +205,7 @@ fn a_draining_node_ends_waiting_requests_and_takes_reports() {
     assert_eq!(node.post(&lease, "{}").json()["open"], 1);
     assert_eq!(node.post(&lease, &ack(0)).json()["open"], 0);
     let group = GroupName::new("mail").unwrap();
-    let lag = || node.services_runtime.block_on(node.admin.group(&group)).unwrap().lag;
+    let lag = || node.services_runtime.block_on(node.admin.groups().get(&group)).unwrap().lag;
     assert!((0..6_000).any(|_| lag() == 0 || pause()));
 }
 

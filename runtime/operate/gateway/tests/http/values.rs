@@ -16,7 +16,7 @@ fn stored(served: &Served, topic: &str) -> Vec<Event> {
     let topic = TopicName::new(topic).unwrap();
     let mut events = Vec::new();
     loop {
-        let read = served.admin.read(&topic, Offset::new(events.len() as u64), 100);
+        let read = served.admin.events().read(&topic, Offset::new(events.len() as u64), 100);
         match served.services_runtime.block_on(read).unwrap() {
             page if page.is_empty() => return events,
             page => events.extend(page.into_iter().map(|(_, event)| event)),

@@ -153,7 +153,7 @@ impl Node {
     async fn settled_within(&self, limit: Duration) -> GroupInfo {
         let began = Instant::now();
         loop {
-            let group = self.admin.group(&crm()).await.unwrap();
+            let group = self.admin.groups().get(&crm()).await.unwrap();
             if group.lag == 0 {
                 return group;
             }
@@ -164,7 +164,7 @@ impl Node {
 
     async fn problems(&self) -> Vec<ProblemInfo> {
         sleep(2 * SECOND).await;
-        self.admin.overview().await.unwrap().problems
+        self.admin.health().overview().await.unwrap().problems
     }
 }
 
@@ -337,7 +337,7 @@ async fn gone_pauses_the_webhook_with_a_reason_that_outlasts_a_restart() {
     }
     assert_eq!(receiver.calls().len(), 1);
     receiver.recover();
-    node.admin.resume(&crm()).await.unwrap();
+    node.admin.groups().resume(&crm()).await.unwrap();
     node.settled_within(10 * SECOND).await;
     assert_eq!(receiver.accepted(), [1, 2, 3]);
 }
@@ -391,7 +391,7 @@ async fn an_event_that_the_receiver_rejects_is_retried_rarely() {
     let node = Node::start(vec![receiver.webhook("crm", &config)]).await;
     node.publish(0, 1).await;
     pass(880 * SECOND).await;
-    assert_eq!(node.admin.group(&crm()).await.unwrap().retrying, 1);
+    assert_eq!(node.admin.groups().get(&crm()).await.unwrap().retrying, 1);
     pass(520 * SECOND).await;
     assert_eq!(node.settled_within(SECOND).await.dead_letters, 1);
     assert!(receiver.calls().len() < 20, "{}", receiver.calls().len());

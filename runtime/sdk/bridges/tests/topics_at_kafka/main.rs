@@ -263,7 +263,7 @@ async fn wait_for_bridge(
 ) -> BridgeInfo {
     let began = Instant::now();
     loop {
-        let bridges = running.admin().bridges().await.expect("the node runs");
+        let bridges = running.admin().bridges().list().await.expect("the node runs");
         let bridge = bridges.into_iter().find(|it| it.name == name).expect("it is configured");
         if is_done(&bridge) {
             return bridge;

@@ -73,7 +73,13 @@ async fn next_call(calls: &mut UnboundedReceiver<String>) -> String {
 pub(super) async fn ids_of_two_payments(running: &Running) -> [String; 2] {
     let ids = async {
         loop {
-            match running.admin().read(&topic("payments"), Default::default(), 2).await.as_deref() {
+            match running
+                .admin()
+                .events()
+                .read(&topic("payments"), Default::default(), 2)
+                .await
+                .as_deref()
+            {
                 Ok([(_, first), (_, second)]) => {
                     return [first, second].map(|it| it.id().to_owned());
                 }
@@ -134,7 +140,7 @@ async fn a_dead_letter_and_its_redrive_emit_different_ids() {
     let (running, _calls) = start_payments::<false>(config(&dir, &brokers)).await;
     wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
     let node = running.admin();
-    assert_eq!(node.redrive(&group(), DeadLetterSelection::All).await, Ok(1));
+    assert_eq!(node.dead_letters().redrive(&group(), DeadLetterSelection::All).await, Ok(1));
     let [first, second] = ids_of_two_payments(&running).await;
     assert_ne!(first, second);
     running.stop().await;
@@ -151,16 +157,16 @@ async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
     let (running, mut calls) = start_payments::<false>(config(&dir, &brokers)).await;
     let node = running.admin();
     let id = next_call(&mut calls).await;
-    node.add_dead_letter(&group(), &topic("orders"), Default::default(), "stuck").await.unwrap();
+    node.dead_letters().add(&group(), &topic("orders"), Default::default(), "stuck").await.unwrap();
     wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
     assert_eq!(position(&brokers).await, Offset::Offset(1));
 
-    let history = node.delivery_history(&id, false).await.unwrap();
+    let history = node.deliveries().history(&id, false).await.unwrap();
     assert_eq!((&*history.topic, &history.groups[0].state), ("orders", &DeliveryState::Dead));
     assert_eq!(history.event.position(), EventPosition::new(0, 0));
 
-    node.restart_service(&group()).await.unwrap();
-    assert_eq!(node.redrive(&group(), DeadLetterSelection::All).await, Ok(1));
+    node.services().restart(&group()).await.unwrap();
+    assert_eq!(node.dead_letters().redrive(&group(), DeadLetterSelection::All).await, Ok(1));
     assert_eq!(next_call(&mut calls).await, id);
     running.stop().await;
 }
@@ -175,7 +181,7 @@ async fn a_restarted_service_replays_its_events() {
     let (running, mut calls) = start_payments::<true>(config(&dir, &brokers)).await;
     let id = next_call(&mut calls).await;
     wait_for_bridge(&running, "broker.orders.shop", |it| it.lag == Some(0)).await;
-    running.admin().restart_service(&group()).await.unwrap();
+    running.admin().services().restart(&group()).await.unwrap();
     assert_eq!(next_call(&mut calls).await, id);
     running.stop().await;
 }
@@ -224,7 +230,7 @@ async fn operators_name_events_by_their_position_at_the_broker() {
     assert_ne!(last.partition, 0);
     let all_retrying = async {
         loop {
-            match node.retrying(&group, usize::MAX).await.unwrap() {
+            match node.groups().retrying(&group, usize::MAX).await.unwrap() {
                 (events, n_events) if n_events == ids.len() => return events,
                 _ => sleep(Duration::from_millis(50)).await,
             }
@@ -234,36 +240,38 @@ async fn operators_name_events_by_their_position_at_the_broker() {
         assert_eq!(event.id.unwrap(), ids[&EventPosition::new(event.partition, event.offset)]);
     }
     let named = vec![(orders.clone(), last)];
-    assert_eq!(node.retry_now(&group, RetrySelection::These(named.clone())).await, Ok(1));
+    assert_eq!(node.groups().retry_now(&group, RetrySelection::These(named.clone())).await, Ok(1));
     assert_eq!(next_call(&mut calls).await, *last_id);
 
     assert!(
-        node.add_dead_letter(&group, &orders, EventPosition::new(0, 7), "a local offset")
+        node.dead_letters()
+            .add(&group, &orders, EventPosition::new(0, 7), "a local offset")
             .await
             .is_err()
     );
     for (&position, id) in &ids {
         assert_eq!(
-            node.add_dead_letter(&group, &orders, position, "stuck").await.unwrap().event.id,
+            node.dead_letters().add(&group, &orders, position, "stuck").await.unwrap().event.id,
             *id
         );
     }
     let mut after = None;
     for &position in ids.keys() {
-        let page = node.find_dead_letters(Some(&group), Default::default(), after, 1).await;
+        let page = node.dead_letters().search(Some(&group), Default::default(), after, 1).await;
         assert_eq!(page.unwrap().dead_letters[0].event.position(), position);
         after = Some((orders.clone(), position));
     }
-    assert_eq!(node.delivery_history(last_id, false).await.unwrap().event.position(), last);
+    assert_eq!(node.deliveries().history(last_id, false).await.unwrap().event.position(), last);
     assert_eq!(
-        node.edit_dead_letter(&group, &orders, last, br#"{"id":"a"}"#, None)
+        node.dead_letters()
+            .edit(&group, &orders, last, br#"{"id":"a"}"#, None)
             .await
             .unwrap()
             .event
             .position(),
         last
     );
-    assert_eq!(node.redrive(&group, DeadLetterSelection::These(named)).await, Ok(1));
+    assert_eq!(node.dead_letters().redrive(&group, DeadLetterSelection::These(named)).await, Ok(1));
     assert_eq!(next_call(&mut calls).await, *last_id);
     running.stop().await;
 }
@@ -281,7 +289,7 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     let events = vec![Placed { id: "quiet".to_owned() }; 1_000];
     publisher.publish(&events[0]).await.unwrap();
     next_call(&mut calls).await;
-    node.pause(&group()).await.unwrap();
+    node.groups().pause(&group()).await.unwrap();
     let mut published = Vec::new();
     for _ in 0..(WINDOW + 8_000) / events.len() {
         published.extend(publisher.publish_all(&events).await.unwrap());
@@ -290,7 +298,7 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     let bridge = wait_for_bridge(&running, "broker.orders.shop", is_full).await;
     assert!(bridge.copied < published.len() as u64, "{bridge:?}");
 
-    node.resume(&group()).await.unwrap();
+    node.groups().resume(&group()).await.unwrap();
     for event in published {
         assert_eq!(next_call(&mut calls).await, event.id.as_str());
     }
@@ -309,7 +317,7 @@ async fn the_local_copy_cannot_be_reached_by_its_name() {
     next_call(&mut calls).await;
     let node = running.admin();
     let copy = topic("orders").copy_for(&group()).unwrap();
-    assert!(node.topic(&copy).await.is_err());
-    assert!(node.seek(&group(), &copy, SeekTo::End, false).await.is_err());
+    assert!(node.topics().get(&copy).await.is_err());
+    assert!(node.seeks().seek(&group(), &copy, SeekTo::End, false).await.is_err());
     running.stop().await;
 }

@@ -108,7 +108,7 @@ impl Checkout {
     }
 
     fn is_ready(&self) -> bool {
-        self.running.admin().checks().iter().all(|check| check.ok)
+        self.running.admin().health().checks().iter().all(|check| check.ok)
     }
 }
 
@@ -197,7 +197,7 @@ async fn a_service_that_waits_for_long_hands_its_partitions_over() {
     assert_eq!(first.next_charge().await, LAST_PRICE);
     assert_eq!(position(&brokers).await, Offset::Offset(1));
     first_prices.set_stuck(true);
-    first.running.admin().restart_service(&GroupName::new("prices").unwrap()).await.unwrap();
+    first.running.admin().services().restart(&GroupName::new("prices").unwrap()).await.unwrap();
 
     let second_dir = TempDir::new().unwrap();
     let second_prices = Prices::default();

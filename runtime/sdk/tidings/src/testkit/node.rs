@@ -244,7 +244,8 @@ impl TestNode {
             Err(error) => error,
         };
         // The cause often lies in a later step of a process, of which the error knows nothing.
-        let problems = self.admin.status().await.map(|status| status.problems).unwrap_or_default();
+        let problems =
+            self.admin.health().status().await.map(|status| status.problems).unwrap_or_default();
         let mut lines = vec![error.to_string()];
         for problem in problems {
             lines.push(format!("{}: {}", problem.title, problem.detail));
@@ -270,7 +271,7 @@ impl TestNode {
     async fn group(&self, group: &str) -> Option<GroupInfo> {
         self.core.handle.catch_up().await.ok()?;
         let name = GroupName::new(group).expect("services have valid group names");
-        match self.admin.group(&name).await {
+        match self.admin.groups().get(&name).await {
             Ok(found) => Some(found),
             Err(FindError::NotFound { .. }) => None,
             Err(error) => panic!("service {group}: {error}"),
@@ -293,7 +294,7 @@ impl TestNode {
         let mut from = Offset::ZERO;
         self.catch_up().await;
         loop {
-            let page = match self.admin.read(&topic, from, PAGE_EVENTS).await {
+            let page = match self.admin.events().read(&topic, from, PAGE_EVENTS).await {
                 Ok(page) => page,
                 Err(ReadError::NoSuchTopic { .. }) => return events,
                 Err(error) => panic!("reading {topic}: {error}"),
@@ -327,7 +328,7 @@ impl TestNode {
     /// If the node does not reply.
     pub async fn dead_letters(&self) -> Vec<DeadLetterInfo> {
         self.catch_up().await;
-        let dead_letters = self.admin.dead_letters(None).await;
+        let dead_letters = self.admin.dead_letters().list(None).await;
         dead_letters.unwrap_or_else(|error| panic!("dead letters: {error}"))
     }
 

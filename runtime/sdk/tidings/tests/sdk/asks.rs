@@ -325,7 +325,7 @@ async fn an_ask_of_an_unknown_group_waits_and_the_status_names_that_group() {
     let asked = node.publisher().ask("orders", &request, 10.mins()).await;
     assert!(matches!(asked, Err(AskError::Timeout { .. })), "{asked:?}");
     assert!(node.published::<Reserve>().await.is_empty());
-    let problems = format!("{:?}", node.admin().status().await.unwrap().problems);
+    let problems = format!("{:?}", node.admin().health().status().await.unwrap().problems);
     assert!(problems.contains("the asked service stokc does not exist"), "{problems}");
 }
 
@@ -349,7 +349,7 @@ async fn erase(node: &TestNode, key: &str) {
     let keys = vec![key.to_owned()];
     let mut request = EraseRequest { keys, discard_unhandled: true, ..EraseRequest::default() };
     while let EraseInfo { cursor: cursor @ Some(_), .. } =
-        node.admin().erase(request.clone(), None).await.expect("the node leads")
+        node.admin().erasures().erase(request.clone(), None).await.expect("the node leads")
     {
         request.cursor = cursor;
     }
@@ -379,7 +379,7 @@ async fn with_unhandled_answers() -> TestNode {
     let node = start().await;
     node.publish(place(&["ann", "slow"], Script::Plain)).await;
     wait_for_asks(&node, 1, 0).await;
-    node.admin().pause(&orders()).await.expect("the group exists");
+    node.admin().groups().pause(&orders()).await.expect("the group exists");
     wait_for_asks(&node, 0, 1).await;
     node
 }
@@ -398,7 +398,10 @@ async fn with_dead_answers() -> TestNode {
 async fn mend_and_redrive(node: &TestNode) {
     node.ask("orders", place(&[], Script::Plain)).await;
     wait_for_asks(node, 0, 1).await;
-    assert_eq!(node.admin().redrive(&orders(), DeadLetterSelection::All).await, Ok(1));
+    assert_eq!(
+        node.admin().dead_letters().redrive(&orders(), DeadLetterSelection::All).await,
+        Ok(1)
+    );
     wait_for_asks(node, 0, 0).await;
 }
 
@@ -406,7 +409,7 @@ async fn mend_and_redrive(node: &TestNode) {
 async fn an_erased_key_leaves_answers_that_are_unhandled_or_a_dead_letter() {
     let node = with_unhandled_answers().await;
     erase(&node, "ann").await;
-    node.admin().resume(&orders()).await.unwrap();
+    node.admin().groups().resume(&orders()).await.unwrap();
     wait_for_asks(&node, 0, 0).await;
     assert_eq!(lines(&node).await, [WITH_ERASED]);
 
@@ -421,7 +424,7 @@ async fn a_complete_ask_goes_with_the_erasure_of_its_key() {
     for node in [with_unhandled_answers().await, with_dead_answers().await] {
         erase(&node, "o").await;
         wait_for_asks(&node, 0, 0).await;
-        node.admin().resume(&orders()).await.unwrap();
+        node.admin().groups().resume(&orders()).await.unwrap();
         node.wait_until_settled("orders").await;
         assert!(lines(&node).await.is_empty());
         assert!(node.dead_letters().await.is_empty());

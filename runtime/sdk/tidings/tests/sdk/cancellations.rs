@@ -251,7 +251,7 @@ async fn a_timer_that_is_cancelled_in_a_replay_leaves_its_row() {
 
     calls.0.lock().unwrap().clear();
     let group = GroupName::new(JOBS).unwrap();
-    node.admin().reset_state(&group, ResetRequest::default()).await.unwrap();
+    node.admin().seeks().reset_state(&group, ResetRequest::default()).await.unwrap();
     calls.wait_for(0).await;
     assert!(node.cancel_key(JOBS, "ann").await.was_running);
     node.publish(job(2, Script::Finish)).await;

@@ -145,7 +145,7 @@ impl Cells {
     /// Begins that move unless it has begun, and returns whether it has ended.
     async fn has_moved(&self) -> bool {
         let request = MoveRequest { to: 1, partitions: Some(vec![1]), ..MoveRequest::default() };
-        self.leader().admin().move_partitions(request, None).await.unwrap().moves.is_empty()
+        self.leader().admin().cells().move_partitions(request, None).await.unwrap().moves.is_empty()
     }
 
     async fn until_refused(&self) {
@@ -165,7 +165,7 @@ impl Cells {
         let keys = vec![key.to_owned()];
         let mut request = EraseRequest { keys, discard_unhandled: true, ..EraseRequest::default() };
         loop {
-            match self.leader().admin().erase(request.clone(), None).await? {
+            match self.leader().admin().erasures().erase(request.clone(), None).await? {
                 EraseInfo { cursor: cursor @ Some(_), .. } => request.cursor = cursor,
                 erased => return Ok(erased),
             }
@@ -242,34 +242,41 @@ async fn the_owner_carries_out_an_edit_and_records_its_operator() {
         arguments: [].into(),
         status: None,
     };
-    assert!(admin.set_state(&group(), FOREIGN, "[5]", None, Some(record)).await.unwrap().existed);
+    assert!(
+        admin
+            .keyed_states()
+            .set(&group(), FOREIGN, "[5]", None, Some(record))
+            .await
+            .unwrap()
+            .existed
+    );
     assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![5]));
-    let incidents = cells.two.admin().incidents().await;
+    let incidents = cells.two.admin().health().incidents().await;
     let change = incidents.iter().find(|it| it.kind == IncidentKind::Change).unwrap();
     assert_eq!(change.message, "ann: set state jobs");
 
-    admin.remove_state(&group(), FOREIGN, None).await.unwrap();
-    let missing = admin.key_state(&group(), FOREIGN, None, true).await;
+    admin.keyed_states().remove(&group(), FOREIGN, None).await.unwrap();
+    let missing = admin.keyed_states().get(&group(), FOREIGN, None, true).await;
     assert!(matches!(missing, Err(StateError::Find(FindError::NotFound { .. }))), "{missing:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_cell_that_does_not_answer_is_named_and_its_unsent_events_become_a_problem() {
     let mut cells = Cells::start().await;
-    let list = cells.leader().admin().cells().await.unwrap();
+    let list = cells.leader().admin().cells().list().await.unwrap();
     let owned: Vec<_> = list.cells.iter().map(|it| it.cell.clone().unwrap().partitions).collect();
     assert_eq!((owned, list.unowned), (vec![vec![0], vec![1]], Vec::new()));
 
     cells.cut_off_second();
     let error = cells.follower().publisher().state::<Jobs>(FOREIGN).await.unwrap_err();
     assert!(format!("{error:?}").contains("OwnerUnavailable { partition: 1"), "{error:?}");
-    let list = cells.leader().admin().cells().await.unwrap();
+    let list = cells.leader().admin().cells().list().await.unwrap();
     assert_eq!(list.unowned, [1]);
     assert!(list.cells[1].error.as_ref().unwrap().starts_with("cell 2 does not answer"));
 
     cells.two.publish(job(OWN, 1)).await;
     sleep(2.mins()).await;
-    let problems = cells.two.admin().status().await.unwrap().problems;
+    let problems = cells.two.admin().health().status().await.unwrap().problems;
     let kinds: Vec<_> = problems.iter().map(|it| &it.kind).collect();
     assert!(kinds.contains(&&ProblemKind::CellLag), "{problems:?}");
     assert!(problems.iter().all(|it| it.group.as_deref() != Some("bridge.cell")), "{problems:?}");
@@ -301,14 +308,16 @@ async fn a_move_that_its_receiver_is_asked_for_takes_a_waiting_caller_along() {
     let admin = cells.leader().admin();
     let published = cells.two.publish(job(FOREIGN, 30)).await;
     let request = MoveRequest { to: 1, partitions: Some(vec![0, 1]), ..MoveRequest::default() };
-    let plan = admin.move_partitions(MoveRequest { dry_run: true, ..request.clone() }, None).await;
+    let plan =
+        admin.cells().move_partitions(MoveRequest { dry_run: true, ..request.clone() }, None).await;
     let plan = plan.unwrap();
     assert_eq!((&plan.arrived, plan.moves[0].from), (&vec![0], 2));
     assert!(plan.moves[0].notes[0].contains("jobs has 1 key"), "{plan:?}");
-    assert_eq!(admin.abort_moves(None).await, Ok(Vec::new()), "a dry run has begun a move");
+    assert_eq!(admin.cells().abort_moves(None).await, Ok(Vec::new()), "a dry run has begun a move");
 
     let moving = async {
-        while !admin.move_partitions(request.clone(), None).await.unwrap().moves.is_empty() {
+        while !admin.cells().move_partitions(request.clone(), None).await.unwrap().moves.is_empty()
+        {
             sleep(1.secs()).await;
         }
     };
@@ -317,7 +326,7 @@ async fn a_move_that_its_receiver_is_asked_for_takes_a_waiting_caller_along() {
         assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![0, 30]));
     };
     timeout(10.mins(), async { join!(moving, waiting) }).await.unwrap();
-    assert_eq!(admin.status().await.unwrap().cell.unwrap().partitions, [0, 1]);
+    assert_eq!(admin.health().status().await.unwrap().cell.unwrap().partitions, [0, 1]);
 }
 
 fn is_last_part(envelope: &Envelope) -> bool {
@@ -350,10 +359,14 @@ async fn a_receiver_ends_a_move_without_its_sender_and_takes_only_released_parti
         cells.stall_move(is_refused).await;
         cells.cut_off_second();
         let admin = cells.leader().admin();
-        assert_eq!(admin.abort_moves(None).await.unwrap()[0].phase, phase);
+        assert_eq!(admin.cells().abort_moves(None).await.unwrap()[0].phase, phase);
         sleep(10.secs()).await;
-        assert_eq!(admin.status().await.unwrap().cell.unwrap().partitions, partitions);
-        admin.seek(&group(), &TopicName::new(JOBS).unwrap(), SeekTo::End, false).await.unwrap();
+        assert_eq!(admin.health().status().await.unwrap().cell.unwrap().partitions, partitions);
+        admin
+            .seeks()
+            .seek(&group(), &TopicName::new(JOBS).unwrap(), SeekTo::End, false)
+            .await
+            .unwrap();
 
         cells.broker.refuse(|_| false);
         cells.connect_second();

@@ -114,7 +114,7 @@ async fn a_stuck_actor_is_restarted() {
     assert_eq!(errors_after(&node, &[Job::Hang]).await.len(), 1);
     assert_eq!(errors_after(&node, &[Job::Good]).await.len(), 1);
     assert_eq!(DONE.take(), ["job"]);
-    let clerk = node.admin().services().remove(0).children.remove(0);
+    let clerk = node.admin().services().list().remove(0).children.remove(0);
     assert!(clerk.last_reason.unwrap().starts_with("stuck"));
 }
 
@@ -130,7 +130,7 @@ async fn a_hanging_retry_does_not_time_out_its_neighbours() {
 async fn any_erasure_redacts_the_reason_for_a_crash() {
     let node = TestNode::start(|| Office).await;
     errors_after(&node, &[Job::Poison]).await;
-    let is_shown = || format!("{:?}", node.admin().services()).contains("poisoned");
+    let is_shown = || format!("{:?}", node.admin().services().list()).contains("poisoned");
     assert!(is_shown());
     node.handle().forget_erased(1, &|_| false);
     assert!(!is_shown());
@@ -142,7 +142,7 @@ async fn events_wait_while_the_actor_cannot_start() {
     let node = TestNode::start(|| Office).await;
     node.publish(Job::Good).await;
     sleep(10.mins()).await;
-    let problems = node.admin().status().await.unwrap().problems;
+    let problems = node.admin().health().status().await.unwrap().problems;
     assert!(format!("{problems:?}").contains("no database"), "{problems:?}");
     IS_DATABASE_DOWN.set(false);
     assert!(errors_after(&node, &[Job::Good]).await.is_empty());
@@ -154,7 +154,7 @@ async fn the_actor_stops_gracefully_after_the_workers() {
     let node = TestNode::start(|| Office).await;
     node.publish(Job::Late).await;
     sleep(500.millis()).await;
-    node.admin().restart_service(&GroupName::new("office").unwrap()).await.unwrap();
+    node.admin().services().restart(&GroupName::new("office").unwrap()).await.unwrap();
     sleep(2.secs()).await;
     assert_eq!(DONE.take(), ["job", "post_stop"]);
     node.stop().await;
@@ -171,13 +171,13 @@ async fn every_node_shows_the_whole_tree() {
     errors_after(cluster.node(1), &[Job::Poison]).await;
     sleep(5.secs()).await;
     for node in cluster.running() {
-        let tree = node.admin().supervision_tree(None).await.unwrap();
+        let tree = node.admin().services().supervision_tree(None).await.unwrap();
         assert_eq!(tree.iter().map(|one| &one.node).collect::<Vec<_>>(), ["n1", "n2", "n3", "i1"]);
         assert!(tree.iter().all(|one| one.children[0].name == "actor clerk"), "{tree:?}");
         let mut reasons = tree.iter().filter_map(|one| one.children[0].last_reason.as_deref());
         assert_eq!(reasons.next(), Some("poisoned"));
     }
     cluster.crash(3).await;
-    let tree = cluster.node(1).admin().supervision_tree(None).await.unwrap();
+    let tree = cluster.node(1).admin().services().supervision_tree(None).await.unwrap();
     assert_eq!(tree[2].state, WorkersState::Unreachable);
 }

@@ -167,7 +167,7 @@ async fn one_node_grows_to_three() {
         publish(&cluster, first..first + 50).await;
     }
     let members = async || {
-        let nodes = cluster.node(1).admin().nodes().await.unwrap();
+        let nodes = cluster.node(1).admin().cluster().nodes().await.unwrap();
         nodes.into_iter().map(|node| node.member).collect::<Vec<_>>()
     };
     while members().await != [Membership::Voter, Membership::Voter, Membership::Voter] {
@@ -262,7 +262,7 @@ mod slow {
     use super::*;
 
     async fn is_window_shortened(node: &TestNode) -> bool {
-        let problems = node.admin().status().await.expect("the node runs").problems;
+        let problems = node.admin().health().status().await.expect("the node runs").problems;
         problems.iter().any(|problem| problem.kind == ProblemKind::DuplicateWindow)
     }
 

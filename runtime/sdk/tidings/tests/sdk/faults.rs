@@ -285,7 +285,7 @@ async fn crash_looping_service_harms_no_other() {
     let events: Vec<_> = (100..200).map(|n| dose("ann", n)).collect();
     node.publisher().publish_all(&events).await.unwrap();
     sleep(Duration::from_secs(600)).await;
-    let groups = node.admin().groups().await.unwrap();
+    let groups = node.admin().groups().list().await.unwrap();
     let group = groups.iter().find(|group| group.name == "broken").unwrap();
     assert_eq!((group.lag, &group.state), (100, &GroupState::Restarting));
     assert!(group.reason.as_ref().unwrap().contains("meant to happen"), "{group:?}");
@@ -336,7 +336,7 @@ async fn purge(node: &TestNode) {
 
 async fn read(node: &TestNode, from: u64) -> Result<usize, ReadError> {
     let topic = TopicName::new("doses").expect("the name is valid");
-    node.admin().read(&topic, Offset::new(from), 100).await.map(|events| events.len())
+    node.admin().events().read(&topic, Offset::new(from), 100).await.map(|events| events.len())
 }
 
 /// No event may be deleted while a group needs it, and a reader of deleted events must
@@ -374,11 +374,12 @@ async fn events_are_kept_while_a_lagging_group_needs_them() {
     let node = node.start_on(stopped).await;
     node.wait_until_settled("broken").await;
     assert_eq!(new_group.all().iter().map(|seen| seen.1).collect::<Vec<_>>(), [40]);
-    let problems = node.admin().overview().await.unwrap().problems;
+    let problems = node.admin().health().overview().await.unwrap().problems;
     let missed = problems.iter().find(|problem| problem.kind == ProblemKind::EventsMissed).unwrap();
     assert!(missed.detail.starts_with("broken starts at offset 10 of doses"), "{missed:?}");
     let group = tidings_types::name::GroupName::new("drinkers").unwrap();
-    let redriven = node.admin().redrive(&group, tidings_admin::DeadLetterSelection::All).await;
+    let redriven =
+        node.admin().dead_letters().redrive(&group, tidings_admin::DeadLetterSelection::All).await;
     assert_eq!(redriven, Ok(1));
     node.wait_until_settled("drinkers").await;
     assert_eq!(journal.attempts("ann", 13).len(), 2 * ATTEMPTS as usize);

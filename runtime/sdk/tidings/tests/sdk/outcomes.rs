@@ -98,7 +98,7 @@ async fn settle_mixed(node: &TestNode, n_events: usize) -> Vec<&'static str> {
         node.wait_until_settled(service).await;
         let selection = DeadLetterSelection::These(discarded.clone());
         let name = GroupName::new(service).expect("a valid name");
-        node.admin().discard(&name, selection).await.expect("they are dead letters");
+        node.admin().dead_letters().discard(&name, selection).await.expect("they are dead letters");
     }
     expected
 }
@@ -110,7 +110,8 @@ async fn assert_outcomes(cluster: &TestCluster, expected: &[&str]) {
     for node in cluster.running() {
         node.handle().catch_up().await.expect("there is a leader");
         let offsets = (0..expected.len() as u64).map(Offset::new).collect();
-        let results = node.admin().results(&topic, offsets).await.expect("the topic exists");
+        let results =
+            node.admin().deliveries().results(&topic, offsets).await.expect("the topic exists");
         assert_eq!(results.len(), expected.len());
         for (event, &expected) in results.iter().zip(expected) {
             assert_eq!(event.groups.len(), 3);

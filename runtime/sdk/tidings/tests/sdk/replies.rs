@@ -319,7 +319,7 @@ async fn a_seek_does_not_change_the_answer() {
     assert_eq!(ask("a").await, 1);
     let group = GroupName::new("calls").unwrap();
     let topic = TopicName::new("draws").unwrap();
-    node.admin().seek(&group, &topic, SeekTo::Start, false).await.unwrap();
+    node.admin().seeks().seek(&group, &topic, SeekTo::Start, false).await.unwrap();
     assert_eq!((ask("b").await, ask("a").await), (3, 1));
 }
 

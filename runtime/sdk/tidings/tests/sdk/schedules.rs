@@ -127,11 +127,11 @@ fn sweep() -> ScheduleName {
 }
 
 async fn shown(node: &TestNode) -> Option<ScheduleInfo> {
-    node.admin().schedule(&sweep()).await.ok()
+    node.admin().schedules().get(&sweep()).await.ok()
 }
 
 async fn problems(node: &TestNode) -> BTreeSet<ProblemKind> {
-    node.admin().overview().await.unwrap().problems.into_iter().map(|it| it.kind).collect()
+    node.admin().health().overview().await.unwrap().problems.into_iter().map(|it| it.kind).collect()
 }
 
 /// Ends the leader around each due time of 2026: before its tick, while it is not committed, or after it.
@@ -280,16 +280,16 @@ async fn a_schedule_follows_the_versions_that_keep_running() {
     // Only the version that knows the schedule gets its ticks.
     let admin = cluster.node(1).admin();
     for _ in 0..4 {
-        admin.run_schedule(&sweep(), None).await.unwrap();
+        admin.schedules().run(&sweep(), None).await.unwrap();
         cluster.wait_until_settled(GROUP).await;
     }
     assert_eq!(journal.ticks().len(), 4);
-    let refused = admin.remove_schedule(&sweep()).await.unwrap_err();
+    let refused = admin.schedules().remove(&sweep()).await.unwrap_err();
     assert!(refused.to_string().contains("a running service declares"), "{refused}");
 
     // A last tick that has lost its handler ends with its schedule.
     new.stop().await;
-    admin.run_schedule(&sweep(), None).await.unwrap();
+    admin.schedules().run(&sweep(), None).await.unwrap();
     assert!(cron_after(50.secs()).await.is_some());
     assert_eq!(cron_after(15.secs()).await, None);
     cluster.wait_until_settled(GROUP).await;
@@ -309,7 +309,7 @@ async fn a_schedule_that_a_wrong_clock_has_moved_is_a_problem_until_it_is_run() 
         sleep(2.secs()).await;
     }
     assert!(problems(&node).await.contains(&ProblemKind::ScheduleAhead));
-    let schedule = node.admin().run_schedule(&sweep(), None).await.unwrap();
+    let schedule = node.admin().schedules().run(&sweep(), None).await.unwrap();
     assert_eq!(schedule.next_at, "2026-01-01T01:00:00+00:00");
     assert!(!problems(&node).await.contains(&ProblemKind::ScheduleAhead));
 }

@@ -556,7 +556,8 @@ mod slow {
             node.published::<Done>().await.into_iter().filter(|done| done.who == "bob").count();
         assert_eq!(of_bob, 1, "the skipped event emitted nothing");
         assert!(node.dead_letters().await.is_empty());
-        let history = node.admin().delivery_history(&skipped.id.to_string(), false).await.unwrap();
+        let history =
+            node.admin().deliveries().history(&skipped.id.to_string(), false).await.unwrap();
         let attempt = &history.groups[0].attempt_history[0];
         assert_eq!(attempt.outcome, AttemptOutcome::Skipped);
         assert!(attempt.message.as_ref().unwrap().starts_with("the user is gone: "), "{attempt:?}");

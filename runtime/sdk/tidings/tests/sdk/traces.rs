@@ -109,7 +109,7 @@ async fn a_trace_is_kept_after_a_reaction_a_crash_and_a_redrive() {
     assert_eq!(trace(&node).await, first);
 
     let group = GroupName::new("mailer").unwrap();
-    assert_eq!(node.admin().redrive(&group, DeadLetterSelection::All).await, Ok(1));
+    assert_eq!(node.admin().dead_letters().redrive(&group, DeadLetterSelection::All).await, Ok(1));
     node.wait_until_settled("mailer").await;
     assert!(trace(&node).await.contains(&place_of("sent?")));
 }

@@ -116,7 +116,7 @@ impl BenchNode {
                 && n_running == self.n_members() * handlers.workers
         };
         for name in handlers.group_names() {
-            while !self.running.admin().group(&name).await.is_ok_and(is_complete) {
+            while !self.running.admin().groups().get(&name).await.is_ok_and(is_complete) {
                 sleep(JOIN_POLL_INTERVAL).await;
             }
         }

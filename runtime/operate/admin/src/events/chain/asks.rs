@@ -9,16 +9,16 @@ use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::TopicOffset;
 
-use crate::admin::Admin;
 use crate::error::FindError;
+use crate::events::chain::handle::Chains;
 
 /// The requests of one ask that are followed. More of them could fill the chain before their answers are found.
 pub(super) const REQUESTS_MAX: u32 = 10;
 
-impl Admin {
+impl Chains<'_> {
     /// The request that an event is; `None` unless its publisher has asked a group.
     pub(super) async fn request_of(
-        &self,
+        self,
         stored: &StoredEvent,
     ) -> Result<Option<ChainRequestInfo>, FindError> {
         let Some(address) = stored.event.reply_address() else { return Ok(None) };
@@ -30,7 +30,7 @@ impl Admin {
     }
 
     /// The answers for which an event stands. Only the leader appends to timer topics, so nobody can forge them.
-    pub(super) fn answers_of(&self, stored: &StoredEvent) -> Option<ChainAnswersInfo> {
+    pub(super) fn answers_of(self, stored: &StoredEvent) -> Option<ChainAnswersInfo> {
         let request_type = stored.event.kind().strip_prefix(ANSWERS_TYPE_PREFIX)?.to_owned();
         TopicName::new(self.reader.topic_text(stored.topic))
             .ok()

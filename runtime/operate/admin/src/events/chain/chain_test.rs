@@ -20,7 +20,7 @@ async fn publish(node: &TestNode, topic: &str, id: &str, key: &str, cause: Optio
 
 /// The ids of the chain, each after the id of its cause, and then its gaps.
 async fn chain(node: &TestNode, of: ChainOf) -> Vec<String> {
-    let ChainInfo { events, gaps } = node.admin.chain(&of).await.unwrap();
+    let ChainInfo { events, gaps } = node.admin.chains().get(&of).await.unwrap();
     let line = |event: &ChainEventInfo| match &event.cause {
         Some(cause) => format!("{}>{}", events[cause.index].id, event.id),
         None => event.id.clone(),

@@ -15,8 +15,8 @@ use tidings_types::layout::row::RowTimer;
 use tidings_types::name::{GroupName, TIMER_TOPIC_PREFIX};
 use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 
-use crate::admin::Admin;
 use crate::error::FindError;
+use crate::events::chain::handle::Chains;
 
 /// A timer that has become an event.
 pub(super) struct Timer {
@@ -26,10 +26,10 @@ pub(super) struct Timer {
     token: u64,
 }
 
-impl Admin {
+impl Chains<'_> {
     /// The timer that an event stands for; `None` unless the event is a timer. Only the leader appends to timer topics,
     /// so nobody can forge one.
-    pub(super) fn timer_of(&self, stored: &StoredEvent) -> Option<Timer> {
+    pub(super) fn timer_of(self, stored: &StoredEvent) -> Option<Timer> {
         if !stored.event.is_kind(TIMER_TYPE) {
             return None;
         }
@@ -41,7 +41,7 @@ impl Admin {
 
     /// The event among `events` whose handler has set the timer.
     pub(super) fn setter_among<'a>(
-        &self,
+        self,
         events: &'a [StoredEvent],
         timer: &Timer,
     ) -> Option<&'a StoredEvent> {
@@ -50,20 +50,20 @@ impl Admin {
 
     /// Searches the log for the event whose handler has set a timer that fired at the wall time `stored_ms`.
     pub(super) async fn find_setter(
-        &self,
+        self,
         timer: &Timer,
         stored_ms: u64,
         limit: Duration,
     ) -> Result<StoredEvent, FindError> {
-        let spans = self.spans_of_group_until(&timer.group, stored_ms).await?;
+        let spans = self.admin.events().spans_of_group_until(&timer.group, stored_ms).await?;
         let what = format!("the event that set the timer {}", timer.name);
         let has_set = |topic, event: &Event| self.has_set(topic, event, timer);
-        self.find_in_turns(spans, what, has_set, self.node.now(), limit).await
+        self.admin.events().find_in_turns(spans, what, has_set, self.node.now(), limit).await
     }
 
     /// The timers that these groups have set while they handled an event, and that are no events of the chain yet.
     pub(super) async fn pending_timers(
-        &self,
+        self,
         StoredEvent { topic, event, .. }: &StoredEvent,
         groups: &[GroupDeliveryInfo],
         chain: &[StoredEvent],
@@ -75,7 +75,11 @@ impl Admin {
         });
         let mut pending = Vec::new();
         for group in stateful.await? {
-            let row = self.state_row(group.id, Bytes::copy_from_slice(event.key())).await?;
+            let row = self
+                .admin
+                .keyed_states()
+                .state_row(group.id, Bytes::copy_from_slice(event.key()))
+                .await?;
             let token = self.timer_token(group.name.as_str(), *topic, event);
             for timer in row.unwrap_or_default().timers {
                 let mut id = [0; ID_BYTES];
@@ -91,11 +95,11 @@ impl Admin {
         Ok(pending)
     }
 
-    fn has_set(&self, topic: TopicId, event: &Event, timer: &Timer) -> bool {
+    fn has_set(self, topic: TopicId, event: &Event, timer: &Timer) -> bool {
         event.key() == timer.key && self.timer_token(&timer.group, topic, event) == timer.token
     }
 
-    fn timer_token(&self, group: &str, topic: TopicId, event: &Event) -> u64 {
+    fn timer_token(self, group: &str, topic: TopicId, event: &Event) -> u64 {
         timer_token(group, &self.reader.topic_text(topic), event)
     }
 }

@@ -114,7 +114,8 @@ impl TestCluster {
     /// If there is no leader for an hour, in virtual time.
     pub async fn leader(&self) -> u16 {
         for _ in 0..3_600 {
-            let is_ready = |node: &TestNode| node.admin().checks().iter().all(|check| check.ok);
+            let is_ready =
+                |node: &TestNode| node.admin().health().checks().iter().all(|check| check.ok);
             let leaders: Vec<_> =
                 self.connected().filter(|node| node.handle().is_leader()).collect();
             if let [leader] = leaders.as_slice()

@@ -36,7 +36,7 @@ async fn an_outage_is_a_problem_and_outlasts_attempts_and_wait_limit() {
             node.publish(placed(&id.to_string())).await;
         }
         sleep(90.secs()).await;
-        let problems = node.admin().overview().await.unwrap().problems;
+        let problems = node.admin().health().overview().await.unwrap().problems;
         let problem = problems.iter().find(|it| it.detail.contains("is unavailable"));
         assert_eq!(problem.and_then(|it| it.error.as_deref()), Some("refused"), "{problems:?}");
         assert!(node.attempts() < n_events + 100);

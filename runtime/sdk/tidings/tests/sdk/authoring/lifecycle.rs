@@ -66,11 +66,11 @@ async fn workers_start_together_and_get_events_only_then() {
 #[tokio::test(start_paused = true)]
 async fn a_service_is_starting_until_it_has_a_worker() {
     let (node, _) = start(|_| 10, false).await;
-    let is_ready = || node.admin().checks().iter().all(|check| check.ok);
+    let is_ready = || node.admin().health().checks().iter().all(|check| check.ok);
     sleep(9.secs()).await;
     assert!(!is_ready());
     sleep(2.secs()).await;
-    assert!(is_ready(), "{:?}", node.admin().checks());
+    assert!(is_ready(), "{:?}", node.admin().health().checks());
 }
 
 #[tokio::test(start_paused = true)]

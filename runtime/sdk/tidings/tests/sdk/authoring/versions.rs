@@ -135,7 +135,8 @@ async fn an_instance_registers_the_types_that_it_handles_publishes_and_emits() {
     let mut found = Vec::new();
     while found != expected && Instant::now() < deadline {
         sleep(100.millis()).await;
-        let topics = cluster.node(1).admin().topic_types(None).await.expect("the node runs");
+        let topics =
+            cluster.node(1).admin().schemas().topic_types(None).await.expect("the node runs");
         let schemas = topics.iter().flat_map(|topic| &topic.types).flat_map(|of| {
             of.schemas
                 .iter()
@@ -163,7 +164,7 @@ async fn a_schema_that_is_too_large_switches_checking_off() {
     let mut found = Vec::new();
     while found.is_empty() && Instant::now() < deadline {
         sleep(100.millis()).await;
-        let topics = node.admin().topic_types(None).await.expect("the node runs");
+        let topics = node.admin().schemas().topic_types(None).await.expect("the node runs");
         let schemas = topics.into_iter().flat_map(|it| it.types).flat_map(|it| it.schemas);
         found = schemas.map(|it| it.schema.to_string()).collect();
     }

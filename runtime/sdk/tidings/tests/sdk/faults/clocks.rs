@@ -147,7 +147,7 @@ async fn seek_is_right_after_downtime_and_with_unordered_times() {
     let mut offsets = Vec::new();
     for ago_ms in [HOUR_MS, 3 * HOUR_MS, -HOUR_MS] {
         let to = SeekTo::Time(node.handle().wall_ms().saturating_add_signed(-ago_ms));
-        offsets.push(node.admin().seek(&group, &topic, to, true).await.unwrap().to);
+        offsets.push(node.admin().seeks().seek(&group, &topic, to, true).await.unwrap().to);
     }
     assert_eq!(offsets, [3, 0, 15]);
 }

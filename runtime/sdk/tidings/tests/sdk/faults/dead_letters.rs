@@ -63,7 +63,7 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
     for (topic, at, bytes) in [("doses", 7, 9), ("nothing", 0, 9), ("doses", 0, EVENT_BYTES_MAX)] {
         let topic = TopicName::new(topic).unwrap();
         let at = Offset::new(at).into();
-        match node.admin().edit_dead_letter(&group, &topic, at, &vec![b' '; bytes], None).await {
+        match node.admin().dead_letters().edit(&group, &topic, at, &vec![b' '; bytes], None).await {
             Err(EditError::Find(FindError::NotFound { what })) => {
                 assert_eq!(what, format!("dead letter {topic}@{at} of service strict"));
             }
@@ -71,30 +71,32 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
             other => panic!("{other:?}"),
         }
     }
-    let shown = node.admin().dead_letter(&group, &doses, first.into()).await.unwrap();
+    let shown = node.admin().dead_letters().get(&group, &doses, first.into()).await.unwrap();
     assert!(shown.original.is_none());
     assert_eq!(shown.attempt_history.len(), 1, "{shown:?}");
 
     let edited = node
         .admin()
-        .edit_dead_letter(&group, &doses, first.into(), &payload("ann", 150), None)
+        .dead_letters()
+        .edit(&group, &doses, first.into(), &payload("ann", 150), None)
         .await
         .unwrap();
     assert_eq!(edited.event.data.as_ref().unwrap().get(), r#"{"who":"ann","number":150}"#);
     let node = TestNode::builder().service(strict(&journal)).start_on(node.crash().await).await;
-    let redriven = node.admin().redrive(&group, DeadLetterSelection::All).await;
+    let redriven = node.admin().dead_letters().redrive(&group, DeadLetterSelection::All).await;
     assert_eq!(redriven, Ok(1));
     node.wait_until_settled("strict").await;
-    let again = node.admin().dead_letter(&group, &doses, first.into()).await.unwrap();
+    let again = node.admin().dead_letters().get(&group, &doses, first.into()).await.unwrap();
     assert_eq!((again.message.as_str(), again.event.id), ("too large", edited.event.id));
     let original = again.original.unwrap();
     assert_eq!(original.data.unwrap().get(), r#"{"who":"ann","number":250}"#);
 
     node.admin()
-        .edit_dead_letter(&group, &doses, first.into(), &payload("ann", 3), None)
+        .dead_letters()
+        .edit(&group, &doses, first.into(), &payload("ann", 3), None)
         .await
         .unwrap();
-    assert_eq!(node.admin().redrive(&group, DeadLetterSelection::All).await, Ok(1));
+    assert_eq!(node.admin().dead_letters().redrive(&group, DeadLetterSelection::All).await, Ok(1));
     node.wait_until_settled("strict").await;
     assert!(node.dead_letters().await.is_empty());
     let numbers: Vec<_> = journal.all().into_iter().map(|seen| seen.1).collect();
@@ -117,7 +119,7 @@ async fn dead_letters_are_found_by_filters() {
     let mut behind = None;
     let mut found = Vec::new();
     loop {
-        let page = node.admin().find_dead_letters(Some(&group), far.clone(), behind, 2).await;
+        let page = node.admin().dead_letters().search(Some(&group), far.clone(), behind, 2).await;
         let DeadLetterPage { dead_letters, n_more, .. } = page.unwrap();
         assert_eq!(n_more, 5 - found.len() - dead_letters.len());
         found.extend(dead_letters.iter().map(|dead_letter| dead_letter.event.offset));
@@ -135,11 +137,14 @@ async fn dead_letters_are_found_by_filters() {
         (DeadLetterFilter { until_ms: Some(later), ..DeadLetterFilter::default() }, 10),
     ] {
         let counted =
-            node.admin().count_dead_letters(&group, DeadLetterSelection::Where(filter)).await;
+            node.admin().dead_letters().count(&group, DeadLetterSelection::Where(filter)).await;
         assert_eq!(counted, Ok(n_expected));
     }
     assert_eq!(node.dead_letters().await.len(), 10, "counting changed nothing");
-    assert_eq!(node.admin().discard(&group, DeadLetterSelection::Where(far)).await, Ok(5));
+    assert_eq!(
+        node.admin().dead_letters().discard(&group, DeadLetterSelection::Where(far)).await,
+        Ok(5)
+    );
     let remaining = node.dead_letters().await;
     assert!(
         remaining.len() == 5
@@ -172,23 +177,30 @@ async fn redrive_of_more_than_the_window_takes_each_dead_letter_once() {
     let admin = node.admin();
     let doses = TopicName::new("doses").unwrap();
     for (behind, first) in [(None, 0), (Some((doses, Offset::new(49).into())), 50)] {
-        let page =
-            admin.find_dead_letters(Some(&group), Default::default(), behind, 10).await.unwrap();
+        let page = admin
+            .dead_letters()
+            .search(Some(&group), Default::default(), behind, 10)
+            .await
+            .unwrap();
         assert_eq!(page.dead_letters[0].event.offset, first as u64);
         assert_eq!((page.n_more, page.has_uncounted), (N_DEAD - first - 10, false));
     }
 
     let step = async |cursor| {
         let all = DeadLetterSelection::All;
-        admin.bulk_step(BulkAction::Redrive, &group, all, cursor, u32::MAX).await.unwrap()
+        admin
+            .dead_letters()
+            .bulk_step(BulkAction::Redrive, &group, all, cursor, u32::MAX)
+            .await
+            .unwrap()
     };
-    admin.pause(&group).await.unwrap();
+    admin.groups().pause(&group).await.unwrap();
     let first = step(None).await;
     assert_eq!(first.n_done as usize, GROUP_REDRIVEN_EVENTS_MAX);
     let waited = step(first.next).await;
     assert_eq!((waited.n_done, waited.next), (0, first.next));
 
-    admin.resume(&group).await.unwrap();
+    admin.groups().resume(&group).await.unwrap();
     node.publish(dose("late", 150)).await;
     node.wait_until_settled("strict").await;
     let last = step(first.next).await;
@@ -208,15 +220,15 @@ async fn each_dead_letter_goes_to_one_of_several_operators() {
     let group = strict_group();
     let admin = node.admin();
     let all = || DeadLetterSelection::All;
-    admin.pause(&group).await.unwrap();
-    let some = |action, n_max| admin.bulk_step(action, &group, all(), None, n_max);
+    admin.groups().pause(&group).await.unwrap();
+    let some = |action, n_max| admin.dead_letters().bulk_step(action, &group, all(), None, n_max);
     let steps = tokio::join!(
         some(BulkAction::Redrive, 3),
         some(BulkAction::Discard, 5),
         some(BulkAction::Redrive, 7),
     );
     assert_eq!([steps.0, steps.1, steps.2].map(|step| step.unwrap().n_done), [3, 5, 7]);
-    let info = admin.group(&group).await.unwrap();
+    let info = admin.groups().get(&group).await.unwrap();
     assert_eq!((info.redriven, info.dead_letters, node.dead_letters().await.len()), (10, 5, 5));
 }
 
@@ -227,13 +239,14 @@ async fn seek_deletes_later_dead_letters() {
     let group = strict_group();
     let admin = node.admin();
     let doses = TopicName::new("doses").unwrap();
-    let bytes_before = admin.pause(&group).await.unwrap().dead_letter_bytes;
-    let seek = admin.seek(&group, &doses, SeekTo::Offset(Offset::new(2)), false).await.unwrap();
+    let bytes_before = admin.groups().pause(&group).await.unwrap().dead_letter_bytes;
+    let seek =
+        admin.seeks().seek(&group, &doses, SeekTo::Offset(Offset::new(2)), false).await.unwrap();
     assert_eq!((seek.discards_dead_letters, node.dead_letters().await.len()), (6, 2));
-    let info = admin.resume(&group).await.unwrap();
+    let info = admin.groups().resume(&group).await.unwrap();
     assert_eq!((info.dead_letters, info.dead_letter_bytes), (2, bytes_before / 4));
     node.wait_until_settled("strict").await;
-    assert_eq!(admin.group(&group).await.unwrap().dead_letter_bytes, bytes_before);
+    assert_eq!(admin.groups().get(&group).await.unwrap().dead_letter_bytes, bytes_before);
 }
 
 /// At the quota, only the key of a failing event may wait, the status must say so, and a discard must end it.
@@ -242,7 +255,7 @@ async fn full_quota_blocks_only_failing_keys_and_shows_in_the_status() {
     let (node, journal) = with_dead_letters(2).await;
     let group = strict_group();
     let admin = node.admin();
-    let n_bytes = admin.group(&group).await.unwrap().dead_letter_bytes;
+    let n_bytes = admin.groups().get(&group).await.unwrap().dead_letter_bytes;
     node.handle()
         .run(Command::SetDeadLetterQuota { group: GroupId::new(1), n_bytes })
         .await
@@ -252,12 +265,12 @@ async fn full_quota_blocks_only_failing_keys_and_shows_in_the_status() {
     }
     tokio::time::sleep(60.secs()).await;
     assert_eq!((journal.attempts("ann", 1).len(), journal.attempts("bob", 2).len()), (0, 1));
-    let problems = admin.status().await.unwrap().problems;
+    let problems = admin.health().status().await.unwrap().problems;
     let full =
         problems.iter().find(|problem| problem.kind == ProblemKind::DeadLettersFull).unwrap();
     assert!(full.detail.contains("with 2 dead letters. 1 key waits"), "{full:?}");
 
-    assert_eq!(admin.discard(&group, DeadLetterSelection::All).await, Ok(2));
+    assert_eq!(admin.dead_letters().discard(&group, DeadLetterSelection::All).await, Ok(2));
     node.wait_until_settled("strict").await;
     assert_eq!((journal.attempts("ann", 1).len(), node.dead_letters().await.len()), (1, 1));
 }

@@ -43,13 +43,13 @@ impl Billing {
 }
 
 async fn billing(node: &TestNode) -> GroupInfo {
-    node.admin().groups().await.expect("the node runs").swap_remove(0)
+    node.admin().groups().list().await.expect("the node runs").swap_remove(0)
 }
 
 async fn settled_as(node: &TestNode, ids: &[String]) -> Vec<Option<SettledAs>> {
     let mut all = Vec::new();
     for id in ids {
-        let history = node.admin().delivery_history(id, false).await.expect("it is stored");
+        let history = node.admin().deliveries().history(id, false).await.expect("it is stored");
         all.extend(history.groups.iter().map(|group| group.settled_as.clone()));
     }
     all
@@ -93,10 +93,10 @@ async fn ignored_events_count_neither_as_handled_nor_in_handler_times() {
         assert!(group.handler_ms.unwrap().p50 >= 200.0, "{group:?}");
         assert!(is_near(group.handled_per_second, 1.0), "{group:?}");
         assert!(is_near(group.ignored_per_second, 10.0), "{group:?}");
-        let handled = node.admin().history().totals.handled;
+        let handled = node.admin().health().history().totals.handled;
         assert!(is_near(*handled.last().unwrap(), 1.0), "{handled:?}");
     }
-    let metrics = cluster.node(cluster.leader().await).admin().metrics();
+    let metrics = cluster.node(cluster.leader().await).admin().gauges().metrics();
     let ignored: Vec<_> = metrics.lines().filter(|line| line.contains("\"ignored\"")).collect();
     assert_eq!(ignored, [r#"tidings_attempts_total{group="billing",outcome="ignored"} 250"#]);
     assert!(!metrics.contains("\"skipped\""), "{metrics}");

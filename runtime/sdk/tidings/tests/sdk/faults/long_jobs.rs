@@ -46,7 +46,7 @@ async fn in_a_long_job(who: &str) -> TestNode {
 }
 
 async fn has_hot_key(node: &TestNode) -> bool {
-    let problems = node.admin().status().await.expect("the node runs").problems;
+    let problems = node.admin().health().status().await.expect("the node runs").problems;
     problems.iter().any(|it| it.kind == ProblemKind::HotKey)
 }
 
@@ -54,7 +54,7 @@ async fn has_hot_key(node: &TestNode) -> bool {
 async fn a_job_is_shown_while_it_runs_and_when_it_is_done() {
     let node = in_a_long_job("ann").await;
     let name = GroupName::new("drip").unwrap();
-    let work = node.admin().work(&name, None, 1).await.unwrap();
+    let work = node.admin().work().list(&name, None, 1).await.unwrap();
     assert_eq!((work.counts.running, work.counts.waiting), (1, 25));
     let [running, waiting] = &work.items[..] else { panic!("{work:?}") };
     assert_eq!((&running.state, running.attempt), (&WorkState::Running, Some(1)));
@@ -64,15 +64,15 @@ async fn a_job_is_shown_while_it_runs_and_when_it_is_done() {
     let wait = waiting.waits_for.clone().unwrap();
     assert_eq!((wait.reason, wait.offset), (WaitReason::EarlierEvent, Some(0)));
     let doses = TopicName::new("doses").unwrap();
-    let history = node.admin().delivery_history_at(&doses, Offset::ZERO, false).await.unwrap();
+    let history = node.admin().deliveries().history_at(&doses, Offset::ZERO, false).await.unwrap();
     assert_eq!(history.groups[0].state, DeliveryState::Running);
     assert!(!has_hot_key(&node).await);
 
-    node.admin().pause(&name).await.unwrap();
+    node.admin().groups().pause(&name).await.unwrap();
     sleep(6.secs()).await;
-    let done = node.admin().work(&name, Some(WorkPart::Done), 1).await.unwrap().items;
+    let done = node.admin().work().list(&name, Some(WorkPart::Done), 1).await.unwrap().items;
     assert!(done[0].duration_ms.unwrap() >= 20_000, "{done:?}");
-    let waiting = node.admin().work(&name, Some(WorkPart::Waiting), 1).await.unwrap().items;
+    let waiting = node.admin().work().list(&name, Some(WorkPart::Waiting), 1).await.unwrap().items;
     assert_eq!(waiting[0].waits_for.as_ref().unwrap().reason, WaitReason::Paused);
 }
 
@@ -106,7 +106,7 @@ async fn the_progress_of_a_batch_is_shown_at_each_of_its_events() {
     node.publisher().publish_all(&["ann", "bob", "cy"].map(|who| dose(who, 1))).await.unwrap();
     sleep(15.secs()).await;
     let name = GroupName::new("infusion").unwrap();
-    let work = node.admin().work(&name, Some(WorkPart::Running), 10).await.unwrap();
+    let work = node.admin().work().list(&name, Some(WorkPart::Running), 10).await.unwrap();
     assert!(work.items.len() > 1, "{work:?}");
     for item in work.items {
         assert_eq!(item.progress.and_then(|it| it.done), Some(30.into()));

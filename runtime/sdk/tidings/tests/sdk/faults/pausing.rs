@@ -83,18 +83,21 @@ async fn operator_can_retry_early_and_discard_dead_letters() {
     node.publish(dose("cid", 666)).await;
     journal.until(|seen| seen.1 == 1).await;
     let name = group("picky");
-    while node.admin().retrying(&name, 9).await.unwrap().1 == 0 {
+    while node.admin().groups().retrying(&name, 9).await.unwrap().1 == 0 {
         sleep(10.millis()).await;
     }
-    assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(1));
+    assert_eq!(node.admin().groups().retry_now(&name, RetrySelection::All).await, Ok(1));
     node.wait_until_settled("picky").await;
     assert!(started.elapsed() < 5.mins(), "the event was not retried early");
 
     assert_eq!(node.dead_letters().await.len(), 2);
     let doses = TopicName::new("doses").unwrap();
     let dead_letters = [1, 1, 0, 77].map(|offset| (doses.clone(), Offset::new(offset).into()));
-    let discarded =
-        node.admin().discard(&name, DeadLetterSelection::These(dead_letters.to_vec())).await;
+    let discarded = node
+        .admin()
+        .dead_letters()
+        .discard(&name, DeadLetterSelection::These(dead_letters.to_vec()))
+        .await;
     assert_eq!(discarded, Ok(1), "one of them exists and is listed twice");
     let stopped = node.crash().await;
     let for_workers = journal.clone();
@@ -103,7 +106,7 @@ async fn operator_can_retry_early_and_discard_dead_letters() {
     let remaining: Vec<_> =
         node.dead_letters().await.iter().map(|dead_letter| dead_letter.event.offset).collect();
     assert_eq!(remaining, [2]);
-    assert_eq!(node.admin().discard(&name, DeadLetterSelection::All).await, Ok(1));
+    assert_eq!(node.admin().dead_letters().discard(&name, DeadLetterSelection::All).await, Ok(1));
     assert!(node.dead_letters().await.is_empty());
 }
 
@@ -130,7 +133,7 @@ async fn seek_moves_the_group_position() {
     }
     node.wait_until_settled("picky").await;
     let seek = async |node: &TestNode, to: SeekTo, dry_run: bool| {
-        node.admin().seek(&name, &doses, to, dry_run).await
+        node.admin().seeks().seek(&name, &doses, to, dry_run).await
     };
     let preview = seek(&node, SeekTo::Offset(Offset::new(1)), true).await.unwrap();
     assert_eq!((preview.from, preview.to, preview.redelivers, preview.skips), (5, 1, 4, 0));
@@ -147,14 +150,18 @@ async fn seek_moves_the_group_position() {
     assert_eq!(node.dead_letters().await.len(), 1, "it is dead-lettered again");
     assert_eq!(journal.attempts("ann", 666), [1, 1]);
 
-    node.admin().pause(&name).await.unwrap();
+    node.admin().groups().pause(&name).await.unwrap();
     node.publish(dose("ann", 8)).await;
     node.publish(dose("ann", 10)).await;
     let result = seek(&node, SeekTo::Offset(Offset::new(6)), false).await.unwrap();
     assert_eq!((result.redelivers, result.skips), (0, 1));
     let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
-    assert_eq!(node.admin().group(&name).await.unwrap().state, GroupState::Paused, "still paused");
-    node.admin().resume(&name).await.unwrap();
+    assert_eq!(
+        node.admin().groups().get(&name).await.unwrap().state,
+        GroupState::Paused,
+        "still paused"
+    );
+    node.admin().groups().resume(&name).await.unwrap();
     node.wait_until_settled("picky").await;
     assert_eq!(numbers(&journal, 9), [10]);
 
@@ -193,14 +200,14 @@ async fn seek_waits_for_running_handlers() {
     let doses = TopicName::new("doses").unwrap();
     node.publish(dose("ann", 30)).await;
     sleep(1.secs()).await;
-    let refused = node.admin().seek(&name, &doses, SeekTo::Start, false).await;
+    let refused = node.admin().seeks().seek(&name, &doses, SeekTo::Start, false).await;
     assert!(matches!(refused, Err(SeekError::HandlersRunning { .. })), "{refused:?}");
     assert!(refused.unwrap_err().to_string().contains("`tidings service pause slow`"));
-    assert_eq!(node.admin().group(&name).await.unwrap().state, GroupState::Running);
+    assert_eq!(node.admin().groups().get(&name).await.unwrap().state, GroupState::Running);
     node.wait_until_settled("slow").await;
     node.publish(dose("ann", 5)).await;
     sleep(1.secs()).await;
-    let result = node.admin().seek(&name, &doses, SeekTo::Start, false).await.unwrap();
+    let result = node.admin().seeks().seek(&name, &doses, SeekTo::Start, false).await.unwrap();
     assert_eq!(
         (result.from, result.redelivers, result.skips),
         (2, 2, 0),
@@ -210,10 +217,10 @@ async fn seek_waits_for_running_handlers() {
 
     node.publish(dose("ann", 4)).await;
     sleep(1.secs()).await;
-    let seek = node.admin().seek(&name, &doses, SeekTo::Offset(Offset::new(1)), false);
+    let seek = node.admin().seeks().seek(&name, &doses, SeekTo::Offset(Offset::new(1)), false);
     assert!(tokio::time::timeout(1.secs(), seek).await.is_err(), "the caller gives up");
     sleep(4.secs()).await;
-    let shown = node.admin().group(&name).await.unwrap();
+    let shown = node.admin().groups().get(&name).await.unwrap();
     assert_eq!((shown.state, shown.reason, shown.lag), (GroupState::Running, None, 2));
     node.wait_until_settled("slow").await;
 }
@@ -269,32 +276,32 @@ mod slow {
         assert_eq!(journal.attempts("ann", 13), [1, 2, 3]);
         assert_eq!((journal.attempts("ann", 14).len(), journal.attempts("bob", 1).len()), (0, 1));
         let name = group("careful");
-        let shown = node.admin().group(&name).await.unwrap();
+        let shown = node.admin().groups().get(&name).await.unwrap();
         assert_eq!(
             (shown.lag, shown.retrying, shown.paused_events, shown.dead_letters),
             (2, 1, 1, 0)
         );
-        let (retrying, n_all) = node.admin().retrying(&name, 9).await.unwrap();
+        let (retrying, n_all) = node.admin().groups().retrying(&name, 9).await.unwrap();
         let paused = &retrying[0];
         assert_eq!((n_all, paused.offset, paused.failed_attempts), (1, 0, 3));
         assert_eq!((&paused.next_attempt_at, paused.message.as_str()), (&None, "thirteen"));
 
         let these =
             RetrySelection::These(vec![(TopicName::new("doses").unwrap(), Offset::new(0).into())]);
-        assert_eq!(node.admin().retry_now(&name, these).await, Ok(1));
+        assert_eq!(node.admin().groups().retry_now(&name, these).await, Ok(1));
         sleep(40.mins()).await;
         assert_eq!(
             journal.attempts("ann", 13),
             [1, 2, 3, 4],
             "one more attempt, then paused again"
         );
-        assert_eq!(node.admin().group(&name).await.unwrap().paused_events, 1);
+        assert_eq!(node.admin().groups().get(&name).await.unwrap().paused_events, 1);
 
         IS_FIXED.store(true, Ordering::Relaxed);
-        assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(1));
+        assert_eq!(node.admin().groups().retry_now(&name, RetrySelection::All).await, Ok(1));
         node.wait_until_settled("careful").await;
         assert_eq!((journal.attempts("ann", 13).len(), journal.attempts("ann", 14).len()), (5, 1));
-        assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(0));
+        assert_eq!(node.admin().groups().retry_now(&name, RetrySelection::All).await, Ok(0));
     }
 
     /// A long outage must not use up the attempts of the queued events. Without the circuit
@@ -310,7 +317,7 @@ mod slow {
         node.publisher().publish_all(&events).await.unwrap();
         sleep(15.mins()).await;
         let name = group("dependent");
-        let shown = node.admin().group(&name).await.unwrap();
+        let shown = node.admin().groups().get(&name).await.unwrap();
         assert_eq!((shown.dead_letters, shown.lag), (0, 600));
         let n_attempts = journal.all().len();
         // Each key has its first attempt; then there is at most one probe per second.
@@ -319,7 +326,7 @@ mod slow {
         IS_DOWN.store(false, Ordering::Relaxed);
         node.wait_until_settled("dependent").await;
         assert!(node.dead_letters().await.is_empty());
-        assert_eq!(node.admin().group(&name).await.unwrap().state, GroupState::Running);
+        assert_eq!(node.admin().groups().get(&name).await.unwrap().state, GroupState::Running);
         for n in 0..100 {
             let who = format!("u{n}");
             let of_key = journal.all().into_iter().filter(|seen| seen.0 == who).map(|seen| seen.1);
@@ -341,14 +348,14 @@ mod slow {
         let name = group("picky");
         node.publish(dose("ann", 0)).await;
         node.wait_until_settled("picky").await;
-        assert_eq!(node.admin().pause(&name).await.unwrap().state, GroupState::Paused);
+        assert_eq!(node.admin().groups().pause(&name).await.unwrap().state, GroupState::Paused);
         node.publish(dose("ann", 2)).await;
         let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
         node.publish(dose("ann", 4)).await;
         sleep(30.mins()).await;
-        let shown = node.admin().group(&name).await.unwrap();
+        let shown = node.admin().groups().get(&name).await.unwrap();
         assert_eq!((shown.state, shown.lag, journal.all().len()), (GroupState::Paused, 2, 1));
-        node.admin().resume(&name).await.unwrap();
+        node.admin().groups().resume(&name).await.unwrap();
         node.wait_until_settled("picky").await;
         let numbers: Vec<_> = journal.all().into_iter().map(|seen| seen.1).collect();
         assert_eq!(numbers, [0, 2, 4]);

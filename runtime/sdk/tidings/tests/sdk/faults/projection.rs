@@ -130,7 +130,7 @@ async fn damaged_projection_keeps_its_events_waiting() {
     node.publish(dose("ann", 1)).await;
     sleep(1.mins()).await;
     let group = GroupName::new("counter").expect("the name is valid");
-    let group = node.admin().group(&group).await.unwrap();
+    let group = node.admin().groups().get(&group).await.unwrap();
     assert_eq!((group.state, group.lag, group.dead_letters), (GroupState::Restarting, 1, 0));
     let reason = group.reason.unwrap();
     assert!(reason.contains("counter.redb is damaged: "), "{reason}");
@@ -157,7 +157,7 @@ async fn a_projection_of_another_cluster_takes_no_events() {
     let node = TestNode::start(counter(dir.path(), AfterCommit::Ack)).await;
     node.publish(dose("ada", 2)).await;
     sleep(5.secs()).await;
-    let problems = format!("{:?}", node.admin().status().await.unwrap().problems);
+    let problems = format!("{:?}", node.admin().health().status().await.unwrap().problems);
     assert!(problems.contains("another cluster, lost"), "{problems}");
 }
 

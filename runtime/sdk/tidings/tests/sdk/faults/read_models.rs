@@ -102,7 +102,7 @@ async fn orders_wait_for_the_replay_at_a_start_and_after_a_restart_of_its_servic
     node.wait_until_settled("carts").await;
     assert_eq!(shop.charged(), [10; 32]);
 
-    node.admin().restart_service(&GroupName::new("prices").unwrap()).await.unwrap();
+    node.admin().services().restart(&GroupName::new("prices").unwrap()).await.unwrap();
     while shop.cents.load(Ordering::Relaxed) == 10 {
         sleep(10.millis()).await;
     }
@@ -147,7 +147,7 @@ async fn orders_wait_after_a_seek_has_moved_the_read_model_back() {
 
     let group = GroupName::new("prices").unwrap();
     let topic = TopicName::new("prices").unwrap();
-    leader.admin().seek(&group, &topic, SeekTo::Start, false).await.unwrap();
+    leader.admin().seeks().seek(&group, &topic, SeekTo::Start, false).await.unwrap();
     while shop.cents.load(Ordering::Relaxed) == 10 {
         sleep(10.millis()).await;
     }
@@ -165,7 +165,7 @@ async fn a_replay_that_cannot_finish_is_a_problem() {
     shop.is_stuck.store(true, Ordering::Relaxed);
     let node = shop.services().start_on(node.stop().await).await;
     let problem = async || {
-        let problems = node.admin().overview().await.unwrap().problems;
+        let problems = node.admin().health().overview().await.unwrap().problems;
         problems.into_iter().find(|it| it.kind == ProblemKind::ReadModelBehind)
     };
     sleep(15.secs()).await;

@@ -100,13 +100,14 @@ mod slow {
         node.publisher().publish_at(wall - 5.mins(), &dose("bob", 5)).await.unwrap();
         sleep(100.millis()).await;
 
-        let (events, n_all) = node.admin().scheduled(None, 2).await.unwrap();
+        let (events, n_all) = node.admin().events().scheduled(None, 2).await.unwrap();
         let shown: Vec<_> = events.iter().map(|event| event.id.as_str()).collect();
         assert_eq!((shown, n_all), (vec![ids[1].as_str(), ids[2].as_str()], 3));
         assert_eq!((events[0].topic.as_str(), events[0].key.as_deref()), ("doses", Some("bob")));
 
-        let cancel =
-            async |id: &str| node.admin().cancel_scheduled(id, None, None).await.map(|it| it.count);
+        let cancel = async |id: &str| {
+            node.admin().events().cancel_scheduled(id, None, None).await.map(|it| it.count)
+        };
         assert_eq!(cancel(ids[2].as_str()).await, Ok(1));
         assert_eq!(cancel(ids[2].as_str()).await, Ok(0));
         sleep(60.mins()).await;
@@ -114,6 +115,6 @@ mod slow {
             node.published::<Dose>().await,
             [dose("bob", 5), dose("bob", 10), dose("bob", 30)]
         );
-        assert_eq!(node.admin().scheduled(None, 9).await.unwrap().1, 0);
+        assert_eq!(node.admin().events().scheduled(None, 9).await.unwrap().1, 0);
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{Dose, Journal, dose};
 
 fn tree(node: &TestNode, group: &str) -> ServiceInfo {
-    let services = node.admin().services();
+    let services = node.admin().services().list();
     services
         .into_iter()
         .find(|service| service.group == group)
@@ -176,7 +176,7 @@ async fn crash_looping_tasks_are_problems_and_stop_nothing() {
     node.publish(dose("ann", 1)).await;
     node.wait_until_settled("hopeless").await;
     for _ in 0..10 {
-        let problems = node.admin().overview().await.unwrap().problems;
+        let problems = node.admin().health().overview().await.unwrap().problems;
         let errors: Vec<_> = problems.iter().filter_map(|it| it.error.as_deref()).collect();
         assert_eq!(errors, ["task sync: timed out", "task poll: no such host"]);
         sleep(4.secs()).await;

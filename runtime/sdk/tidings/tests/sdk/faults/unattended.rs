@@ -53,7 +53,7 @@ async fn an_operators_dead_letter_unblocks_its_key() {
     let topic = TopicName::new("doses").unwrap();
     let give_up = async |offset| {
         let offset = Offset::new(offset);
-        node.admin().add_dead_letter(&group, &topic, offset.into(), "customer has left").await
+        node.admin().dead_letters().add(&group, &topic, offset.into(), "customer has left").await
     };
     let dead_letter = give_up(1).await.unwrap();
     assert_eq!(
@@ -135,8 +135,8 @@ async fn task_of_the_node_runs_without_a_service() {
     sleep(10.mins()).await;
     assert_eq!(n_runs.load(Ordering::Relaxed), 3, "it had finished");
     assert_eq!(node.published::<Dose>().await.len(), 3);
-    let services = node.admin().services();
+    let services = node.admin().services().list();
     let names: Vec<_> = services.iter().map(|service| service.group.as_str()).collect();
     assert_eq!(names, ["sweeper"]);
-    assert_eq!(node.admin().groups().await.unwrap().len(), 0, "it needs no group");
+    assert_eq!(node.admin().groups().list().await.unwrap().len(), 0, "it needs no group");
 }

@@ -63,12 +63,13 @@ fn topic(name: &str) -> TopicName {
 }
 
 async fn ids_of_pongs(node: &TestNode, n_max: usize) -> Vec<String> {
-    let events = node.admin().read(&topic("pongs"), Offset::ZERO, n_max).await.expect("it exists");
+    let events =
+        node.admin().events().read(&topic("pongs"), Offset::ZERO, n_max).await.expect("it exists");
     events.iter().map(|(_, event)| event.id().to_owned()).collect()
 }
 
 async fn problems(node: &TestNode, kind: ProblemKind) -> Vec<ProblemInfo> {
-    let all = node.admin().status().await.expect("the node runs").problems;
+    let all = node.admin().health().status().await.expect("the node runs").problems;
     all.into_iter().filter(|problem| problem.kind == kind).collect()
 }
 
@@ -97,11 +98,11 @@ async fn a_replay_that_emits_again_has_the_same_id() {
     let cause = node.publish(ping("once")).await;
     node.wait_until_settled("player").await;
     let request = ResetRequest { emit_again: true, ..ResetRequest::default() };
-    node.admin().reset_state(&GroupName::new("player").unwrap(), request).await.unwrap();
+    node.admin().seeks().reset_state(&GroupName::new("player").unwrap(), request).await.unwrap();
     node.wait_until_settled("player").await;
     let [first, second] = ids_of_pongs(&node, 9).await.try_into().unwrap();
     assert_eq!(first, second);
-    let history = node.admin().delivery_history(&first, true).await.unwrap();
+    let history = node.admin().deliveries().history(&first, true).await.unwrap();
     assert_eq!(history.caused_by.unwrap().id, cause.id.as_str());
 }
 
@@ -155,7 +156,7 @@ async fn a_seek_emits_only_for_the_events_whose_handler_was_missing() {
 
     let group = GroupName::new("echo").unwrap();
     for _ in 0..2 {
-        node.admin().seek(&group, &topic("pings"), SeekTo::Start, false).await.unwrap();
+        node.admin().seeks().seek(&group, &topic("pings"), SeekTo::Start, false).await.unwrap();
         node.wait_until_settled("echo").await;
         let pongs = node.published::<Pong>().await;
         let replayed: Vec<_> = pongs.iter().skip(5).map(|it| it.mode.as_str()).collect();
@@ -174,7 +175,7 @@ async fn a_reset_emits_only_for_the_events_of_a_new_handler() {
     node.publish(ping("later")).await;
     node.wait_until_settled("player").await;
     let group = GroupName::new("player").unwrap();
-    node.admin().reset_state(&group, ResetRequest::default()).await.unwrap();
+    node.admin().seeks().reset_state(&group, ResetRequest::default()).await.unwrap();
     node.wait_until_settled("player").await;
     let pongs = node.published::<Pong>().await;
     let modes: Vec<_> = pongs.iter().map(|it| it.mode.as_str()).collect();
@@ -215,7 +216,7 @@ async fn an_emitted_duplicate_is_a_problem_and_is_in_the_history_of_its_cause() 
     sleep(5.secs()).await;
     for (offset, expected) in [(0, &[][..]), (1, &["poll-7"])] {
         let history =
-            node.admin().delivery_history_at(&topic("pings"), Offset::new(offset), false).await;
+            node.admin().deliveries().history_at(&topic("pings"), Offset::new(offset), false).await;
         let duplicates = history.unwrap().groups.remove(0).duplicates;
         assert_eq!(duplicates.iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), expected);
     }
@@ -263,7 +264,7 @@ async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
     let pongs = node.published::<Pong>().await;
     assert!(pongs.iter().filter(|pong| pong.mode == "rally").count() > 110, "the cycle was cut");
 
-    node.admin().pause(&GroupName::new("wall").unwrap()).await.unwrap();
+    node.admin().groups().pause(&GroupName::new("wall").unwrap()).await.unwrap();
     sleep(70.secs()).await;
     assert!(problems(&node, ProblemKind::EventCycle).await.is_empty());
 }
@@ -275,7 +276,8 @@ async fn a_chain_continues_through_timers_in_both_directions() {
     node.publish(ping("timer").with_id("replaced")).await;
     node.publish(ping("timer").with_id("setter")).await;
     sleep(2_500.millis()).await;
-    let chain = async |id: &str| node.admin().chain(&ChainOf::Id(id.to_owned())).await.unwrap();
+    let chain =
+        async |id: &str| node.admin().chains().get(&ChainOf::Id(id.to_owned())).await.unwrap();
     let replaced = chain("replaced").await.events;
     assert_eq!((replaced.len(), replaced[0].pending_timers.len()), (1, 0));
 

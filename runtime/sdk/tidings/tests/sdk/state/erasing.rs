@@ -29,7 +29,7 @@ fn scope() -> ErasureScope {
 
 async fn erase(admin: &Arc<Admin>, mut request: EraseRequest) -> Result<EraseInfo, EraseError> {
     loop {
-        match admin.erase(request.clone(), None).await? {
+        match admin.erasures().erase(request.clone(), None).await? {
             EraseInfo { cursor: cursor @ Some(_), .. } => request.cursor = cursor,
             erased => return Ok(erased),
         }
@@ -179,8 +179,8 @@ async fn the_leader_delivers_no_copy_of_an_erased_event() {
     let node = accounts().start().await;
     node.publish(told("ann", [Step::Fatal])).await;
     node.wait_until_settled("accounts").await;
-    node.admin().pause(&group()).await.unwrap();
-    node.admin().redrive(&group(), DeadLetterSelection::All).await.unwrap();
+    node.admin().groups().pause(&group()).await.unwrap();
+    node.admin().dead_letters().redrive(&group(), DeadLetterSelection::All).await.unwrap();
     node.publisher()
         .publish_all(&["ann", "bob", "ann"].map(|key| told(key, [note("old")])))
         .await
@@ -196,7 +196,7 @@ async fn the_leader_delivers_no_copy_of_an_erased_event() {
         })
         .await
         .unwrap();
-    node.admin().resume(&group()).await.unwrap();
+    node.admin().groups().resume(&group()).await.unwrap();
     node.wait_until_settled("accounts").await;
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["new"]));
     assert_eq!(node.state::<Accounts>("bob").await, lines(&["old"]));
@@ -216,7 +216,7 @@ async fn a_busy_key_is_cut_at_one_point() {
     };
     let redrive = async {
         for _ in 0..60 {
-            node.admin().redrive(&group(), DeadLetterSelection::All).await.unwrap();
+            node.admin().dead_letters().redrive(&group(), DeadLetterSelection::All).await.unwrap();
         }
     };
     tokio::join!(publish, redrive, erase(node.admin(), discarding())).2.unwrap();
@@ -281,9 +281,9 @@ mod slow {
             let is_shown = async || {
                 let mut shown = String::new();
                 for admin in cluster.running().map(NodeInternals::admin) {
-                    shown += &format!("{:?}", admin.overview().await);
-                    shown += &format!("{:?}", admin.incidents().await);
-                    shown += &format!("{:?}", admin.supervision_tree(None).await);
+                    shown += &format!("{:?}", admin.health().overview().await);
+                    shown += &format!("{:?}", admin.health().incidents().await);
+                    shown += &format!("{:?}", admin.services().supervision_tree(None).await);
                 }
                 shown.contains("not yet")
             };

@@ -335,7 +335,9 @@ async fn entries_survive_a_crash_and_end_with_an_erasure() {
     assert_eq!(run(node.publisher(), &[told([Step::Get(2), Step::Len])]).await, ["b", "2"]);
 
     let mut request = EraseRequest { keys: vec!["ann".to_owned()], ..EraseRequest::default() };
-    while let Some(cursor) = node.admin().erase(request.clone(), None).await.unwrap().cursor {
+    while let Some(cursor) =
+        node.admin().erasures().erase(request.clone(), None).await.unwrap().cursor
+    {
         request.cursor = Some(cursor);
     }
     assert_eq!(totals(&node).await, StateTotals::default());

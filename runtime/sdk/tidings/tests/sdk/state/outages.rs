@@ -89,7 +89,8 @@ async fn timers_go_on_beside_a_broken_node() {
     for number in 0..30 {
         assert!(cluster.state::<Clocks>(number).await > Some(5), "the timer of {number} goes on");
     }
-    let problems = cluster.node(1).admin().status().await.expect("the node answers").problems;
+    let problems =
+        cluster.node(1).admin().health().status().await.expect("the node answers").problems;
     let titles: Vec<_> = problems.iter().map(|problem| problem.title.as_str()).collect();
     assert_eq!(titles, ["clocks is failing on n2"]);
 }

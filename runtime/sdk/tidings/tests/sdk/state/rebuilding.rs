@@ -73,7 +73,10 @@ async fn transfer(node: &TestNode, cents: i64) {
 }
 
 async fn reset(node: &TestNode, emit_again: bool) -> Result<ResetInfo, SeekError> {
-    node.admin().reset_state(&bank(), ResetRequest { emit_again, ..ResetRequest::default() }).await
+    node.admin()
+        .seeks()
+        .reset_state(&bank(), ResetRequest { emit_again, ..ResetRequest::default() })
+        .await
 }
 
 async fn balances(node: &TestNode) -> [Option<i64>; 2] {
@@ -88,7 +91,7 @@ async fn each_credit_counts_once_after_a_reset_with_unsettled_transfers() {
         transfer(&node, cents).await;
     }
     sleep(5.secs()).await;
-    node.admin().pause(&bank()).await.unwrap();
+    node.admin().groups().pause(&bank()).await.unwrap();
     for cents in 21..=40 {
         transfer(&node, cents).await;
     }
@@ -98,7 +101,7 @@ async fn each_credit_counts_once_after_a_reset_with_unsettled_transfers() {
     let transfers = topics.iter().find(|it| it.topic == "transfers").unwrap();
     assert_eq!((transfers.delivers, transfers.silent), (40, 20));
 
-    node.admin().resume(&bank()).await.unwrap();
+    node.admin().groups().resume(&bank()).await.unwrap();
     sleep(5.secs()).await;
     assert_eq!(balances(&node).await, [Some(-820), Some(820)]);
     let credits = node.published::<Credit>().await;

@@ -183,7 +183,7 @@ async fn removed_steps_are_reported() {
 
 /// The texts of the incidents about steps that the code did not reach.
 async fn unreached(settled: &Settled) -> Vec<String> {
-    let incidents = settled.node.admin().incidents().await.into_iter();
+    let incidents = settled.node.admin().health().incidents().await.into_iter();
     incidents.filter(|it| it.kind == IncidentKind::StepsUnreached).map(|it| it.message).collect()
 }
 

@@ -172,7 +172,10 @@ const GIVING_UP: Script = |world, order, cx| {
 
 async fn redrive(settled: &Settled) {
     let group = GroupName::new("shop").unwrap();
-    assert_eq!(settled.node.admin().redrive(&group, DeadLetterSelection::All).await, Ok(1));
+    assert_eq!(
+        settled.node.admin().dead_letters().redrive(&group, DeadLetterSelection::All).await,
+        Ok(1)
+    );
     settled.node.wait_until_settled("shop").await;
 }
 
@@ -192,7 +195,7 @@ async fn edit(settled: &Settled, steps: Option<StepsChoice>) -> bool {
     let topic = TopicName::new("orders").unwrap();
     let payload = br#"{"buyer":"ann","cents":5}"#;
     let position = Offset::ZERO.into();
-    settled.node.admin().edit_dead_letter(&group, &topic, position, payload, steps).await.is_ok()
+    settled.node.admin().dead_letters().edit(&group, &topic, position, payload, steps).await.is_ok()
 }
 
 #[tokio::test(start_paused = true)]

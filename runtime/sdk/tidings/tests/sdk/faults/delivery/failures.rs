@@ -44,7 +44,7 @@ async fn a_full_quota_of_dead_letters_blocks_only_failing_keys() {
     assert!(took < 200.millis(), "{took:?}");
     // The acks of the healthy events are committed meanwhile.
     sleep(1.secs()).await;
-    let group = node.admin().groups().await.expect("the node answers").remove(0);
+    let group = node.admin().groups().list().await.expect("the node answers").remove(0);
     assert!((699_000..=700_000).contains(&group.dead_letter_bytes), "{group:?}");
     assert_eq!((group.dead_letters + group.lag, calls.of("bad").len()), (1_100, 1_100));
 }
@@ -111,7 +111,7 @@ async fn the_wait_limit_pauses_a_key_and_no_delay_spins() {
     sleep(70.secs()).await;
     let n_calls = calls.of("key").len();
     assert!((300..=620).contains(&n_calls), "{n_calls} calls in 55 s");
-    let group = node.admin().groups().await.expect("the node answers").remove(0);
+    let group = node.admin().groups().list().await.expect("the node answers").remove(0);
     assert_eq!((group.paused_events, group.dead_letters), (1, 0));
 }
 

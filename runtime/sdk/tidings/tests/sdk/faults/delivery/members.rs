@@ -54,7 +54,8 @@ impl Platform {
 
     /// The members that problems of this kind name.
     async fn named_by(&self, kind: ProblemKind) -> Vec<String> {
-        let problems = self.node().admin().status().await.expect("the node answers").problems;
+        let problems =
+            self.node().admin().health().status().await.expect("the node answers").problems;
         problems.into_iter().filter(|it| it.kind == kind).filter_map(|it| it.node).collect()
     }
 

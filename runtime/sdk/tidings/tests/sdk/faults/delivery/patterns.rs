@@ -161,7 +161,8 @@ async fn remedy_after_canary<P: Version, E: Event + From<Task>>() -> String {
     calls.until_done("free", 1).await;
     sleep(2.secs()).await;
     assert_eq!(calls.n_done("blocked"), 0);
-    let problems = cluster.node(1).admin().status().await.expect("the node answers").problems;
+    let problems =
+        cluster.node(1).admin().health().status().await.expect("the node answers").problems;
 
     let _again =
         cluster.start_instance(&credential, calls.service::<P>()).await.expect("it starts");
@@ -233,7 +234,7 @@ async fn a_catch_all_that_ignores_its_own_events_is_in_no_cycle() {
     let node = calls.service::<Echo>().start().await;
     node.publish(Eu::from(task("first"))).await;
     node.wait_until_settled(GROUP).await;
-    let group = node.admin().group(&GroupName::new(GROUP).unwrap()).await.unwrap();
+    let group = node.admin().groups().get(&GroupName::new(GROUP).unwrap()).await.unwrap();
     assert_eq!(group.subscriptions[1].ack_floor, Some(1));
     assert_eq!(done(&calls), ["first"]);
 }
@@ -245,9 +246,9 @@ async fn a_topic_can_be_removed_and_created_again_under_a_running_pattern() {
     let topic = TopicName::new(Eu::TOPIC).unwrap();
     for key in ["first", "second"] {
         publish::<Eu>(&node, one_key(key, 1, 5_000)).await;
-        node.admin().remove_topic(&topic, false).await.expect_err("an event is pending");
+        node.admin().topics().remove(&topic, false).await.expect_err("an event is pending");
         node.wait_until_settled(GROUP).await;
-        node.admin().remove_topic(&topic, false).await.unwrap();
+        node.admin().topics().remove(&topic, false).await.unwrap();
     }
     assert_eq!(done(&calls), ["first", "second"]);
 }

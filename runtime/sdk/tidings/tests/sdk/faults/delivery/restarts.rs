@@ -55,7 +55,7 @@ async fn start<P: Version>(
 async fn until_problems(node: &TestNode, expected: &[&str]) {
     let began = Instant::now();
     loop {
-        let problems = node.admin().overview().await.expect("the node runs").problems;
+        let problems = node.admin().health().overview().await.expect("the node runs").problems;
         let severe =
             problems.iter().filter(|it| it.severity >= 3 && it.kind != ProblemKind::Failing);
         if severe.map(|it| it.title.as_str()).eq(expected.iter().copied()) {
@@ -121,9 +121,9 @@ async fn an_operators_restart_reaches_instances() {
     let admin = cluster.node(1).admin();
     let group = GroupName::new(GROUP).unwrap();
     sleep(3.secs()).await;
-    assert_eq!(admin.restart_service(&group).await.unwrap().nodes, ["i1", "i2", "i3"]);
+    assert_eq!(admin.services().restart(&group).await.unwrap().nodes, ["i1", "i2", "i3"]);
     sleep(10.secs()).await;
-    assert_eq!(admin.group(&group).await.unwrap().restarts, 6, "each worker restarts once");
+    assert_eq!(admin.groups().get(&group).await.unwrap().restarts, 6, "each worker restarts once");
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,7 +138,7 @@ async fn a_node_whose_group_was_deleted_says_so_and_can_create_it_again() {
     node.handle().run(Command::RemoveGroup { group: GroupId::new(1) }).await.unwrap();
     cluster.reconnect(3);
     until_problems(node, &["jobs has stopped on n3"]).await;
-    node.admin().restart_service(&GroupName::new(GROUP).unwrap()).await.unwrap();
+    node.admin().services().restart(&GroupName::new(GROUP).unwrap()).await.unwrap();
     publish::<Job>(node, keys("key", 20, 0, Ending::Done)).await;
     calls.until_done("key", 20).await;
     until_problems(node, &[]).await;
@@ -158,11 +158,11 @@ async fn a_removed_group_leaves_no_metrics() {
     cluster.isolate(member);
     sleep(5.secs()).await;
     let node = cluster.node(leader);
-    assert!(node.admin().metrics().contains(r#"tidings_attempts_total{group="jobs""#));
+    assert!(node.admin().gauges().metrics().contains(r#"tidings_attempts_total{group="jobs""#));
 
     node.handle().run(Command::RemoveGroup { group: GroupId::new(1) }).await.unwrap();
     sleep(10.secs()).await;
-    let metrics = node.admin().metrics();
+    let metrics = node.admin().gauges().metrics();
     assert!(!metrics.contains("{group="), "{metrics}");
 }
 

@@ -85,7 +85,7 @@ mod slow {
         let node = calls.service::<Many>().start().await;
         publish::<Job>(&node, keys("key", 2 * 4_096, 2_000, Ending::Done)).await;
         sleep(1.secs()).await;
-        let tree = node.admin().services().remove(0);
+        let tree = node.admin().services().list().remove(0);
         assert_eq!((tree.busy, tree.children.len(), tree.omitted), (4_096, 64, 4_032));
         let took = 1.secs() + calls.until_done("key", 2 * 4_096).await;
         assert!(took < 4_444.millis(), "{took:?} is less than 90 % of the ideal of 4 s");

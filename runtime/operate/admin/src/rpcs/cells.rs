@@ -1,28 +1,25 @@
-//! The RPCs between the admins of two cells, and how they reach a key's owner.
+//! The RPCs between the admins of two cells.
 //!
 //! A change carries the operator's `audit` record, which the receiving cell stores too.
 
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::Cancelled;
 use tidings_actors::error::CommandError;
-use tidings_actors::messages::rpc::Rpc;
 use tidings_actors::rpc;
 use tidings_api::{
     AuditRecord, CellStatusInfo, EraseInfo, EraseRequest, ErasureList, KeyStateInfo, MoveInfo,
     ScheduleInfo, SeekInfo, StateEditInfo,
 };
 use tidings_cells::moves::Choice;
-use tidings_node::handle::cell_calls::CellCall;
-use tidings_types::cell::{Channel, ForeignKey};
+use tidings_types::cell::ForeignKey;
 use tidings_types::effect::Refused;
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName};
 use tidings_types::retry::RetryClass;
 use tidings_types::schema::RegisteredSchema;
 
-use crate::admin::Admin;
 use crate::cell_facts::Holdings;
 use crate::error::{EraseError, FindError, MoveError, RetireError, SeekError, StateError};
-use crate::seek_terms::CellSeek;
+use crate::rpcs::seek_terms::CellSeek;
 
 /// Reports the cell's status.
 #[derive(Serialize, Deserialize)]
@@ -249,28 +246,5 @@ impl KeyError for SeekError {
 
     fn retry_class(&self) -> RetryClass {
         self.retry()
-    }
-}
-
-impl Admin {
-    /// The number of this cell. `None` if the cluster is no cell.
-    pub(crate) fn number_if_cell(&self) -> Option<u16> {
-        Some(self.node.cell_number()).filter(|&number| number > 0)
-    }
-
-    /// Returns this cell's result, unless it says that another cell owns the key. Then it calls that cell.
-    ///
-    /// Pass [`CellCall::once`] for an edit, because a late repeat would undo what handlers have done since.
-    pub(crate) async fn or_call_owner<T, E: KeyError>(
-        &self,
-        here: Result<T, E>,
-        call: fn(Channel) -> CellCall,
-        rpc: &impl Rpc<Reply = Result<T, E>>,
-    ) -> Result<T, E> {
-        let Some(partition) = here.as_ref().err().and_then(E::foreign_partition) else {
-            return here;
-        };
-        let reply = self.node.call_cell(call(Channel::Partition(partition)), rpc).await;
-        reply.map_err(FindError::Cell)?
     }
 }

@@ -12,9 +12,9 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::admin::Admin;
 use crate::error::{FindError, GiveUpError};
-use crate::node_rpcs::FirstIntact;
+use crate::rpcs::nodes::FirstIntact;
+use crate::topics::Topics;
 
 /// The maximum number of ranges in one command.
 const RANGES_MAX: usize = 100;
@@ -29,14 +29,14 @@ struct LossFacts {
     members: Vec<NodeId>,
 }
 
-impl Admin {
+impl Topics<'_> {
     /// Turns events of which no node has a good copy into gaps.
     ///
     /// # Errors
     /// If a node can read one of the events, or may be able to and the loss is not forced. Also if the topic does not
     /// retain the offsets, or the command fails.
     pub async fn give_up_events(
-        &self,
+        self,
         name: &TopicName,
         lost: &LostEvents,
     ) -> Result<GivenUpEvents, GiveUpError> {
@@ -80,7 +80,7 @@ impl Admin {
 
     /// The first of these offsets that this node can read.
     pub(crate) async fn first_intact(
-        &self,
+        self,
         topic: TopicId,
         offsets: &[Range<Offset>],
     ) -> Result<Option<Offset>, ReadError> {
@@ -94,7 +94,7 @@ impl Admin {
 
     /// Also finds the topics that users cannot read, such as timers, because their files can be damaged too.
     async fn loss_facts(
-        &self,
+        self,
         name: &TopicName,
         offsets: Vec<Range<Offset>>,
     ) -> Result<LossFacts, FindError> {

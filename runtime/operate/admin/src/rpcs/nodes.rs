@@ -1,7 +1,6 @@
 //! The RPCs between the admins of one cluster.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -61,13 +60,13 @@ rpc!(FirstIntact, "first_intact", Option<Offset>);
 
 impl Admin {
     /// Serves another admin. `None` if the RPC is unknown, or this node has stopped or is stuck.
-    pub(crate) async fn serve(self: &Arc<Self>, request: &RpcRequest) -> Option<Bytes> {
+    pub(crate) async fn serve(&self, request: &RpcRequest) -> Option<Bytes> {
         if let Some((DescribeNode(scope), reply)) = request.parse() {
-            Some(reply.encode(&self.local_view(&scope).await.ok()?))
+            Some(reply.encode(&self.cluster().local_view(&scope).await.ok()?))
         } else if let Some((ListIncidents, reply)) = request.parse() {
-            Some(reply.encode(&self.own_incidents()))
+            Some(reply.encode(&self.health().own_incidents()))
         } else if let Some((ListSupervisors(name), reply)) = request.parse() {
-            Some(reply.encode(&self.own_supervisors(name.as_ref())))
+            Some(reply.encode(&self.services().own_supervisors(name.as_ref())))
         } else if let Some((RestartService(name), reply)) = request.parse() {
             Some(reply.encode(&self.control.restart_service(&name)))
         } else if let Some((Drain, reply)) = request.parse() {
@@ -76,11 +75,11 @@ impl Admin {
         } else if let Some((ContinueWithout(nodes), reply)) = request.parse() {
             Some(reply.encode(&self.control.continue_without(nodes).await.ok()?))
         } else if let Some((ForgetErased, reply)) = request.parse() {
-            Some(reply.encode(&self.forget_erased().await))
+            Some(reply.encode(&self.erasures().forget_erased().await))
         } else if let Some((FirstIntact { topic, offsets }, reply)) = request.parse() {
-            Some(reply.encode(&self.first_intact(topic, &offsets).await.ok()?))
+            Some(reply.encode(&self.topics().first_intact(topic, &offsets).await.ok()?))
         } else {
-            Box::pin(self.serve_cell(request)).await
+            Box::pin(self.cells().serve(request)).await
         }
     }
 }

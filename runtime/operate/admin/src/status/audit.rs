@@ -4,7 +4,7 @@ use tidings_api::{AuditRecord, IncidentInfo, IncidentKind};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::admin::Admin;
+use crate::status::Health;
 
 /// The most audit records that are read for the list of incidents. Each change has two records.
 const RECORDS_MAX: usize = 400;
@@ -14,12 +14,12 @@ const CHANGES_MAX: usize = 20;
 const ROUTINE: [&str; 6] =
     ["create", "register", "export", "set schedule", "run schedule", "advance"];
 
-impl Admin {
+impl Health<'_> {
     /// The newest changes that have succeeded and are no routine work. `None` if nothing is recorded, or the topic cannot be read.
-    pub(crate) async fn recent_changes(&self) -> Option<Vec<IncidentInfo>> {
-        let topic = self.find_topic(&TopicName::audit()).await.ok()?;
+    pub(crate) async fn recent_changes(self) -> Option<Vec<IncidentInfo>> {
+        let topic = self.admin.topics().find(&TopicName::audit()).await.ok()?;
         let from = Offset::new(topic.end.get().saturating_sub(RECORDS_MAX as u64)).max(topic.start);
-        let events = self.read(&topic.name, from, RECORDS_MAX).await.ok()?;
+        let events = self.admin.events().read(&topic.name, from, RECORDS_MAX).await.ok()?;
         let records = events.iter().filter_map(|(_, it)| serde_json::from_slice(it.payload()).ok());
         Some(records.rev().filter_map(incident).take(CHANGES_MAX).collect())
     }
