@@ -173,9 +173,9 @@ fn an_event_that_an_operator_gave_up_is_never_called_handled() {
 /// Adds two problems of kinds that do not exist to each tick.
 const NEW_PROBLEMS: &str = "import('./store.js').then(({ state }) => {
     const problems = [
-        { severity: 4, kind: 'on_fire', title: 'n1 is on fire', node: 'n1', error: 'smoke at 451 F',
+        { severity: 'critical', kind: 'on_fire', title: 'n1 is on fire', node: 'n1', error: 'smoke at 451 F',
           detail: 'Run `tidings node drain n1` first.', command: 'tidings extinguish n1' },
-        { severity: 2, kind: 'too_cold', title: 'analytics is cold', service: 'analytics',
+        { severity: 'warning', kind: 'too_cold', title: 'analytics is cold', service: 'analytics',
           detail: 'Warm it.', command: '' },
     ];
     let tick = state.tick;

@@ -135,13 +135,40 @@ open_enum! {
     }
 }
 
+open_enum! {
+    /// How severe a problem is, in ascending order.
+    pub enum Severity {
+        /// Worth a look.
+        Notice = "notice",
+        /// Something is waiting for an operator.
+        Warning = "warning",
+        /// A node is down, or a service is too slow.
+        Error = "error",
+        /// A service handles no events.
+        Critical = "critical",
+        /// Publishing is unavailable.
+        Outage = "outage",
+    }
+}
+
+impl Severity {
+    /// The value of the `tidings_problem_severity` gauge. An unknown severity ranks highest.
+    pub const fn level(&self) -> u8 {
+        match self {
+            Self::Notice => 1,
+            Self::Warning => 2,
+            Self::Error => 3,
+            Self::Critical => 4,
+            Self::Outage | Self::Other(_) => 5,
+        }
+    }
+}
+
 /// Something that needs attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = OperationalProblem))]
 pub struct ProblemInfo {
-    /// How severe the problem is. 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a
-    /// service too slow. 2: something waits for an operator. 1: worth a look.
-    pub severity: u8,
+    pub severity: Severity,
     pub kind: ProblemKind,
     /// The problem in a few words, such as `notifications is failing`.
     pub title: String,

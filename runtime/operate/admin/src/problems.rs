@@ -12,6 +12,7 @@ use tidings_actors::status::bridge::{bridge_group, bridge_name};
 use tidings_api::{
     BacklogInfo, BridgeDirection, BridgeInfo, BridgeState, GroupInfo, GroupState, InstanceInfo,
     InstanceState, Membership, NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind,
+    Severity,
 };
 use tidings_types::cell::{ENTRANCE_PREFIX, SENDER_GROUP};
 
@@ -129,7 +130,7 @@ pub(crate) fn is_failing(group: &GroupInfo) -> bool {
 
 /// Drops the problem that a group is not running if another problem says why its service handles nothing.
 pub(crate) fn drop_explained(problems: &mut Vec<ProblemInfo>) {
-    let causes = problems.iter().filter(|problem| problem.severity == 4);
+    let causes = problems.iter().filter(|problem| problem.severity == Severity::Critical);
     let services: Vec<_> = causes.map(|problem| problem.service.clone()).collect();
     problems.retain(|problem| {
         problem.kind != ProblemKind::NotRunning || !services.contains(&problem.service)
@@ -138,7 +139,7 @@ pub(crate) fn drop_explained(problems: &mut Vec<ProblemInfo>) {
 
 /// Puts the most severe problems first. The sort is stable, so that the order does not change from second to second.
 pub(crate) fn sort(problems: &mut [ProblemInfo]) {
-    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity.level()));
 }
 
 fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
@@ -169,7 +170,7 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
         problems.push(ProblemInfo {
             detail: format!("All running nodes are drained. They work again after a restart{how}."),
             command: "tidings node ls".to_owned(),
-            ..problem(5, ProblemKind::Drained, "No node handles events")
+            ..problem(Severity::Outage, ProblemKind::Drained, "No node handles events")
         });
     }
     problems.extend(up.iter().flat_map(|node| node.problems.iter().cloned()));
@@ -181,7 +182,7 @@ fn unavailable(detail: String, command: String) -> ProblemInfo {
     ProblemInfo {
         detail,
         command,
-        ..problem(5, ProblemKind::Unavailable, "Publishing is unavailable")
+        ..problem(Severity::Outage, ProblemKind::Unavailable, "Publishing is unavailable")
     }
 }
 
@@ -236,7 +237,11 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
             since: node.state_since.clone(),
             node: Some(node.name.clone()),
             command,
-            ..problem(4, ProblemKind::NodeHalted, format!("{} has halted", node.name))
+            ..problem(
+                Severity::Critical,
+                ProblemKind::NodeHalted,
+                format!("{} has halted", node.name),
+            )
         };
     }
     let is_down = match node.state {
@@ -254,7 +259,7 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
         since: node.state_since.clone(),
         node: Some(node.name.clone()),
         command: start_command(&[node]),
-        ..problem(3, ProblemKind::NodeDown, format!("{} {is_down}", node.name))
+        ..problem(Severity::Error, ProblemKind::NodeDown, format!("{} {is_down}", node.name))
     }
 }
 
@@ -288,7 +293,7 @@ fn of_service(
             }
         }
     }
-    let is_handled = problems.iter().all(|problem| problem.severity < 3);
+    let is_handled = problems.iter().all(|problem| problem.severity < Severity::Error);
     let n_paused = sum(|it| it.paused_events);
     let n_retrying = sum(|it| it.retrying);
     let group = groups.iter().max_by_key(|group| group.retrying);
@@ -304,7 +309,7 @@ fn of_service(
     };
     if n_paused > 0 {
         problems.push(ProblemInfo {
-            severity: 2,
+            severity: Severity::Warning,
             kind: ProblemKind::PausedKeys,
             title: format!(
                 "{service}: {} for an operator",
@@ -318,7 +323,7 @@ fn of_service(
     if n_paused < n_retrying {
         let n_events = count(n_retrying - n_paused, "event", "events");
         problems.push(ProblemInfo {
-            severity: 1,
+            severity: Severity::Notice,
             kind: ProblemKind::Retrying,
             title: format!("{service}: {n_events} retrying"),
             detail: "Retries use back-off, which blocks only events with the same key.".to_owned(),
@@ -342,7 +347,7 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
         service: Some(group.clone()),
         group: Some(group.clone()),
         command: format!("tidings bridge show {name}"),
-        ..problem(3, ProblemKind::Failing, format!("{group} is failing"))
+        ..problem(Severity::Error, ProblemKind::Failing, format!("{group} is failing"))
     }
 }
 
@@ -366,7 +371,7 @@ fn explain_paused_bridge(problem: &mut ProblemInfo, groups: &[GroupInfo], bridge
     };
     problem.command = format!("tidings bridge resume {}", bridge.name);
     if group.retrying > 0 {
-        problem.severity = 3;
+        problem.severity = Severity::Error;
         problem.error.clone_from(&bridge.last_error);
     }
 }
@@ -396,7 +401,7 @@ pub(crate) fn unread_sources(
             service: Some(group.name.clone()),
             group: Some(group.name.clone()),
             command: "tidings bridge ls".to_owned(),
-            ..problem(2, ProblemKind::NotRunning, format!("No node reads the source of {}", group.name))
+            ..problem(Severity::Warning, ProblemKind::NotRunning, format!("No node reads the source of {}", group.name))
         })
     };
     let inbound = groups.iter().filter(|it| it.subscriptions.is_empty() && it.patterns.is_empty());
@@ -417,14 +422,17 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         service: Some(group.clone()),
         group: Some(group.clone()),
         command: format!("tidings bridge show {name}"),
-        ..problem(1, kind, title)
+        ..problem(Severity::Notice, kind, title)
     };
     let warning = |text| note(ProblemKind::BridgeWarning, format!("{group} has a warning"), text);
     let risks = warnings.iter().filter(|text| Some(*text) != recent_loss.as_ref());
     let mut notes: Vec<_> = risks.map(String::as_str).map(warning).collect();
     if let Some(loss) = recent_loss {
         let title = format!("{group} has lost {many} at its {origin}");
-        notes.push(ProblemInfo { severity: 3, ..note(ProblemKind::EventsLost, title, loss) });
+        notes.push(ProblemInfo {
+            severity: Severity::Error,
+            ..note(ProblemKind::EventsLost, title, loss)
+        });
     }
     // The events that a bridge could not write are dead letters.
     if *direction == BridgeDirection::In && *refused > 0 {
@@ -437,7 +445,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         };
         let detail = format!("Each {one} that cannot become an event is {place}, with the reason.");
         // The service that has committed a row counts on its event. The problem ends when the row is dealt with.
-        let severity = if is_outbox(bridge) { 3 } else { 1 };
+        let severity = if is_outbox(bridge) { Severity::Error } else { Severity::Notice };
         notes.push(ProblemInfo { severity, ..note(ProblemKind::RefusedMessages, title, &detail) });
     }
     notes
@@ -449,7 +457,11 @@ fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
         detail: "Each is stored with its payload and its error. Open one to see its remedy."
             .to_owned(),
         command: "tidings dead ls".to_owned(),
-        ..problem(1, ProblemKind::DeadLetters, count(n_dead, "dead letter", "dead letters"))
+        ..problem(
+            Severity::Notice,
+            ProblemKind::DeadLetters,
+            count(n_dead, "dead letter", "dead letters"),
+        )
     })
 }
 

@@ -43,7 +43,7 @@ fn titles(nodes: &[NodeInfo], groups: &[GroupInfo]) -> Vec<(u8, String)> {
             "{problem:?}"
         );
     }
-    found.into_iter().map(|problem| (problem.severity, problem.title)).collect()
+    found.into_iter().map(|problem| (problem.severity.level(), problem.title)).collect()
 }
 
 fn open_breaker() -> BacklogInfo {
@@ -307,11 +307,11 @@ fn an_unreachable_broker_is_a_problem() {
     assert_eq!(problem.title, "bridge.orders is failing");
     assert!(problem.detail.ends_with("1 event is pending."), "{}", problem.detail);
     assert_eq!(problem.command, "tidings bridge show orders");
-    assert_eq!(problem.severity, 3);
+    assert_eq!(problem.severity.level(), 3);
 
     let tripped = GroupInfo { backlog: Some(open_breaker()), ..group };
     let found = problems(&nodes(ALL_UP), &[], &[tripped], &bridges);
-    assert_eq!(found.iter().map(|it| it.severity).collect::<Vec<_>>(), [4]);
+    assert_eq!(found.iter().map(|it| it.severity.level()).collect::<Vec<_>>(), [4]);
 }
 
 #[test]
@@ -338,7 +338,7 @@ fn instances_with_the_same_cause_share_one_problem() {
     };
     let titles = |nodes: &[NodeInfo], instances: &[InstanceInfo], group: GroupInfo| {
         let found = problems(nodes, instances, &[group], &[]);
-        found.iter().map(|it| format!("{} {}", it.severity, it.title)).collect::<Vec<_>>()
+        found.iter().map(|it| format!("{} {}", it.severity.level(), it.title)).collect::<Vec<_>>()
     };
     let mut nodes = nodes(ALL_UP);
     let starting = [instance("i1", InstanceState::Starting, "starting", None)];
@@ -387,7 +387,7 @@ fn one_old_event_of_a_service_that_does_not_run_is_a_problem() {
     for group in [idle("not_running", 10_001), idle("starting", 60_001), stateful, redriven] {
         let found = problems(&nodes(ALL_UP), &[], &[group], &[]);
         let found: Vec<_> =
-            found.iter().map(|it| (it.severity, it.kind.as_str(), &*it.command)).collect();
+            found.iter().map(|it| (it.severity.level(), it.kind.as_str(), &*it.command)).collect();
         assert_eq!(found, [(2, "not_running", "tidings service show carts")]);
     }
     for group in [idle("not_running", 9_000), idle("starting", 30_000), idle("running", 99_000)] {
@@ -402,7 +402,7 @@ fn a_loss_at_a_broker_is_more_than_a_warning() {
         BridgeInfo { recent_loss: warnings.last().cloned(), warnings, ..BridgeInfo::default() };
     let found = problems(&nodes(ALL_UP), &[], &[], &[bridge]);
     let found: Vec<_> =
-        found.iter().map(|it| (it.severity, it.kind.as_str(), &*it.detail)).collect();
+        found.iter().map(|it| (it.severity.level(), it.kind.as_str(), &*it.detail)).collect();
     assert_eq!(found, [(3, "events_lost", "It has lost."), (1, "bridge_warning", "It may lose.")]);
 }
 
@@ -422,7 +422,7 @@ fn a_large_state_names_its_key() {
         let [found]: [ProblemInfo; 1] =
             problems(&nodes(ALL_UP), &[], &[with_large_state(key)], &[]).try_into().unwrap();
         assert_eq!(
-            (found.severity, found.kind.as_str(), &*found.command),
+            (found.severity.level(), found.kind.as_str(), &*found.command),
             (2, "large_state", command)
         );
         assert!(found.detail.contains(&format!("{key:?} has 130 of at most 256 KiB")), "{found:?}");

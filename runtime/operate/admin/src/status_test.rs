@@ -164,7 +164,7 @@ impl Cluster {
             until(kind.as_str(), async || self.problems(asked).await.into_iter().find(is_it)).await;
         let metric = format!("tidings_problem_severity{{kind=\"{kind}\",subject=\"{name}\"}}");
         let metrics = self.admin(asked).gauges().metrics();
-        assert!(metrics.contains(&format!("{metric} {}\n", problem.severity)), "{metrics}");
+        assert!(metrics.contains(&format!("{metric} {}\n", problem.severity.level())), "{metrics}");
         problem
     }
 
@@ -468,7 +468,7 @@ async fn a_round_trip_that_is_too_long_is_a_problem() {
     assert!(cluster.safe_to_stop(follower, follower).await.0);
     cluster.network.set_delay(Duration::from_millis(150));
     let problem = cluster.problem(follower, ProblemKind::RoundTrip, follower).await;
-    assert_eq!(problem.severity, 4);
+    assert_eq!(problem.severity.level(), 4);
     assert!(problem.detail.contains("relaxed"), "{problem:?}");
     cluster.network.set_delay(Duration::ZERO);
     cluster.until_no_problem(leader).await;

@@ -5,7 +5,7 @@ import { deadLettersPage } from './dead-letters-page.js';
 import { closeDialog, openDialog, overlay } from './dialogs.js';
 import { h, render } from './dom.js';
 import { eventPage } from './event-page.js';
-import { age, short, sum } from './format.js';
+import { age, isAtLeast, short, sum } from './format.js';
 import { keyPage } from './key-page.js';
 import { animate } from './map-motion.js';
 import { mapPage } from './map-page.js';
@@ -229,7 +229,7 @@ function draw() {
     /** @type {HTMLElement} */ (dialog.querySelector('input, textarea, .primary'))?.focus();
   }
   const worst = state.tick?.problems[0];
-  document.title = worst?.severity > 1 ? `${worst.title} · tidings` : 'tidings';
+  document.title = isAtLeast(worst, 'warning') ? `${worst.title} · tidings` : 'tidings';
   const stage = document.querySelector('.map');
   // A scroll bar that disappears leaves a little more room. Using it could bring the bar back.
   const isOther = stage && (stage.clientWidth < map.width || map.width + 20 < stage.clientWidth);

@@ -126,3 +126,14 @@ export const list = (names) => new Intl.ListFormat('en-GB').format(names);
 /** A publisher in words. */
 export const clientName = (name) =>
   name === 'http' ? 'HTTP clients' : name === 'program' ? 'this program' : name;
+
+const SEVERITIES = ['notice', 'warning', 'error', 'critical', 'outage'];
+
+/**
+ * Whether there is a problem of this severity or worse. An unknown severity ranks highest.
+ * @param {Api.OperationalProblem | undefined} problem
+ */
+export function isAtLeast(problem, severity) {
+  const milder = SEVERITIES.slice(0, SEVERITIES.indexOf(severity));
+  return Boolean(problem) && !milder.includes(problem.severity);
+}

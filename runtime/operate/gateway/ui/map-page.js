@@ -4,20 +4,7 @@ import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPublish } from './dialogs.js';
 import { failoversView } from './failovers-view.js';
-import {
-  clock,
-  command,
-  count,
-  eventLink,
-  list,
-  number,
-  position,
-  rate,
-  server,
-  short,
-  since,
-  sum,
-} from './format.js';
+import { clock, command, count, eventLink, isAtLeast, list, number, position, rate, server, short, since, sum } from './format.js';
 import { eventsPerDot } from './map-motion.js';
 import { catchAllsView, legend, map, mapView } from './map-view.js';
 import { linkOf, prose, remedy, toneOf } from './problems.js';
@@ -49,7 +36,7 @@ const NEW_EVENTS_MAX = 5;
 export function mapPage() {
   const { problems, topics } = state.tick;
   if (!topics.length && !problems.length) return firstSteps();
-  const worst = problems[0]?.severity > 1 ? problems[0] : null;
+  const worst = isAtLeast(problems[0], 'warning') ? problems[0] : null;
   return h(
     'div',
     { key: 'map-page' },
@@ -191,7 +178,7 @@ function numbers() {
     groups.filter((group) => !isDown(group)),
     (group) => group.lag,
   );
-  const isBehind = problems.some((problem) => problem.severity > 2) && lag > 20;
+  const isBehind = problems.some((problem) => isAtLeast(problem, 'error')) && lag > 20;
   const figure = (value, name, values, tone, least) =>
     h('div.figure', { class: tone }, h('b', value), h('span', name), chart(values, tone, least));
   return h(

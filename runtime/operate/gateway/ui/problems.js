@@ -3,11 +3,12 @@
 import { isInbound } from './bridge-view.js';
 import { resume, retryAll } from './dialogs.js';
 import { h } from './dom.js';
-import { clock, command, since } from './format.js';
+import { clock, command, isAtLeast, since } from './format.js';
 import { services } from './store.js';
 
 /** @param {Api.OperationalProblem} problem */
-export const toneOf = ({ severity }) => (severity > 2 ? 'bad' : severity > 1 ? 'warn' : '');
+export const toneOf = (problem) =>
+  isAtLeast(problem, 'error') ? 'bad' : isAtLeast(problem, 'warning') ? 'warn' : '';
 
 /**
  * The page with the details. The page of the cluster takes all problems that have no other.

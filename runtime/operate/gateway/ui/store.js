@@ -1,7 +1,7 @@
 // What the page knows: the live stream, and responses of the node.
 
 import { noteOutages } from './failovers-view.js';
-import { home, server, sum, switchServer } from './format.js';
+import { home, isAtLeast, server, sum, switchServer } from './format.js';
 import { parseResponse, stringify } from './json.js';
 
 /**
@@ -325,7 +325,7 @@ export function describe(name, groups) {
   const bridge = state.tick.bridges?.find((it) => `bridge.${it.name}` === name);
   const here = groups.filter((group) => !isDown(group));
   const of = here.length ? here : groups;
-  const problem = problems.find((it) => it.service === name && it.severity > 1);
+  const problem = problems.find((it) => it.service === name && isAtLeast(it, 'warning'));
   // The group with the problem, or the one that is furthest behind.
   const main =
     of.find((group) => group.name === problem?.group) ?? of.toSorted((a, b) => b.lag - a.lag)[0];
@@ -363,7 +363,7 @@ export function describe(name, groups) {
     ignoredRate: total((it) => it.ignored_per_second),
     workers: total((it) => it.workers),
     oldest: Math.max(...of.map((it) => it.oldest_unsettled_ms)),
-    tone: !problem ? '' : problem.severity > 3 ? 'bad' : 'warn',
+    tone: !problem ? '' : isAtLeast(problem, 'critical') ? 'bad' : 'warn',
   };
 }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
-    BridgeInfo, CellInfo, CellState, MoveInfo, ProblemInfo, ProblemKind, printable, ranges_text,
-    time_text,
+    BridgeInfo, CellInfo, CellState, MoveInfo, ProblemInfo, ProblemKind, Severity, printable,
+    ranges_text, time_text,
 };
 use tidings_config::quantity::show_duration;
 use tidings_state_machine::StateMachine;
@@ -43,7 +43,7 @@ fn old_lags(cell: &CellInfo, bridges: &[BridgeInfo], wall_ms: u64) -> Vec<Proble
     let lag = |title: &str, detail: String, bridge: &str| ProblemInfo {
         detail,
         command: format!("tidings bridge show {bridge}"),
-        ..problem(3, ProblemKind::CellLag, format!("Cell {} {title}", cell.number))
+        ..problem(Severity::Error, ProblemKind::CellLag, format!("Cell {} {title}", cell.number))
     };
     let old = |age_ms: Option<u64>| {
         let age_ms = age_ms.filter(|&it| it > LAG_OLD_MS)?;
@@ -79,12 +79,12 @@ fn old_lags(cell: &CellInfo, bridges: &[BridgeInfo], wall_ms: u64) -> Vec<Proble
 fn recovering(number: u16, state: &CellState) -> Option<ProblemInfo> {
     let (severity, detail) = match state {
         CellState::Searching => (
-            4,
+            Severity::Critical,
             "It was restored, and searches the broker for what it has sent since its backup. The services of the \
              shared topics wait until then.",
         ),
         CellState::Recovering => (
-            2,
+            Severity::Warning,
             "It was restored, and its services handle the lost events again. That ends when all services of the \
              shared topics have caught up, so start those that do not run.",
         ),
@@ -102,7 +102,7 @@ fn retired(number: u16) -> ProblemInfo {
         detail: "The other cells leave it out, also in erasures. Send its clients to them, stop it, and delete its data."
             .to_owned(),
         command: "tidings cell ls".to_owned(),
-        ..problem(2, ProblemKind::CellRetired, format!("Cell {number} is retired"))
+        ..problem(Severity::Warning, ProblemKind::CellRetired, format!("Cell {number} is retired"))
     }
 }
 
@@ -120,7 +120,7 @@ fn recovery_differs(number: u16, report: &RecoveryReport) -> Option<ProblemInfo>
         ),
         since: Some(time_text(*ended_ms)),
         command: "tidings cell ls".to_owned(),
-        ..problem(2, ProblemKind::RecoveryDiffers, title)
+        ..problem(Severity::Warning, ProblemKind::RecoveryDiffers, title)
     })
 }
 
@@ -134,7 +134,7 @@ fn waiting_move(info: &MoveInfo) -> Option<ProblemInfo> {
         ),
         error: Some(waits_for.clone()?),
         command: "tidings cell ls".to_owned(),
-        ..problem(2, ProblemKind::MoveWaiting, title)
+        ..problem(Severity::Warning, ProblemKind::MoveWaiting, title)
     })
 }
 
@@ -154,7 +154,7 @@ pub(crate) fn unlisted_topics(
         ),
         command: format!("tidings topic show {topic}"),
         ..problem(
-            3,
+            Severity::Error,
             ProblemKind::NotRunning,
             format!("The shared topic {topic} is cut off from the other cells"),
         )
@@ -176,7 +176,7 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
             ),
             group: Some(group.to_string()),
             command: format!("tidings service show {group}"),
-            ..problem(2, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
+            ..problem(Severity::Warning, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
         })
     };
     state.group_ids().filter(|&id| state.is_divided(id)).filter_map(describe).collect()

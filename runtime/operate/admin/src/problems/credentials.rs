@@ -1,6 +1,6 @@
 //! The problems of credentials that expire soon, have just expired, or do not allow their services.
 
-use tidings_api::{ProblemInfo, ProblemKind, time_text};
+use tidings_api::{ProblemInfo, ProblemKind, Severity, time_text};
 use tidings_node::credentials::refused_services::RefusedService;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Expiry;
@@ -33,7 +33,7 @@ pub(crate) fn refused_service(refused: &RefusedService) -> ProblemInfo {
         // Any credential can ask for any service, which must not make that service look ill.
         service: Some(credential.to_string()),
         command: "tidings credential ls".to_owned(),
-        ..problem(3, ProblemKind::CannotStart, title)
+        ..problem(Severity::Error, ProblemKind::CannotStart, title)
     }
 }
 
@@ -69,7 +69,7 @@ fn expiring_problem(due: &[Due<'_>]) -> Option<ProblemInfo> {
             list(due)
         ),
         command: format!("tidings credential rotate {first} --keep-old 24h"),
-        ..problem(2, ProblemKind::CredentialExpiring, title)
+        ..problem(Severity::Warning, ProblemKind::CredentialExpiring, title)
     })
 }
 
@@ -87,7 +87,7 @@ fn expired_problem(due: &[Due<'_>]) -> Option<ProblemInfo> {
         ),
         since: Some(time_text(*at_ms)),
         command: format!("tidings credential rotate {first} --keep-old 0s"),
-        ..problem(2, ProblemKind::CredentialExpired, title)
+        ..problem(Severity::Warning, ProblemKind::CredentialExpired, title)
     })
 }
 

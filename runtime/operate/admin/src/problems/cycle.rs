@@ -1,6 +1,6 @@
 //! The problem of a group whose emitted events keep coming back to it.
 
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, shell_quote};
+use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, Severity, shell_quote};
 
 use crate::problems::text::{problem, quoted};
 use crate::recorder::cycles::Cycle;
@@ -19,6 +19,10 @@ pub(crate) fn event_cycle(group: &GroupInfo, cycle: &Cycle) -> ProblemInfo {
         service: Some(group.service.clone()),
         group: Some(name.clone()),
         command: format!("tidings event show {}", shell_quote(id)),
-        ..problem(2, ProblemKind::EventCycle, format!("{name} is in a cycle of events"))
+        ..problem(
+            Severity::Warning,
+            ProblemKind::EventCycle,
+            format!("{name} is in a cycle of events"),
+        )
     }
 }

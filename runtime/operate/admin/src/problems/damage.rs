@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tidings_api::{ProblemInfo, ProblemKind, time_text};
+use tidings_api::{ProblemInfo, ProblemKind, Severity, time_text};
 use tidings_log::{DamagedPart, RepairProgress};
 use tidings_node::handle::reports::NodeReport;
 use tidings_replica::Replica;
@@ -70,12 +70,12 @@ impl NodeDamage<'_> {
                 "It is repairing {what} with copies from the other nodes. Meanwhile it stores new events, and \
                  leads only if no healthy node can. If this lasts, replace it while it still runs."
             );
-            (3, detail, "tidings node ls")
+            (Severity::Error, detail, "tidings node ls")
         } else {
             let detail = "No other node has a copy. Keep this node running, because it may not start again, and \
                           try a backup now: it still reads a store whose file was deleted. Keep the data directory \
                           and check the disk. docs/operations/damage.md says how to go on.";
-            (4, detail.to_owned(), "tidings service ls")
+            (Severity::Critical, detail.to_owned(), "tidings service ls")
         };
         Some(ProblemInfo {
             detail,
@@ -145,7 +145,11 @@ impl NodeDamage<'_> {
             detail,
             error: self.errors(),
             command,
-            ..problem(4, ProblemKind::NoGoodCopy, format!("{name} finds no good copy of {what}"))
+            ..problem(
+                Severity::Critical,
+                ProblemKind::NoGoodCopy,
+                format!("{name} finds no good copy of {what}"),
+            )
         }
     }
 
@@ -167,15 +171,15 @@ impl NodeDamage<'_> {
         let n_repairs = repairs.n_finished + node.log.repaired_files.len() as u64;
         let (severity, advice, command) = match node.address {
             _ if n_repairs < REPEATED_REPAIRS => {
-                (2, "Check its disk.", "tidings node ls".to_owned())
+                (Severity::Warning, "Check its disk.", "tidings node ls".to_owned())
             }
             Some(_) => (
-                3,
+                Severity::Error,
                 "Unless you know the cause, its disk is failing: replace the node.",
                 format!("tidings node replace {name} --with NEW"),
             ),
             None => (
-                3,
+                Severity::Error,
                 "Unless you know the cause, its disk is failing: move the node to another disk.",
                 "tidings backup DIR".to_owned(),
             ),

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tidings_api::{ProblemInfo, ProblemKind};
+use tidings_api::{ProblemInfo, ProblemKind, Severity};
 use tidings_config::quantity::show_rounded_size;
 use tidings_log::DiskSpace;
 use tidings_node::storage::LogReport;
@@ -118,7 +118,7 @@ pub(crate) fn disk_full(node: &str, log: &LogReport, largest: &[Holding]) -> Opt
     Some(ProblemInfo {
         detail,
         command,
-        ..problem(5, ProblemKind::DiskFull, format!("{node} is low on disk space"))
+        ..problem(Severity::Outage, ProblemKind::DiskFull, format!("{node} is low on disk space"))
     })
 }
 
@@ -128,12 +128,12 @@ pub(crate) fn disk_slow(node: &str, speed: DiskSpeed) -> Option<ProblemInfo> {
         DiskSpeed::Normal => return None,
         DiskSpeed::Slow(sync_time) => (
             sync_time,
-            2,
+            Severity::Warning,
             "No majority of the nodes is much faster, so it keeps serving, and each publish waits that long.",
         ),
         DiskSpeed::Outlier(sync_time) => (
             sync_time,
-            3,
+            Severity::Error,
             "The other nodes are much faster, so it leaves the leadership and its clients to them, and is not ready. \
              It returns by itself when its disk has been fast for ten seconds.",
         ),
@@ -157,7 +157,7 @@ pub(crate) fn flushes_slow(node: &str, flush_time: Duration) -> ProblemInfo {
             flush_time.as_secs()
         ),
         command: "tidings node ls".to_owned(),
-        ..problem(2, ProblemKind::DiskSlow, format!("The disk of {node} is slow"))
+        ..problem(Severity::Warning, ProblemKind::DiskSlow, format!("The disk of {node} is slow"))
     }
 }
 
@@ -221,7 +221,7 @@ fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
         group: group.cloned(),
         command: holding.command(),
         ..problem(
-            4,
+            Severity::Critical,
             ProblemKind::DiskShareUsedUp,
             format!("No disk space is left for {}", holding.subject()),
         )

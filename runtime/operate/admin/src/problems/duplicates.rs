@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, shell_quote};
+use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, Severity, shell_quote};
 use tidings_types::limits::{
     ALL_REQUESTS_BYTES_MAX, DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_PER_SECOND,
     RECENTLY_SCHEDULED_IDS_MAX, WAITING_IDS_MAX,
@@ -26,7 +26,7 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
              twice. Generated ids do not count."
         ),
         command: "tidings topic ls".to_owned(),
-        ..problem(1, ProblemKind::DuplicateWindow, title)
+        ..problem(Severity::Notice, ProblemKind::DuplicateWindow, title)
     }
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemIn
         ),
         command: format!("tidings service show {group}"),
         ..problem(
-            1,
+            Severity::Notice,
             ProblemKind::ReplyWindow,
             format!("Replies of {group} are kept for a shorter time"),
         )
@@ -61,7 +61,7 @@ pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
              its share. All its events still come at their time, but their oldest ids no longer count as duplicates."
         ),
         command: format!("tidings event scheduled --topic {topic}"),
-        ..problem(1, ProblemKind::DuplicateWindow, title)
+        ..problem(Severity::Notice, ProblemKind::DuplicateWindow, title)
     }
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn emitted(group: &GroupInfo, newest: &EmittedDuplicate, topic: &str)
         group: Some(group.name.clone()),
         command: format!("tidings event show {}", shell_quote(&newest.cause)),
         ..problem(
-            1,
+            Severity::Notice,
             ProblemKind::EmittedDuplicate,
             format!("{} has emitted a duplicate", group.name),
         )

@@ -1,6 +1,6 @@
 //! The problem of erased data that a node has not wiped from its files in time.
 
-use tidings_api::{PendingErasureInfo, ProblemInfo, ProblemKind};
+use tidings_api::{PendingErasureInfo, ProblemInfo, ProblemKind, Severity};
 
 use crate::problems::text::{count, problem};
 
@@ -15,7 +15,7 @@ pub(crate) fn wipe_overdue(oldest: PendingErasureInfo, n_overdue: u64) -> Proble
         since: Some(oldest.wipe_by),
         command: "tidings erase --pending".to_owned(),
         ..problem(
-            3,
+            Severity::Error,
             ProblemKind::WipeOverdue,
             format!("Erased data is still in the files of {nodes}"),
         )

@@ -3,8 +3,8 @@
 use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{
     BacklogInfo, EventTypeInfo, GroupInfo, GroupState, LargeStateInfo, NodeWorkersInfo, PausedBy,
-    ProblemInfo, ProblemKind, UnhealthyMemberInfo, UnreadableStateInfo, WaitReason, WorkersState,
-    printable, shell_quote,
+    ProblemInfo, ProblemKind, Severity, UnhealthyMemberInfo, UnreadableStateInfo, WaitReason,
+    WorkersState, printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
 use tidings_state_machine::Objection;
@@ -70,7 +70,7 @@ impl GroupProblems<'_> {
     /// A problem whose command shows the group.
     fn problem(
         &self,
-        severity: u8,
+        severity: Severity,
         kind: ProblemKind,
         title: String,
         detail: String,
@@ -105,10 +105,18 @@ impl GroupProblems<'_> {
                 let detail = format!(
                     "Paused by an operator, whom `tidings credential audit` names. {pending}"
                 );
-                (self.problem(2, ProblemKind::Paused, paused, detail), "service resume")
+                (
+                    self.problem(Severity::Warning, ProblemKind::Paused, paused, detail),
+                    "service resume",
+                )
             }
             (_, Some(_)) => (
-                self.problem(3, ProblemKind::Paused, paused, reason.clone().unwrap_or_default()),
+                self.problem(
+                    Severity::Error,
+                    ProblemKind::Paused,
+                    paused,
+                    reason.clone().unwrap_or_default(),
+                ),
                 "service show",
             ),
             (GroupState::Blocked, _) => return Some(self.blocked()),
@@ -142,8 +150,12 @@ impl GroupProblems<'_> {
                 " This copy serves only {owner}. If that is gone for good, see `tidings service rm {name} --dry-run`."
             );
         }
-        let problem =
-            self.problem(2, ProblemKind::NotRunning, format!("{name} is not running"), detail);
+        let problem = self.problem(
+            Severity::Warning,
+            ProblemKind::NotRunning,
+            format!("{name} is not running"),
+            detail,
+        );
         Some(ProblemInfo { error: reason.clone(), ..problem })
     }
 
@@ -154,7 +166,7 @@ impl GroupProblems<'_> {
         let nodes = places().map(|place| place.node.as_str()).collect::<Vec<_>>().join(", ");
         let title = format!("{name} is blocked on {nodes}");
         let detail = format!("{} None of its handlers can run.", self.pending());
-        let mut problem = self.problem(4, ProblemKind::Blocked, title, detail);
+        let mut problem = self.problem(Severity::Critical, ProblemKind::Blocked, title, detail);
         let events = || places().filter_map(|place| Some(&place.blocked_by.as_ref()?.event));
         let n_nodes = |event: &&String| events().filter(|other| other == event).count();
         if let Some(event) = events().max_by_key(n_nodes) {
@@ -182,7 +194,7 @@ impl GroupProblems<'_> {
         Some(ProblemInfo {
             node: Some(node.clone()),
             error: last_error.clone(),
-            ..self.problem(3, ProblemKind::ReadModelBehind, title, detail)
+            ..self.problem(Severity::Error, ProblemKind::ReadModelBehind, title, detail)
         })
     }
 
@@ -211,7 +223,7 @@ impl GroupProblems<'_> {
             node,
             since,
             command,
-            ..self.problem(3, ProblemKind::Blocking, title, detail)
+            ..self.problem(Severity::Error, ProblemKind::Blocking, title, detail)
         })
     }
 
@@ -237,7 +249,7 @@ impl GroupProblems<'_> {
                 error: Some(error.clone()),
                 since: self.group.state_since.clone(),
                 command: format!("tidings service retrying {name}"),
-                ..self.problem(4, ProblemKind::Failing, title, detail)
+                ..self.problem(Severity::Critical, ProblemKind::Failing, title, detail)
             });
         }
         let Some(first) = breakers.first() else {
@@ -250,7 +262,7 @@ impl GroupProblems<'_> {
                 error: self.group.last_error.clone(),
                 since: self.group.state_since.clone(),
                 command: format!("tidings service retrying {name}"),
-                ..self.problem(4, ProblemKind::Failing, title, detail)
+                ..self.problem(Severity::Critical, ProblemKind::Failing, title, detail)
             });
         };
         let kinds: Vec<_> = breakers.iter().map(|breaker| printable(&breaker.kind)).collect();
@@ -266,7 +278,7 @@ impl GroupProblems<'_> {
             error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
             since: Some(first.since.clone()),
             command: format!("tidings service retrying {name}"),
-            ..self.problem(4, ProblemKind::Failing, title, detail)
+            ..self.problem(Severity::Critical, ProblemKind::Failing, title, detail)
         })
     }
 
@@ -285,7 +297,7 @@ impl GroupProblems<'_> {
             node: Some(node.clone()),
             error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
             since: Some(first.since.clone()),
-            ..self.problem(3, ProblemKind::MemberFailing, title, detail)
+            ..self.problem(Severity::Error, ProblemKind::MemberFailing, title, detail)
         })
     }
 
@@ -297,7 +309,7 @@ impl GroupProblems<'_> {
              lacks CPU or memory, or loses its network."
         );
         let title = format!("{node} is removed from {} again and again", self.group.name);
-        let problem = self.problem(2, ProblemKind::MemberFlapping, title, detail);
+        let problem = self.problem(Severity::Warning, ProblemKind::MemberFlapping, title, detail);
         (*removals > 0).then(|| ProblemInfo { node: Some(node.clone()), ..problem })
     }
 
@@ -315,7 +327,7 @@ impl GroupProblems<'_> {
         let command = key.as_deref().and_then(|key| state_command(name, key));
         let command = command.unwrap_or_else(|| format!("tidings event show {event}"));
         let title = format!("{service} cannot read the state of some keys");
-        let problem = self.problem(3, ProblemKind::UnreadableState, title, detail);
+        let problem = self.problem(Severity::Error, ProblemKind::UnreadableState, title, detail);
         Some(ProblemInfo { error: Some(error.clone()), command, ..problem })
     }
 
@@ -341,7 +353,7 @@ impl GroupProblems<'_> {
             };
             let command = if types.is_empty() || types.iter().any(is_read) { format!("forget {name} --type {}", shell_quote(&kind)) } else { format!("unsubscribe {name}") };
             let command = format!("tidings service {command} --topic {} --dry-run", shell_quote(topic));
-            ProblemInfo { command, ..self.problem(3, ProblemKind::NoHandler, title, detail) }
+            ProblemInfo { command, ..self.problem(Severity::Error, ProblemKind::NoHandler, title, detail) }
         })
     }
 
@@ -378,7 +390,7 @@ impl GroupProblems<'_> {
         let title = format!("{name} does not read all topics of {}", patterns.join(", "));
         let detail =
             format!("{cause} The service then gets the events that these topics still retain.");
-        Some(self.problem(3, ProblemKind::TopicsUnread, title, detail))
+        Some(self.problem(Severity::Error, ProblemKind::TopicsUnread, title, detail))
     }
 
     fn dead_letters_full(&self) -> Option<ProblemInfo> {
@@ -395,7 +407,7 @@ impl GroupProblems<'_> {
         let command = format!("tidings dead ls {name}");
         Some(ProblemInfo {
             command,
-            ..self.problem(3, ProblemKind::DeadLettersFull, title, detail)
+            ..self.problem(Severity::Error, ProblemKind::DeadLettersFull, title, detail)
         })
     }
 
@@ -448,7 +460,10 @@ impl GroupProblems<'_> {
         );
         let title = format!("{} has no room for more state", self.group.service);
         let error = self.group.unavailable.clone();
-        Some(ProblemInfo { error, ..self.problem(3, ProblemKind::StateFull, title, detail) })
+        Some(ProblemInfo {
+            error,
+            ..self.problem(Severity::Error, ProblemKind::StateFull, title, detail)
+        })
     }
 
     fn asks_full(&self) -> Option<ProblemInfo> {
@@ -471,7 +486,7 @@ impl GroupProblems<'_> {
         Some(ProblemInfo {
             error: unavailable.clone(),
             command: "tidings service ls".to_owned(),
-            ..self.problem(3, ProblemKind::AsksFull, title, detail)
+            ..self.problem(Severity::Error, ProblemKind::AsksFull, title, detail)
         })
     }
 
@@ -487,7 +502,7 @@ impl GroupProblems<'_> {
             limit >> 10,
         );
         let title = format!("A state of {service} nears its limit");
-        let mut problem = self.problem(2, ProblemKind::LargeState, title, detail);
+        let mut problem = self.problem(Severity::Warning, ProblemKind::LargeState, title, detail);
         if let Some(command) = state_command(name, key) {
             problem.command = command;
         }
@@ -530,7 +545,7 @@ impl GroupProblems<'_> {
                 error: Some(first.last_error.clone()),
                 since: Some(first.since.clone()),
                 command: format!("tidings dead ls {name} --type {}", shell_quote(&kind)),
-                ..self.problem(4, ProblemKind::Undecodable, title, detail)
+                ..self.problem(Severity::Critical, ProblemKind::Undecodable, title, detail)
             })
         });
         of_type.collect()
@@ -539,9 +554,9 @@ impl GroupProblems<'_> {
     fn reading_limit(&self) -> Option<ProblemInfo> {
         let BacklogInfo { events, events_max, is_full, .. } = *self.backlog;
         let (severity, kind, title) = if is_full {
-            (4, ProblemKind::BacklogFull, "reads no further events")
+            (Severity::Critical, ProblemKind::BacklogFull, "reads no further events")
         } else if events_max > 0 && 2 * events >= events_max {
-            (2, ProblemKind::BacklogLarge, "has used half of its reading limit")
+            (Severity::Warning, ProblemKind::BacklogLarge, "has used half of its reading limit")
         } else {
             return None;
         };
@@ -574,7 +589,7 @@ impl GroupProblems<'_> {
         let behind = |cause: String| {
             let title = format!("{service} is falling behind");
             let pending = self.pending();
-            self.problem(3, ProblemKind::Behind, title, format!("{pending}{cause}"))
+            self.problem(Severity::Error, ProblemKind::Behind, title, format!("{pending}{cause}"))
         };
         let reason = most.map(|most| &most.waits_for.reason);
         let is_scanning = !is_full && unread > most.map_or(0, |most| most.events);
@@ -615,7 +630,12 @@ impl GroupProblems<'_> {
                     self.hot_key_advice(),
                     self.largest_keys(reason)
                 );
-                self.problem(3, ProblemKind::HotKey, format!("{service} has a hot key"), detail)
+                self.problem(
+                    Severity::Error,
+                    ProblemKind::HotKey,
+                    format!("{service} has a hot key"),
+                    detail,
+                )
             }
             Some(WaitReason::Retry | WaitReason::Operator) if !is_scanning => self.blocked_key()?,
             _ if is_scanning => behind(format!(
@@ -637,14 +657,19 @@ impl GroupProblems<'_> {
         let advice = format!("More workers do not help; raise the limit with {setting}.");
         if *reason == WaitReason::GroupLimit {
             let title = format!("{service} is at the limit that its author set");
-            return self.problem(2, ProblemKind::Limited, title, format!("{pending} {advice}"));
+            return self.problem(
+                Severity::Warning,
+                ProblemKind::Limited,
+                title,
+                format!("{pending} {advice}"),
+            );
         }
         let tenants = self.backlog.tenants.iter().take(NAMES_MAX);
         let tenants: Vec<_> =
             tenants.map(|it| format!("{} for {}", it.events, quoted(&it.tenant))).collect();
         let title = format!("{service}: tenants are at the limit that the author set");
         let detail = format!("Events wait: {}. Other tenants go on. {advice}", tenants.join(", "));
-        self.problem(1, ProblemKind::Limited, title, detail)
+        self.problem(Severity::Notice, ProblemKind::Limited, title, detail)
     }
 
     /// The problem of a key whose later events wait behind a failed event. Failed events with no events behind them are
@@ -663,7 +688,10 @@ impl GroupProblems<'_> {
         );
         let title = format!("{} has a blocked key", self.group.service);
         let command = format!("tidings service retrying {}", self.group.name);
-        Some(ProblemInfo { command, ..self.problem(2, ProblemKind::BlockedKey, title, detail) })
+        Some(ProblemInfo {
+            command,
+            ..self.problem(Severity::Warning, ProblemKind::BlockedKey, title, detail)
+        })
     }
 
     /// A sentence for each of the keys with the most events, for one reason or for all reasons.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidings_api::{
     GroupInfo, GroupState, InstanceInfo, InstanceState, NodeInfo, NodeState, ProblemInfo,
-    ProblemKind,
+    ProblemKind, Severity,
 };
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::service_of;
@@ -47,7 +47,11 @@ fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
             ),
             service: Some(credential.to_owned()),
             command: COMMAND.to_owned(),
-            ..problem(2, ProblemKind::InstanceLost, format!("{credential} has lost {n_lost}"))
+            ..problem(
+                Severity::Warning,
+                ProblemKind::InstanceLost,
+                format!("{credential} has lost {n_lost}"),
+            )
         }
     };
     by_credential.into_iter().map(describe).collect()
@@ -88,9 +92,9 @@ impl TroubledService<'_> {
         let is_running =
             groups.iter().any(|it| it.service == service && it.state == GroupState::Running);
         let (severity, consequence) = if is_running {
-            (3, "Other workers handle its events.")
+            (Severity::Error, "Other workers handle its events.")
         } else {
-            (4, "Its events wait, and none is lost.")
+            (Severity::Critical, "Its events wait, and none is lost.")
         };
         ProblemInfo {
             severity,
@@ -114,7 +118,7 @@ fn closed_ports(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
                  on all nodes, and restart the nodes that lacked it."
             .to_owned(),
         command: "tidings node ls".to_owned(),
-        ..problem(3, ProblemKind::InstancesNotAdmitted, format!("Instances cannot connect to {}", names(&closed)))
+        ..problem(Severity::Error, ProblemKind::InstancesNotAdmitted, format!("Instances cannot connect to {}", names(&closed)))
     })
 }
 

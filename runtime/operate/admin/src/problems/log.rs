@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_actors::status::bridge::bridge_name;
-use tidings_api::{ProblemInfo, ProblemKind};
+use tidings_api::{ProblemInfo, ProblemKind, Severity};
 use tracing::{info, warn};
 
 use crate::metrics::{Metrics, ProblemLabel};
@@ -17,7 +17,7 @@ const ENDED_AFTER: Duration = Duration::from_secs(5);
 const STARTING: Duration = Duration::from_secs(5);
 /// The lowest severity that is logged as a warning. Less severe problems are logged as information: events that are
 /// retried come and go all day.
-const WARN_SEVERITY_MIN: u8 = 2;
+const WARN_SEVERITY_MIN: Severity = Severity::Warning;
 
 /// The problems that have not ended.
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl ProblemLog {
             !has_ended
         });
         for (label, problem) in current {
-            metrics.problem_severity.get_or_create(&label).set(problem.severity.into());
+            metrics.problem_severity.get_or_create(&label).set(problem.severity.level().into());
             let is_expected = now < self.resumed + STARTING
                 && matches!(
                     problem.kind,
@@ -93,8 +93,8 @@ fn log(ProblemLabel { kind, subject }: &ProblemLabel, problem: &ProblemInfo) {
         None => error.as_deref(),
     };
     if *severity >= WARN_SEVERITY_MIN {
-        warn!(kind, subject, severity, error, command, "problem: {title}. {detail}");
+        warn!(kind, subject, %severity, error, command, "problem: {title}. {detail}");
     } else {
-        info!(kind, subject, severity, error, command, "problem: {title}. {detail}");
+        info!(kind, subject, %severity, error, command, "problem: {title}. {detail}");
     }
 }

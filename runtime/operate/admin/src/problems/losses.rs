@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use tidings_api::{IncidentInfo, IncidentKind, ProblemInfo, ProblemKind, printable, time_text};
+use tidings_api::{
+    IncidentInfo, IncidentKind, ProblemInfo, ProblemKind, Severity, printable, time_text,
+};
 use tidings_state_machine::{Loss, LossCause, LossRecord};
 use tidings_types::name::service_of;
 
@@ -40,8 +42,8 @@ fn of_group(group: Option<&str>, records: &[&LossRecord]) -> ProblemInfo {
     let title = format!("{} has lost {n_events}", group.unwrap_or("The cluster"));
     let deleted = losses().find(|it| matches!(it.cause, LossCause::Overrun | LossCause::IdleGroup));
     let (severity, command) = match deleted {
-        Some(loss) => (3, format!("tidings topic show {}", loss.source)),
-        None => (2, "tidings service ls".to_owned()),
+        Some(loss) => (Severity::Error, format!("tidings topic show {}", loss.source)),
+        None => (Severity::Warning, "tidings service ls".to_owned()),
     };
     let described: Vec<_> = losses()
         .take(DESCRIBED_MAX)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 use tidings_actors::time::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
-use tidings_api::{ProblemInfo, ProblemKind, time_text};
+use tidings_api::{ProblemInfo, ProblemKind, Severity, time_text};
 use tidings_link::cluster::CertificateStatus;
 use tidings_link::cluster::certs::{AUTHORITY, CERTIFICATE};
 use tidings_node::handle::reports::{BlockedThreads, NodeReport};
@@ -112,7 +112,11 @@ fn handlers_blocked(name: &str, blocked: &BlockedThreads) -> ProblemInfo {
             blocked.handlers
         ),
         command: "tidings service ls".to_owned(),
-        ..problem(3, ProblemKind::HandlersBlocked, format!("The handlers of {name} are blocked"))
+        ..problem(
+            Severity::Error,
+            ProblemKind::HandlersBlocked,
+            format!("The handlers of {name} are blocked"),
+        )
     }
 }
 
@@ -120,7 +124,7 @@ fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
     let ClockStatus { offset_ms, has_jumped, dissent } = clock;
     let (severity, title, detail) = match dissent {
         Some((peer, ahead_ms)) => (
-            3,
+            Severity::Error,
             format!("The clocks of {name} and {peer} differ"),
             format!(
                 "{peer} is {}, and no third node can say which clock is right. Scheduled events \
@@ -130,7 +134,7 @@ fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
         ),
         None if offset_ms.unsigned_abs() <= TOLERANCE_MS => return None,
         None if has_jumped => (
-            2,
+            Severity::Warning,
             format!("The clock of {name} has jumped and is {}", offset_text(offset_ms)),
             format!(
                 "Scheduled events follow the former time, until the new one has lasted for {} \
@@ -139,7 +143,7 @@ fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
             ),
         ),
         None => (
-            2,
+            Severity::Warning,
             format!("The clock of {name} is {}", offset_text(offset_ms)),
             format!(
                 "{name} uses the time on which the nodes agree instead, but a second wrong clock \
@@ -166,7 +170,11 @@ fn checkpoint_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(error),
         command: "tidings node ls".to_owned(),
-        ..problem(3, ProblemKind::CheckpointFailed, format!("{name} cannot write checkpoints"))
+        ..problem(
+            Severity::Error,
+            ProblemKind::CheckpointFailed,
+            format!("{name} cannot write checkpoints"),
+        )
     })
 }
 
@@ -177,7 +185,7 @@ fn archive_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(log.archive_error.clone()?),
         command: "tidings node ls".to_owned(),
-        ..problem(3, ProblemKind::ArchiveFailed, format!("{name} cannot move events to its archive"))
+        ..problem(Severity::Error, ProblemKind::ArchiveFailed, format!("{name} cannot move events to its archive"))
     })
 }
 
@@ -188,7 +196,7 @@ fn store_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(log.store_error.clone()?),
         command: "tidings node ls".to_owned(),
-        ..problem(3, ProblemKind::StoreFailed, format!("{name} cannot use the file of its store"))
+        ..problem(Severity::Error, ProblemKind::StoreFailed, format!("{name} cannot use the file of its store"))
     })
 }
 
@@ -200,7 +208,7 @@ fn wipe_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(log.wipe_error.clone()?),
         command: "tidings node ls".to_owned(),
-        ..problem(3, ProblemKind::WipeFailed, format!("{name} cannot wipe erased data from its files"))
+        ..problem(Severity::Error, ProblemKind::WipeFailed, format!("{name} cannot wipe erased data from its files"))
     })
 }
 
@@ -211,7 +219,7 @@ fn spans_not_exported(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
             .to_owned(),
         error: Some(node.span_export_error.clone()?),
         command: "tidings status".to_owned(),
-        ..problem(1, ProblemKind::SpansNotExported, format!("{name} cannot export spans"))
+        ..problem(Severity::Notice, ProblemKind::SpansNotExported, format!("{name} cannot export spans"))
     })
 }
 
@@ -232,10 +240,12 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
     let expiry = |kinds: ExpiryKinds, what, file, advice, expires_ms: u64| {
         let left_ms = expires_ms.saturating_sub(now_ms);
         let (severity, kind, expires) = match left_ms.div_ceil(DAY_MS) {
-            0 => (4, kinds.expired, "has expired".to_owned()),
-            1 => (3, kinds.expires, "expires within a day".to_owned()),
-            n @ ..=7 => (3, kinds.expires, format!("expires within {n} days")),
-            n @ ..=EXPIRY_WARNING_DAYS => (2, kinds.expires, format!("expires within {n} days")),
+            0 => (Severity::Critical, kinds.expired, "has expired".to_owned()),
+            1 => (Severity::Error, kinds.expires, "expires within a day".to_owned()),
+            n @ ..=7 => (Severity::Error, kinds.expires, format!("expires within {n} days")),
+            n @ ..=EXPIRY_WARNING_DAYS => {
+                (Severity::Warning, kinds.expires, format!("expires within {n} days"))
+            }
             _ => return None,
         };
         let path = status.dir.join(file);
@@ -266,7 +276,7 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
         error: Some(error),
         command: "tidings node certs show".to_owned(),
         ..problem(
-            3,
+            Severity::Error,
             ProblemKind::CertificateInvalid,
             format!("The certificate files of {name} are wrong"),
         )
@@ -288,7 +298,7 @@ fn shortages(name: &str, node: &NodeReport) -> Vec<ProblemInfo> {
 fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
     let (severity, kind, title, detail) = match resource {
         Resource::FileDescriptors => (
-            if is_paused { 5 } else { 4 },
+            if is_paused { Severity::Outage } else { Severity::Critical },
             ProblemKind::OutOfFileDescriptors,
             "has run out of file descriptors",
             format!(
@@ -303,7 +313,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
             ),
         ),
         Resource::HttpConnections => (
-            3,
+            Severity::Error,
             ProblemKind::OutOfHttpConnections,
             "has too many HTTP connections",
             format!(
@@ -314,7 +324,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
             ),
         ),
         Resource::ClusterConnections => (
-            2,
+            Severity::Warning,
             ProblemKind::OutOfClusterConnections,
             "has too many unknown connections at its cluster port",
             "They show no certificate, and the oldest ones are closed. Let only other nodes reach \
@@ -322,7 +332,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
                 .to_owned(),
         ),
         Resource::Threads => (
-            3,
+            Severity::Error,
             ProblemKind::OutOfThreads,
             "cannot start threads",
             "Blocking work waits for the threads that exist. Find the service that leaks threads, \
@@ -330,7 +340,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
                 .to_owned(),
         ),
         Resource::BlockingThreads => (
-            3,
+            Severity::Error,
             ProblemKind::OutOfBlockingThreads,
             "has no idle thread for blocking work",
             "Tasks of `spawn_blocking` have waited for seconds. Find the service whose blocking \
@@ -355,7 +365,7 @@ fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
         return ProblemInfo {
             detail: format!("{cause} It votes again when it has caught up from a leader."),
             command: "tidings node ls".to_owned(),
-            ..problem(3, ProblemKind::TailCut, format!("{name} waits for a leader"))
+            ..problem(Severity::Error, ProblemKind::TailCut, format!("{name} waits for a leader"))
         };
     }
     let nodes = names.join(" and ");
@@ -367,7 +377,11 @@ fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
              `tidings node continue-without --help`."
         ),
         command: "tidings node ls".to_owned(),
-        ..problem(3, ProblemKind::TailCut, format!("{name} waits for {nodes} before it votes"))
+        ..problem(
+            Severity::Error,
+            ProblemKind::TailCut,
+            format!("{name} waits for {nodes} before it votes"),
+        )
     }
 }
 
@@ -381,7 +395,7 @@ fn fork(name: &str, peer: NodeId, index: LogIndex) -> ProblemInfo {
                     .to_owned(),
             command: "tidings config show".to_owned(),
             ..problem(
-                4,
+                Severity::Critical,
                 ProblemKind::HistoryForked,
                 format!("{name} and {peer} have different first voters"),
             )
@@ -396,7 +410,11 @@ fn fork(name: &str, peer: NodeId, index: LogIndex) -> ProblemInfo {
              Then replace the node."
         ),
         command: "tidings node ls".to_owned(),
-        ..problem(4, ProblemKind::HistoryForked, format!("{peer} has another history than {name}"))
+        ..problem(
+            Severity::Critical,
+            ProblemKind::HistoryForked,
+            format!("{peer} has another history than {name}"),
+        )
     }
 }
 
@@ -414,7 +432,9 @@ mod tests {
                 error: error.map(str::to_owned),
             };
             let found = certificates("n2", &status, day * DAY_MS).into_iter();
-            found.map(|it| format!("{} {}: {}", it.severity, it.kind, it.title)).collect::<Vec<_>>()
+            found
+                .map(|it| format!("{} {}: {}", it.severity.level(), it.kind, it.title))
+                .collect::<Vec<_>>()
         };
         assert_eq!(found(69, None), [""; 0]);
         let own = "2 certificate_expires: The certificate of n2 expires within 30 days";

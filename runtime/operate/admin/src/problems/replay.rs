@@ -1,6 +1,6 @@
 //! The problem of a replay that repeats emitted events.
 
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind};
+use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, Severity};
 use tidings_types::offset::Offset;
 
 use crate::problems::text::problem;
@@ -19,7 +19,7 @@ pub(crate) fn emits_repeated(group: &GroupInfo, topic: &str, below: Offset) -> P
         group: Some(name.clone()),
         command: format!("tidings service show {name}"),
         ..problem(
-            2,
+            Severity::Warning,
             ProblemKind::EmitsRepeated,
             format!("{name} emits again in its replay of {topic}"),
         )

@@ -1,6 +1,6 @@
 //! Problems with requests: callers that have too many open ones, and answers to tickets that reach nobody.
 
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind};
+use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, Severity};
 use tidings_state_machine::CallerLoad;
 use tidings_types::name::service_of;
 
@@ -33,7 +33,7 @@ pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
         group: Some(group.to_string()),
         command: format!("tidings service show {group}"),
         ..problem(
-            3,
+            Severity::Error,
             ProblemKind::RequestsFull,
             format!("{group} has too many open requests of {caller}"),
         )
@@ -64,7 +64,7 @@ pub(crate) fn missed_tickets(group: &GroupInfo, counts: MissedCounts) -> Problem
         group: Some(name.clone()),
         command: format!("tidings service show {name}"),
         ..problem(
-            1,
+            Severity::Notice,
             ProblemKind::MissedTickets,
             format!("Answers of {name} to tickets have reached nobody"),
         )

@@ -1,6 +1,6 @@
 //! Problems with retention: a group that holds back expired events, and a group that has missed deleted events.
 
-use tidings_api::{GroupInfo, IncidentInfo, ProblemInfo, ProblemKind};
+use tidings_api::{GroupInfo, IncidentInfo, ProblemInfo, ProblemKind, Severity};
 use tidings_config::quantity::show_rounded_size;
 use tidings_state_machine::HeldBack;
 use tidings_types::limits::SEGMENT_BYTES;
@@ -12,7 +12,7 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> Prob
     let name = &group.name;
     let event = format!("{topic}@{}", held.floor);
     let n_events = count(held.n_events, "expired event", "expired events");
-    let severity = if held.n_bytes < SEGMENT_BYTES { 1 } else { 2 };
+    let severity = if held.n_bytes < SEGMENT_BYTES { Severity::Notice } else { Severity::Warning };
     ProblemInfo {
         detail: format!(
             "{name} has not settled {event}, so {n_events} with {} cannot be deleted. Other topics are not affected.",
@@ -42,7 +42,7 @@ pub(crate) fn missed(incident: IncidentInfo, group: &GroupInfo) -> ProblemInfo {
         group: Some(group.name.clone()),
         command: "tidings topic ls".to_owned(),
         ..problem(
-            1,
+            Severity::Notice,
             ProblemKind::EventsMissed,
             format!("{} has started after deleted events", group.name),
         )

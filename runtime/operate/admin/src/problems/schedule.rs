@@ -1,6 +1,6 @@
 //! The problems of work for later: a topic without room for scheduled events, and a cron schedule that does not tick.
 
-use tidings_api::{ProblemInfo, ProblemKind, time_text};
+use tidings_api::{ProblemInfo, ProblemKind, Severity, time_text};
 use tidings_config::quantity::show_rounded_size;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::event::EventTiming;
@@ -23,7 +23,7 @@ pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
         ),
         command: format!("tidings event scheduled --topic {topic}"),
         ..problem(
-            3,
+            Severity::Error,
             ProblemKind::ScheduleFull,
             format!("No more events can be scheduled for {topic}"),
         )
@@ -63,7 +63,11 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
             service: group.clone(),
             group,
             command: format!("tidings schedule show {name}"),
-            ..problem(2, ProblemKind::ScheduleOverdue, format!("The schedule {name} is overdue"))
+            ..problem(
+                Severity::Warning,
+                ProblemKind::ScheduleOverdue,
+                format!("The schedule {name} is overdue"),
+            )
         }
     };
     overdue.take(SCHEDULES_SHOWN_MAX).map(describe).collect()
@@ -80,7 +84,7 @@ pub(crate) fn schedules_ahead(state: &StateMachine, wall_ms: u64) -> Vec<Problem
         ),
         command: format!("tidings schedule run {name}"),
         ..problem(
-            2,
+            Severity::Warning,
             ProblemKind::ScheduleAhead,
             format!("The schedule {name} is ahead of the clock"),
         )

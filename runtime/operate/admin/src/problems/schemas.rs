@@ -1,6 +1,6 @@
 //! The problems of misspelled types, and of schemas that check nothing.
 
-use tidings_api::{ProblemInfo, ProblemKind, printable, shell_quote};
+use tidings_api::{ProblemInfo, ProblemKind, Severity, printable, shell_quote};
 use tidings_node::schemas::SchemaReport;
 
 use crate::problems::text::problem;
@@ -12,14 +12,14 @@ pub(crate) fn schema_problems(report: &SchemaReport) -> impl Iterator<Item = Pro
              {mistake}. Correct the publisher, or deploy a handler."
         ),
         command: format!("tidings schema ls {}", shell_quote(topic)),
-        ..problem(1, ProblemKind::UnhandledType, format!("No service handles {}", mistake.event_type))
+        ..problem(Severity::Notice, ProblemKind::UnhandledType, format!("No service handles {}", mistake.event_type))
     });
     let unusable = report.unusable_schemas.iter().map(|reason| ProblemInfo {
         detail: "Wrong events of its type may be accepted until it is corrected or removed."
             .to_owned(),
         error: Some(printable(reason)),
         command: "tidings schema ls".to_owned(),
-        ..problem(1, ProblemKind::UnusableSchema, "A schema cannot be used")
+        ..problem(Severity::Notice, ProblemKind::UnusableSchema, "A schema cannot be used")
     });
     mistaken.chain(unusable)
 }

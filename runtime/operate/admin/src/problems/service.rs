@@ -1,6 +1,6 @@
 //! The problems that supervisors report: a service cannot start, keeps restarting, or has stopped.
 
-use tidings_api::{ProblemInfo, ProblemKind, ServiceState};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceState, Severity};
 
 use crate::problems::text::problem;
 
@@ -32,14 +32,24 @@ impl Trouble {
     pub(super) fn problem(self, service: &str, places: &str, reason: &str) -> ProblemInfo {
         let heals = "It is tried again and again, and recovers by itself once the cause is fixed.";
         let (severity, kind, verb, advice) = match self {
-            Self::CannotStart => (4, ProblemKind::CannotStart, "cannot start", heals),
-            Self::Degraded => {
-                (3, ProblemKind::Restarting, "keeps restarting a worker or task", heals)
+            Self::CannotStart => {
+                (Severity::Critical, ProblemKind::CannotStart, "cannot start", heals)
             }
-            Self::Restarting => (4, ProblemKind::Restarting, "keeps restarting", heals),
-            Self::Stopped => {
-                (4, ProblemKind::Stopped, "has stopped", "Only a restart lets it run again.")
+            Self::Degraded => (
+                Severity::Error,
+                ProblemKind::Restarting,
+                "keeps restarting a worker or task",
+                heals,
+            ),
+            Self::Restarting => {
+                (Severity::Critical, ProblemKind::Restarting, "keeps restarting", heals)
             }
+            Self::Stopped => (
+                Severity::Critical,
+                ProblemKind::Stopped,
+                "has stopped",
+                "Only a restart lets it run again.",
+            ),
         };
         ProblemInfo {
             detail: advice.to_owned(),

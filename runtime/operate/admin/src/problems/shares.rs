@@ -1,6 +1,6 @@
 //! The problem of a credential that has asked for more than its share.
 
-use tidings_api::{ProblemInfo, ProblemKind};
+use tidings_api::{ProblemInfo, ProblemKind, Severity};
 use tidings_types::name::CredentialName;
 use tidings_types::share::{Share, ShareExceeded};
 
@@ -32,6 +32,6 @@ pub(crate) fn share_exceeded(name: &CredentialName, exceeded: &ShareExceeded) ->
     ProblemInfo {
         detail: format!("It was refused or slowed down within the last five minutes. {remedy}"),
         command: format!("tidings {listed} ls"),
-        ..problem(2, ProblemKind::ShareExceeded, title)
+        ..problem(Severity::Warning, ProblemKind::ShareExceeded, title)
     }
 }

@@ -1,6 +1,6 @@
 //! The problem of a service whose steps have used up their memory.
 
-use tidings_api::{ProblemInfo, ProblemKind};
+use tidings_api::{ProblemInfo, ProblemKind, Severity};
 use tidings_state_machine::StepLoad;
 use tidings_types::name::service_of;
 
@@ -26,7 +26,11 @@ pub(crate) fn steps_full(load: &StepLoad) -> Option<ProblemInfo> {
         service: Some(service.to_owned()),
         group: Some(group.to_string()),
         command: format!("tidings service show {group}"),
-        ..problem(3, ProblemKind::StepsFull, format!("{service} has no room for further steps"))
+        ..problem(
+            Severity::Error,
+            ProblemKind::StepsFull,
+            format!("{service} has no room for further steps"),
+        )
     })
 }
 

@@ -1,9 +1,13 @@
 //! Creates problems, and formats the keys and counts in their messages.
 
-use tidings_api::{ProblemInfo, ProblemKind, printable};
+use tidings_api::{ProblemInfo, ProblemKind, Severity, printable};
 
 /// A problem without details.
-pub(crate) fn problem(severity: u8, kind: ProblemKind, title: impl Into<String>) -> ProblemInfo {
+pub(crate) fn problem(
+    severity: Severity,
+    kind: ProblemKind,
+    title: impl Into<String>,
+) -> ProblemInfo {
     ProblemInfo { severity, kind, title: title.into(), ..ProblemInfo::default() }
 }
 

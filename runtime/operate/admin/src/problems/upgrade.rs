@@ -1,6 +1,6 @@
 //! Problems of nodes that agree to different cluster versions.
 
-use tidings_api::{NodeInfo, NodeState, ProblemInfo, ProblemKind};
+use tidings_api::{NodeInfo, NodeState, ProblemInfo, ProblemKind, Severity};
 use tidings_types::version::ClusterVersion;
 
 use crate::problems::text::problem;
@@ -25,7 +25,11 @@ fn of_versions_up_to(known: ClusterVersion, nodes: &[NodeInfo]) -> Option<Proble
              cluster.version_max there."
         );
         let title = format!("Cluster version {current} is too new for {too_old}");
-        return Some(ProblemInfo { detail, command, ..problem(3, ProblemKind::NodeTooOld, title) });
+        return Some(ProblemInfo {
+            detail,
+            command,
+            ..problem(Severity::Error, ProblemKind::NodeTooOld, title)
+        });
     }
     let awaited = nodes
         .iter()
@@ -36,7 +40,11 @@ fn of_versions_up_to(known: ClusterVersion, nodes: &[NodeInfo]) -> Option<Proble
          and each node can go back."
     );
     let title = format!("The upgrade to cluster version {newest} waits for {awaited}");
-    Some(ProblemInfo { detail, command, ..problem(1, ProblemKind::UpgradeUnfinished, title) })
+    Some(ProblemInfo {
+        detail,
+        command,
+        ..problem(Severity::Notice, ProblemKind::UpgradeUnfinished, title)
+    })
 }
 
 /// The names of the nodes, separated by commas; `None` if there is no node.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use tidings_api::{Membership, NodeRole, NodeState, ProblemInfo, ProblemKind};
+use tidings_api::{Membership, NodeRole, NodeState, ProblemInfo, ProblemKind, Severity};
 use tidings_replica::{MemberStatus, TimeoutProfile};
 use tidings_types::id::NodeId;
 
@@ -167,7 +167,11 @@ impl<'a> LeaderView<'a> {
         ProblemInfo {
             detail: format!("{cause} It lacks {entries_behind} of the committed log entries."),
             command: "tidings node ls".to_owned(),
-            ..problem(3, ProblemKind::NotCatchingUp, format!("{node} does not catch up"))
+            ..problem(
+                Severity::Error,
+                ProblemKind::NotCatchingUp,
+                format!("{node} does not catch up"),
+            )
         }
     }
 
@@ -176,9 +180,9 @@ impl<'a> LeaderView<'a> {
         let is_fast =
             |&node: &NodeId| self.responding(node).is_some_and(|it| it.long_round_trip.is_none());
         let (severity, consequence) = if self.voters().filter(is_fast).count() < self.majority() {
-            (4, "Delivery and reads stall.")
+            (Severity::Critical, "Delivery and reads stall.")
         } else {
-            (2, "Delivery and reads stall once the cluster depends on this node.")
+            (Severity::Warning, "Delivery and reads stall once the cluster depends on this node.")
         };
         let [normal, relaxed] =
             [TimeoutProfile::Normal, TimeoutProfile::Relaxed].map(TimeoutProfile::round_trip_max);

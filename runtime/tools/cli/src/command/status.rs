@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tidings::api::routes::{ListCells, ShowStatus};
-use tidings::api::{CellList, CheckInfo, ProblemInfo, StatusInfo, printable};
+use tidings::api::{CellList, CheckInfo, ProblemInfo, Severity, StatusInfo, printable};
 use tidings_actors::status::bridge::bridge_name;
 use tidings_client::ClientError;
 use tidings_command::context::Context;
@@ -189,7 +189,10 @@ fn detail_lines(status: &StatusInfo) -> Vec<String> {
         ),
     ];
     let has_problem = |group: &str| {
-        status.problems.iter().any(|it| it.severity > 1 && it.group.as_deref() == Some(group))
+        status
+            .problems
+            .iter()
+            .any(|it| it.severity > Severity::Notice && it.group.as_deref() == Some(group))
     };
     // A bridge can be idle on this node while it fails on another.
     let fails_elsewhere = |check: &str| bridge_name(check).is_some() && has_problem(check);
@@ -206,7 +209,7 @@ fn check_line(mark: &str, check: &CheckInfo) -> String {
 /// The problem in one line, and the error behind it in a second line.
 fn problem_lines(problem: &ProblemInfo) -> Vec<String> {
     let ProblemInfo { severity, title, detail, error, .. } = problem;
-    let mark = if *severity > 2 { "PROBLEM" } else { "note   " };
+    let mark = if *severity > Severity::Warning { "PROBLEM" } else { "note   " };
     let error = error.iter().flat_map(|error| error.lines());
     let error = error.map(|line| format!("           {}", printable(line)));
     [format!("{mark}  {title}. {detail}")].into_iter().chain(error).collect()

@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::marker::PhantomData;
 
-use tidings::api::ProblemKind;
+use tidings::api::{ProblemKind, Severity};
 use tidings::testkit::{TestCluster, TestInstance};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
@@ -56,8 +56,9 @@ async fn until_problems(node: &TestNode, expected: &[&str]) {
     let began = Instant::now();
     loop {
         let problems = node.admin().health().overview().await.expect("the node runs").problems;
-        let severe =
-            problems.iter().filter(|it| it.severity >= 3 && it.kind != ProblemKind::Failing);
+        let severe = problems
+            .iter()
+            .filter(|it| it.severity >= Severity::Error && it.kind != ProblemKind::Failing);
         if severe.map(|it| it.title.as_str()).eq(expected.iter().copied()) {
             return;
         }
