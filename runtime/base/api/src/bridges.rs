@@ -18,8 +18,8 @@ pub struct BridgeInfo {
     pub url: String,
     /// Stream, topic, queue, exchange or start of subjects at a broker, or the table of an outbox. Empty for a webhook.
     pub remote: String,
-    /// Topic in tidings. An outbox or a webhook lists its topics and patterns, with commas.
-    pub topic: String,
+    /// Topics in tidings. A broker bridge has exactly one. An outbox or a webhook may also list patterns.
+    pub topics: Vec<String>,
     pub state: BridgeState,
     /// When that state began, RFC 3339.
     pub state_since: Option<String>,

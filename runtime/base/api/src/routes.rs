@@ -331,6 +331,15 @@ impl Publish {
     }
 }
 
+impl Route {
+    /// Its `action` in audit records: `pause service` for `PauseGroup`, because users know a group as a service.
+    pub fn action(self) -> String {
+        let spaced =
+            |it: char| it.is_uppercase().then_some(' ').into_iter().chain(it.to_lowercase());
+        format!("{self:?}").replace("Group", "Service").chars().flat_map(spaced).skip(1).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

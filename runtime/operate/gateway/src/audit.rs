@@ -242,7 +242,7 @@ fn describe(
         role: identity.role().into(),
         by: identity.name.map(String::from),
         node: node.id().to_string(),
-        action: in_words(route),
+        action: route.action(),
         target: names.join(" ").chars().take(TARGET_CHARS_MAX).collect(),
         arguments,
         status: None,
@@ -266,12 +266,6 @@ fn depth(value: &Value) -> usize {
     let items = value.as_array().into_iter().flatten();
     let fields = value.as_object().into_iter().flat_map(|it| it.values());
     1 + items.chain(fields).map(depth).max().unwrap_or(0)
-}
-
-/// The name of a route in words: `pause service` for `PauseGroup`, because users know a group as a service.
-fn in_words(route: Route) -> String {
-    let spaced = |it: char| it.is_uppercase().then_some(' ').into_iter().chain(it.to_lowercase());
-    format!("{route:?}").replace("Group", "Service").chars().flat_map(spaced).skip(1).collect()
 }
 
 fn to_json(record: &AuditRecord) -> String {

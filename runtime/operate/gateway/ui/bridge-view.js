@@ -29,9 +29,9 @@ export function otherEnd(bridge) {
 export function bridgeView(service) {
   const { bridge, problem } = service;
   if (!bridge) return null;
-  const { url, remote, topic, copied, node, last_copied_at, last_error, last_error_at } = bridge;
+  const { url, remote, topics, copied, node, last_copied_at, last_error, last_error_at } = bridge;
   const there = h('code', `${url} ${remote}`.trim());
-  const here = topic === '*' ? 'all topics' : h('code', topic);
+  const here = topics.includes('*') ? 'all topics' : h('code', topics.join(', '));
   const [from, to] = isInbound(service) ? [there, here] : [here, there];
   const last = last_copied_at ? `, the last one by ${node}, ${since(last_copied_at)} ago` : '';
   return h(

@@ -6,7 +6,8 @@ export const number = (n) =>
   (n instanceof JsonText ? BigInt(n.text) : Math.round(n)).toLocaleString('en-US');
 export const count = (n, one, many = `${one}s`) =>
   `${number(n)} ${Math.round(n) === 1 ? one : many}`;
-export const rate = (n) => (n > 0 && n < 9.95 ? `${n.toFixed(1)}/s` : `${short(n)}/s`);
+export const perSecond = (n) => (n > 0 && n < 9.95 ? n.toFixed(1) : short(n));
+export const rate = (n) => `${perSecond(n)}/s`;
 /**
  * @template T
  * @param {T[]} list

@@ -4,7 +4,22 @@ import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPublish } from './dialogs.js';
 import { failoversView } from './failovers-view.js';
-import { clock, command, count, eventLink, isAtLeast, list, number, position, rate, server, short, since, sum } from './format.js';
+import {
+  clock,
+  command,
+  count,
+  eventLink,
+  isAtLeast,
+  list,
+  number,
+  position,
+  perSecond,
+  rate,
+  server,
+  short,
+  since,
+  sum,
+} from './format.js';
 import { eventsPerDot } from './map-motion.js';
 import { catchAllsView, legend, map, mapView } from './map-view.js';
 import { linkOf, prose, remedy, toneOf } from './problems.js';
@@ -94,7 +109,7 @@ function headline(worst) {
     h(
       'p',
       published > 0
-        ? `${rate(published).replace('/s', '')} events per second go to ${count(readers, 'service')}. ${rule}`
+        ? `${perSecond(published)} events per second go to ${count(readers, 'service')}. ${rule}`
         : `No events are being published${isRetrying ? '' : ', and none are pending'}.`,
     ),
     h(

@@ -78,7 +78,7 @@ impl Bridge {
             direction: if reads { BridgeDirection::In } else { BridgeDirection::Out },
             url: config.connection.url.clone(),
             remote: if reads { &config.read } else { &config.write }.clone(),
-            topic: config.topic.clone(),
+            topics: vec![config.topic.clone()],
             note: is_unordered.then(|| note.to_owned()),
             ..BridgeInfo::default()
         });

@@ -79,13 +79,12 @@ fn entrance_bridge(config: &CellConfig, cell: Cell, topic: &str, remote: &str) -
 
 /// The service whose task runs the link on the leader.
 fn link_spec<B: CellBroker>(config: Arc<CellConfig>) -> ServiceSpec {
-    let topics: Vec<_> = config.topics.keys().map(String::as_str).collect();
     let status = Arc::new(BridgeStatus::new(BridgeInfo {
         name: LINK_NAME.to_owned(),
         direction: BridgeDirection::Out,
         url: config.connection.url.clone(),
         remote: config.name.clone(),
-        topic: topics.join(","),
+        topics: config.topics.keys().cloned().collect(),
         ..BridgeInfo::default()
     }));
     let bridge = Some(Arc::clone(&status));

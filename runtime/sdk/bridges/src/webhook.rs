@@ -68,7 +68,7 @@ fn spec_for(
         name: name.to_owned(),
         direction: BridgeDirection::Out,
         url: receiver.address(),
-        topic: config.topics.join(", "),
+        topics: config.topics.clone(),
         ..BridgeInfo::default()
     }));
     let secrets = Secrets::new(config)?;

@@ -223,8 +223,11 @@ pub enum HistoryEvent {
     Left { node: u32 },
     /// A fault was injected.
     Fault {
-        /// Kind of fault.
+        /// A description, for display only.
         what: String,
+        /// Set for the faults that reports treat specially.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        impact: Option<Impact>,
         /// The affected node, if it is a single one.
         node: Option<u32>,
         /// Whether it took effect.
@@ -324,6 +327,16 @@ pub enum HandlerOutcome {
     Dead,
     /// Unknown or void: its process ended first, or its batch made the event come again.
     Lost,
+}
+
+/// What a fault disrupts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Impact {
+    /// A process is killed, upgraded or rolled back, so the others must take over.
+    Failover,
+    /// Handlers cannot use their database.
+    Database,
 }
 
 /// Whether a fault took effect.

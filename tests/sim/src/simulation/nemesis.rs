@@ -101,7 +101,7 @@ impl Simulation {
             [only] => Some(self.id(only).get()),
             _ => None,
         };
-        self.record(HistoryEvent::Fault { what, node, installed });
+        self.record(HistoryEvent::Fault { what, impact: None, node, installed });
     }
 
     /// Runs `inject` for each target node, and returns these nodes.

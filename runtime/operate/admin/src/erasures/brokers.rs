@@ -15,10 +15,9 @@ pub(super) fn copies_at_brokers(
     topics: &BTreeSet<String>,
 ) -> Vec<BrokerCopyInfo> {
     let mut copies = Vec::<BrokerCopyInfo>::new();
-    let is_selected =
-        |it: &BridgeInfo| has_broker(it) && !is_link(it) && topics.contains(&it.topic);
-    for bridge in bridges.filter(is_selected) {
-        let BridgeInfo { topic, url, remote, direction, .. } = bridge;
+    for bridge in bridges.filter(|it| has_broker(it) && !is_link(it)) {
+        let BridgeInfo { topics: bridged, url, remote, direction, .. } = bridge;
+        let Some(topic) = bridged.into_iter().find(|it| topics.contains(it)) else { continue };
         let is_source = direction == BridgeDirection::In;
         let is_same = |copy: &&mut BrokerCopyInfo| {
             copy.topic == topic && copy.url == url && copy.remote == remote
@@ -52,7 +51,7 @@ mod tests {
                 direction,
                 url: url.to_owned(),
                 remote: remote.to_owned(),
-                topic: topic.to_owned(),
+                topics: vec![topic.to_owned()],
                 ..BridgeInfo::default()
             };
         let bridges = [

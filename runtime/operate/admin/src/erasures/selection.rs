@@ -65,7 +65,7 @@ fn refusal_topics(
 ) -> BTreeSet<TopicId> {
     let feeds_selected = |bridge: &BridgeInfo| {
         let mut names = selected.iter().filter_map(|&topic| state.topic_name(topic));
-        names.any(|name| bridge.topic.split(", ").any(|pattern| matches(pattern, name.shown())))
+        names.any(|name| bridge.topics.iter().any(|pattern| matches(pattern, name.shown())))
     };
     let is_concerned = |group: &str| bridges.get(group).is_none_or(feeds_selected);
     let topics = state.topics().filter(|it| it.name.refusing_bridge().is_some_and(is_concerned));

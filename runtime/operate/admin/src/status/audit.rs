@@ -1,5 +1,6 @@
 //! Shows the newest changes in the audit topic as incidents, so that operators see who has caused what.
 
+use tidings_api::routes::Route;
 use tidings_api::{AuditRecord, IncidentInfo, IncidentKind};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
@@ -10,9 +11,20 @@ use crate::status::Health;
 const RECORDS_MAX: usize = 400;
 /// The most changes in that list. More of them would push the other incidents off the page.
 const CHANGES_MAX: usize = 20;
-/// The first words of the actions that are routine work. They disturb no delivery, so only the audit topic has them.
-const ROUTINE: [&str; 6] =
-    ["create", "register", "export", "set schedule", "run schedule", "advance"];
+/// Routine work disturbs no delivery, so it appears only in the audit topic.
+const ROUTINE: [Route; 11] = [
+    Route::CreateTopic,
+    Route::CreateCredential,
+    Route::RegisterSchema,
+    Route::ExportState,
+    Route::ExportEvents,
+    Route::ExportRows,
+    Route::ExportEntries,
+    Route::ExportRetractions,
+    Route::SetSchedule,
+    Route::RunSchedule,
+    Route::AdvanceTime,
+];
 
 impl Health<'_> {
     /// The newest changes that have succeeded and are no routine work. `None` if nothing is recorded, or the topic cannot be read.
@@ -27,7 +39,7 @@ impl Health<'_> {
 
 fn incident(record: AuditRecord) -> Option<IncidentInfo> {
     record.status.filter(|status| (200..300).contains(status))?;
-    if ROUTINE.iter().any(|words| record.action.starts_with(words)) {
+    if ROUTINE.iter().any(|route| record.action == route.action()) {
         return None;
     }
     let change = format!("{} {}", record.action, record.target);

@@ -36,7 +36,7 @@ impl Outbox {
             direction: BridgeDirection::In,
             url: format!("postgres://{}", connector(&config)?.address()),
             remote: "tidings.outbox".to_owned(),
-            topic: config.topics.join(", "),
+            topics: config.topics.clone(),
             ..BridgeInfo::default()
         };
         let flushes = Arc::<Flushes>::default();

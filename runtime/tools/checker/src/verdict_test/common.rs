@@ -140,7 +140,7 @@ impl Story {
         let what = what.to_owned();
         let node = Some(1);
         let installed = Installed::Yes;
-        self.seen.push(HistoryEvent::Fault { what, node, installed });
+        self.seen.push(HistoryEvent::Fault { what, impact: None, node, installed });
     }
 
     /// One fault, one more event, and all final reports.

@@ -94,12 +94,12 @@ async fn print(client: &NodeClient, output: &Output, name: &str) -> Result<(), C
 
 /// Both ends, in the direction of the events.
 fn ends(bridge: &BridgeInfo) -> [String; 2] {
-    let BridgeInfo { url, remote, topic, direction, .. } = bridge;
+    let BridgeInfo { url, remote, topics, direction, .. } = bridge;
     let there = if remote.is_empty() { url.clone() } else { format!("{url} {remote}") };
-    let here = match topic.as_str() {
-        "*" => "all topics".to_owned(),
-        several if several.contains([',', '*']) => format!("topics {several}"),
-        one => format!("topic {one}"),
+    let here = match topics.as_slice() {
+        [all] if all == "*" => "all topics".to_owned(),
+        [one] if !one.ends_with('*') => format!("topic {one}"),
+        several => format!("topics {}", several.join(", ")),
     };
     if *direction == BridgeDirection::In { [there, here] } else { [here, there] }
 }
@@ -131,7 +131,7 @@ fn show(bridge: &BridgeInfo) -> String {
         }
         _ => add("\nnothing copied since the nodes started".to_owned()),
     }
-    let offset = bridge.offset.map(|offset| format!("{}@{offset}", bridge.topic));
+    let offset = bridge.offset.map(|offset| format!("{}@{offset}", bridge.topics.join(", ")));
     let positions: Vec<_> = offset.into_iter().chain(bridge.remote_position.clone()).collect();
     if !positions.is_empty() {
         add(format!("position: {}", positions.join(", ")));
@@ -162,7 +162,7 @@ mod tests {
             direction: BridgeDirection::In,
             url: "kafka://b1".to_owned(),
             remote: "ORDERS".to_owned(),
-            topic: "orders".to_owned(),
+            topics: vec!["orders".to_owned()],
             lag: Some(12_000),
             ..BridgeInfo::default()
         };
@@ -172,8 +172,8 @@ mod tests {
         bridge.direction = BridgeDirection::Out;
         assert_eq!(cells(&bridge)[2..4], ["topic orders", "kafka://b1 ORDERS"]);
         let url = "https://crm".to_owned();
-        let topic = "users, orders.*".to_owned();
-        let webhook = BridgeInfo { url, topic, remote: String::new(), ..bridge };
+        let topics = vec!["users".to_owned(), "orders.*".to_owned()];
+        let webhook = BridgeInfo { url, topics, remote: String::new(), ..bridge };
         assert_eq!(cells(&webhook)[2..4], ["topics users, orders.*", "https://crm"]);
     }
 }

@@ -19,7 +19,7 @@ use thiserror::Error;
 use tidings::api::NodeRole;
 use tidings::api::routes::ShowStatus;
 use tidings_actors::telemetry::handler_journal::now_us;
-use tidings_checker::history::{HistoryEvent, Installed};
+use tidings_checker::history::{HistoryEvent, Impact, Installed};
 use tidings_checker::program::ProgramFailure;
 use tidings_client::{Connection, NodeClient};
 use tidings_config::config::Config;
@@ -359,7 +359,9 @@ impl Nemesis {
             Fault::Deploy => return self.deploy_next().await,
             Fault::StartCanaries => return self.start_canaries().await,
             Fault::WithdrawCanaries => return self.withdraw_canaries().await,
-            Fault::Restart { down } => ("SIGTERM", self.restart(node, down, "restart").await?),
+            Fault::Restart { down } => {
+                ("SIGTERM", self.restart(node, down, "restart", None).await?)
+            }
             Fault::Upgrade => ("SIGTERM, then the newer release", self.switch(node, true).await?),
             Fault::RollBack => ("SIGTERM, then the older release", self.switch(node, false).await?),
             Fault::Join => {
@@ -390,7 +392,7 @@ impl Nemesis {
                 (if was_acked { "SIGKILL right after an ack" } else { "SIGKILL" }, returned)
             }
             Fault::KillInStart { after } => {
-                self.kill(node, "kill")?;
+                self.kill(node, "kill", Some(Impact::Failover))?;
                 self.spawn(node)?;
                 sleep(after).await;
                 let what = "kill during the start";
@@ -537,9 +539,9 @@ impl Nemesis {
         Ok(())
     }
 
-    fn kill(&mut self, node: u32, what: &str) -> Result<(), NodeFailure> {
+    fn kill(&mut self, node: u32, what: &str, impact: Option<Impact>) -> Result<(), NodeFailure> {
         // Recorded first, so that the history has the time of the signal and not of the exit.
-        self.fault(node, what);
+        self.fault(node, what, impact);
         if let Some(mut process) = self.node(node).process.take() {
             process.kill()?;
             // The node has no data directory if it was killed during its first start.
@@ -563,7 +565,7 @@ impl Nemesis {
         let began = Instant::now();
         let killed_us = now_us();
         for &node in nodes {
-            self.kill(node, what)?;
+            self.kill(node, what, Some(Impact::Failover))?;
         }
         let mut acks = acks.clone();
         let first_ack = async {
@@ -585,18 +587,18 @@ impl Nemesis {
     /// Stops a process with a signal, and waits.
     async fn suspend(&mut self, node: u32, lasts: Duration) -> Result<(), NodeFailure> {
         self.node(node).process.as_ref().map(NodeProcess::suspend).transpose()?;
-        self.fault(node, "pause");
+        self.fault(node, "pause", None);
         sleep(lasts).await;
         Ok(())
     }
 
-    fn fault(&self, node: u32, what: &str) {
+    fn fault(&self, node: u32, what: &str, impact: Option<Impact>) {
         let of = if node <= self.n_nodes { "" } else { " (instance)" };
-        self.record_fault(Some(node), format!("{what}{of}"));
+        self.record_fault(Some(node), format!("{what}{of}"), impact);
     }
 
-    fn record_fault(&self, node: Option<u32>, what: String) {
-        self.recorder.record(HistoryEvent::Fault { what, node, installed: Installed::Yes });
+    fn record_fault(&self, node: Option<u32>, what: String, impact: Option<Impact>) {
+        self.recorder.record(HistoryEvent::Fault { what, impact, node, installed: Installed::Yes });
     }
 }
 

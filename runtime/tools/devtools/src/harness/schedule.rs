@@ -25,15 +25,6 @@ const DELAY_MAX: Duration = Duration::from_millis(400);
 /// The longest fault of the database, which outlasts all attempts of an event, and many restarts of a worker.
 const DATABASE_FAULT_MAX: Duration = Duration::from_secs(5);
 
-/// The name of [`Fault::Break`] in a history.
-pub const BROKEN_PROCESS: &str = "broken process";
-/// The name of [`Fault::Outage`] in a history.
-pub const OUTAGE: &str = "outage of the database";
-/// The name of [`Fault::Upgrade`] in a history.
-pub const UPGRADE: &str = "upgrade";
-/// The name of [`Fault::RollBack`] in a history.
-pub const ROLLBACK: &str = "rollback";
-
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {

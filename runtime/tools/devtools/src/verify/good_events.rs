@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_checker::history::{HandlerOutcome, HistoryEvent, Line};
+use tidings_checker::history::{HandlerOutcome, HistoryEvent, Impact, Line};
 use tidings_types::limits::BREAKER_EVENTS;
 
 use crate::harness::handler_script::ATTEMPTS_MAX;
-use crate::harness::schedule::{BROKEN_PROCESS, OUTAGE};
 
 /// The fate of the events of that service.
 #[derive(Debug, Default)]
@@ -77,7 +76,7 @@ impl GoodEvents {
 }
 
 pub(super) fn is_database_fault(seen: &HistoryEvent) -> bool {
-    matches!(seen, HistoryEvent::Fault { what, .. } if what == OUTAGE || what.starts_with(BROKEN_PROCESS))
+    matches!(seen, HistoryEvent::Fault { impact: Some(Impact::Database), .. })
 }
 
 #[cfg(test)]

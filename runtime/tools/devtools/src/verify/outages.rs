@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tidings_checker::history::{HistoryEvent, Installed, Line};
+use tidings_checker::history::{HistoryEvent, Impact, Installed, Line};
 use tidings_command::output::count_noun;
 
-use crate::harness::schedule::{ROLLBACK, UPGRADE};
 use crate::verify::good_events::is_database_fault;
 
 /// A pause that begins later than this after a kill has another cause.
@@ -38,9 +37,11 @@ impl Outages {
         for line in lines {
             match &line.seen {
                 HistoryEvent::Run(run) if has_database_faults => left_out = run.dependent_group,
-                HistoryEvent::Fault { what, installed: Installed::Yes, .. }
-                    if ["kill", UPGRADE, ROLLBACK].iter().any(|kind| what.starts_with(kind)) =>
-                {
+                HistoryEvent::Fault {
+                    impact: Some(Impact::Failover),
+                    installed: Installed::Yes,
+                    ..
+                } => {
                     kills.push(line.at_us);
                 }
                 HistoryEvent::Published { .. } => published.push(line.at_us),

@@ -372,6 +372,7 @@ fn slowest_recovery_us(lines: &[Line]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use tidings_checker::history::Impact;
     use tidings_checker::verdict::Judgement;
 
     use super::*;
@@ -379,6 +380,7 @@ mod tests {
     fn lines() -> Vec<Line> {
         let fault = |what: &str| HistoryEvent::Fault {
             what: what.to_owned(),
+            impact: (what == "kill").then_some(Impact::Failover),
             node: Some(1),
             installed: Installed::Yes,
         };

@@ -345,7 +345,7 @@ impl Model {
         let what = what.to_owned();
         let node = Some(node);
         let installed = Installed::Yes;
-        self.seen.push(HistoryEvent::Fault { what, node, installed });
+        self.seen.push(HistoryEvent::Fault { what, impact: None, node, installed });
     }
 
     /// Everything in flight or not committed yet is redelivered.

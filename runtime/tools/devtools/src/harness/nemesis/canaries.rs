@@ -13,7 +13,7 @@ impl Nemesis {
     pub(super) async fn start_canaries(&mut self) -> Result<String, NodeFailure> {
         let mut names = Vec::new();
         for canary in self.canaries() {
-            self.record_fault(Some(canary), "canary".to_owned());
+            self.record_fault(Some(canary), "canary".to_owned(), None);
             self.journal.deployed(canary);
             self.node(canary).should_run = true;
             names.push(self.name(canary));
@@ -26,7 +26,7 @@ impl Nemesis {
     pub(super) async fn withdraw_canaries(&mut self) -> Result<String, NodeFailure> {
         let mut names = Vec::new();
         for canary in self.canaries() {
-            self.record_fault(Some(canary), "withdrawal of a canary".to_owned());
+            self.record_fault(Some(canary), "withdrawal of a canary".to_owned(), None);
             self.node(canary).should_run = false;
             self.stop(canary).await?;
             names.push(self.name(canary));

@@ -28,7 +28,7 @@ impl Nemesis {
         for node in self.members_of(0) {
             let setup = &mut self.node(node).setup;
             setup.command = setup.new_version.take().expect("the growth was planned");
-            self.restart(node, Duration::ZERO, "restart as cell 1").await?;
+            self.restart(node, Duration::ZERO, "restart as cell 1", None).await?;
         }
         let restarted = began.elapsed();
         for node in self.n_started + 1..=self.n_nodes {

@@ -4,14 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tidings::api::NodeRemoval;
-use tidings::api::routes::{RemoveNodes, ShowStatus};
-use tidings_checker::history::HistoryEvent;
+use tidings::api::routes::{ListNodes, RemoveNodes, ShowStatus};
+use tidings::api::{Membership, NodeRemoval};
+use tidings_checker::history::{HistoryEvent, Impact};
 use tidings_client::Connection;
 use tokio::time::{Instant, sleep};
 
 use super::{Nemesis, NodeFailure, POLL_INTERVAL, READY_TIMEOUT};
-use crate::harness::schedule::{ROLLBACK, UPGRADE};
 
 /// The programs before and after an upgrade. They are empty if the run has none.
 #[derive(Clone, Debug, Default)]
@@ -27,9 +26,10 @@ impl Nemesis {
         node: u32,
         down: Duration,
         what: &str,
+        impact: Option<Impact>,
     ) -> Result<String, NodeFailure> {
         let began = Instant::now();
-        self.fault(node, what);
+        self.fault(node, what, impact);
         self.stop(node).await?;
         let stopped = began.elapsed();
         self.idle_until(Instant::now() + down).await?;
@@ -45,9 +45,9 @@ impl Nemesis {
     ) -> Result<String, NodeFailure> {
         let Releases { older, newer } = self.releases.clone();
         let (from, to, what) =
-            if is_upgrade { (older, newer, UPGRADE) } else { (newer, older, ROLLBACK) };
+            if is_upgrade { (older, newer, "upgrade") } else { (newer, older, "rollback") };
         self.node(node).setup.command.replace_program(&from, &to);
-        let returned = self.restart(node, Duration::ZERO, what).await?;
+        let returned = self.restart(node, Duration::ZERO, what, Some(Impact::Failover)).await?;
         let status = self.client().call(ShowStatus::request()).await;
         let version =
             status.map_or_else(|_| "unknown".to_owned(), |it| it.cluster_version.to_string());
@@ -73,7 +73,7 @@ impl Nemesis {
         self.n_started += 1;
         let node = self.n_started;
         self.node(node).should_run = true;
-        self.fault(node, "join");
+        self.fault(node, "join", None);
         self.start_all().await?;
         let body = replaced.map(|replaced| NodeRemoval {
             nodes: vec![format!("n{replaced}")],
@@ -85,9 +85,19 @@ impl Nemesis {
             let port = self.journal.address(node).port.unwrap_or_default();
             let mut client = Connection::local(port);
             let Some(body) = &body else { return Ok((node, began.elapsed())) };
-            let response = client.call(RemoveNodes::request(body)).await;
+            if client.call(RemoveNodes::request(body)).await.is_ok() {
+                return Ok((node, began.elapsed()));
+            }
             // A reply can be lost although the change was made.
-            if response.err().is_none_or(|error| error.to_string().contains("is not a member")) {
+            let members = client.call(ListNodes::request()).await.unwrap_or_default();
+            let has_vote = members.iter().any(|it| {
+                Some(&it.name) == body.successor.as_ref() && it.member == Membership::Voter
+            });
+            if has_vote
+                && !members
+                    .iter()
+                    .any(|it| body.nodes.contains(&it.name) && it.member == Membership::Voter)
+            {
                 return Ok((node, began.elapsed()));
             }
             sleep(POLL_INTERVAL).await;
@@ -100,7 +110,7 @@ impl Nemesis {
 
     /// Destroys a node with its data, and replaces it with a new node.
     pub(super) async fn replace(&mut self, node: u32) -> Result<(u32, Duration), NodeFailure> {
-        self.kill(node, "loss of the disk")?;
+        self.kill(node, "loss of the disk", None)?;
         self.node(node).should_run = false;
         fs::remove_dir_all(&self.node(node).setup.data)?;
         self.recorder.record(HistoryEvent::DiskLost { node });

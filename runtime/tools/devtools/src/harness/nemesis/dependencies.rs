@@ -77,7 +77,7 @@ impl Nemesis {
         let victim = self.dependencies.get_mut(idx).expect("the index is a remainder");
         let name = victim.name.clone();
         let process = victim.process.take();
-        self.record_fault(None, format!("crash of {name}"));
+        self.record_fault(None, format!("crash of {name}"), None);
         if let Some(mut process) = process {
             process.kill_tree().await?;
         }

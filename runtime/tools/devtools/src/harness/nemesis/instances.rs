@@ -106,7 +106,7 @@ impl Nemesis {
             _ if n_after < n_before => "scaling down",
             _ => "scaling up",
         };
-        self.record_fault(None, what.to_owned());
+        self.record_fault(None, what.to_owned(), None);
         for (idx, process) in (0..).zip(processes) {
             self.node(process).should_run = idx < n_after;
             if idx >= n_after {
@@ -130,7 +130,7 @@ impl Nemesis {
             return Ok(format!("{name}  gets the new version for its next start"));
         }
         let began = Instant::now();
-        self.fault(process, "deploy");
+        self.fault(process, "deploy", None);
         self.stop(process).await?;
         self.journal.deployed(process);
         self.start_all().await?;

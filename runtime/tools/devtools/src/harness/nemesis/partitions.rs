@@ -34,7 +34,7 @@ impl Nemesis {
             Partition::Incoming => (incoming, Disturbance::Cut, "cut of incoming bytes"),
             Partition::Delay(delay) => (both, Disturbance::Delay(delay), "delay"),
         };
-        self.fault(victim, what);
+        self.fault(victim, what, None);
         self.network.disturb(&directions, how);
         let waited = self.idle_until(Instant::now() + lasts).await;
         self.network.heal();

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tidings::api::routes::ShowGroup;
 use tidings::api::{GroupInfo, WorkersState};
+use tidings_checker::history::Impact;
 use tidings_client::Connection;
 use tokio::time::Instant;
 
 use super::{Nemesis, NodeFailure, nth};
 use crate::harness::database::{Database, Health};
-use crate::harness::schedule::{BROKEN_PROCESS, OUTAGE};
 use crate::harness::services::DEPENDENT_GROUP;
 
 /// The longest back-off of a supervisor, and time for the news to arrive.
@@ -28,7 +28,7 @@ impl Nemesis {
         let Some(process) = nth(&self.hosts(), choice) else {
             return Ok("no instance runs, so a fault is skipped".to_owned());
         };
-        self.fault(process, BROKEN_PROCESS);
+        self.fault(process, "broken process", Some(Impact::Database));
         let health = |host| if host == process { Health::Refusing } else { Health::Slow };
         self.fail_database(health, lasts).await?;
         Ok(format!(
@@ -44,7 +44,7 @@ impl Nemesis {
         if hosts.is_empty() {
             return Ok("no instance runs, so a fault is skipped".to_owned());
         }
-        self.record_fault(None, OUTAGE.to_owned());
+        self.record_fault(None, "outage of the database".to_owned(), Some(Impact::Database));
         self.fail_database(|_| Health::Down, lasts).await?;
         let ended = Instant::now();
         let n_before = self.n_succeeded();
