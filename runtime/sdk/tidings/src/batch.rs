@@ -1,5 +1,6 @@
 //! Batches: handlers that take several events of one type at once.
 
+use std::any::Any;
 use std::ops::Deref;
 use std::path::Path;
 use std::slice::Iter;
@@ -20,7 +21,7 @@ use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
 use crate::publish::Publisher;
 use crate::reply::{ReplyStatus, Ticket};
-use crate::returned::Encoder;
+use crate::returned::LazyReply;
 
 /// Several events of one type, in order. Use it for sinks that commit once per batch.
 ///
@@ -70,6 +71,19 @@ pub struct Batch<E> {
 }
 
 impl<E> Batch<E> {
+    /// Pairs decoded events with their metadata in `cx`.
+    pub(crate) fn new(events: Vec<Box<dyn Any + Send>>, cx: &BatchCx) -> Self
+    where
+        E: 'static,
+    {
+        let mut items = Vec::with_capacity(events.len());
+        for (event, outcome) in events.into_iter().zip(&cx.item_outcomes) {
+            let event = *event.downcast().expect("the same handler decoded the event");
+            items.push(Item { event, idx: items.len(), metadata: outcome.metadata.clone() });
+        }
+        Self { items, context: Arc::clone(&cx.context) }
+    }
+
     /// Number of events, at least 1.
     pub fn len(&self) -> usize {
         self.items.len()
@@ -230,7 +244,7 @@ impl BatchCx {
     }
 
     /// Takes the replies that the handler has returned: one for each event, or for each event that has not failed.
-    pub(crate) fn set_replies<R>(&mut self, replies: Vec<R>, encode: Encoder<R>) -> Handled {
+    pub(crate) fn set_replies(&mut self, replies: Vec<LazyReply>) -> Handled {
         let n_replies = replies.len();
         let n_events = self.item_outcomes.len();
         let has_reply = |outcome: &ItemOutcome| n_replies == n_events || outcome.failure.is_none();
@@ -241,7 +255,7 @@ impl BatchCx {
         }
         let outcomes = self.item_outcomes.iter_mut().filter(|it| has_reply(it));
         for (ItemOutcome { metadata, emitted, .. }, reply) in outcomes.zip(replies) {
-            emitted.reply(|| encode(reply), metadata, &self.context);
+            emitted.reply(reply, metadata, &self.context);
         }
         Ok(())
     }

@@ -7,7 +7,6 @@ mod checked;
 pub(crate) mod tree;
 
 use std::fmt::Display;
-use std::io;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -73,14 +72,14 @@ impl Json {
         target: &mut Vec<u8>,
     ) -> Result<(), EncodeError> {
         let start = target.len();
-        let nulls = write(value, &mut *target)?;
+        let nulls = write(value, target)?;
         if nulls.count.get() == 0 {
             return Ok(());
         }
         // A type may read `null` as `Some(None)` and an absent field as `None`. Only a trial tells.
         let json = target.get(start..).unwrap_or_default();
         let decoded: T = Self::decode(json).map_err(EncodeError::undecodable)?;
-        if write(&decoded, io::sink())?.count < nulls.count {
+        if write(&decoded, &mut Vec::new())?.count < nulls.count {
             let reason = "a `Some` that is written as null would arrive as `None`";
             return Err(EncodeError::new(in_field(nulls.field.get(), reason)));
         }
@@ -93,24 +92,33 @@ impl Json {
     /// A [`DecodeError`] if the bytes are not JSON of this type. It names the field, such as `lines[2].cents`.
     pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
         // One check of the whole text is faster than the check of each name and string in it.
-        let decoded: serde_json::Result<T> = match str::from_utf8(payload) {
-            Ok(text) => serde_json::from_str(text),
-            Err(_) => serde_json::from_slice(payload),
-        };
-        decoded.map_err(|error| DecodeError::new(in_field(&wrong_field::<T>(payload), error)))
+        if let Ok(text) = str::from_utf8(payload)
+            && let Ok(value) = serde_json::from_str(text)
+        {
+            return Ok(value);
+        }
+        decode_with_path(payload)
     }
 }
 
-/// The path to the value that cannot be decoded, if it is not the whole payload. Tracking the path takes time, so
-/// only a payload that has failed is decoded in this way.
+/// Decodes while tracking the current field. This is slower, so it only runs after the fast path has failed.
 #[cold]
-fn wrong_field<T: DeserializeOwned>(payload: &[u8]) -> String {
+fn decode_with_path<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
     let mut json = serde_json::Deserializer::from_slice(payload);
-    match serde_path_to_error::deserialize::<_, T>(&mut json) {
-        Err(error) if error.inner().is_data() && error.path().iter().next().is_some() => {
-            error.path().to_string()
-        }
-        _ => String::new(),
+    match serde_path_to_error::deserialize(&mut json) {
+        Ok(value) => match json.end() {
+            Ok(()) => Ok(value),
+            Err(error) => Err(DecodeError::new(error)),
+        },
+        Err(error) => Err(error_with_path(&error)),
+    }
+}
+
+fn error_with_path(error: &serde_path_to_error::Error<serde_json::Error>) -> DecodeError {
+    if error.inner().is_data() && error.path().iter().next().is_some() {
+        DecodeError::new(in_field(&error.path().to_string(), error.inner()))
+    } else {
+        DecodeError::new(error.inner())
     }
 }
 
@@ -143,7 +151,7 @@ pub(crate) fn check_unchanged(written: &[u8], read_back: &[u8]) -> Result<(), En
     Err(EncodeError::new(in_field(&path.to_string(), reason)))
 }
 
-fn write(value: &impl Serialize, target: impl io::Write) -> Result<Nulls, EncodeError> {
+fn write(value: &impl Serialize, target: &mut Vec<u8>) -> Result<Nulls, EncodeError> {
     let nulls = Nulls::default();
     serde_json::to_writer(target, &Checked::new(value, &nulls)).map_err(EncodeError::new)?;
     Ok(nulls)

@@ -17,10 +17,11 @@ use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::context::ServiceContext;
-use crate::event::{Event, EventId, EventType};
+use crate::event::{EventId, EventType};
 use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
 use crate::outbox::OutboxRow;
+use crate::outgoing::Outgoing;
 use crate::publish::{EncodedEvent, Publisher};
 use tidings_actors::service::headers;
 use tidings_actors::telemetry::spans::PublishSpans;
@@ -76,22 +77,23 @@ impl Emitted {
 
     /// Adds an event that is emitted by the handler of `cause`, to be published at `later_ms` if that
     /// is given.
-    pub(crate) fn push<E: Event>(
+    pub(crate) fn push(
         &mut self,
-        event: &E,
+        event: &dyn Outgoing,
         later_ms: Option<u64>,
         cause: &Metadata,
         context: &ServiceContext,
     ) {
+        let event_type = event.event_type();
         let mut derived = [0; ID_BYTES];
-        self.ids(cause, context).make(E::TOPIC, E::TYPE, &mut derived);
-        let id = event.chosen_id().map_or_else(|| EventId::generated(derived), EventId::chosen);
+        self.ids(cause, context).make(event_type.topic, event_type.name, &mut derived);
+        let id = event.id().map_or_else(|| EventId::generated(derived), EventId::chosen);
         let now_ms = context.publisher().wall_ms();
         let time_ms = later_ms.unwrap_or(now_ms);
         let delay_ms = time_ms.saturating_sub(now_ms);
         let pushed =
             EncodedEvent::of(event).map_err(|error| error.to_string()).and_then(|encoded| {
-                let new = encoded.event::<E>(&id, time_ms);
+                let new = encoded.event(&id, time_ms);
                 let headers = headers::of_emitted(
                     &new,
                     delay_ms,
@@ -99,12 +101,17 @@ impl Emitted {
                     context.group(),
                     context.propagated(),
                 )?;
-                self.try_push::<E>(NewEvent { headers: &headers, ..new }, &id, later_ms.is_some())?;
+                self.try_push(
+                    event_type,
+                    NewEvent { headers: &headers, ..new },
+                    &id,
+                    later_ms.is_some(),
+                )?;
                 encoded.put_back();
                 Ok(())
             });
         if let Err(reason) = pushed {
-            self.refuse(format!("emitting {}: {reason}", E::TYPE));
+            self.refuse(format!("emitting {}: {reason}", event_type.name));
         }
     }
 
@@ -124,18 +131,19 @@ impl Emitted {
         self.problem.get_or_insert(problem);
     }
 
-    fn try_push<E: Event>(
+    fn try_push(
         &mut self,
+        event_type: EventType,
         new: NewEvent<'_>,
         id: &EventId,
         is_scheduled: bool,
     ) -> Result<(), String> {
         new.check().map_err(|error| error.to_string())?;
-        let spans = PublishSpans::start(|| E::TOPIC.to_owned(), &[new]);
+        let spans = PublishSpans::start(|| event_type.topic.to_owned(), &[new]);
         let new = spans.traced_one(&new);
         let n_bytes = new.encoded_bytes();
         self.check_size(n_bytes)?;
-        let builder = Self::builder::<E>(&mut self.sections, is_scheduled, n_bytes)?;
+        let builder = Self::builder(&mut self.sections, event_type, is_scheduled, n_bytes)?;
         builder.push_with(&new, id.duplicate_check());
         Ok(())
     }
@@ -162,33 +170,39 @@ impl Emitted {
     }
 
     /// The section for an event of `n_bytes`. A new section has room for it.
-    fn builder<E: Event>(
+    fn builder(
         sections: &mut Vec<EmittedSection>,
+        event_type: EventType,
         is_scheduled: bool,
         n_bytes: usize,
     ) -> Result<&mut RecordsBuilder, String> {
         let is_its = |section: &EmittedSection| {
-            section.first_type.topic == E::TOPIC && section.is_scheduled == is_scheduled
+            section.first_type.topic == event_type.topic && section.is_scheduled == is_scheduled
         };
         let found = sections.iter().position(is_its);
         let idx = match found {
             Some(idx) => idx,
             None => {
-                TopicName::new(E::TOPIC).map_err(|error| error.to_string())?;
+                TopicName::new(event_type.topic).map_err(|error| error.to_string())?;
                 let mut builder = RecordsBuilder::with_capacity(RECORDS_HEADER_BYTES + n_bytes);
                 if is_scheduled {
                     builder.mark_scheduled();
                 }
-                let first_type = EventType::of::<E>();
                 let other_types = Vec::new();
-                let section = EmittedSection { first_type, other_types, is_scheduled, builder };
+                let section =
+                    EmittedSection { first_type: event_type, other_types, is_scheduled, builder };
                 sections.push(section);
                 sections.len() - 1
             }
         };
         let section = sections.get_mut(idx).expect("found or just pushed");
-        if section.other_types.iter().chain([&section.first_type]).all(|it| it.name != E::TYPE) {
-            section.other_types.push(EventType::of::<E>());
+        if section
+            .other_types
+            .iter()
+            .chain([&section.first_type])
+            .all(|it| it.name != event_type.name)
+        {
+            section.other_types.push(event_type);
         }
         Ok(&mut section.builder)
     }

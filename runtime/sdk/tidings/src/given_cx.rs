@@ -1,8 +1,6 @@
 //! Which contexts a handler may take, in place of the one that its worker has made for the call.
 
 use crate::batch::BatchCx;
-#[cfg(feature = "postgres")]
-use crate::cx::DbCx;
 use crate::cx::{Cx, StateCx};
 
 /// The context `Given` itself, or the [`Cx`] in it. Other crates can neither name nor implement this trait.
@@ -29,20 +27,6 @@ impl PartOf<StateCx> for StateCx {
 
 impl PartOf<StateCx> for Cx {
     fn of(given: &mut StateCx) -> &mut Self {
-        given
-    }
-}
-
-#[cfg(feature = "postgres")]
-impl PartOf<DbCx> for DbCx {
-    fn of(given: &mut DbCx) -> &mut Self {
-        given
-    }
-}
-
-#[cfg(feature = "postgres")]
-impl PartOf<DbCx> for Cx {
-    fn of(given: &mut DbCx) -> &mut Self {
         given
     }
 }

@@ -3,7 +3,6 @@
 //! It serves only an event that brings the very row which the event before it has left. A failed call takes the decoded
 //! state with it and records no writes, so there is nothing to roll back.
 
-use std::any::Any;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -27,7 +26,7 @@ pub(crate) struct KeptRow {
     pub(crate) row: Row,
     pub(crate) entries: EntryView,
     /// The [`Loaded`] state of the row, if no handler has touched it.
-    state: Option<Box<dyn Any + Send>>,
+    pub(crate) state: Option<Loaded>,
 }
 
 /// The place of a [`KeptRow`] between two events. The mutex is never locked: it lets futures share the context of a
@@ -70,15 +69,6 @@ impl KeptRow {
         *row = row_of(delivery);
         *entries = EntryView::of_row(row);
         *state = None;
-    }
-
-    /// The state that the last call has stored, as decoding the row would give it.
-    pub(crate) fn take_state<T: 'static>(&mut self) -> Option<Loaded<T>> {
-        self.state.take()?.downcast().ok().map(|loaded| *loaded)
-    }
-
-    pub(crate) fn keep_state<T: Send + 'static>(&mut self, loaded: Loaded<T>) {
-        self.state = Some(Box::new(loaded));
     }
 
     /// Reports the row and the writes of a success. Only the last row of a run is stored, so only that is compressed.

@@ -125,6 +125,8 @@ pub mod key;
 
 pub mod event;
 
+mod outgoing;
+
 pub mod any_event;
 
 pub mod tick;
@@ -185,6 +187,8 @@ pub mod handler;
 
 mod given_cx;
 
+mod erased;
+
 #[cfg(feature = "postgres")]
 mod run_inbox;
 
@@ -196,9 +200,13 @@ pub mod limit;
 
 mod planned_handler;
 
+mod erased_plan;
+
 pub mod plan;
 
 mod mixed_batch;
+
+mod service_handler;
 
 pub mod service;
 

@@ -19,7 +19,7 @@ use tidings_types::layout::entries::Entry;
 use tidings_types::limits::MAP_NAME_BYTES_MAX;
 
 use crate::failure::Failure;
-use crate::stored::{Format, Kind, Loaded, UnreadableState, decode_all_fields};
+use crate::stored::{Format, Kind, Loaded, Storable, UnreadableState, decode_all_fields};
 
 pub use handle::MapHandle;
 pub use name::{AsName, Name, NamePrefix};
@@ -100,8 +100,8 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> Map<K, V> {
         self
     }
 
-    pub(crate) fn load(self, name: &str, entry: &Entry) -> Result<Loaded<V>, UnreadableEntry> {
-        self.format.load(entry.version, &entry.json).map_err(|error| {
+    pub(crate) fn load(self, name: &str, entry: &Entry) -> Result<Loaded, UnreadableEntry> {
+        Loaded::decode(&self.format, entry.version, &entry.json).map_err(|error| {
             let reason = match error {
                 UnreadableState::Newer { stored, known } => format!(
                     "it has version {stored}, and this process knows only versions up to {known}"
@@ -123,7 +123,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> Map<K, V> {
     }
 }
 
-fn decode_unchanged<V: Serialize + DeserializeOwned>(_: u32, json: &[u8]) -> Result<V, Failure> {
+fn decode_unchanged<V: Storable + DeserializeOwned>(_: u32, json: &[u8]) -> Result<V, Failure> {
     Ok(decode_all_fields(json)?)
 }
 

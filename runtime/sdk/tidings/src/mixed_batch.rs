@@ -6,10 +6,10 @@
 //!
 //! ```text
 //!   delivered   ann: in │ ann: out │ bob: in │ cid: ignored │ bob: out
-//!   steps       in: ann, bob   then   out: ann, bob
+//!   rounds      in: ann, bob   then   out: ann, bob
 //! ```
 //!
-//! Order per key is kept: an event is in a later step than its predecessor with the same key, or
+//! Order per key is kept: an event is in a later round than its predecessor with the same key, or
 //! after it in the same batch. If an event fails, later events with its key are not handled.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,22 +18,23 @@ use tidings_actors::service::WorkerEvents;
 use tidings_actors::telemetry::handler_journal::RunningBatch;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 
-use crate::plan::{HandlerMatch, Plan};
-use crate::run::BatchFn;
+use crate::erased::{AnyValue, ErasedBatch};
+use crate::erased_plan::{ErasedPlan, HandlerMatch};
+use crate::run::handle_batch;
 use crate::worker_context::WorkerContext;
 
 /// A started event of a mixed batch.
-struct StartedEvent<'a, S> {
+struct StartedEvent<'a> {
     delivery: Delivery,
     /// Index of the handler in the plan, and the handler itself; `None` if the event is ignored.
-    handler: Option<(usize, &'a BatchFn<S>)>,
+    handler: Option<(usize, &'a ErasedBatch)>,
     result: Option<DeliveryResult>,
 }
 
 /// Handles `first`, whose handler takes batches, together with the following events.
-pub(crate) async fn run_mixed_batch<S: Send>(
-    service: &mut S,
-    plan: &Plan<S>,
+pub(crate) async fn run_mixed_batch(
+    service: &mut AnyValue,
+    plan: &ErasedPlan,
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     first: Delivery,
@@ -44,10 +45,10 @@ pub(crate) async fn run_mixed_batch<S: Send>(
     }
     let mut running = RunningBatch::new(started_events.len());
     let mut failed_keys = BTreeSet::new();
-    for (run, idxs) in steps(&started_events) {
+    for (handler, idxs) in rounds(&started_events) {
         let mut batch = Vec::with_capacity(idxs.len());
         for &idx in &idxs {
-            let started = started_events.get_mut(idx).expect("steps contain only started events");
+            let started = started_events.get_mut(idx).expect("rounds contain only started events");
             if failed_keys.contains(&started.delivery.event.key_hash) {
                 started.result = Some(DeliveryResult::NotStarted);
             } else {
@@ -58,9 +59,11 @@ pub(crate) async fn run_mixed_batch<S: Send>(
             continue;
         }
         let mut results =
-            run(service, worker_context, events, &mut running, batch).await.into_iter();
+            handle_batch(service, handler, worker_context, events, &mut running, batch)
+                .await
+                .into_iter();
         for idx in idxs {
-            let started = started_events.get_mut(idx).expect("steps contain only started events");
+            let started = started_events.get_mut(idx).expect("rounds contain only started events");
             if started.result.is_some() {
                 continue;
             }
@@ -80,12 +83,12 @@ pub(crate) async fn run_mixed_batch<S: Send>(
 ///
 /// An event that has failed before is handled alone. If a whole batch failed, it is unknown which
 /// event caused it, and the others must not lose their attempts because of it.
-fn gather<'a, S>(
-    plan: &'a Plan<S>,
+fn gather<'a>(
+    plan: &'a ErasedPlan,
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     first: Delivery,
-) -> Vec<StartedEvent<'a, S>> {
+) -> Vec<StartedEvent<'a>> {
     let may_have_more = is_first_attempt(&first);
     let mut start = |delivery: Delivery, events: &WorkerEvents| {
         started(plan, &worker_context.topic(delivery.topic, events), delivery)
@@ -109,15 +112,13 @@ fn is_first_attempt(delivery: &Delivery) -> bool {
 }
 
 /// Pairs an event with its batch handler; `None` if the event must be handled alone.
-fn started<'a, S>(
-    plan: &'a Plan<S>,
-    topic: &str,
-    delivery: Delivery,
-) -> Option<StartedEvent<'a, S>> {
+fn started<'a>(plan: &'a ErasedPlan, topic: &str, delivery: Delivery) -> Option<StartedEvent<'a>> {
     let handler = match plan.find(topic, delivery.event.kind()) {
-        HandlerMatch::Batch(idx, run) => Some((idx, run)),
+        HandlerMatch::Batch(idx, handler) => Some((idx, handler)),
         HandlerMatch::Unknown => None,
-        HandlerMatch::Each(_) | HandlerMatch::OtherVersion(_) | HandlerMatch::OtherTopic(_) => {
+        HandlerMatch::Single { .. }
+        | HandlerMatch::OtherVersion(_)
+        | HandlerMatch::OtherTopic(_) => {
             return None;
         }
     };
@@ -125,17 +126,17 @@ fn started<'a, S>(
 }
 
 /// Batches in the order in which they must run: the handler and the indexes of its events.
-fn steps<'a, S>(started_events: &[StartedEvent<'a, S>]) -> Vec<(&'a BatchFn<S>, Vec<usize>)> {
-    let mut steps = BTreeMap::new();
-    let mut last_step_by_key = BTreeMap::new();
+fn rounds<'a>(started_events: &[StartedEvent<'a>]) -> Vec<(&'a ErasedBatch, Vec<usize>)> {
+    let mut rounds = BTreeMap::new();
+    let mut last_round_by_key = BTreeMap::new();
     for (idx, started) in started_events.iter().enumerate() {
-        let Some((handler_idx, run)) = started.handler else { continue };
+        let Some((handler_idx, handler)) = started.handler else { continue };
         let key = started.delivery.event.key_hash;
-        let step = last_step_by_key.entry(key).or_insert((0_u32, handler_idx));
-        if step.1 != handler_idx {
-            *step = (step.0 + 1, handler_idx);
+        let round = last_round_by_key.entry(key).or_insert((0_u32, handler_idx));
+        if round.1 != handler_idx {
+            *round = (round.0 + 1, handler_idx);
         }
-        steps.entry(*step).or_insert_with(|| (run, Vec::new())).1.push(idx);
+        rounds.entry(*round).or_insert_with(|| (handler, Vec::new())).1.push(idx);
     }
-    steps.into_values().collect()
+    rounds.into_values().collect()
 }

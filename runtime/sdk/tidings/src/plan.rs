@@ -1,33 +1,25 @@
 //! The plan of a service: its event types, workers and tasks, and how it handles failures.
 
 use std::any::TypeId;
-use std::collections::BTreeMap;
 use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::service::{ActorSpec, SpawnActor, TaskSpec};
-use tidings_core::declaration::{Batching, Declaration, TenantLimit};
-use tidings_types::ask::ANSWERS_TYPE_PREFIX;
-use tidings_types::credential::TopicPattern;
-use tidings_types::cron::DeclaredSchedules;
-use tidings_types::event::kind_without_version;
-use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
+use tidings_core::declaration::Batching;
 use tidings_types::layout::command::GroupStart;
-use tidings_types::name::TIMER_TOPIC_PREFIX;
 
 use crate::any_event::AnyEvent;
 use crate::context::{Probes, ServiceContext};
+use crate::erased::EventCx;
+use crate::erased_plan::ErasedPlan;
 use crate::failure::Handled;
 use crate::handler::{Hook, Method, Reaction};
-use crate::hook::HookFn;
 use crate::limit::Limit;
-use crate::planned_handler::{Plannable, PlannedHandler, PlannedReaction};
+use crate::planned_handler::{Plannable, PlannedReaction};
 use crate::received::{Received, Scheduled, Unscheduled};
-#[cfg(feature = "postgres")]
-use crate::run::FindDatabase;
-use crate::run::{BatchFn, EachFn, EventCx, Runner};
 
 pub use tidings_actors::service::OnMaxAttempts;
 pub use tidings_core::declaration::Priority;
@@ -41,60 +33,13 @@ pub const BATCH_WAIT_MAX: Duration = Duration::from_secs(3_600);
 /// The handlers of a service, the number of its workers, and its rules for failures. Every setting
 /// has a default.
 pub struct Plan<S> {
-    pub(crate) workers: usize,
-    pub(crate) is_broadcast: bool,
-    pub(crate) start: GroupStart,
-    pub(crate) handlers: Vec<PlannedHandler<S>>,
-    pub(crate) reactions: Vec<PlannedReaction<S>>,
-    pub(crate) hooks: Vec<HookFn>,
-    pub(crate) propagated: Vec<&'static str>,
-    pub(crate) ignored: Vec<&'static str>,
-    /// The types that are ignored in some topics, each as a topic and an event type.
-    pub(crate) ignored_in: Vec<(&'static str, &'static str)>,
-    pub(crate) limits: Vec<Limit>,
-    /// The limits for each tenant, each with the character that ends a tenant's prefix.
-    pub(crate) tenant_limits: Vec<(char, Limit)>,
-    pub(crate) batching: Option<Batching>,
-    pub(crate) actors: Vec<ActorSpec>,
-    pub(crate) tasks: Vec<TaskSpec>,
-    pub(crate) strategy: Strategy,
-    pub(crate) escalate_after: Option<Duration>,
+    pub(crate) erased: ErasedPlan,
+    service: PhantomData<fn(S) -> S>,
 }
 
-/// How the plan handles an event type.
-pub(crate) enum HandlerMatch<'a, S> {
-    /// By a handler of single events.
-    Each(&'a EachFn<S>),
-    /// By a handler of batches, with this index in the plan.
-    Batch(usize, &'a BatchFn<S>),
-    /// Only this other version of the type has a handler.
-    OtherVersion(&'static str),
-    /// The handler of the type takes it only from this other topic.
-    OtherTopic(&'static str),
-    /// The type has no handler, or the plan ignores it.
-    Unknown,
-}
-
-impl<S> Plan<S> {
-    pub(crate) const fn new() -> Self {
-        Self {
-            workers: WORKERS_DEFAULT,
-            is_broadcast: false,
-            start: GroupStart::Earliest,
-            handlers: Vec::new(),
-            reactions: Vec::new(),
-            hooks: Vec::new(),
-            propagated: Vec::new(),
-            ignored: Vec::new(),
-            ignored_in: Vec::new(),
-            limits: Vec::new(),
-            tenant_limits: Vec::new(),
-            batching: None,
-            actors: Vec::new(),
-            tasks: Vec::new(),
-            strategy: Strategy::OneForOne,
-            escalate_after: None,
-        }
+impl<S: 'static> Plan<S> {
+    pub(crate) const fn new(name: &'static str) -> Self {
+        Self { erased: ErasedPlan::new(name, WORKERS_DEFAULT), service: PhantomData }
     }
 
     /// Workers per process, from 1 to 4,096 and 8 by default: the number of keys handled in parallel.
@@ -104,7 +49,7 @@ impl<S> Plan<S> {
     /// value: create a connection pool or an HTTP client once, and give each value a clone of it.
     #[must_use]
     pub const fn workers(mut self, n_workers: usize) -> Self {
-        self.workers = n_workers;
+        self.erased.workers = n_workers;
         self
     }
 
@@ -166,7 +111,7 @@ impl<S> Plan<S> {
     /// Two handlers for one type and topic are a [`PlanError::Twice`](crate::service::PlanError::Twice).
     #[must_use]
     pub fn on<A>(mut self, handler: impl Method<A> + Plannable<S, A, Kind: Unscheduled>) -> Self {
-        self.handlers.push(handler.planned());
+        self.erased.handlers.push(handler.planned());
         self
     }
 
@@ -181,12 +126,7 @@ impl<S> Plan<S> {
         topics: &'static str,
         handler: impl Method<A> + Plannable<S, A, Kind: Unscheduled>,
     ) -> Self {
-        let mut planned = handler.planned();
-        // Timers and answers come only from the timer topic, where nobody can forge them.
-        for version in planned.versions.iter_mut().filter(|it| it.topic != TIMER_TOPIC_PREFIX) {
-            version.topic = topics;
-        }
-        self.handlers.push(planned);
+        self.erased.handlers.push(handler.planned().in_topics(topics));
         self
     }
 
@@ -265,7 +205,7 @@ impl<S> Plan<S> {
         expression: &str,
         handler: impl Method<A, Input: Scheduled> + Plannable<S, A>,
     ) -> Self {
-        self.handlers.push(handler.planned().for_schedule(name, expression));
+        self.erased.handlers.push(handler.planned().for_schedule(name, expression));
         self
     }
 
@@ -290,7 +230,7 @@ impl<S> Plan<S> {
         mut self,
         reaction: impl for<'a> Reaction<'a, S, E, C>,
     ) -> Self {
-        self.reactions.push(PlannedReaction::of(reaction));
+        self.erased.reactions.push(PlannedReaction::of(reaction));
         self
     }
 
@@ -318,7 +258,7 @@ impl<S> Plan<S> {
     /// [`PlanError::TwoHooks`](crate::service::PlanError::TwoHooks).
     #[must_use]
     pub fn around(mut self, hook: impl for<'a> Hook<'a>) -> Self {
-        self.hooks.push(Arc::new(move |call, next| Box::pin(hook.call(call, next))));
+        self.erased.hooks.push(Arc::new(move |call, next| Box::pin(hook.call(call, next))));
         self
     }
 
@@ -330,7 +270,7 @@ impl<S> Plan<S> {
     /// a [`PlanError::ReservedHeader`](crate::service::PlanError::ReservedHeader).
     #[must_use]
     pub fn propagate(mut self, header: &'static str) -> Self {
-        self.propagated.push(header);
+        self.erased.propagated.push(header);
         self
     }
 
@@ -349,7 +289,7 @@ impl<S> Plan<S> {
     /// [`PlanError::HandledAndIgnored`](crate::service::PlanError::HandledAndIgnored).
     #[must_use]
     pub fn ignore(mut self, event_type: &'static str) -> Self {
-        self.ignored.push(event_type);
+        self.erased.ignored.push(event_type);
         self
     }
 
@@ -359,7 +299,7 @@ impl<S> Plan<S> {
     /// It has no effect in the topic from which a handler takes the type.
     #[must_use]
     pub fn ignore_in(mut self, topic: &'static str, event_type: &'static str) -> Self {
-        self.ignored_in.push((topic, event_type));
+        self.erased.ignored_in.push((topic, event_type));
         self
     }
 
@@ -378,7 +318,7 @@ impl<S> Plan<S> {
     /// ```
     #[must_use]
     pub fn limit(mut self, limit: impl Into<Limit>) -> Self {
-        self.limits.push(limit.into());
+        self.erased.limits.push(limit.into());
         self
     }
 
@@ -389,7 +329,7 @@ impl<S> Plan<S> {
     /// separators are a [`PlanError::TwoSeparators`](crate::service::PlanError::TwoSeparators).
     #[must_use]
     pub fn limit_per_key_prefix(mut self, separator: char, limit: impl Into<Limit>) -> Self {
-        self.tenant_limits.push((separator, limit.into()));
+        self.erased.tenant_limits.push((separator, limit.into()));
         self
     }
 
@@ -403,7 +343,7 @@ impl<S> Plan<S> {
     /// Otherwise the node does not start, with a [`PlanError`](crate::service::PlanError).
     #[must_use]
     pub const fn batch(mut self, size: usize, wait: Duration) -> Self {
-        self.batching = Some(Batching { size, wait });
+        self.erased.batching = Some(Batching { size, wait });
         self
     }
 
@@ -447,7 +387,7 @@ impl<S> Plan<S> {
     where
         F: Future<Output = Handled> + Send + 'static,
     {
-        self.tasks.push(task_spec(name, restart, run));
+        self.erased.tasks.push(task_spec(name, restart, run));
         self
     }
 
@@ -470,7 +410,7 @@ impl<S> Plan<S> {
                 async move { A::spawn_linked(None, actor, arguments, supervisor).await.map(drop) },
             )
         });
-        self.actors.push(ActorSpec { name, actor_type: TypeId::of::<A>(), spawn });
+        self.erased.actors.push(ActorSpec { name, actor_type: TypeId::of::<A>(), spawn });
         self
     }
 
@@ -480,7 +420,7 @@ impl<S> Plan<S> {
     /// running event before it restarts.
     #[must_use]
     pub const fn strategy(mut self, strategy: Strategy) -> Self {
-        self.strategy = strategy;
+        self.erased.strategy = strategy;
         self
     }
 
@@ -492,7 +432,7 @@ impl<S> Plan<S> {
     /// a new password. On a node, it also ends the other services and the node's part in the cluster.
     #[must_use]
     pub const fn escalate_after(mut self, limit: Duration) -> Self {
-        self.escalate_after = Some(limit);
+        self.erased.escalate_after = Some(limit);
         self
     }
 
@@ -502,7 +442,7 @@ impl<S> Plan<S> {
     /// The other services of a process take no events until its broadcast services have caught up.
     #[must_use]
     pub const fn broadcast(mut self) -> Self {
-        self.is_broadcast = true;
+        self.erased.is_broadcast = true;
         self
     }
 
@@ -512,109 +452,16 @@ impl<S> Plan<S> {
     /// A worker that restarts gets no replay, so keep the cache outside the service value.
     #[must_use]
     pub const fn replay_on_start(mut self) -> Self {
-        self.is_broadcast = true;
-        self.start = GroupStart::Replay;
+        self.erased.is_broadcast = true;
+        self.erased.start = GroupStart::Replay;
         self
     }
 
     /// Lets a new group start after the newest event instead of at the oldest.
     #[must_use]
     pub const fn from_now(mut self) -> Self {
-        self.start = GroupStart::Now;
+        self.erased.start = GroupStart::Now;
         self
-    }
-
-    pub(crate) fn is_stateful(&self) -> bool {
-        self.handlers.iter().any(|planned| planned.is_stateful)
-    }
-
-    /// The way to the service's database, if a handler or a reaction takes a transaction.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn database(&self) -> Option<FindDatabase<S>> {
-        let of_handlers = self.handlers.iter().map(|planned| planned.database);
-        of_handlers.chain(self.reactions.iter().map(|planned| planned.database)).flatten().next()
-    }
-
-    /// The topic and the wire name of each type that has a handler.
-    pub(crate) fn types(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        self.handlers.iter().flat_map(PlannedHandler::types)
-    }
-
-    /// For each type of requests whose answers have a handler, the place of that handler.
-    pub(crate) fn answer_handlers(&self) -> BTreeMap<&'static str, usize> {
-        let mut places = BTreeMap::new();
-        for (place, planned) in self.handlers.iter().enumerate() {
-            let kinds = planned.types().filter_map(|(_, it)| it.strip_prefix(ANSWERS_TYPE_PREFIX));
-            places.extend(kinds.map(|kind| (kind, place)));
-        }
-        places
-    }
-
-    /// The event types and limits, as the leader gets them.
-    pub(crate) fn declaration(&self) -> Declaration {
-        // The check of the plan reports an invalid topic.
-        let filter =
-            |(topic, kind): (&str, &str)| Some(EventFilter::new(topic.parse().ok()?, kind));
-        let ignored = self.ignored.iter().map(|kind| EventFilter::of_type(kind));
-        let batched = self.handlers.iter().filter(|it| matches!(it.runner, Runner::Batch(_)));
-        let with_priority = |priority: Priority| -> EventFilters {
-            let handlers = self.handlers.iter().filter(|it| it.priority == priority);
-            handlers.flat_map(PlannedHandler::types).filter_map(filter).collect()
-        };
-        let cancellable = self.handlers.iter().filter(|it| it.is_cancellable);
-        let tenant_limit = self.tenant_limits.first().map(|&(separator, _)| TenantLimit {
-            separator,
-            limit: Limit::strictest(self.tenant_limits.iter().map(|&(_, limit)| limit)),
-        });
-        Declaration {
-            handled: Some(self.types().filter_map(filter).collect()),
-            batched: batched.flat_map(PlannedHandler::types).filter_map(filter).collect(),
-            ignored: ignored.chain(self.ignored_in.iter().copied().filter_map(filter)).collect(),
-            client: None,
-            batching: self.batching.unwrap_or_default(),
-            limit: Limit::strictest(self.limits.iter().copied()),
-            tenant_limit,
-            // They are added once they are checked.
-            schedules: DeclaredSchedules::new(),
-            high: with_priority(Priority::High),
-            low: with_priority(Priority::Low),
-            cancellable: cancellable.flat_map(PlannedHandler::types).filter_map(filter).collect(),
-        }
-    }
-
-    /// The handler that takes a type from a topic, with its index.
-    pub(crate) fn handler(&self, topic: &str, kind: &str) -> Option<(usize, &PlannedHandler<S>)> {
-        let find = |kind| self.handlers.iter().enumerate().find(|(_, it)| it.takes(topic, kind));
-        find(kind).or_else(|| find(ANY_TYPE).filter(|_| !self.ignores(topic, kind)))
-    }
-
-    fn ignores(&self, topic: &str, kind: &str) -> bool {
-        self.ignored.contains(&kind)
-            || self
-                .ignored_in
-                .iter()
-                .any(|&(own, ignored)| ignored == kind && TopicPattern::text_includes(own, topic))
-    }
-
-    pub(crate) fn find(&self, topic: &str, kind: &str) -> HandlerMatch<'_, S> {
-        if let Some((idx, planned)) = self.handler(topic, kind) {
-            return match &planned.runner {
-                Runner::Each(run) => HandlerMatch::Each(&**run),
-                Runner::Batch(run) => HandlerMatch::Batch(idx, &**run),
-            };
-        }
-        if self.ignores(topic, kind) {
-            return HandlerMatch::Unknown;
-        }
-        if let Some(declared) = self.handlers.iter().find_map(|planned| planned.topic_of(kind)) {
-            return HandlerMatch::OtherTopic(declared);
-        }
-        let other_version = self
-            .handlers
-            .iter()
-            .find(|planned| kind_without_version(planned.kind()) == kind_without_version(kind));
-        other_version
-            .map_or(HandlerMatch::Unknown, |planned| HandlerMatch::OtherVersion(planned.kind()))
     }
 }
 
@@ -636,10 +483,10 @@ where
 
 impl<S> fmt::Debug for Plan<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kinds: Vec<_> = self.handlers.iter().map(|planned| planned.kind()).collect();
+        let kinds: Vec<_> = self.erased.handlers.iter().map(|planned| planned.kind()).collect();
         f.debug_struct("Plan")
-            .field("workers", &self.workers)
-            .field("is_broadcast", &self.is_broadcast)
+            .field("workers", &self.erased.workers)
+            .field("is_broadcast", &self.erased.is_broadcast)
             .field("kinds", &kinds)
             .finish_non_exhaustive()
     }

@@ -11,31 +11,33 @@ use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
 use crate::batch::{Batch, BatchCx};
 use crate::cx::StateCx;
+#[cfg(feature = "postgres")]
+use crate::erased::FindDatabase;
+use crate::erased::{
+    ErasedHandler, ErasedReaction, ErasedSingle, EventCx, erase_batch, erase_reaction,
+    erase_stateful, erase_stateless,
+};
 use crate::event::EventType;
 use crate::given_cx::PartOf;
 use crate::handler::{Handler, HandlerOption, Reaction, StatefulHandler, WithOption, WithoutReply};
 use crate::received::{NeedsNoState, Received};
-use crate::returned::{Encoder, RepliesOf, ReplyOf, Replying, Returned, Role, Watching};
-#[cfg(feature = "postgres")]
-use crate::run::FindDatabase;
-use crate::run::{EventCx, ReactionFn, Runner, batch_runner};
-use crate::run_stateful;
+use crate::returned::{
+    Encoder, RepliesOf, ReplyOf, Replying, Role, Watching, lazy_reply, no_reply,
+};
 use crate::state::Stateful;
 use crate::tick::Tick;
 
 /// An event type and its handler.
-pub struct PlannedHandler<S> {
+pub struct PlannedHandler {
     /// The event type of the handler, and then its earlier versions.
     pub(crate) versions: Vec<EventType>,
     pub(crate) policy: HandlerPolicy,
-    pub(crate) runner: Runner<S>,
-    /// Whether it takes the state of its event's key.
-    pub(crate) is_stateful: bool,
+    pub(crate) handler: ErasedHandler,
     /// Whether publishers may cancel its events.
     pub(crate) is_cancellable: bool,
     /// Present if the handler takes a transaction.
     #[cfg(feature = "postgres")]
-    pub(crate) database: Option<FindDatabase<S>>,
+    pub(crate) database: Option<FindDatabase>,
     /// The name and the timing of the schedule whose ticks it gets.
     pub(crate) schedule: Option<(&'static str, Timing)>,
     /// The option `zone`, until it becomes a part of the schedule.
@@ -43,20 +45,19 @@ pub struct PlannedHandler<S> {
     pub(crate) priority: Priority,
 }
 
-impl<S> PlannedHandler<S> {
+impl PlannedHandler {
     /// The handler that tidings adds to a stateful service.
     pub(crate) fn of_expiry() -> Self {
         let expiry = EventType::built_in::<FiredTimer>(TIMER_TOPIC_PREFIX, EXPIRY_TYPE);
-        let planned = Self::new(vec![expiry], run_stateful::expiry_runner());
-        Self { policy: HandlerPolicy::default(), is_stateful: true, ..planned }
+        let planned = Self::new(vec![expiry], ErasedHandler::Single(ErasedSingle::Expiry));
+        Self { policy: HandlerPolicy::default(), ..planned }
     }
 
-    fn new(versions: Vec<EventType>, runner: Runner<S>) -> Self {
+    fn new(versions: Vec<EventType>, handler: ErasedHandler) -> Self {
         Self {
             versions,
             policy: default_policy(),
-            runner,
-            is_stateful: false,
+            handler,
             is_cancellable: false,
             #[cfg(feature = "postgres")]
             database: None,
@@ -64,6 +65,38 @@ impl<S> PlannedHandler<S> {
             zone: None,
             priority: Priority::Normal,
         }
+    }
+
+    fn with_option(mut self, option: HandlerOption) -> Self {
+        match option {
+            HandlerOption::Zone(zone) => self.zone = Some(zone),
+            HandlerOption::Timeout(timeout) => self.policy.timeout = timeout,
+            HandlerOption::Retry(retry) => self.policy.retry = retry.policy,
+            HandlerOption::WaitLimit(limit) => self.policy.wait_limit = limit,
+            HandlerOption::OnMaxAttempts(fate) => self.policy.on_max_attempts = fate,
+            HandlerOption::Priority(priority) => self.priority = priority,
+            HandlerOption::Cancellable => self.is_cancellable = true,
+        }
+        self
+    }
+
+    /// Subscribes the handler to other topics than those of its event type.
+    pub(crate) fn in_topics(mut self, topics: &'static str) -> Self {
+        for version in &mut self.versions {
+            // Timers and answers come only from the timer topic, where nobody can forge them.
+            if version.topic != TIMER_TOPIC_PREFIX {
+                version.topic = topics;
+            }
+        }
+        self
+    }
+
+    /// Whether it takes the state of its event's key.
+    pub(crate) const fn is_stateful(&self) -> bool {
+        matches!(
+            self.handler,
+            ErasedHandler::Single(ErasedSingle::Stateful(_) | ErasedSingle::Expiry)
+        )
     }
 
     /// Makes a handler of ticks the handler of one schedule.
@@ -105,21 +138,21 @@ impl<S> PlannedHandler<S> {
 }
 
 /// An event type and the reaction to its dead letters.
-pub(crate) struct PlannedReaction<S> {
+pub(crate) struct PlannedReaction {
     pub(crate) kind: &'static str,
-    pub(crate) run: Box<ReactionFn<S>>,
+    pub(crate) bind: ErasedReaction,
     /// Present if the reaction takes a transaction.
     #[cfg(feature = "postgres")]
-    pub(crate) database: Option<FindDatabase<S>>,
+    pub(crate) database: Option<FindDatabase>,
 }
 
-impl<S> PlannedReaction<S> {
-    pub(crate) fn of<E: Received, C: EventCx<S>>(
+impl PlannedReaction {
+    pub(crate) fn of<S: 'static, E: Received, C: EventCx<S>>(
         reaction: impl for<'a> Reaction<'a, S, E, C>,
     ) -> Self {
         Self {
             kind: E::event_type().name,
-            run: C::reaction_fn(reaction),
+            bind: erase_reaction(reaction),
             #[cfg(feature = "postgres")]
             database: C::DATABASE,
         }
@@ -136,7 +169,7 @@ pub trait Plannable<S, A, M = Replying> {
     /// The [kind](Received::Kind) of its event.
     type Kind;
 
-    fn planned(self) -> PlannedHandler<S>;
+    fn planned(self) -> PlannedHandler;
 }
 
 impl<S, F, Service, I: Input<S, C, R, M>, C, R, M> Plannable<S, (Service, I, &mut C), M> for F
@@ -145,7 +178,7 @@ where
 {
     type Kind = I::Kind;
 
-    fn planned(self) -> PlannedHandler<S> {
+    fn planned(self) -> PlannedHandler {
         I::planned(self)
     }
 }
@@ -159,34 +192,23 @@ where
 {
     type Kind = E::Kind;
 
-    fn planned(self) -> PlannedHandler<S> {
-        let runner = run_stateful::runner(self, encoder::<E, M::Owed, R>());
-        PlannedHandler { is_stateful: true, ..PlannedHandler::new(E::versions(), runner) }
+    fn planned(self) -> PlannedHandler {
+        PlannedHandler::new(E::versions(), erase_stateful(self, encoder::<E, M::Owed, R>()))
     }
 }
 
 impl<S, H: Plannable<S, A, M>, A, M> Plannable<S, WithOption<A>, M> for WithOption<H> {
     type Kind = H::Kind;
 
-    fn planned(self) -> PlannedHandler<S> {
-        let mut planned = self.handler.planned();
-        match self.option {
-            HandlerOption::Zone(zone) => planned.zone = Some(zone),
-            HandlerOption::Timeout(timeout) => planned.policy.timeout = timeout,
-            HandlerOption::Retry(retry) => planned.policy.retry = retry.policy,
-            HandlerOption::WaitLimit(limit) => planned.policy.wait_limit = limit,
-            HandlerOption::OnMaxAttempts(fate) => planned.policy.on_max_attempts = fate,
-            HandlerOption::Priority(priority) => planned.priority = priority,
-            HandlerOption::Cancellable => planned.is_cancellable = true,
-        }
-        planned
+    fn planned(self) -> PlannedHandler {
+        self.handler.planned().with_option(self.option)
     }
 }
 
 impl<S, H: Plannable<S, A, Watching>, A, M> Plannable<S, WithoutReply<A>, M> for WithoutReply<H> {
     type Kind = H::Kind;
 
-    fn planned(self) -> PlannedHandler<S> {
+    fn planned(self) -> PlannedHandler {
         self.0.planned()
     }
 }
@@ -202,21 +224,24 @@ pub trait Input<S, C, R, M>: Sized {
     /// The [kind](Received::Kind) of its events.
     type Kind;
 
-    fn planned(handler: impl for<'a> Handler<'a, S, Self, C, Reply = R>) -> PlannedHandler<S>;
+    fn planned(handler: impl for<'a> Handler<'a, S, Self, C, Reply = R>) -> PlannedHandler;
 }
 
-impl<S, E: Received<Kind: NeedsNoState>, C: EventCx<S>, R, M> Input<S, C, R, M> for E
+impl<S: 'static, E: Received<Kind: NeedsNoState>, C: EventCx<S>, R, M> Input<S, C, R, M> for E
 where
     M: Role<E::Reply>,
     R: ReplyOf<M::Owed>,
 {
     type Kind = E::Kind;
 
-    fn planned(handler: impl for<'a> Handler<'a, S, E, C, Reply = R>) -> PlannedHandler<S> {
+    fn planned(handler: impl for<'a> Handler<'a, S, E, C, Reply = R>) -> PlannedHandler {
         PlannedHandler {
             #[cfg(feature = "postgres")]
             database: C::DATABASE,
-            ..PlannedHandler::new(E::versions(), C::runner(handler, encoder::<E, M::Owed, R>()))
+            ..PlannedHandler::new(
+                E::versions(),
+                erase_stateless(handler, encoder::<E, M::Owed, R>()),
+            )
         }
     }
 }
@@ -229,16 +254,16 @@ where
 {
     type Kind = E::Kind;
 
-    fn planned(handler: impl for<'a> Handler<'a, S, Self, C, Reply = R>) -> PlannedHandler<S> {
+    fn planned(handler: impl for<'a> Handler<'a, S, Self, C, Reply = R>) -> PlannedHandler {
         let encode = encoder::<E, M::Owed, R::Item>();
-        PlannedHandler::new(E::versions(), batch_runner(handler, R::into_items, encode))
+        PlannedHandler::new(E::versions(), erase_batch(handler, R::into_items, encode))
     }
 }
 
 /// The encoder for a handler of `E` that owes a `T` and returns an `R`.
 fn encoder<E: Received, T, R: ReplyOf<T>>() -> Encoder<R> {
     let is_plain_ack = !E::IS_REQUEST && TypeId::of::<R>() == TypeId::of::<()>();
-    if is_plain_ack { |_| Returned::Nothing } else { R::returned }
+    if is_plain_ack { no_reply } else { lazy_reply::<T, R> }
 }
 
 /// The options of a handler unless the plan sets others.

@@ -3,7 +3,6 @@
 use std::any::TypeId;
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::{Context, Poll};
@@ -31,6 +30,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::codec::{EncodeError, check_unchanged};
 use crate::event::{Event, EventId, EventType};
+use crate::outgoing::Outgoing;
 
 mod ask;
 pub(crate) mod cancel;
@@ -168,7 +168,7 @@ impl Publisher {
     /// The event may still be stored if [`PublishError::retry`] returns `Unknown`. If a node knows why the cluster
     /// commits nothing, [`PublishError::Standstill`] wraps the error.
     pub async fn publish<E: Event>(&self, event: &E) -> Result<Published, PublishError> {
-        self.submit(event).await?.await
+        self.submit_erased(event).await?.await
     }
 
     /// Submits an event. Waits only for admission; the receipt resolves when the event is stored.
@@ -179,14 +179,24 @@ impl Publisher {
     /// The errors of [`publish`](Self::publish) that refuse the event, which is then not stored. A missing
     /// confirmation is an error of the receipt.
     pub async fn submit<E: Event>(&self, event: &E) -> Result<Receipt, PublishError> {
-        let topic = self.topic_of(&EventType::of::<E>()).await?;
+        self.submit_erased(event).await
+    }
+
+    async fn submit_erased(&self, event: &dyn Outgoing) -> Result<Receipt, PublishError> {
+        let event_type = event.event_type();
+        let topic = self.topic_of(&event_type).await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.node.wall_ms();
-        let id = self.id_or_new(event.chosen_id(), time_ms);
-        let new = encoded.event::<E>(&id, time_ms);
+        let id = self.id_or_new(event.id(), time_ms);
+        let new = encoded.event(&id, time_ms);
         let receipt = self.node.submit(topic, &new, id.duplicate_check()).await?;
         encoded.put_back();
-        Ok(Receipt { receipt, id, topic: E::TOPIC, condition: Arc::clone(self.handle.condition()) })
+        Ok(Receipt {
+            receipt,
+            id,
+            topic: event_type.topic,
+            condition: Arc::clone(self.handle.condition()),
+        })
     }
 
     /// Submits an event, or returns an error instead of waiting if the node is busy.
@@ -199,7 +209,7 @@ impl Publisher {
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.node.wall_ms();
         let id = self.id_or_new(event.chosen_id(), time_ms);
-        let new = encoded.event::<E>(&id, time_ms);
+        let new = encoded.event(&id, time_ms);
         let receipt = self.node.try_submit(topic, &new, id.duplicate_check())?;
         encoded.put_back();
         Ok(Receipt { receipt, id, topic: E::TOPIC, condition: Arc::clone(self.handle.condition()) })
@@ -227,7 +237,7 @@ impl Publisher {
         let encoded = EncodedEvent::of(event)?;
         let time_ms = wall_ms(time);
         let id = self.id_or_new(event.chosen_id(), time_ms.max(self.wall_ms()));
-        let new = [encoded.event::<E>(&id, time_ms)];
+        let new = [encoded.event(&id, time_ms)];
         let duplicates = self.node.schedule(topic, &new, &[id.duplicate_check()]).await;
         let duplicate = duplicates.map_err(|error| self.explained(error))?.pop();
         encoded.put_back();
@@ -275,12 +285,13 @@ impl Publisher {
     ) -> Result<Vec<Published>, PublishError> {
         let topic = self.topic_of(&EventType::of::<E>()).await?;
         let time_ms = self.node.wall_ms();
-        let encoded_events = events.iter().map(EncodedEvent::of).collect::<Result<Vec<_>, _>>()?;
+        let encoded_events =
+            events.iter().map(|event| EncodedEvent::of(event)).collect::<Result<Vec<_>, _>>()?;
         let id_of = |event: &E| self.id_or_new(event.chosen_id(), time_ms);
         let ids: Vec<EventId> = events.iter().map(id_of).collect();
         let checks: Vec<_> = ids.iter().map(EventId::duplicate_check).collect();
         let pairs = encoded_events.iter().zip(&ids);
-        let new: Vec<_> = pairs.map(|(encoded, id)| encoded.event::<E>(id, time_ms)).collect();
+        let new: Vec<_> = pairs.map(|(encoded, id)| encoded.event(id, time_ms)).collect();
         let stored = self.node.publish_all(topic, &new, &checks).await;
         let stored = stored.map_err(|error| self.explained(error))?;
         let published = |(id, stored)| published(id, E::TOPIC, stored);
@@ -452,6 +463,7 @@ fn published<T>(id: EventId, topic: T, stored: StoredEvent) -> Published<T> {
 /// Encoded key and content of an event. The thread's next event reuses the buffers.
 #[derive(Default)]
 pub(crate) struct EncodedEvent {
+    kind: &'static str,
     key: String,
     headers: Vec<u8>,
     payload: Vec<u8>,
@@ -461,7 +473,7 @@ pub(crate) struct EncodedEvent {
 
 thread_local! {
     static SPARE: Cell<EncodedEvent> = const {
-        Cell::new(EncodedEvent {
+        Cell::new(EncodedEvent { kind: "",
             key: String::new(),
             headers: Vec::new(),
             payload: Vec::new(),
@@ -474,16 +486,19 @@ thread_local! {
 const SPARE_BYTES_MAX: usize = 64 * 1024;
 
 impl EncodedEvent {
-    pub(crate) fn of<E: Event>(event: &E) -> Result<Self, PublishError> {
+    pub(crate) fn of(event: &dyn Outgoing) -> Result<Self, PublishError> {
         // If another event of this thread is still being submitted, this returns new buffers.
         let mut encoded = SPARE.take();
+        let event_type = event.event_type().name;
+        encoded.kind = event_type;
         encoded.key.clear();
         encoded.payload.clear();
-        write!(encoded.key, "{}", event.key()).expect("writing to a String cannot fail");
-        let refused = |source| PublishError::Encode { event_type: E::TYPE, source };
-        event.encode(&mut encoded.payload).map_err(refused)?;
-        encoded.check_read_back::<E>().map_err(refused)?;
-        let pairs = event.headers().iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        event.write_key(&mut encoded.key);
+        let refused = |source| PublishError::Encode { event_type, source };
+        event.write_payload(&mut encoded.payload).map_err(refused)?;
+        encoded.check_read_back(event).map_err(refused)?;
+        let pairs =
+            event.header_pairs().iter().map(|(name, value)| (name.as_str(), value.as_str()));
         encoded.headers =
             headers::encode(pairs).map_err(tidings_core::error::PublishError::from)?;
         Ok(encoded)
@@ -491,17 +506,16 @@ impl EncodedEvent {
 
     /// Refuses a payload that its type decodes as another value, or not at all. That can depend on the value, as with
     /// a rare variant of an enum, so each event is checked.
-    fn check_read_back<E: Event>(&mut self) -> Result<(), EncodeError> {
-        let copy = E::decode(&self.payload).map_err(EncodeError::undecodable)?;
+    fn check_read_back(&mut self, event: &dyn Outgoing) -> Result<(), EncodeError> {
         self.read_back.clear();
-        copy.encode(&mut self.read_back)?;
+        event.round_trip(&self.payload, &mut self.read_back)?;
         check_unchanged(&self.payload, &self.read_back)
     }
 
-    pub(crate) fn event<'a, E: Event>(&'a self, id: &'a EventId, time_ms: u64) -> NewEvent<'a> {
+    pub(crate) fn event<'a>(&'a self, id: &'a EventId, time_ms: u64) -> NewEvent<'a> {
         NewEvent {
             id: id.as_str(),
-            kind: E::TYPE,
+            kind: self.kind,
             key: self.key.as_bytes(),
             time_ms,
             headers: &self.headers,

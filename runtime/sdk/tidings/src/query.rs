@@ -13,6 +13,7 @@ use crate::map::UnreadableEntry;
 use crate::publish::Publisher;
 use crate::service::Service;
 use crate::state::{Stateful, UnreadableState, format_of};
+use crate::stored::Loaded;
 
 pub use entries::{KeyReader, MapReader};
 pub use keys::StateList;
@@ -100,8 +101,8 @@ fn decode_state<S: Service + Stateful>(
     stored: Option<(u32, String)>,
 ) -> Result<Option<S::State>, StateError> {
     let Some((version, json)) = stored else { return Ok(None) };
-    match format_of::<S>().load(version, &json.into()) {
-        Ok(loaded) => Ok(Some(loaded.value)),
+    match Loaded::decode(&format_of::<S>(), version, &json.into()) {
+        Ok(loaded) => Ok(Some(loaded.into_value())),
         Err(source) => Err(StateError::Unreadable { group: S::GROUP, key: key.to_owned(), source }),
     }
 }

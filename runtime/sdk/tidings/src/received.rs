@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use tidings_api::payload::is_tombstone;
-use tidings_core::worker_batches::Delivery;
 use tidings_types::ask::{ANSWERS_TYPE_PREFIX, answers_type};
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::layout::records;
@@ -156,13 +155,6 @@ impl<T: Requests> Received for Answers<T> {
         self.set_reader(Reader { context, failure, has_type: T::has_type });
         self
     }
-}
-
-/// Returns a test of whether a later event goes to the handler of `E` too. An event of an earlier version may come
-/// from another topic than `E`, so it begins no run.
-pub(crate) fn run_from<E: Received>(first: &Delivery) -> impl Fn(&Delivery) -> bool + use<E> {
-    let topic = first.event.is_kind(E::NAME).then_some(first.topic);
-    move |next| topic == Some(next.topic) && next.event.is_kind(E::NAME) && next.given_up.is_none()
 }
 
 /// A kind of event that a handler without state can take.

@@ -18,8 +18,21 @@ pub enum Returned {
     Later(Option<ticket::Ticket>),
 }
 
-/// Encodes the value of a handler. It runs only if a caller has asked.
-pub(crate) type Encoder<R> = fn(R) -> Returned;
+/// Encodes a handler's return value. It only runs if a caller is waiting for the reply.
+pub(crate) type LazyReply = Box<dyn FnOnce() -> Returned + Send>;
+
+/// Erases the type of a handler's return value.
+pub(crate) type Encoder<R> = fn(R) -> LazyReply;
+
+/// The [`Encoder`] for a handler that owes a `T`.
+pub(crate) fn lazy_reply<T, R: ReplyOf<T>>(value: R) -> LazyReply {
+    Box::new(move || value.returned())
+}
+
+/// The [`Encoder`] for a handler that only acknowledges its event.
+pub(crate) fn no_reply<R>(_: R) -> LazyReply {
+    Box::new(|| Returned::Nothing)
+}
 
 /// Stands for the reply of a catch-all, whose events declare none.
 pub enum AnyReply {}

@@ -13,73 +13,52 @@ use tidings_types::layout::entries::EntryWrites;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
-use tidings_types::timer::TIMER_TYPE;
 
 use crate::cx::StateCx;
 use crate::emit::Emitted;
+use crate::erased::{AnyValue, ErasedStateful};
 use crate::failure::{Failure, FailureAction};
-use crate::given_cx::PartOf;
-use crate::handler::StatefulHandler;
 use crate::kept_row::KeptRow;
 use crate::map::UnreadableEntry;
 use crate::map::call::{EntryProblems, LazyEntries};
 use crate::metadata::Metadata;
-use crate::received::{Received, run_from};
-use crate::returned::Encoder;
-use crate::run::Runner;
-use crate::state::{Stateful, UnreadableState, format_of};
+use crate::stored::{Loaded, UnreadableState};
 use crate::worker_context::WorkerContext;
 
-/// Erases the types of a handler.
-pub(crate) fn runner<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send + 'static>(
-    handler: impl for<'a> StatefulHandler<'a, S, E, C, Reply = R>,
-    encode: Encoder<R>,
-) -> Runner<S> {
-    Runner::Each(Box::new(move |service, worker_context, events, mut delivery| {
-        Box::pin(async move {
-            let is_in_run = run_from::<E>(&delivery);
-            loop {
-                let mut kept = worker_context.kept_row.take_for(&delivery);
-                let result =
-                    handle(service, handler, encode, worker_context, events, delivery, &mut kept)
-                        .await;
-                worker_context.kept_row.put(kept);
-
-                delivery = events.finish(result)?;
-                if !is_in_run(&delivery) {
-                    return Some(delivery);
-                }
-            }
-        })
-    }))
+/// Handles one event.
+pub(crate) async fn handle(
+    service: &mut AnyValue,
+    handler: &ErasedStateful,
+    worker_context: &mut WorkerContext,
+    events: &WorkerEvents,
+    delivery: Delivery,
+) -> DeliveryResult {
+    let mut kept = worker_context.kept_row.take_for(&delivery);
+    let result =
+        handle_with_row(service, handler, worker_context, events, delivery, &mut kept).await;
+    worker_context.kept_row.put(kept);
+    result
 }
 
-/// The handler that every stateful service has for the expiry of a key. It needs no decoded state.
-pub(crate) fn expiry_runner<S>() -> Runner<S> {
-    Runner::Each(Box::new(|_, _, events, delivery| {
-        let mut row = row_of(&delivery);
-        let result = match take_fired(&mut row, &delivery) {
-            Ok(()) => {
-                events.change_row(Bytes::new(), EntryWrites::default());
-                DeliveryResult::Done
-            }
-            Err(skipped) => skipped,
-        };
-        Box::pin(std::future::ready(events.finish(result)))
-    }))
+/// Deletes an expired key, without decoding its state.
+pub(crate) fn expire(events: &WorkerEvents, delivery: &Delivery) -> DeliveryResult {
+    if let Err(skipped) = take_fired(&mut row_of(delivery), delivery) {
+        return skipped;
+    }
+    events.change_row(Bytes::new(), EntryWrites::default());
+    DeliveryResult::Done
 }
 
-async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send>(
-    service: &mut S,
-    handler: impl for<'a> StatefulHandler<'a, S, E, C, Reply = R>,
-    encode: Encoder<R>,
+async fn handle_with_row(
+    service: &mut AnyValue,
+    handler: &ErasedStateful,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     delivery: Delivery,
     kept: &mut KeptRow,
 ) -> DeliveryResult {
-    let event = match E::from_stored(&delivery.event) {
-        Ok(event) => event,
+    let call = match (handler.decode)(&delivery.event) {
+        Ok(call) => call,
         Err(error) => return worker_context.undecodable(&delivery, &error, events),
     };
     if delivery.event.key().is_empty() {
@@ -87,11 +66,12 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send>(
         return worker_context.failed(&delivery, &failure, events);
     }
     let mut row = kept.row.clone();
-    let is_timer = E::NAME == TIMER_TYPE;
-    if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery)) {
+    if handler.takes_timers
+        && let Err(skipped) = take_fired(&mut row, &delivery)
+    {
         return skipped;
     }
-    let mut loaded = match kept.take_state().map_or_else(|| format_of::<S>().load_row(&row), Ok) {
+    let mut loaded = match load_state(handler, kept) {
         Ok(loaded) => loaded,
         Err(error) => return unreadable(worker_context, &delivery, &error),
     };
@@ -102,10 +82,9 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send>(
     let entries = LazyEntries::begin(mem::take(&mut kept.entries));
     let mut cx = StateCx { cx, edits: RowEdits::default(), entries };
     let running = worker_context.started(&cx.metadata.delivery, events);
-    let event = event.in_call(&mut cx);
-    let call = worker_context.prepare_call(&cx.metadata, 1);
-    let handled = call.run(handler.call(service, &mut loaded.value, event, C::of(&mut cx))).await;
-    let handled = cx.conclude(handled, encode);
+    let prepared = worker_context.prepare_call(&cx.metadata, 1);
+    let handled = prepared.run(call(service, &mut *loaded.value, &mut cx)).await;
+    let handled = cx.conclude(handled);
     let mut problems = EntryProblems::default();
     if let Some(work) = cx.entries.end(&mut kept.entries) {
         for name in &work.kept_fields {
@@ -116,11 +95,14 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send>(
     cx.edits.entries = kept.entries.take_writes();
     if let Some(error) = &problems.unreadable {
         let result = unreadable_entry(worker_context, &cx.metadata.delivery, error);
-        running.into_iter().for_each(|running| running.end(&result));
+        if let Some(running) = running {
+            running.end(&result);
+        }
         return result;
     }
     let handled = problems.overrule(handled);
-    if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
+    if handler.takes_timers && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip)
+    {
         kept.leave(row.clone(), EntryWrites::default(), events);
     }
     let mut next_state = None;
@@ -128,7 +110,7 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send>(
         if cx.edits.deletes() {
             row.state = Bytes::new();
         } else if let Some(encoded) = loaded.encode_change().map_err(Failure::unstorable)? {
-            row.version = S::VERSION;
+            row.version = handler.format.version();
             row.state = encoded.json;
             next_state = encoded.loaded;
         }
@@ -142,13 +124,26 @@ async fn handle<S: Stateful, E: Received, C: PartOf<StateCx>, R: Send>(
         }
         Err(failure) => Err(failure),
     };
-    if let Some(loaded) = next_state.filter(|_| result.is_ok()) {
-        kept.keep_state(loaded);
+    if result.is_ok() {
+        kept.state = next_state;
     }
     let result =
         result.unwrap_or_else(|it| worker_context.failed(&cx.metadata.delivery, &it, events));
-    running.into_iter().for_each(|running| running.end(&result));
+    if let Some(running) = running {
+        running.end(&result);
+    }
     result
+}
+
+/// The state that the previous call left, or else the stored state, or else the default.
+fn load_state(handler: &ErasedStateful, kept: &mut KeptRow) -> Result<Loaded, UnreadableState> {
+    if let Some(loaded) = kept.state.take() {
+        return Ok(loaded);
+    }
+    if kept.row.state.is_empty() {
+        return Ok(Loaded::from_default((handler.default_state)()));
+    }
+    Loaded::decode(&*handler.format, kept.row.version, &kept.row.state)
 }
 
 /// Gives the row its new timers and its new revision, and returns the writes of entries.

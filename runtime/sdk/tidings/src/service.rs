@@ -4,14 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_actors::cluster::BoxFuture;
-use tidings_actors::service::{
-    Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec, TaskSpec,
-    WorkerEvents,
-};
+use tidings_actors::service::{HandlerPolicy, OnMaxAttempts, PolicyLookup, ServiceSpec, TaskSpec};
 use tidings_core::cron;
 use tidings_core::declaration::{Batching, Declaration};
-use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, ScheduleRefused};
 use tidings_types::filter::ANY_TYPE;
@@ -22,15 +17,14 @@ use tidings_types::limits::{
 use tidings_types::name::{BadName, GroupName, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TopicName};
 use tidings_types::retry::RetryClass;
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
-use tidings_types::timer::TIMER_TYPE;
 
 use crate::context::{Probes, ServiceContext};
-use crate::failure::{Failure, FinalError};
-use crate::mixed_batch::run_mixed_batch;
-use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan};
-use crate::planned_handler::{PlannedHandler, PlannedReaction, default_policy};
-use crate::publish::IN_WORKER;
-use crate::worker_context::WorkerContext;
+use crate::erased::{AnyValue, downcast};
+use crate::erased_plan::ErasedPlan;
+use crate::failure::Failure;
+use crate::plan::{BATCH_WAIT_MAX, Plan};
+use crate::planned_handler::{PlannedHandler, default_policy};
+use crate::service_handler::{Lifecycle, new_handler};
 use tidings_actors::service::headers;
 
 /// A microservice: a consumer group with its subscriptions, workers and handlers.
@@ -310,13 +304,29 @@ where
     S: Service,
     F: Future<Output = Result<S, Failure>> + Send + 'static,
 {
-    let mut plan = S::plan(Plan::new());
-    let group = S::GROUP;
+    let lifecycle = Lifecycle {
+        start: Box::new(move |context| {
+            let starting = new_service(context);
+            Box::pin(async move { Ok(Box::new(starting.await?) as Box<AnyValue>) })
+        }),
+        stop: |service| Box::pin(downcast::<S>(service).stop()),
+    };
+    checked_spec(S::plan(Plan::new(S::GROUP)).erased, lifecycle, probes)
+}
+
+fn checked_spec(
+    mut plan: ErasedPlan,
+    lifecycle: Lifecycle,
+    probes: Probes,
+) -> Result<ServiceSpec, PlanError> {
+    let group = plan.name;
     let name = GroupName::new(group).map_err(|source| PlanError::Group { group, source })?;
     let schedules =
         schedules(&plan, &name).map_err(|reason| PlanError::Schedule { group, reason })?;
-    let mut topics = topics_of::<S>(&plan)?;
-    topics.extend(name.tick_topic().ok().filter(|_| !schedules.is_empty()));
+    let mut topics = topics_of(&plan)?;
+    if !schedules.is_empty() {
+        topics.extend(name.tick_topic());
+    }
     #[cfg(feature = "postgres")]
     check_database(&plan)?;
     check_state(&plan)?;
@@ -337,7 +347,9 @@ where
         if matches!(plan.start, GroupStart::Replay) {
             journal.add_replay(group);
         }
-        plan.types().for_each(|(topic, kind)| journal.add_handler(group, topic, kind));
+        for (topic, kind) in plan.types() {
+            journal.add_handler(group, topic, kind);
+        }
     }
     let plan = Arc::new(plan);
     Ok(ServiceSpec {
@@ -354,7 +366,7 @@ where
         strategy: plan.strategy,
         escalate_after: plan.escalate_after,
         policy: lookup(Arc::clone(&plan)),
-        new_handler: new_handler(plan, new_service, probes),
+        new_handler: new_handler(plan, lifecycle, probes),
         bridge: None,
         source: None,
     })
@@ -367,8 +379,8 @@ pub(crate) fn node_task(task: TaskSpec) -> Result<ServiceSpec, PlanError> {
     Ok(ServiceSpec::of_task(name, task))
 }
 
-fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let group = S::GROUP;
+fn check_handlers(plan: &ErasedPlan) -> Result<(), PlanError> {
+    let group = plan.name;
     if plan.hooks.len() > 1 {
         return Err(PlanError::TwoHooks { group });
     }
@@ -386,7 +398,7 @@ fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     Ok(())
 }
 
-fn schedules<S>(plan: &Plan<S>, group: &GroupName) -> Result<DeclaredSchedules, ScheduleRefused> {
+fn schedules(plan: &ErasedPlan, group: &GroupName) -> Result<DeclaredSchedules, ScheduleRefused> {
     let declared =
         cron::declared(group, plan.handlers.iter().filter_map(|it| it.schedule.clone()))?;
     for (name, timing) in &declared {
@@ -399,10 +411,10 @@ fn schedules<S>(plan: &Plan<S>, group: &GroupName) -> Result<DeclaredSchedules, 
     }
 }
 
-fn check_state<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let group = S::GROUP;
+fn check_state(plan: &ErasedPlan) -> Result<(), PlanError> {
+    let group = plan.name;
     let is_stateful = plan.is_stateful();
-    if is_stateful && let Some(planned) = plan.handlers.iter().find(|it| !it.is_stateful) {
+    if is_stateful && let Some(planned) = plan.handlers.iter().find(|it| !it.is_stateful()) {
         return Err(PlanError::HandlerWithoutState { group, event_type: planned.kind() });
     }
     if is_stateful && plan.is_broadcast {
@@ -413,7 +425,7 @@ fn check_state<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
 }
 
 #[cfg(feature = "postgres")]
-fn check_database<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+fn check_database(plan: &ErasedPlan) -> Result<(), PlanError> {
     let conflicts = [
         (plan.is_stateful(), "keyed state, because the two cannot commit together"),
         (plan.is_broadcast, "a broadcast, because each process would repeat the change"),
@@ -423,23 +435,23 @@ fn check_database<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
         ),
     ];
     match conflicts.into_iter().find(|&(is_planned, _)| is_planned && plan.database().is_some()) {
-        Some((_, conflict)) => Err(PlanError::BesideDatabase { group: S::GROUP, conflict }),
+        Some((_, conflict)) => Err(PlanError::BesideDatabase { group: plan.name, conflict }),
         None => Ok(()),
     }
 }
 
-fn check_actors<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+fn check_actors(plan: &ErasedPlan) -> Result<(), PlanError> {
     for (idx, actor) in plan.actors.iter().enumerate() {
         let mut earlier = plan.actors.iter().take(idx);
         if earlier.any(|other| other.name == actor.name || other.actor_type == actor.actor_type) {
-            return Err(PlanError::ActorTwice { group: S::GROUP, actor: actor.name });
+            return Err(PlanError::ActorTwice { group: plan.name, actor: actor.name });
         }
     }
     Ok(())
 }
 
-fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let group = S::GROUP;
+fn check_tasks(plan: &ErasedPlan) -> Result<(), PlanError> {
+    let group = plan.name;
     let tasks = &plan.tasks;
     if tasks.len() > SERVICE_TASKS_MAX {
         return Err(PlanError::TooManyTasks { group, n_tasks: tasks.len() });
@@ -451,8 +463,8 @@ fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     twice.map_or(Ok(()), |(_, task)| Err(PlanError::TaskTwice { group, task: task.name }))
 }
 
-fn check_types<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let group = S::GROUP;
+fn check_types(plan: &ErasedPlan) -> Result<(), PlanError> {
+    let group = plan.name;
     let n_types = plan.types().count() + plan.ignored.len() + plan.ignored_in.len();
     if n_types > GROUP_TYPES_MAX {
         return Err(PlanError::TooManyTypes { group, n_types });
@@ -470,8 +482,8 @@ fn check_types<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     Ok(())
 }
 
-fn check_limits<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let group = S::GROUP;
+fn check_limits(plan: &ErasedPlan) -> Result<(), PlanError> {
+    let group = plan.name;
     let of_group = plan.limits.iter().map(|limit| ("limit", limit));
     let of_tenants = plan.tenant_limits.iter().map(|(_, limit)| ("limit_per_key_prefix", limit));
     for (method, limit) in of_group.chain(of_tenants) {
@@ -485,8 +497,8 @@ fn check_limits<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     other.map_or(Ok(()), |second| Err(PlanError::TwoSeparators { group, first, second }))
 }
 
-fn check_batching<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let group = S::GROUP;
+fn check_batching(plan: &ErasedPlan) -> Result<(), PlanError> {
+    let group = plan.name;
     let Some(Batching { size, wait }) = plan.batching else { return Ok(()) };
     if !(1..=DELIVERY_EVENTS_MAX).contains(&size) {
         Err(PlanError::BatchSize { group, size })
@@ -500,8 +512,8 @@ fn check_batching<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
 }
 
 /// The topics of the handlers, without patterns and internal topics.
-fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
-    let group = S::GROUP;
+fn topics_of(plan: &ErasedPlan) -> Result<Vec<TopicName>, PlanError> {
+    let group = plan.name;
     let parse = |topic: &'static str| {
         topic.parse::<TopicPattern>().map_err(|source| PlanError::Topic { group, topic, source })
     };
@@ -524,7 +536,7 @@ fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
     if has_events { Ok(topics) } else { Err(PlanError::NoEvents { group }) }
 }
 
-fn pausing_topics<S>(plan: &Plan<S>, group: &GroupName) -> Vec<TopicName> {
+fn pausing_topics(plan: &ErasedPlan, group: &GroupName) -> Vec<TopicName> {
     let pauses = |policy: &HandlerPolicy| policy.on_max_attempts == OnMaxAttempts::PauseKey;
     let pausing = plan.handlers.iter().filter(|planned| pauses(&planned.policy));
     let topic = |(topic, _): (&str, &str)| match topic {
@@ -534,7 +546,7 @@ fn pausing_topics<S>(plan: &Plan<S>, group: &GroupName) -> Vec<TopicName> {
     pausing.flat_map(PlannedHandler::types).flat_map(topic).collect()
 }
 
-fn schemas<S>(plan: &Plan<S>, group: &GroupName) -> Vec<(TopicName, RegisteredSchema)> {
+fn schemas(plan: &ErasedPlan, group: &GroupName) -> Vec<(TopicName, RegisteredSchema)> {
     let versions = plan.handlers.iter().flat_map(|planned| &planned.versions);
     let schemas = versions.filter_map(|version| {
         let event_type = version.name.to_owned();
@@ -545,109 +557,8 @@ fn schemas<S>(plan: &Plan<S>, group: &GroupName) -> Vec<(TopicName, RegisteredSc
     schemas.collect()
 }
 
-fn lookup<S: Service>(plan: Arc<Plan<S>>) -> PolicyLookup {
+fn lookup(plan: Arc<ErasedPlan>) -> PolicyLookup {
     // Without a handler, nothing can react to a dead letter.
     let default = HandlerPolicy { reacts: false, ..default_policy() };
     Arc::new(move |topic, kind| plan.handler(topic, kind).map_or(default, |(_, it)| it.policy))
-}
-
-fn new_handler<S, F>(
-    plan: Arc<Plan<S>>,
-    new_service: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
-    probes: Probes,
-) -> NewHandler
-where
-    S: Service,
-    F: Future<Output = Result<S, Failure>> + Send + 'static,
-{
-    Arc::new(move |env| {
-        let context = ServiceContext::new(env, probes.clone()).for_worker(&plan.propagated);
-        let context = context.with_answer_handlers(plan.answer_handlers());
-        let plan = Arc::clone(&plan);
-        let service = new_service(context.clone());
-        Box::pin(async move {
-            let failed = |failure| format!("service {} cannot be created: {failure}", S::GROUP);
-            let service = service.await.map_err(failed)?;
-            let handles_timers = plan.handlers.iter().any(|planned| planned.kind() == TIMER_TYPE);
-            let worker_context =
-                WorkerContext::new(context, plan.hooks.first().cloned(), handles_timers);
-            #[cfg(feature = "postgres")]
-            let worker_context = worker_context.with_database(
-                plan.database().map(|find| find(&service).for_service(S::GROUP, plan.workers)),
-            );
-            Ok(Box::new(ServiceHandler { service, plan, worker_context }) as Box<dyn Handler>)
-        })
-    })
-}
-
-/// The service's value and plan in one worker.
-struct ServiceHandler<S> {
-    service: S,
-    plan: Arc<Plan<S>>,
-    worker_context: WorkerContext,
-}
-
-impl<S: Service> Handler for ServiceHandler<S> {
-    fn run<'a>(&'a mut self, events: &'a mut WorkerEvents) -> BoxFuture<'a, ()> {
-        Box::pin(IN_WORKER.scope((), self.run_all(events)))
-    }
-
-    fn stop(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(self.service.stop())
-    }
-}
-
-impl<S: Service> ServiceHandler<S> {
-    /// Handles all events: runs of one type, mixed batches, and events without a handler.
-    async fn run_all(&mut self, events: &mut WorkerEvents) {
-        let mut next = events.next();
-        while let Some(mut delivery) = next {
-            if let Some(error) = delivery.given_up.take() {
-                let result = self.react(events, delivery, error).await;
-                next = events.finish(result);
-                continue;
-            }
-            let topic = self.worker_context.topic(delivery.topic, events);
-            next = match self.plan.find(&topic, delivery.event.kind()) {
-                HandlerMatch::Each(run) => {
-                    run(&mut self.service, &mut self.worker_context, events, delivery).await
-                }
-                HandlerMatch::Batch(..) => {
-                    let Self { service, plan, worker_context } = self;
-                    run_mixed_batch(service, plan, worker_context, events, delivery).await;
-                    events.next()
-                }
-                HandlerMatch::OtherVersion(known) => {
-                    let result = self.worker_context.unknown_version(&delivery, known);
-                    events.finish(result)
-                }
-                HandlerMatch::OtherTopic(declared) => {
-                    events.finish(self.worker_context.wrong_topic(&delivery, &topic, declared))
-                }
-                HandlerMatch::Unknown => {
-                    self.worker_context.ignored(&delivery, events);
-                    events.finish(DeliveryResult::Ignored)
-                }
-            };
-        }
-        self.worker_context.kept_row.clear_after_batch(events);
-    }
-
-    /// Lets the service react to an event that is given up, if its plan has a reaction.
-    async fn react(
-        &mut self,
-        events: &WorkerEvents,
-        delivery: Delivery,
-        error: Arc<FinalError>,
-    ) -> DeliveryResult {
-        let topic = self.worker_context.topic(delivery.topic, events);
-        let handled =
-            self.plan.handler(&topic, delivery.event.kind()).map(|(_, it)| it.reaction_kind());
-        match self.plan.reactions.iter().find(|reaction| handled == Some(reaction.kind)) {
-            Some(PlannedReaction { run, .. }) => {
-                run(&mut self.service, &mut self.worker_context, events, delivery, error).await
-            }
-            None => DeliveryResult::Reacted(Vec::new()),
-        }
-    }
 }

@@ -9,24 +9,23 @@
 //! The value that the last step decodes is what loading would give, so the next call of the key can start with it.
 
 mod exact_texts;
+mod storable;
 mod unknown_fields;
 
+use std::any::Any;
 use std::fmt::Display;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
-use tidings_types::layout::row::Row;
 use tidings_types::limits::STATE_BYTES_MAX;
 
 use crate::codec::tree::is_reordering;
-use crate::codec::{
-    DecodeError, EncodeError, Json, check_unchanged, to_json, to_json_with_capacity,
-};
+use crate::codec::{DecodeError, EncodeError, Json, check_unchanged};
 use crate::failure::Failure;
 use crate::stored::exact_texts::TextHash;
+pub(crate) use crate::stored::storable::Storable;
 pub(crate) use crate::stored::unknown_fields::UnknownFields;
 
 /// The bytes by which a value can grow in one call before its buffer has to be moved.
@@ -71,18 +70,18 @@ pub(crate) struct Format<T> {
 }
 
 /// A stored value for one handler call.
-pub(crate) struct Loaded<T> {
-    pub(crate) value: T,
+pub(crate) struct Loaded {
+    pub(crate) value: Box<dyn Storable>,
     /// The JSON that need not be stored, because the next call would get the same value anyway.
     unchanged: Option<Bytes>,
     pub(crate) unknown: UnknownFields,
 }
 
 /// A value that may be stored.
-pub(crate) struct Encoded<T> {
+pub(crate) struct Encoded {
     pub(crate) json: Bytes,
     /// What loading that JSON gives, if it has no unknown fields.
-    pub(crate) loaded: Option<Loaded<T>>,
+    pub(crate) loaded: Option<Loaded>,
 }
 
 impl Kind {
@@ -111,107 +110,134 @@ impl<T> Clone for Format<T> {
 
 impl<T> Copy for Format<T> {}
 
-impl<T: Serialize + DeserializeOwned + 'static> Format<T> {
-    /// The state in a row, or the default if the row has none.
-    pub(crate) fn load_row(self, row: &Row) -> Result<Loaded<T>, UnreadableState>
-    where
-        T: Default,
-    {
-        if !row.state.is_empty() {
-            return self.load(row.version, &row.state);
-        }
-        let value = T::default();
-        // A default need not be the same each time, so this very value is compared with the new state.
-        let unchanged = to_json(&value).ok().map(Bytes::from);
-        Ok(Loaded { value, unchanged, unknown: UnknownFields::default() })
+/// A [`Format`] without its type.
+pub(crate) trait AnyFormat: Send + Sync {
+    fn kind(&self) -> Kind;
+
+    fn version(&self) -> u32;
+
+    /// Decodes a value of the current version.
+    fn decode(&self, json: &[u8]) -> Result<Box<dyn Storable>, DecodeError>;
+
+    /// Converts a value of an earlier version.
+    fn upgrade(&self, version: u32, json: &[u8]) -> Result<Box<dyn Storable>, Failure>;
+}
+
+impl<T: Storable + DeserializeOwned> AnyFormat for Format<T> {
+    fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    fn version(&self) -> u32 {
+        self.version
+    }
+
+    fn decode(&self, json: &[u8]) -> Result<Box<dyn Storable>, DecodeError> {
+        Ok(Box::new(Json::decode::<T>(json)?))
+    }
+
+    fn upgrade(&self, version: u32, json: &[u8]) -> Result<Box<dyn Storable>, Failure> {
+        Ok(Box::new((self.upgrade)(version, json)?))
+    }
+}
+
+impl Loaded {
+    /// The state of a key that has stored none.
+    pub(crate) fn from_default(value: Box<dyn Storable>) -> Self {
+        // A default may differ each time, so the new state is compared with this very value.
+        let unchanged = value.to_json(GROWTH_BYTES).ok().map(Bytes::from);
+        Self { value, unchanged, unknown: UnknownFields::default() }
     }
 
     /// Decodes a stored value.
-    pub(crate) fn load(self, version: u32, stored: &Bytes) -> Result<Loaded<T>, UnreadableState> {
-        let value = self.decode(version, stored)?;
+    pub(crate) fn decode(
+        format: &dyn AnyFormat,
+        version: u32,
+        stored: &Bytes,
+    ) -> Result<Self, UnreadableState> {
+        let value = decode_version(format, version, stored)?;
         let mut unknown = UnknownFields::default();
-        let is_current = version == self.version;
-        let hash = TextHash::of::<T>(stored);
+        let is_current = version == format.version();
+        let hash = TextHash::of(&*value, stored);
         if is_current && hash.is_exact() {
-            return Ok(Loaded { value, unchanged: Some(stored.clone()), unknown });
+            return Ok(Self { value, unchanged: Some(stored.clone()), unknown });
         }
-        let mut unchanged = to_json_with_capacity(&value, stored.len()).ok().map(Bytes::from);
+        let mut unchanged = value.to_json(stored.len()).ok().map(Bytes::from);
         if is_current && unchanged.as_ref() == Some(stored) {
             hash.mark_exact();
         }
         // The two texts differ only if another version or an operator has written the value.
-        if let Some(json) = unchanged.as_deref().filter(|json| !is_reordering(json, stored)) {
+        if let Some(json) = &unchanged
+            && !is_reordering(json, stored)
+        {
             if is_current {
-                unknown = UnknownFields::find_keepable(stored, &value, &self.kind.rename_advice())
-                    .map_err(|reason| UnreadableState::Undecodable { version, reason })?;
+                unknown =
+                    UnknownFields::find_keepable(stored, &*value, &format.kind().rename_advice())
+                        .map_err(|reason| UnreadableState::Undecodable { version, reason })?;
             }
             // A default or an upgrade may make up a value, such as an id, which the next call must see too.
-            if self.kind == Kind::State {
-                let again = to_json(&self.decode(version, stored)?).unwrap_or_default();
-                if !is_reordering(json, &again) {
+            if format.kind() == Kind::State {
+                let again = decode_version(format, version, stored)?.to_json(json.len());
+                if !is_reordering(json, &again.unwrap_or_default()) {
                     unchanged = None;
                 }
             }
         }
-        Ok(Loaded { value, unchanged, unknown })
+        Ok(Self { value, unchanged, unknown })
     }
 
-    fn decode(self, version: u32, json: &[u8]) -> Result<T, UnreadableState> {
-        if version > self.version {
-            return Err(UnreadableState::Newer { stored: version, known: self.version });
-        }
-        let decoded = if version < self.version {
-            let upgrade = self.upgrade;
-            catch_unwind(|| upgrade(version, json).map_err(|failure| failure.to_string()))
-                .unwrap_or_else(|_| Err(format!("{} has panicked", self.kind.upgrade_name())))
-        } else {
-            Json::decode(json).map_err(|DecodeError { reason }| reason)
-        };
-        decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
+    /// The value that a `Format<T>` decoded.
+    pub(crate) fn into_value<T: 'static>(self) -> T {
+        let value: Box<dyn Any> = self.value;
+        *value.downcast().expect("the caller names the type of its format")
     }
-}
 
-impl<T: Serialize + DeserializeOwned + 'static> Loaded<T> {
     /// The state to store, or `None` if the handler has not changed it. The error says why it cannot be stored.
-    pub(crate) fn encode_change(self) -> Result<Option<Encoded<T>>, String> {
-        let subject = "the new state";
+    pub(crate) fn encode_change(self) -> Result<Option<Encoded>, String> {
+        let subject = &"the new state";
         let n_bytes = self.unchanged.as_ref().map_or(0, Bytes::len);
-        let json = write(&self.value, n_bytes, subject)?;
+        let json = write(&*self.value, n_bytes, subject)?;
         if self.unchanged.is_some_and(|unchanged| unchanged == json) {
             return Ok(None);
         }
-        Encoded::check(json, self.unknown, subject).map(Some)
+        Encoded::check(&*self.value, json, self.unknown, subject).map(Some)
     }
 }
 
-impl<T: Serialize + DeserializeOwned + 'static> Encoded<T> {
+impl Encoded {
     /// Encodes a value with the unknown fields of the value that it replaces. The error begins with `subject`, and says
     /// why it cannot be stored.
     pub(crate) fn of(
-        value: &T,
+        value: &dyn Storable,
         unknown: UnknownFields,
-        subject: impl Display,
+        subject: &dyn Display,
     ) -> Result<Self, String> {
-        Self::check(write(value, 0, &subject)?, unknown, subject)
+        Self::check(value, write(value, 0, subject)?, unknown, subject)
     }
 
-    fn check(json: Vec<u8>, unknown: UnknownFields, subject: impl Display) -> Result<Self, String> {
-        let refused = |error| refusal(&subject, &error);
+    fn check(
+        original: &dyn Storable,
+        json: Vec<u8>,
+        unknown: UnknownFields,
+        subject: &dyn Display,
+    ) -> Result<Self, String> {
+        let refused = |error| refusal(subject, &error);
         let with_unknown = if unknown.is_empty() { None } else { Some(unknown.add_to(&json)?) };
         let stored = with_unknown.as_ref().unwrap_or(&json);
         let n_bytes = stored.len();
         if n_bytes > STATE_BYTES_MAX {
             return Err(format!("{subject} has {n_bytes} bytes; the limit is {STATE_BYTES_MAX}"));
         }
-        let value: T =
-            Json::decode(stored).map_err(|error| refused(EncodeError::undecodable(error)))?;
-        let again = to_json_with_capacity(&value, json.len()).map_err(refused)?;
+        let value = original
+            .decode_same_type(stored)
+            .map_err(|error| refused(EncodeError::undecodable(error)))?;
+        let again = value.to_json(json.len()).map_err(refused)?;
         check_unchanged(&json, &again).map_err(refused)?;
         if let Some(stored) = with_unknown {
             return Ok(Self { json: stored.into(), loaded: None });
         }
         if again == json {
-            TextHash::of::<T>(&json).mark_exact();
+            TextHash::of(original, &json).mark_exact();
         }
         let unchanged = Some(again.into());
         let loaded = Loaded { value, unchanged, unknown: UnknownFields::default() };
@@ -219,25 +245,41 @@ impl<T: Serialize + DeserializeOwned + 'static> Encoded<T> {
     }
 }
 
+fn decode_version(
+    format: &dyn AnyFormat,
+    version: u32,
+    json: &[u8],
+) -> Result<Box<dyn Storable>, UnreadableState> {
+    let known = format.version();
+    if version > known {
+        return Err(UnreadableState::Newer { stored: version, known });
+    }
+    let decoded = if version == known {
+        format.decode(json).map_err(|error| error.reason)
+    } else {
+        match catch_unwind(AssertUnwindSafe(|| format.upgrade(version, json))) {
+            Ok(upgraded) => upgraded.map_err(|failure| failure.to_string()),
+            Err(_) => Err(format!("{} has panicked", format.kind().upgrade_name())),
+        }
+    };
+    decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
+}
+
 /// Encodes a value whose last JSON had `n_bytes`.
-fn write<T: Serialize + DeserializeOwned>(
-    value: &T,
-    n_bytes: usize,
-    subject: impl Display,
-) -> Result<Vec<u8>, String> {
+fn write(value: &dyn Storable, n_bytes: usize, subject: &dyn Display) -> Result<Vec<u8>, String> {
     let mut json = Vec::with_capacity(n_bytes + GROWTH_BYTES);
-    Json::encode(value, &mut json).map_err(|error| refusal(subject, &error))?;
+    value.encode(&mut json).map_err(|error| refusal(subject, &error))?;
     Ok(json)
 }
 
-fn refusal(subject: impl Display, error: &EncodeError) -> String {
+fn refusal(subject: &dyn Display, error: &EncodeError) -> String {
     format!("{subject} cannot be encoded: {}", error.reason)
 }
 
 /// Decodes a value, and fails if one of its fields would be lost. Serde ignores unknown fields, so a renamed field
 /// would silently get its default.
-pub(crate) fn decode_all_fields<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, String> {
-    let value = Json::decode(json).map_err(|error| error.reason)?;
+pub(crate) fn decode_all_fields<T: Storable + DeserializeOwned>(json: &[u8]) -> Result<T, String> {
+    let value: T = Json::decode(json).map_err(|error| error.reason)?;
     match UnknownFields::find(json, &value)?.first() {
         Some(field) => Err(format!("the field {field} would be lost")),
         None => Ok(value),

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_actors::cluster::BoxFuture;
 use tidings_actors::service::WorkerEvents;
 use tidings_actors::telemetry::handler_journal::{Place, RunningHandler};
 use tidings_actors::telemetry::spans::Parent;
@@ -39,7 +40,7 @@ const REACTION_PAUSE: Duration = Duration::from_secs(1);
 const KEPT_FIELDS_MAX: usize = 256;
 
 /// State that a worker keeps beside the service's value.
-pub struct WorkerContext {
+pub(crate) struct WorkerContext {
     pub(crate) context: Arc<ServiceContext>,
     /// The name of the group, for the spans of calls.
     group: Arc<str>,
@@ -401,9 +402,8 @@ impl PreparedCall<'_> {
     /// Runs the handler, and returns its value. There is none if the hook succeeds although the handler has not.
     pub(crate) async fn run<R: Send>(
         mut self,
-        handler: impl Future<Output = Handled<R>> + Send,
+        handler: BoxFuture<'_, Handled<R>>,
     ) -> Handled<Option<R>> {
-        let handler = pin!(handler);
         let Some((hook, call)) = self.hook else {
             return self.spans.around(handler).await.map(Some);
         };

@@ -8,7 +8,7 @@ use super::Cx;
 use crate::codec::to_json;
 use crate::failure::Handled;
 use crate::reply::{ReplyStatus, Ticket};
-use crate::returned::Encoder;
+use crate::returned::LazyReply;
 
 impl Cx {
     /// The ticket of the handled request, which only this service may answer. If the handler returns it, the request
@@ -42,16 +42,12 @@ impl Cx {
     }
 
     /// Takes the result of the handler. It has no value if a hook has succeeded without the handler.
-    pub(crate) fn conclude<R>(
-        &mut self,
-        handled: Handled<Option<R>>,
-        encode: Encoder<R>,
-    ) -> Handled {
+    pub(crate) fn conclude(&mut self, handled: Handled<Option<LazyReply>>) -> Handled {
         self.emitted.check_reads()?;
         self.check_steps()?;
-        if let Some(value) = handled? {
+        if let Some(reply) = handled? {
             self.note_unreached_steps();
-            self.emitted.reply(|| encode(value), &self.metadata, &self.context);
+            self.emitted.reply(reply, &self.metadata, &self.context);
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ use crate::context::ServiceContext;
 use crate::event::{EventId, EventType};
 use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
+use crate::outgoing::Outgoing;
 use crate::publish::{EncodedEvent, Publisher, Request};
 
 impl Emitted {
@@ -100,26 +101,31 @@ impl Emitted {
         }
     }
 
-    fn push_request<R: Request>(
+    fn push_request(
         &mut self,
-        request: &R,
+        request: &dyn Outgoing,
         id: &EventId,
         group: &GroupName,
         topic: &TopicName,
         call: &AskingCall<'_>,
     ) -> Result<(), String> {
+        let event_type = request.event_type();
         let encoded = EncodedEvent::of(request).map_err(|error| error.to_string())?;
-        let event = encoded.event::<R>(id, call.now_ms);
-        let has_chosen_id = request.chosen_id().is_some();
+        let event = encoded.event(id, call.now_ms);
+        let has_chosen_id = request.id().is_some();
         let new = NewRequest { group, topic, event, has_chosen_id, is_delayed: false };
         let n_bytes = self.n_bytes();
         let conversation = self.conversation();
-        if conversation.request_types.iter().all(|it| it.name != R::TYPE || it.topic != R::TOPIC) {
-            conversation.request_types.push(EventType::of::<R>());
+        if conversation
+            .request_types
+            .iter()
+            .all(|it| it.name != event_type.name || it.topic != event_type.topic)
+        {
+            conversation.request_types.push(event_type);
         }
         match conversation.asks.push(&new, n_bytes, call).map_err(|error| error.to_string())? {
             Route::Direct { headers } => {
-                self.try_push::<R>(NewEvent { headers: &headers, ..event }, id, false)?;
+                self.try_push(event_type, NewEvent { headers: &headers, ..event }, id, false)?;
             }
             Route::Queued => self.check_size(0)?,
         }

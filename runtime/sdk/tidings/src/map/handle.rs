@@ -17,7 +17,7 @@ use crate::map::name::{AsName, Name, NamePrefix};
 use crate::map::range::{MapRange, NameBounds};
 use crate::map::reading::{selection_of, take_page};
 use crate::map::{Map, UnreadableEntry};
-use crate::stored::{Encoded, Loaded};
+use crate::stored::Encoded;
 
 /// One map of the handled key, from [`StateCx::map`](crate::cx::StateCx::map).
 ///
@@ -54,7 +54,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         let encoded = Encoded::of(
             value,
             unknown.unwrap_or_default(),
-            format_args!("the entry {name:?} of the map {map}"),
+            &format_args!("the entry {name:?} of the map {map}"),
         );
         self.entries.with(|work| match encoded {
             Ok(Encoded { json, .. }) => {
@@ -174,15 +174,15 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
 
     /// Decodes an entry, and notes its unknown fields for [`insert`](Self::insert).
     fn load(&self, name: String, entry: &Entry) -> Result<V, Failure> {
-        let Loaded { value, unknown, .. } =
-            self.map.load(&name, entry).map_err(|error| self.unreadable(error))?;
+        let mut loaded = self.map.load(&name, entry).map_err(|error| self.unreadable(error))?;
+        let unknown = std::mem::take(&mut loaded.unknown);
         if !unknown.is_empty() {
             self.entries.with(|work| {
                 work.kept_fields.extend(unknown.names_with_values().map(str::to_owned));
                 work.unknown.entry(self.map.name).or_default().insert(name, unknown);
             });
         }
-        Ok(value)
+        Ok(loaded.into_value())
     }
 
     fn unreadable(&self, error: UnreadableEntry) -> Failure {

@@ -1,5 +1,6 @@
 //! Requests: events whose publisher waits for the reply of one service.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -18,7 +19,8 @@ use tokio::time::sleep;
 
 use super::{EncodedEvent, PublishError, Publisher, topic_name};
 use crate::codec::{DecodeError, Json};
-use crate::event::{Event, EventId, EventType, WithHeaders, WithId};
+use crate::event::{Event, EventId, WithHeaders, WithId};
+use crate::outgoing::Outgoing;
 
 /// How long a service that starts for the first time gets to create its group.
 const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -169,6 +171,20 @@ pub enum AskError {
     },
 }
 
+/// A reply before it is decoded.
+struct RawReply {
+    group: String,
+    id: EventId,
+    json: Arc<str>,
+}
+
+impl RawReply {
+    fn decode<T: DeserializeOwned>(self) -> Result<T, AskError> {
+        let Self { group, id, json } = self;
+        Json::decode(json.as_bytes()).map_err(|source| AskError::Undecodable { group, id, source })
+    }
+}
+
 impl Publisher {
     /// Publishes an event, and returns the [reply](Request) of the service with this
     /// [`GROUP`](crate::service::Service::GROUP). The reply is committed with the ack, the state and the emitted
@@ -199,6 +215,15 @@ impl Publisher {
         request: &R,
         timeout: Duration,
     ) -> Result<R::Reply, AskError> {
+        self.ask_erased(group, request, timeout).await?.decode()
+    }
+
+    async fn ask_erased(
+        &self,
+        group: &str,
+        request: &dyn Outgoing,
+        timeout: Duration,
+    ) -> Result<RawReply, AskError> {
         let mut time_left = timeout;
         loop {
             match self.ask_once(group, request, time_left).await {
@@ -210,23 +235,24 @@ impl Publisher {
         }
     }
 
-    async fn ask_once<R: Request>(
+    async fn ask_once(
         &self,
         group: &str,
-        request: &R,
+        request: &dyn Outgoing,
         timeout: Duration,
-    ) -> Result<R::Reply, AskError> {
+    ) -> Result<RawReply, AskError> {
+        let event_type = request.event_type();
         let group = group.to_owned();
         if self.is_used_by_handler() {
             return Err(AskError::AskedByHandler { group });
         }
-        let topic = topic_name(R::TOPIC, R::TYPE)?;
+        let topic = topic_name(event_type.topic, event_type.name)?;
         if self.handle.topic_store().is_some_and(|store| store.address_of(&topic).is_some()) {
-            return Err(AskError::AtBroker { group, topic: R::TOPIC });
+            return Err(AskError::AtBroker { group, topic: event_type.topic });
         }
-        let topic_id = self.topic_of(&EventType::of::<R>()).await?;
+        let topic_id = self.topic_of(&event_type).await?;
         let Some(asked) = self.find_reader(&group, &topic).await? else {
-            return Err(AskError::NotSubscribed { group, topic: R::TOPIC });
+            return Err(AskError::NotSubscribed { group, topic: event_type.topic });
         };
 
         let caller = self.handle.own_credential();
@@ -235,8 +261,8 @@ impl Publisher {
         let address = ReplyAddress { group: asked.as_str(), caller, asked_ms: time_ms, ask: None };
         let mut encoded = EncodedEvent::of(request)?;
         encoded.headers = address.before(&encoded.headers);
-        let id = self.id_or_new(request.chosen_id(), time_ms);
-        let event = encoded.event::<R>(&id, time_ms);
+        let id = self.id_or_new(request.id(), time_ms);
+        let event = encoded.event(&id, time_ms);
         // A new id is remembered too, because the caller may repeat the request with it.
         let stored = self.node.publish(topic_id, &event, DuplicateCheck::Id).await;
         encoded.put_back();
@@ -285,21 +311,20 @@ impl Publisher {
             return Err(AskError::NotSubscribed { group: group.to_owned(), topic: R::TOPIC });
         };
         let request = StoredRequest { group: self.handle.group_of(&service), topic, offset, id };
-        self.reply_to(request, group.to_owned(), EventId::chosen(id), timeout).await
+        self.reply_to(request, group.to_owned(), EventId::chosen(id), timeout).await?.decode()
     }
 
     /// Waits for the reply to a stored request, and decodes it. `group` and `id` are for the errors.
-    async fn reply_to<Reply: DeserializeOwned>(
+    async fn reply_to(
         &self,
         request: StoredRequest<'_>,
         group: String,
         id: EventId,
         timeout: Duration,
-    ) -> Result<Reply, AskError> {
+    ) -> Result<RawReply, AskError> {
         let offset = request.offset;
         match self.handle.wait_for_answer(request, self.handle.own_credential(), timeout).await {
-            Some(Answer::Replied(json)) => Json::decode(json.as_bytes())
-                .map_err(|source| AskError::Undecodable { group, id, source }),
+            Some(Answer::Replied(json)) => Ok(RawReply { group, id, json }),
             Some(Answer::NoReply) => Err(AskError::NoReply { group, id }),
             Some(Answer::DeadLetter(message)) => {
                 Err(AskError::DeadLetter { group, id, message: message.to_string() })

@@ -32,7 +32,7 @@ impl Publisher {
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.wall_ms();
         let id = self.id_or_new(event.chosen_id(), time_ms);
-        let new = encoded.event::<E>(&id, time_ms);
+        let new = encoded.event(&id, time_ms);
         new.check().map_err(tidings_core::error::PublishError::from)?;
         let spans = PublishSpans::start(|| E::TOPIC.to_owned(), &[new]);
         Ok(OutboxRow::new(E::TOPIC, &spans.traced_one(&new), false))

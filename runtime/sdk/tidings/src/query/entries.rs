@@ -161,7 +161,7 @@ where
 
     fn decode(&self, entries: &[(String, Entry)]) -> Result<Vec<(K, V)>, StateError> {
         let decoded = entries.iter().map(|(name, entry)| -> Result<_, UnreadableEntry> {
-            Ok((self.map.parse_name(name)?, self.map.load(name, entry)?.value))
+            Ok((self.map.parse_name(name)?, self.map.load(name, entry)?.into_value()))
         });
         decoded.collect::<Result<_, _>>().map_err(|source| StateError::UnreadableEntry {
             group: S::GROUP,

@@ -4,7 +4,7 @@
 //! encoding, which the next event of the key is spared if any worker of this process gets it. Forgetting a text only
 //! costs that encoding, so the table has a fixed size, and a new hash replaces the one in its slot.
 
-use std::any::TypeId;
+use std::any::Any;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,8 +19,8 @@ static HASHES: [AtomicU64; N_SLOTS] = [const { AtomicU64::new(0) }; N_SLOTS];
 pub(super) struct TextHash(u64);
 
 impl TextHash {
-    pub(super) fn of<T: 'static>(json: &[u8]) -> Self {
-        let of_type = BuildHasherDefault::<DefaultHasher>::default().hash_one(TypeId::of::<T>());
+    pub(super) fn of(value: &dyn Any, json: &[u8]) -> Self {
+        let of_type = BuildHasherDefault::<DefaultHasher>::default().hash_one(value.type_id());
         Self(of_type ^ xxh3_64(json))
     }
 

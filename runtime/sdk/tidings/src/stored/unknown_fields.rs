@@ -7,11 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
-use crate::codec::to_json;
 use crate::codec::tree::{Path, Tree};
+use crate::stored::storable::Storable;
 
 /// A text that no state has.
 const PROBE: &str = "tidings probes this field";
@@ -22,19 +19,17 @@ pub(crate) struct UnknownFields(Vec<(Path, Tree)>);
 
 impl UnknownFields {
     /// Finds the fields of `stored` that were ignored when it was decoded as `state`.
-    pub(crate) fn find<T: Serialize + DeserializeOwned>(
-        stored: &[u8],
-        state: &T,
-    ) -> Result<Self, String> {
+    pub(crate) fn find(stored: &[u8], state: &dyn Storable) -> Result<Self, String> {
+        let known = state.to_json(stored.len()).map_err(|error| error.reason)?;
         let mut stored = Tree::parse(stored)?;
-        let known = Tree::parse(&to_json(state).map_err(|error| error.reason)?)?;
+        let known = Tree::parse(&known)?;
         let mut by_name: BTreeMap<String, Vec<Path>> = BTreeMap::new();
         for path in stored.fields_not_in(&known) {
             by_name.entry(path.name().to_owned()).or_default().push(path);
         }
         let mut unknown = Vec::new();
         for paths in by_name.into_values() {
-            if !are_read::<T>(stored.clone(), &paths)? {
+            if !are_read(state, stored.clone(), &paths)? {
                 let with_value = |path| stored.get_mut(&path).cloned().map(|value| (path, value));
                 unknown.extend(paths.into_iter().filter_map(with_value));
             }
@@ -43,14 +38,14 @@ impl UnknownFields {
     }
 
     /// As [`UnknownFields::find`], but fails unless a handler may run and the fields can be written back.
-    pub(crate) fn find_keepable<T: Serialize + DeserializeOwned>(
+    pub(crate) fn find_keepable(
         stored: &[u8],
-        state: &T,
+        state: &dyn Storable,
         rename_advice: &str,
     ) -> Result<Self, String> {
         let mut unknown = Self::find(stored, state)?;
         let Some(old) = unknown.first() else { return Ok(unknown) };
-        let known = Tree::parse(&to_json(state).map_err(|error| error.reason)?)?;
+        let known = Tree::parse(&state.to_json(stored.len()).map_err(|error| error.reason)?)?;
         let defaulted = known.fields_not_in(&Tree::parse(stored)?);
         if let Some(new) = defaulted.first() {
             return Err(format!(
@@ -93,16 +88,15 @@ impl UnknownFields {
 
 /// Whether the type reads fields that it does not write, as it does with an alias. It then refuses or repeats a
 /// strange value in them. Unlike a wrapper of the deserializer, a trial also sees into flattened and tagged types.
-fn are_read<T: Serialize + DeserializeOwned>(
-    mut stored: Tree,
-    paths: &[Path],
-) -> Result<bool, String> {
+fn are_read(state: &dyn Storable, mut stored: Tree, paths: &[Path]) -> Result<bool, String> {
     let probe = Tree::parse(format!(r#"[["{PROBE}"]]"#).as_bytes())?;
     for path in paths {
         if let Some(value) = stored.get_mut(path) {
             value.clone_from(&probe);
         }
     }
-    let Ok(state) = serde_json::from_slice::<T>(&stored.to_json()) else { return Ok(true) };
-    Ok(serde_json::to_string(&state).map_or(true, |json| json.contains(PROBE)))
+    let probed = stored.to_json();
+    let Ok(state) = state.decode_same_type(&probed) else { return Ok(true) };
+    let Ok(json) = state.to_json(probed.len()) else { return Ok(true) };
+    Ok(String::from_utf8_lossy(&json).contains(PROBE))
 }

@@ -1,0 +1,53 @@
+//! An event to publish or emit, without its type, so that the code that sends it is compiled only once.
+
+use std::fmt::Write;
+
+use crate::codec::EncodeError;
+use crate::event::{Event, EventType};
+
+/// The parts of [`Event`] that a sender needs, as a trait object.
+pub(crate) trait Outgoing: Sync {
+    fn event_type(&self) -> EventType;
+
+    /// As [`Event::chosen_id`].
+    fn id(&self) -> Option<&str>;
+
+    /// As [`Event::headers`].
+    fn header_pairs(&self) -> &[(String, String)];
+
+    fn write_key(&self, target: &mut String);
+
+    fn write_payload(&self, target: &mut Vec<u8>) -> Result<(), EncodeError>;
+
+    /// Decodes `payload` as a consumer would, and encodes that copy into `target`.
+    fn round_trip(&self, payload: &[u8], target: &mut Vec<u8>) -> Result<(), EncodeError>;
+}
+
+impl<E: Event> Outgoing for E {
+    fn event_type(&self) -> EventType {
+        EventType::of::<E>()
+    }
+
+    fn id(&self) -> Option<&str> {
+        self.chosen_id()
+    }
+
+    fn header_pairs(&self) -> &[(String, String)] {
+        self.headers()
+    }
+
+    fn write_key(&self, target: &mut String) {
+        write!(target, "{}", self.key()).expect("writing to a String cannot fail");
+    }
+
+    fn write_payload(&self, target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        self.encode(target)
+    }
+
+    fn round_trip(&self, payload: &[u8], target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        match E::decode(payload) {
+            Ok(copy) => copy.encode(target),
+            Err(error) => Err(EncodeError::undecodable(error)),
+        }
+    }
+}
