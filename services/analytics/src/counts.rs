@@ -53,14 +53,7 @@ impl Counts {
     /// # Errors
     /// If the file cannot be written. Then nothing is counted.
     pub async fn add_sign_ups(&self, sign_ups: Batch<UserSignedUp>) -> Handled {
-        let names = |item: &Item<UserSignedUp>| {
-            // The day of the sign-up, which may be long before it is counted.
-            let time = Timestamp::try_from(item.time())?;
-            let day = TimeZone::UTC.to_datetime(time).date();
-            let domain = domain(&item.event.email);
-            Ok(vec!["total".to_owned(), format!("day/{day}"), format!("domain/{domain}")])
-        };
-        self.add(sign_ups, names).await
+        self.add(sign_ups, sign_up_counters).await
     }
 
     /// Counts mails.
@@ -114,6 +107,15 @@ impl Counts {
             Ok(totals)
         })
     }
+}
+
+/// The counters that a sign-up increments.
+fn sign_up_counters(item: &Item<UserSignedUp>) -> Handled<Vec<String>> {
+    // The day of the sign-up, which may be long before it is counted.
+    let time = Timestamp::try_from(item.time())?;
+    let day = TimeZone::UTC.to_datetime(time).date();
+    let domain = domain(&item.event.email);
+    Ok(vec!["total".to_owned(), format!("day/{day}"), format!("domain/{domain}")])
 }
 
 /// The domain of a mail address, in lower case. Domains are case-insensitive. Addresses without a domain are counted as

@@ -14,11 +14,11 @@ pub fn routes(counts: Counts) -> Router {
 }
 
 async fn signups(State(counts): State<Counts>) -> Result<Json<Totals>, (StatusCode, String)> {
-    let unavailable = |reason: String| {
-        (StatusCode::SERVICE_UNAVAILABLE, format!("counts cannot be read: {reason}"))
-    };
     // The table can be large, so it is read on a thread that may block.
-    let totals = spawn_blocking(move || counts.totals()).await;
-    let totals = totals.map_err(|error| unavailable(error.to_string()))?;
-    totals.map(Json).map_err(|error| unavailable(error.to_string()))
+    let totals = spawn_blocking(move || counts.totals()).await.map_err(unavailable)?;
+    totals.map(Json).map_err(unavailable)
+}
+
+fn unavailable(reason: impl std::fmt::Display) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("counts cannot be read: {reason}"))
 }

@@ -169,15 +169,12 @@ impl Shared {
     }
 
     fn is_synced(&self, line_end: LineEnd) -> bool {
-        let opening = self.lock();
-        let lines = opening.lines.as_ref().filter(|_| opening.n_opens == line_end.n_opens);
-        lines.is_some_and(|lines| line_end.end <= lines.synced)
+        self.lock().lines_with(line_end).is_some_and(|lines| line_end.end <= lines.synced)
     }
 
     fn sync(&self, line_end: LineEnd) -> Result<(), OutboxError> {
-        let opening = self.lock();
-        let Some(lines) = opening.lines.as_ref().filter(|_| opening.n_opens == line_end.n_opens)
-        else {
+        let mut opening = self.lock();
+        let Some(lines) = opening.lines_with(line_end) else {
             return Err(OutboxError::SyncFailed);
         };
         let file = Arc::clone(&lines.file);
@@ -187,23 +184,20 @@ impl Shared {
         let synced = file.sync_data();
 
         let mut opening = self.lock();
-        let is_same_file = opening.n_opens == line_end.n_opens;
-        match (synced, opening.lines.as_mut().filter(|_| is_same_file)) {
-            (Ok(()), Some(lines)) => {
-                lines.synced = end;
-                Ok(())
+        if let Err(error) = synced {
+            if let Some(lines) = opening.lines_with(line_end) {
+                // If this fails, the lines stay in the file. They count as sent once the file
+                // is opened again, which syncs them.
+                let _ = lines.file.set_len(lines.synced);
+                opening.lines = None;
             }
-            (Ok(()), None) => Err(OutboxError::SyncFailed),
-            (Err(error), lines) => {
-                if let Some(lines) = lines {
-                    // If this fails, the lines stay in the file. They count as sent once the file
-                    // is opened again, which syncs them.
-                    let _ = lines.file.set_len(lines.synced);
-                    opening.lines = None;
-                }
-                Err(self.error(error))
-            }
+            return Err(self.error(error));
         }
+        let Some(lines) = opening.lines_with(line_end) else {
+            return Err(OutboxError::SyncFailed);
+        };
+        lines.synced = end;
+        Ok(())
     }
 
     fn error(&self, source: io::Error) -> OutboxError {
@@ -213,6 +207,16 @@ impl Shared {
     fn lock(&self) -> MutexGuard<'_, OpenFile> {
         // A panic cannot leave the state half-changed, so a poisoned lock is safe to use.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl OpenFile {
+    /// The open file, unless it was closed or reopened after this line was written.
+    fn lines_with(&mut self, line_end: LineEnd) -> Option<&mut Lines> {
+        if self.n_opens != line_end.n_opens {
+            return None;
+        }
+        self.lines.as_mut()
     }
 }
 

@@ -88,31 +88,36 @@ impl Emitted {
         let mut derived = [0; ID_BYTES];
         self.ids(cause, context).make(event_type.topic, event_type.name, &mut derived);
         let id = event.id().map_or_else(|| EventId::generated(derived), EventId::chosen);
+        if let Err(reason) = self.encode(event, &id, later_ms, cause, context) {
+            self.refuse(format!("emitting {}: {reason}", event_type.name));
+        }
+    }
+
+    /// Encodes an event into its section, with the headers that link it to its cause.
+    fn encode(
+        &mut self,
+        event: &dyn Outgoing,
+        id: &EventId,
+        later_ms: Option<u64>,
+        cause: &Metadata,
+        context: &ServiceContext,
+    ) -> Result<(), String> {
         let now_ms = context.publisher().wall_ms();
         let time_ms = later_ms.unwrap_or(now_ms);
         let delay_ms = time_ms.saturating_sub(now_ms);
-        let pushed =
-            EncodedEvent::of(event).map_err(|error| error.to_string()).and_then(|encoded| {
-                let new = encoded.event(&id, time_ms);
-                let headers = headers::of_emitted(
-                    &new,
-                    delay_ms,
-                    &cause.delivery,
-                    context.group(),
-                    context.propagated(),
-                )?;
-                self.try_push(
-                    event_type,
-                    NewEvent { headers: &headers, ..new },
-                    &id,
-                    later_ms.is_some(),
-                )?;
-                encoded.put_back();
-                Ok(())
-            });
-        if let Err(reason) = pushed {
-            self.refuse(format!("emitting {}: {reason}", event_type.name));
-        }
+        let encoded = EncodedEvent::of(event).map_err(|error| error.to_string())?;
+        let new = encoded.event(id, time_ms);
+        let headers = headers::of_emitted(
+            &new,
+            delay_ms,
+            &cause.delivery,
+            context.group(),
+            context.propagated(),
+        )?;
+        let new = NewEvent { headers: &headers, ..new };
+        self.try_push(event.event_type(), new, id, later_ms.is_some())?;
+        encoded.put_back();
+        Ok(())
     }
 
     fn ids(&mut self, cause: &Metadata, context: &ServiceContext) -> &mut DerivedIds {
@@ -176,10 +181,9 @@ impl Emitted {
         is_scheduled: bool,
         n_bytes: usize,
     ) -> Result<&mut RecordsBuilder, String> {
-        let is_its = |section: &EmittedSection| {
+        let found = sections.iter().position(|section| {
             section.first_type.topic == event_type.topic && section.is_scheduled == is_scheduled
-        };
-        let found = sections.iter().position(is_its);
+        });
         let idx = match found {
             Some(idx) => idx,
             None => {
@@ -215,7 +219,10 @@ impl Emitted {
                 return Err(Failure::unavailable("the process has only now learned its cell"));
             }
         }
-        self.problem.as_deref().map_or(Ok(()), |problem| Err(Failure::unstorable(problem)))
+        match self.problem.as_deref() {
+            Some(problem) => Err(Failure::unstorable(problem)),
+            None => Ok(()),
+        }
     }
 
     /// Removes the events, so that an outbox publishes them instead of the ack. The replies stay.

@@ -285,17 +285,25 @@ impl Publisher {
     ) -> Result<Vec<Published>, PublishError> {
         let topic = self.topic_of(&EventType::of::<E>()).await?;
         let time_ms = self.node.wall_ms();
-        let encoded_events =
-            events.iter().map(|event| EncodedEvent::of(event)).collect::<Result<Vec<_>, _>>()?;
-        let id_of = |event: &E| self.id_or_new(event.chosen_id(), time_ms);
-        let ids: Vec<EventId> = events.iter().map(id_of).collect();
-        let checks: Vec<_> = ids.iter().map(EventId::duplicate_check).collect();
-        let pairs = encoded_events.iter().zip(&ids);
-        let new: Vec<_> = pairs.map(|(encoded, id)| encoded.event(id, time_ms)).collect();
+        let mut encoded_events = Vec::with_capacity(events.len());
+        let mut ids = Vec::with_capacity(events.len());
+        for event in events {
+            encoded_events.push(EncodedEvent::of(event)?);
+            ids.push(self.id_or_new(event.chosen_id(), time_ms));
+        }
+        let mut new = Vec::with_capacity(events.len());
+        let mut checks = Vec::with_capacity(events.len());
+        for (encoded, id) in encoded_events.iter().zip(&ids) {
+            new.push(encoded.event(id, time_ms));
+            checks.push(id.duplicate_check());
+        }
         let stored = self.node.publish_all(topic, &new, &checks).await;
         let stored = stored.map_err(|error| self.explained(error))?;
-        let published = |(id, stored)| published(id, E::TOPIC, stored);
-        Ok(ids.into_iter().zip(stored).map(published).collect())
+        let mut all = Vec::with_capacity(events.len());
+        for (id, stored) in ids.into_iter().zip(stored) {
+            all.push(published(id, E::TOPIC, stored));
+        }
+        Ok(all)
     }
 
     /// Publishes an event without a Rust type, such as one from another program, to any topic. It is not

@@ -531,7 +531,9 @@ fn topics_of(plan: &ErasedPlan) -> Result<Vec<TopicName>, PlanError> {
         });
         topics.extend(name);
     }
-    plan.ignored_in.iter().try_for_each(|&(topic, _)| parse(topic).map(drop))?;
+    for &(topic, _) in &plan.ignored_in {
+        parse(topic)?;
+    }
     let has_events = plan.types().any(|(topic, _)| topic != TIMER_TOPIC_PREFIX);
     if has_events { Ok(topics) } else { Err(PlanError::NoEvents { group }) }
 }

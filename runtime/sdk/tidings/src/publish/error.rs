@@ -83,9 +83,11 @@ impl PublishError {
             Self::Node(NodeError::Unavailable | NodeError::Unknown)
                 | Self::Topic { source: CommandError::NotProposed, .. }
         );
-        match condition.standstill().filter(|_| has_waited) {
-            Some(explanation) => Self::Standstill { error: Box::new(error), explanation },
-            None => error,
+        match condition.standstill() {
+            Some(explanation) if has_waited => {
+                Self::Standstill { error: Box::new(error), explanation }
+            }
+            _ => error,
         }
     }
 }
