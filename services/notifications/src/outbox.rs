@@ -15,9 +15,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tidings::prelude::{Deserialize, Serialize, Uuid};
 use tokio::task::{JoinError, spawn_blocking};
@@ -205,8 +206,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenFile> {
-        // A panic cannot leave the state half-changed, so a poisoned lock is safe to use.
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

@@ -5,8 +5,9 @@
 //! nodes.
 
 use std::io::{self, IoSlice};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tidings_log::MemoryDisk;
 use tidings_log::disk::{Disk, File, Stamp};
 
@@ -25,11 +26,6 @@ struct SimFile {
     is_log: bool,
     unsynced: Mutex<Vec<u64>>,
     synced: Arc<Mutex<Vec<u64>>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic cannot leave the list half-changed, so a poisoned lock is safe to use.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl SimDisk {
@@ -53,7 +49,7 @@ impl SimDisk {
 
     /// Events that became durable since the last call.
     pub(crate) fn take_durable(&self) -> Vec<u64> {
-        std::mem::take(&mut *lock(&self.synced))
+        std::mem::take(&mut *self.synced.lock())
     }
 
     fn observe(&self, path: &str, memory: Arc<dyn File>) -> Arc<dyn File> {
@@ -108,7 +104,7 @@ impl File for SimFile {
             parts.iter().for_each(|part| events.extend(payload::events_in_write(part)));
         }
         self.memory.write_at(parts, at)?;
-        lock(&self.unsynced).append(&mut events);
+        self.unsynced.lock().append(&mut events);
         Ok(())
     }
 
@@ -117,11 +113,11 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut unsynced = std::mem::take(&mut *lock(&self.unsynced));
+        let mut unsynced = std::mem::take(&mut *self.unsynced.lock());
         // After a failed sync the kernel marks the pages as clean, so a later sync does not cover
         // them.
         self.memory.sync()?;
-        lock(&self.synced).append(&mut unsynced);
+        self.synced.lock().append(&mut unsynced);
         Ok(())
     }
 

@@ -2,11 +2,11 @@
 
 use std::ops::{AddAssign, Range};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use parking_lot::Mutex;
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::failure::RunFailure;
@@ -63,7 +63,7 @@ pub(crate) fn sweep_with<S: AddAssign + Default + Send>(
                 continue;
             };
             // A panic in another thread cannot leave the counts half-changed.
-            let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut summary = summary.lock();
             summary.n_runs += 1;
             summary.stats += report.stats;
             // The sum does not depend on the order in which threads finish.
@@ -86,5 +86,5 @@ pub(crate) fn sweep_with<S: AddAssign + Default + Send>(
     });
     let duration = bar.elapsed();
     bar.finish_and_clear();
-    Summary { duration, ..summary.into_inner().unwrap_or_else(PoisonError::into_inner) }
+    Summary { duration, ..summary.into_inner() }
 }

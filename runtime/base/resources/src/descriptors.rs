@@ -6,9 +6,9 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{self, getrlimit};
 
@@ -131,7 +131,7 @@ impl Reserve {
 
     fn lock(&self) -> MutexGuard<'_, Spares> {
         // After a panic, at worst a spare descriptor is missing until the next refill.
-        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+        self.spares.lock()
     }
 }
 

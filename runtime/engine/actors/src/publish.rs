@@ -4,10 +4,11 @@
 //! and one completion wakes all futures of a batch.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::{fmt, slice};
 
+use parking_lot::Mutex;
 use tidings_core::Input;
 use tidings_core::error::{BatchResult, PublishError};
 use tidings_core::producer::{OpenBatches, refuse};
@@ -371,7 +372,7 @@ impl RawPublisher {
 
     /// Writes a new id for an event of this wall time into the buffer.
     pub fn new_id<'b>(&self, time_ms: u64, buffer: &'b mut [u8; ID_BYTES]) -> &'b str {
-        let mut ids = self.inner.ids.lock().expect("nobody panics while holding the lock");
+        let mut ids = self.inner.ids.lock();
         ids.make(time_ms, buffer)
     }
 

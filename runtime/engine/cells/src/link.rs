@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, Channel};
@@ -212,7 +213,7 @@ impl Link {
     }
 
     fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock().expect("nothing panics under this lock")
+        self.calls.lock()
     }
 
     /// Appends a message, and returns the offset of its first frame when the broker has confirmed it.

@@ -4,11 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use tidings_state_machine::{Eras, IncomingPhase, Recovery, StateMachine, request_name};
 use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
@@ -99,7 +100,7 @@ pub(crate) async fn begin<'a>(
 async fn confirm(link: &Link, recovery: &Recovery) -> Result<Found, LinkError> {
     let found = Mutex::new(Found::default());
     let searched = search_all(link, recovery, &|topic, event| {
-        let mut found = found.lock().expect("nothing panics under this lock");
+        let mut found = found.lock();
         if !found.lost.insert(topic, event) {
             found.is_incomplete = true;
         } else if let Some(cause) = event.header(CAUSE) {
@@ -433,7 +434,7 @@ impl Replay<'_> {
                     id = event.id(),
                     "an event that was sent before the restore was not emitted again"
                 );
-                let mut names = names.lock().expect("nothing panics under this lock");
+                let mut names = names.lock();
                 if names.len() < EXAMPLES_MAX {
                     names.push(format!("{topic}/{}", event.id()));
                 }

@@ -1,8 +1,9 @@
 //! Keeps strangers from filling the log.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// The time after which the same line is logged again.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
@@ -22,7 +23,7 @@ impl<K: Ord> LogLimit<K> {
 
     /// Whether this line should be logged now.
     pub fn is_due(&self, line: K) -> bool {
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         logged.retain(|_, at| at.elapsed() < REPEAT_AFTER);
         let is_due = logged.len() < LINES_MAX && !logged.contains_key(&line);
         if is_due {

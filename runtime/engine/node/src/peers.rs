@@ -6,10 +6,11 @@ pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use ractor::RpcReplyPort;
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::BoxFuture;
@@ -113,12 +114,12 @@ impl Peers {
 
     /// The linked nodes that have said that they wait for a repair, with their reasons.
     pub(crate) fn lock_repairing(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.repairing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.repairing.lock()
     }
 
     /// The nodes that have said that they halt, with their reasons.
     pub(crate) fn lock_halted(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.halted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.halted.lock()
     }
 
     /// Sends a request to one node, and waits this long for its reply.

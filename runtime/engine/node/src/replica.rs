@@ -6,9 +6,10 @@ pub mod progress;
 pub(crate) mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use ractor::RpcReplyPort;
 use tidings_actors::cluster::{GroupPosition, TopicPosition, Wait, WaitEnd};
 use tidings_actors::error::{CallError, CommandError};
@@ -82,7 +83,7 @@ impl ReplicaClient {
 
     /// A copy of [`Replica::standstill`], for readers that must not wait for the actor.
     pub(crate) fn lock_standstill(&self) -> MutexGuard<'_, Option<Standstill>> {
-        self.standstill.lock().unwrap_or_else(PoisonError::into_inner)
+        self.standstill.lock()
     }
 
     pub(crate) fn is_leader(&self) -> bool {

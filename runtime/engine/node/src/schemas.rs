@@ -1,9 +1,10 @@
 //! The rules by which this node checks events, and the mistakes that the checks have found.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::catalog::Catalog;
 use tidings_schema::{CompiledSchemas, TopicRules, UnhandledType};
 use tidings_types::effect::GroupSnapshot;
@@ -98,7 +99,6 @@ impl SchemaTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic cannot leave the maps half-changed, so a poisoned lock is safe to use.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }

@@ -7,8 +7,9 @@ pub mod reader;
 pub(crate) mod running_backups;
 pub(crate) mod scrub;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_log::{Disk, DiskSpace, Reader, Repairs};
 use tidings_replica::{Replica, Written};
 use tidings_store::Store;
@@ -129,7 +130,6 @@ impl Storage {
     }
 
     fn lock_errors(&self) -> MutexGuard<'_, WriteErrors> {
-        // Each error is replaced as a whole, so a poisoned lock is safe to use.
-        self.errors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.errors.lock()
     }
 }

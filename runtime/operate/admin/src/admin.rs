@@ -6,9 +6,10 @@ pub(crate) mod history;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_api::time_text;
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;

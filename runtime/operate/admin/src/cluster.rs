@@ -19,7 +19,6 @@ use tokio::time::{sleep, timeout};
 use crate::admin::Admin;
 use crate::cell_facts::LinkView;
 use crate::error::{FindError, MembershipError};
-use crate::lock::lock;
 use crate::problems::node::{ReplicaFindings, node_problems};
 use crate::recorder::Recorder;
 use crate::rpcs::nodes::{ContinueWithout, DescribeNode, Drain};
@@ -232,7 +231,7 @@ impl Cluster<'_> {
         let mut answers = self.control.call_peers(&rpc, VIEW_TIMEOUT).await;
         let now = self.node.now();
         let ago = |time| Some(time_text(self.node.wall_ms().saturating_sub(millis(time))));
-        let mut known = lock(&self.admin.peer_views);
+        let mut known = self.admin.peer_views.lock();
         let mut views = BTreeMap::new();
         // A node that joins has a link before it is a member. A node that was removed may still
         // have one.
@@ -315,9 +314,9 @@ impl Cluster<'_> {
             _ => None,
         };
         let wall_ms = self.node.wall_ms();
-        let fsync_p99 = lock(&self.recorder.syncs).percentile(99);
+        let fsync_p99 = self.recorder.syncs.lock().percentile(99);
         // A copy, so that the PubSub actor does not wait while percentiles are computed.
-        let deliveries = lock(&self.recorder.deliveries).select(&groups);
+        let deliveries = self.recorder.deliveries.lock().select(&groups);
         let with_name = |(group, summary)| (self.reports.group_text(group), summary);
         let problems =
             findings.map(|it| node_problems(&report, &it, &self.reports.schemas(), wall_ms));

@@ -30,7 +30,6 @@ mod work;
 
 // The parts that the features share.
 mod cell_facts;
-mod lock;
 mod metrics;
 mod problems;
 mod recorder;

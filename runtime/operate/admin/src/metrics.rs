@@ -4,11 +4,12 @@
 //! are often personal data.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, mem};
 
+use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
@@ -20,8 +21,6 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tidings_actors::telemetry::metrics::duration_histogram;
 use tidings_api::{BacklogInfo, GroupInfo, KeyedStateInfo, WaitInfo, WaitingCountInfo, printable};
-
-use crate::lock::lock;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct GroupLabel {
@@ -248,7 +247,7 @@ impl Metrics {
     /// Removes the gauges of all other groups. The groups of an instance end with it, and their last values
     /// would keep an alert firing.
     pub(crate) fn keep_groups(&self, groups: HashSet<GroupLabel>) {
-        let mut known = lock(&self.groups);
+        let mut known = self.groups.lock();
         for removed in mem::replace(&mut *known, groups).difference(&known) {
             for family in [&self.group_lag, &self.state_keys, &self.state_bytes, &self.state_timers]
             {
@@ -326,13 +325,13 @@ pub(crate) struct GroupMetrics(Mutex<Vec<GroupInfo>>);
 
 impl GroupMetrics {
     pub(crate) fn set(&self, groups: Vec<GroupInfo>) {
-        *lock(&self.0) = groups;
+        *self.0.lock() = groups;
     }
 }
 
 impl Collector for GroupMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let groups = lock(&self.0);
+        let groups = self.0.lock();
         encode_gauges(&mut encoder, &GROUP_GAUGES, &groups, |group| Some(group))?;
         encode_gauges(&mut encoder, &STATE_GAUGES, &groups, |group| group.keyed_state.as_ref())?;
         encode_gauges(&mut encoder, &BACKLOG_GAUGES, &groups, |group| group.backlog.as_ref())
@@ -364,7 +363,7 @@ pub(crate) struct TopicMetrics(Mutex<Vec<(String, u64)>>);
 
 impl TopicMetrics {
     pub(crate) fn set(&self, ends: Vec<(String, u64)>) {
-        *lock(&self.0) = ends;
+        *self.0.lock() = ends;
     }
 }
 
@@ -373,7 +372,7 @@ impl Collector for TopicMetrics {
         let help = "Events that were appended to the topic; every node counts all of them";
         let mut counter =
             encoder.encode_descriptor("events_published", help, None, MetricType::Counter)?;
-        for (topic, end) in lock(&self.0).iter() {
+        for (topic, end) in self.0.lock().iter() {
             ConstCounter::new(*end).encode(counter.encode_family(&[("topic", topic.as_str())])?)?;
         }
         Ok(())

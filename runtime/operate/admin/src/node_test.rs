@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_actors::service::{
     Handler, HandlerPolicy, NewTask, OnMaxAttempts, ServiceSpec, TaskSpec, WorkerEvents,
 };
@@ -62,11 +63,11 @@ struct Journal(Arc<Mutex<Vec<Start>>>);
 impl Journal {
     fn note(&self, key: &[u8], offset: Offset, attempt: u32) {
         let key = String::from_utf8_lossy(key).into_owned();
-        self.0.lock().unwrap().push(Start { key, offset: offset.get(), attempt });
+        self.0.lock().push(Start { key, offset: offset.get(), attempt });
     }
 
     fn entries(&self) -> Vec<Start> {
-        self.0.lock().unwrap().clone()
+        self.0.lock().clone()
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! The records are bounded and in memory. Attempts and pauses are known only while the node leads.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_actors::telemetry::incidents::{IncidentKind, IncidentSink};
 use tidings_api::AttemptOutcome;
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
@@ -17,7 +17,6 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::seam::Clock;
 use tracing::{info, warn};
 
-use crate::lock::lock;
 use crate::metrics::{AttemptMetrics, MissedTicketLabel, OutcomeLabel};
 use crate::recorder::deliveries::{Deliveries, GroupRecord, Pause, PauseCause, operator_pause};
 use crate::recorder::ended_steps::EndedSteps;
@@ -63,7 +62,7 @@ impl IncidentSink for Recorder {
 impl Observer for Recorder {
     fn note(&self, note: &NodeNote, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
         match note {
-            NodeNote::Role { is_leader: false, .. } => lock(&self.deliveries).leadership_lost(),
+            NodeNote::Role { is_leader: false, .. } => self.deliveries.lock().leadership_lost(),
             NodeNote::Applied(effects) => {
                 effects.iter().for_each(|effect| self.applied(effect, clock, group_text))
             }
@@ -71,7 +70,7 @@ impl Observer for Recorder {
                 self.record_attempts(*group, *member, *worker, outcomes, clock);
                 let name = group_text(*group);
                 self.count_outcomes(&name, outcomes);
-                lock(&self.deliveries).of(*group).metric_label = name;
+                self.deliveries.lock().of(*group).metric_label = name;
             }
             NodeNote::Delivery(Notice::Paused { group, reason }) => {
                 self.paused(*group, &group_text(*group), reason, clock.wall_ms())
@@ -84,14 +83,14 @@ impl Observer for Recorder {
     }
 
     fn relayed(&self, group: GroupId, event: &NewEvent<'_>, now: Duration) {
-        lock(&self.deliveries).of(group).cycles.note(event, now);
+        self.deliveries.lock().of(group).cycles.note(event, now);
     }
 
     /// Forgets the recorded texts that may quote erased keys. The recent attempts and the names of ended steps stay,
     /// because they are shown only with their event.
     fn erased(&self, is_erased: &dyn Fn(u64) -> bool) {
         self.incidents.forget_error_texts(is_erased);
-        for record in lock(&self.deliveries).all() {
+        for record in self.deliveries.lock().all() {
             record.cycles.forget(is_erased);
             record.duplicates.forget(is_erased);
             record.waiting.forget_error_texts();
@@ -99,7 +98,7 @@ impl Observer for Recorder {
     }
 
     fn synced(&self, duration: Duration) {
-        lock(&self.syncs).add(duration);
+        self.syncs.lock().add(duration);
     }
 }
 
@@ -108,10 +107,10 @@ impl Recorder {
         match *effect {
             // Delivery to the group restarts and reports its pauses again.
             Effect::SeekApplied(ref group) => {
-                lock(&self.deliveries).of(group.group).clear_dispatcher_reports()
+                self.deliveries.lock().of(group.group).clear_dispatcher_reports()
             }
             Effect::DuplicateEmitted { group, topic, ref event } => {
-                lock(&self.deliveries).of(group).duplicates.add(topic, event, clock.now())
+                self.deliveries.lock().of(group).duplicates.add(topic, event, clock.now())
             }
             Effect::TicketMissed { group, why } => {
                 self.ticket_missed(group, group_text(group), why, clock.now())
@@ -123,10 +122,10 @@ impl Recorder {
             Effect::Paused { group, is_paused: true } => {
                 let reason = operator_pause(&group_text(group));
                 let pause = Pause { reason, since_ms: Some(clock.wall_ms()) };
-                lock(&self.deliveries).of(group).pauses.insert(PauseCause::Operator, pause);
+                self.deliveries.lock().of(group).pauses.insert(PauseCause::Operator, pause);
             }
             Effect::Paused { group, is_paused: false } => {
-                lock(&self.deliveries).of(group).pauses.remove(&PauseCause::Operator);
+                self.deliveries.lock().of(group).pauses.remove(&PauseCause::Operator);
             }
             _ => {}
         }
@@ -135,14 +134,14 @@ impl Recorder {
     fn ticket_missed(&self, group: GroupId, name: String, why: MissedTicket, now: Duration) {
         let labels = MissedTicketLabel { group: name, reason: reason_label(why) };
         self.metrics.missed_tickets.get_or_create(&labels).inc();
-        let mut deliveries = lock(&self.deliveries);
+        let mut deliveries = self.deliveries.lock();
         let record = deliveries.of(group);
         record.missed_tickets.add(why, now);
         record.metric_label = labels.group;
     }
 
     fn remove_group(&self, group: GroupId) {
-        let Some(record) = lock(&self.deliveries).remove(group) else { return };
+        let Some(record) = self.deliveries.lock().remove(group) else { return };
         for outcome in AttemptOutcome::KNOWN {
             let labels =
                 OutcomeLabel { group: record.metric_label.clone(), outcome: outcome.as_str() };
@@ -161,7 +160,7 @@ impl Recorder {
         self.incident(at_ms, IncidentKind::DeliveryPaused, Some(name), &format!("{name}: {text}"));
         if let Some(cause) = pause_cause(reason) {
             let pause = Pause { reason: text, since_ms: Some(at_ms) };
-            lock(&self.deliveries).of(group).pauses.insert(cause, pause);
+            self.deliveries.lock().of(group).pauses.insert(cause, pause);
         }
     }
 
@@ -170,7 +169,7 @@ impl Recorder {
         info!(group = name, ?reason, "{text}");
         self.incident(at_ms, IncidentKind::DeliveryResumed, Some(name), &format!("{name}: {text}"));
         if let Some(cause) = pause_cause(reason) {
-            lock(&self.deliveries).of(group).pauses.remove(&cause);
+            self.deliveries.lock().of(group).pauses.remove(&cause);
         }
     }
 
@@ -184,7 +183,7 @@ impl Recorder {
     ) {
         let at_ms = clock.wall_ms();
         let now = clock.now();
-        let mut deliveries = lock(&self.deliveries);
+        let mut deliveries = self.deliveries.lock();
         let GroupRecord { attempts: summary, waiting, cycles, .. } = deliveries.of(group);
         cycles.record(outcomes, now);
         waiting.record(outcomes, now);

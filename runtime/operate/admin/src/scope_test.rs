@@ -63,7 +63,7 @@ async fn no_node_describes_unrelated_groups_and_topics() {
 async fn no_query_about_one_thing_asks_for_everything() {
     let topic = TopicName::new(TOPICS[0]).unwrap();
     for TestNode { admin, .. } in &start_cluster().await {
-        admin.peer_views.lock().unwrap().clear();
+        admin.peer_views.lock().clear();
         admin.groups().get(&group()).await.unwrap();
         admin.topics().get(&topic).await.unwrap();
         admin.schemas().topic_types(Some(&topic)).await.unwrap();

@@ -28,7 +28,6 @@ use crate::admin::Admin;
 use crate::admin::history::{SAMPLE_INTERVAL, Sample};
 use crate::bridges::{bridge_check, merge_bridges};
 use crate::cell_facts::CellFacts;
-use crate::lock::lock;
 use crate::metrics::Metrics;
 use crate::problems::cell::{divided_states, of_cell, unlisted_topics};
 use crate::problems::credentials::expiring_credentials;
@@ -229,7 +228,7 @@ impl Health<'_> {
         }
         problems.extend(self.admin.erasures().check_wipes().await?);
         sort(&mut problems);
-        lock(&self.admin.problem_log).update(self.reports.uptime(), &problems, self.metrics);
+        self.admin.problem_log.lock().update(self.reports.uptime(), &problems, self.metrics);
         Ok(OverviewInfo {
             cell,
             time_ms: self.node.wall_ms(),
@@ -311,7 +310,7 @@ impl Health<'_> {
     /// The last hour, since this node was started.
     pub fn history(self) -> HistoryInfo {
         let group_name = |group| self.reports.group_text(group);
-        lock(&self.admin.history).info(|topic| self.reader.topic_text(topic), group_name)
+        self.admin.history.lock().info(|topic| self.reader.topic_text(topic), group_name)
     }
 
     /// Incidents of all nodes, the newest first.
@@ -366,7 +365,7 @@ impl Health<'_> {
         let (topics, groups) = self.node.read_state(query).await?;
         let handled = |group: &GroupView| view.delivery(group.name.as_str()).handled_per_second;
         let sample = Sample::new(self.node.now(), &topics, &groups, handled);
-        lock(&self.admin.history).add(&Arc::new(sample));
+        self.admin.history.lock().add(&Arc::new(sample));
         Ok((topics, groups))
     }
 }

@@ -21,7 +21,6 @@ use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 
 use crate::admin::Admin;
 use crate::error::FindError;
-use crate::lock::lock;
 use crate::view::ClusterView;
 
 /// Manages topics.
@@ -182,7 +181,7 @@ impl Topics<'_> {
         }
         let now = self.node.now();
         let cluster = self.reports.retention();
-        let history = lock(&self.admin.history);
+        let history = self.admin.history.lock();
         let published = |topic: &TopicView| history.published(now, topic.id, topic.end.get());
         let info = |(topic, published_per_second): (TopicView, f64)| TopicInfo {
             name: topic.name.to_string(),

@@ -4,12 +4,12 @@
 //! change. Records cannot be erased, so they have no keys, payloads, state, secrets or free text.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::Method;
 use axum::response::{IntoResponse, Response};
+use parking_lot::Mutex;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use tidings_actors::error::CommandError;
@@ -62,7 +62,7 @@ impl RecentBackups {
     /// Whether a request needs a record. The first request of a backup always does. A client can also ask for pages
     /// alone, or continue at another node.
     fn admit(&self, route: Route, caller: Option<CredentialName>, now: Duration) -> bool {
-        let mut recorded = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recorded = self.0.lock();
         recorded.retain(|_, at| now < *at + BACKUP_PAGES_RECORDED_FOR);
         let is_page =
             matches!(route, Route::ExportEvents | Route::ExportRows | Route::ExportEntries);

@@ -1,10 +1,11 @@
 //! Remembers checked requests for leases. A client sends the same bytes for each lease, with its whole plan.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tidings_api::{LeaseRequest, error_codes};
 use tidings_node::http_consumers::{Consumer, LeaseTerms, RequestNumber};
 use tidings_types::name::{CredentialName, GroupName};
@@ -105,7 +106,7 @@ impl KnownRequests {
 
     fn lock(&self) -> MutexGuard<'_, Known> {
         // After a panic, at worst the count of bytes is too high.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -6,12 +6,13 @@
 //!
 //! A client that may not read all data gets its own copy of each tick, which is made in a turn of its credential.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::channel::Channel;
+use parking_lot::{Mutex, MutexGuard};
 use tidings_admin::Admin;
 use tidings_api::OverviewInfo;
 use tidings_node::handle::NodeHandle;
@@ -124,7 +125,7 @@ impl Shared {
     /// Counts a new stream until the result is dropped. Unless it is an administrator's, a credential gets at most half
     /// of the streams that the other credentials have left.
     fn admit(&self, identity: Identity) -> Option<Arc<Identity>> {
-        let mut viewers = self.viewers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut viewers = self.viewers.lock();
         viewers.retain(|viewer| viewer.strong_count() > 0);
         let own = viewers.iter().filter_map(Weak::upgrade).filter(|it| it.name == identity.name);
         let n_kept = if identity.role() == Role::Admin { 0 } else { KEPT_FOR_ADMINS + own.count() };
@@ -137,7 +138,7 @@ impl Shared {
     }
 
     fn phase(&self) -> MutexGuard<'_, Phase> {
-        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
+        self.phase.lock()
     }
 }
 

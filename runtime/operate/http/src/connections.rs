@@ -17,9 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_link::instances::Secret;
 use tidings_resources::descriptors::{self, HTTP, Refill};
 use tidings_resources::shortage::Resource;
@@ -117,14 +118,14 @@ impl Connections {
     /// has closed, or after [`ROOM_WAIT`].
     pub(crate) async fn evict_guest(&self) {
         let has_closed = self.shared.has_closed.notified();
-        evict(lock(&self.shared.table).guests.values(), GUEST_GRACE);
+        evict(self.shared.table.lock().guests.values(), GUEST_GRACE);
         // After a timeout the caller looks again.
         let _ = timeout(ROOM_WAIT, has_closed).await;
     }
 
     /// Adds an accepted connection as a guest.
     pub(crate) fn add(&self, address: IpAddr) -> Connection {
-        let mut table = lock(&self.shared.table);
+        let mut table = self.shared.table.lock();
         table.next_id += 1;
         let state = State {
             has_permit: false,
@@ -145,7 +146,7 @@ impl Connections {
     }
 
     fn n_open(&self) -> usize {
-        let table = lock(&self.shared.table);
+        let table = self.shared.table.lock();
         table.guests.len() + table.permitted.len()
     }
 }
@@ -158,9 +159,9 @@ fn evict<'a>(
     let now = Instant::now();
     let idle_since =
         |state: &State| state.idle_since.filter(|at| now >= *at + grace && !state.is_evicted);
-    let idle = clients.filter_map(|client| Some((idle_since(&lock(&client.state))?, client)));
+    let idle = clients.filter_map(|client| Some((idle_since(&client.state.lock())?, client)));
     let (_, client) = idle.min_by_key(|(since, _)| *since)?;
-    let mut state = lock(&client.state);
+    let mut state = client.state.lock();
     // A request may have begun since.
     idle_since(&state)?;
     state.is_evicted = true;
@@ -174,7 +175,7 @@ impl Connection {
     /// Never returns on an evicted connection, so that no request is cut off half done.
     pub(crate) async fn begin_request(&self) -> bool {
         let state = {
-            let mut state = lock(&self.client.state);
+            let mut state = self.client.state.lock();
             state.idle_since = None;
             *state
         };
@@ -186,21 +187,21 @@ impl Connection {
 
     /// Notes that the connection has left HTTP for another protocol.
     pub(crate) fn set_upgraded(&self) {
-        lock(&self.client.state).is_upgraded = true;
+        self.client.state.lock().is_upgraded = true;
     }
 
     /// A request begins on an upgraded connection that was idle. Returns `false` if the connection is evicted, and the
     /// request must not begin.
     #[must_use]
     pub fn resume(&self) -> bool {
-        let mut state = lock(&self.client.state);
+        let mut state = self.client.state.lock();
         state.idle_since = None;
         !state.is_evicted
     }
 
     /// The last response is complete, and the connection waits for its client again.
     pub fn end_request(&self) {
-        lock(&self.client.state).idle_since = Some(Instant::now());
+        self.client.state.lock().idle_since = Some(Instant::now());
     }
 
     /// Resolves when the connection must close to make room for another connection.
@@ -227,21 +228,21 @@ impl Connection {
         let reservation = Box::new(reserve(self.shared.n_permits_max)?);
         self.holder
             .send_replace(Some(Holder { secret: secret.clone(), _reservation: reservation }));
-        lock(&self.shared.table).forget_address(&self.client);
+        self.shared.table.lock().forget_address(&self.client);
         Ok(())
     }
 
     /// Makes the connection a guest again, so that refused clients take no room from others. An upgraded connection
     /// keeps its permit, because its other requests go on.
     pub fn give_up_permit(&self) {
-        if lock(&self.client.state).is_upgraded {
+        if self.client.state.lock().is_upgraded {
             return;
         }
         self.holder.send_replace(None);
-        let mut table = lock(&self.shared.table);
+        let mut table = self.shared.table.lock();
         table.remove(&self.client);
         table.guests.insert(self.client.id, Arc::clone(&self.client));
-        lock(&self.client.state).has_permit = false;
+        self.client.state.lock().has_permit = false;
     }
 
     /// Resolves when the connection must close, because it is idle and its credential is revoked.
@@ -269,7 +270,7 @@ impl Connection {
         let address = self.client.address;
         let n_max = self.shared.n_permits_max;
         let (n_spares, reserve_size) = HTTP.level();
-        let mut table = lock(&self.shared.table);
+        let mut table = self.shared.table.lock();
         // Loopback has no share of its own, because a proxy there serves many clients.
         let n_of_address = table.by_address.get(&address).map_or(0, BTreeSet::len);
         let has_share = !address.is_loopback() && n_of_address >= (n_max / ADDRESS_SHARE).max(1);
@@ -293,14 +294,14 @@ impl Connection {
         table.remove(&self.client);
         table.permitted.insert(self.client.id, Arc::clone(&self.client));
         table.by_address.entry(address).or_default().insert(self.client.id);
-        lock(&self.client.state).has_permit = true;
+        self.client.state.lock().has_permit = true;
         true
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        lock(&self.shared.table).remove(&self.client);
+        self.shared.table.lock().remove(&self.client);
         self.shared.has_closed.notify_waiters();
     }
 }
@@ -320,11 +321,6 @@ impl Table {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No change can panic half way, so a poisoned value is still consistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -347,7 +343,7 @@ mod tests {
     }
 
     fn is_evicted(connection: &Connection) -> bool {
-        lock(&connection.client.state).is_evicted
+        connection.client.state.lock().is_evicted
     }
 
     /// An address gets its share and no more; released permits can be taken again.
@@ -362,7 +358,7 @@ mod tests {
         assert!(!connections.add(NEAR.into()).begin_request().await, "four remain for guests");
         drop((far, near));
         assert_eq!(connections.n_open(), 0);
-        let table = lock(&connections.shared.table);
+        let table = connections.shared.table.lock();
         assert!(table.by_address.is_empty(), "addresses must not pile up");
     }
 

@@ -6,8 +6,10 @@
 use std::future::poll_fn;
 use std::mem;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Awaits a future, and polls it again at once if it was woken during a poll. The runtime learns of a wake during that
 /// second poll, so a busy future still lets other tasks run.
@@ -45,7 +47,7 @@ impl Wakes {
 
     fn lock(&self) -> MutexGuard<'_, Phase> {
         // Every change is a single assignment, so the phase is valid after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

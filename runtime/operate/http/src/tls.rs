@@ -2,9 +2,10 @@
 
 use std::error::Error;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
@@ -43,7 +44,7 @@ impl Tls {
 
     /// The acceptor for a new connection. Invalid files, as in the middle of a renewal, change nothing.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
-        let (acceptor, read_at) = &mut *self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let (acceptor, read_at) = &mut *self.current.lock();
         if read_at.elapsed() >= RELOAD_INTERVAL {
             *read_at = Instant::now();
             match self.files.acceptor() {

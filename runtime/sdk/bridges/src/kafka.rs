@@ -1,8 +1,8 @@
 //! Kafka and compatible brokers: settings, and the code that readers and writers share.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError;
@@ -166,11 +166,6 @@ pub(crate) fn check(connection: &ConnectionConfig) -> Result<(), String> {
 
 fn unreachable(error: KafkaError) -> BrokerError {
     BrokerError::Unreachable(error.to_string())
-}
-
-/// A panic cannot leave the values of these locks half-changed, so a poisoned lock is safe to use.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

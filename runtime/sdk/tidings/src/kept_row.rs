@@ -3,9 +3,8 @@
 //! It serves only an event that brings the very row which the event before it has left. A failed call takes the decoded
 //! state with it and records no writes, so there is nothing to roll back.
 
-use std::sync::{Mutex, PoisonError};
-
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tidings_actors::service::WorkerEvents;
 use tidings_actors::service::row_edits::row_of;
 use tidings_core::worker_batches::Delivery;
@@ -55,7 +54,7 @@ impl RowSlot {
     }
 
     fn get(&mut self) -> &mut Option<Box<KeptRow>> {
-        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
+        self.0.get_mut()
     }
 }
 

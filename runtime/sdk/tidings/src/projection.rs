@@ -62,8 +62,9 @@ use std::fmt;
 use std::fs::create_dir_all;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use redb::{
     Database, Key, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition, TableError, TableHandle, Value, WriteTransaction,
@@ -177,7 +178,7 @@ impl Projection {
     /// [`Error::Damaged`] if the file fails its check, [`Error::OtherVersion`] if its format or its
     /// tables differ, and [`Error::Storage`] after an I/O error.
     pub fn open(&self) -> Result<(), Error> {
-        let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
+        let mut database = self.database.write();
         if database.is_none() {
             *database = Some(self.open_file().map_err(|cause| self.error(cause))?);
         }
@@ -229,7 +230,7 @@ impl Projection {
 
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, redb::Error>) -> Result<T, Error> {
         let result = loop {
-            let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+            let database = self.database.read();
             if let Some(database) = &*database {
                 break work(database);
             }
@@ -240,7 +241,7 @@ impl Projection {
         // for all other users, because redb does not open a file that is still open.
         if let Err(redb::Error::Io(_) | redb::Error::Backend(_) | redb::Error::PreviousIo) = &result
         {
-            *self.database.write().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.database.write() = None;
         }
         result.map_err(|cause| self.error(cause))
     }

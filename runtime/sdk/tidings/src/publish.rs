@@ -4,10 +4,11 @@ use std::any::TypeId;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 use tidings_actors::cluster::CancelScheduled;
 use tidings_actors::error::CommandError;
@@ -379,14 +380,12 @@ impl Publisher {
         let name = topic_name(event_type.topic, event_type.name)?;
         let id = self.find_or_create(&name).await?;
         self.handle.offer_schema(id, name, event_type.name, event_type.schema, &self.source);
-        self.topics.write().unwrap_or_else(PoisonError::into_inner).insert(event_type.id, id);
+        self.topics.write().insert(event_type.id, id);
         Ok(id)
     }
 
     fn known_topic(&self, event_type: TypeId) -> Option<TopicId> {
-        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        let known =
-            self.topics.read().unwrap_or_else(PoisonError::into_inner).get(&event_type).copied();
+        let known = self.topics.read().get(&event_type).copied();
         // It may have been removed since, and then gets another id.
         known.filter(|&id| self.node.has_topic(id))
     }

@@ -3,8 +3,8 @@
 #![cfg_attr(not(feature = "testkit"), allow(dead_code, unreachable_pub))]
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tidings_actors::delivery::handler_panic::simulate_crash;
 use tidings_types::step::{Step, StepResult};
@@ -82,7 +82,7 @@ impl StepProbe {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<TestStep>> {
-        self.steps.lock().unwrap_or_else(PoisonError::into_inner)
+        self.steps.lock()
     }
 }
 

@@ -1,8 +1,8 @@
 //! The chunks of archive files that were read in part, so that the next read need not decompress them again.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::offset::Offset;
 
 use crate::archive_name::ArchiveName;
@@ -50,6 +50,6 @@ impl ChunkCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<CachedChunk>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::mem;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
+use parking_lot::Mutex;
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset, Position};
 
@@ -116,19 +117,19 @@ impl FailedReads {
     }
 
     pub(crate) fn errors(&self) -> Vec<String> {
-        lock(&self.reads).keys().cloned().collect()
+        self.reads.lock().keys().cloned().collect()
     }
 
     pub(crate) fn reads(&self) -> Vec<Read> {
-        lock(&self.reads).values().copied().collect()
+        self.reads.lock().values().copied().collect()
     }
 
     pub(crate) fn set_store_file(&self, why: Option<String>) {
-        *lock(&self.store_file) = why;
+        *self.store_file.lock() = why;
     }
 
     pub(crate) fn store_file(&self) -> Result<(), ReadError> {
-        lock(&self.store_file).clone().map_or(Ok(()), |why| Err(ReadError::DamagedStore { why }))
+        self.store_file.lock().clone().map_or(Ok(()), |why| Err(ReadError::DamagedStore { why }))
     }
 
     /// Remembers a failed read and logs it, unless its error is known or is no damage.
@@ -140,7 +141,7 @@ impl FailedReads {
             ReadError::DamagedArchive { name, .. } => Read::ArchiveFile { name },
             _ => read,
         };
-        let mut reads = lock(&self.reads);
+        let mut reads = self.reads.lock();
         let error = error.to_string();
         let of_kind =
             reads.values().filter(|it| mem::discriminant(*it) == mem::discriminant(&read));
@@ -157,12 +158,12 @@ impl FailedReads {
         is_chosen: impl Fn(Read) -> bool,
         repeat: impl Fn(Read) -> Result<(), ReadError>,
     ) -> Option<ReadError> {
-        let known = lock(&self.reads).clone();
+        let known = self.reads.lock().clone();
         let mut lasting = None;
         for (text, read) in known.into_iter().filter(|(_, read)| is_chosen(*read)) {
             match repeat(read) {
                 Ok(()) | Err(ReadError::Purged { .. }) => {
-                    let mut reads = lock(&self.reads);
+                    let mut reads = self.reads.lock();
                     reads.remove(&text);
                     self.is_damaged.store(!reads.is_empty(), Ordering::Relaxed);
                 }
@@ -179,7 +180,7 @@ impl FailedReads {
         disk: &dyn Disk,
         repeat: impl Fn(Read) -> Result<(), ReadError>,
     ) -> io::Result<()> {
-        let mut saved = lock(&self.saved);
+        let mut saved = self.saved.lock();
         self.repeat_some(|_| true, &repeat);
         if saved.is_none() {
             let bytes = small_file::read_checked(disk, FILE)?.unwrap_or_default();
@@ -190,7 +191,7 @@ impl FailedReads {
                 }
             }
         }
-        let text: String = lock(&self.reads).values().map(|read| format!("{read}\n")).collect();
+        let text: String = self.reads.lock().values().map(|read| format!("{read}\n")).collect();
         if saved.as_ref() != Some(&text) {
             if text.is_empty() {
                 small_file::remove(disk, FILE).map(drop)?
@@ -218,11 +219,6 @@ pub(crate) fn is_damage(error: &ReadError) -> bool {
         ReadError::Purged { .. } => false,
         ReadError::Io { source, .. } => !is_shortage(source),
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each change is one operation, so a panic leaves nothing half-changed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

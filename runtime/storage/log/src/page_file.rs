@@ -10,7 +10,9 @@
 //! A page of checksums is written as a whole, but a torn write cannot harm the checksums that stay the same.
 
 use std::io::{self, IoSlice};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::disk::{Disk, File};
 use crate::error::ReadError;
@@ -138,7 +140,7 @@ impl PageFile {
     ) -> io::Result<Result<(), E>> {
         let slot = self.cache.get(group as usize % CACHED_GROUPS).expect("each group has a slot");
         // A panic leaves the slot empty.
-        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = slot.lock();
         let mut stored = match slot.take().filter(|cached| cached.group == group) {
             Some(cached) => cached,
             None => {

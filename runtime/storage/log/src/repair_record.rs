@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
 
@@ -111,6 +111,6 @@ impl RepairRecord {
 
     fn lock(&self) -> MutexGuard<'_, Repairs> {
         // After a panic, at worst one repair is not counted.
-        self.repairs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.repairs.lock()
     }
 }

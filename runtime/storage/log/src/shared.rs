@@ -4,9 +4,10 @@
 //! operations, never during I/O. The atomics are independent of each other.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tidings_types::id::TopicId;
 use tidings_types::offset::{EntryId, LogIndex, Offset, Position};
 
@@ -98,11 +99,6 @@ pub(crate) struct Shared {
     pub(crate) repairs: RepairRecord,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // After a panic at worst an event is not indexed, and the panicking thread ends the process.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
     pub(crate) fn new(disk: Arc<dyn Disk>, owner: Identity, options: &LogOptions) -> Self {
         Self {
@@ -131,31 +127,31 @@ impl Shared {
     }
 
     pub(crate) fn events(&self) -> MutexGuard<'_, EventLookup> {
-        lock(&self.events)
+        self.events.lock()
     }
 
     pub(crate) fn scans(&self) -> MutexGuard<'_, Vec<SegmentScan>> {
-        lock(&self.scans)
+        self.scans.lock()
     }
 
     pub(crate) fn archive_writer(&self) -> MutexGuard<'_, ()> {
-        lock(&self.archive_writer)
+        self.archive_writer.lock()
     }
 
     pub(crate) fn erasures(&self) -> RwLockReadGuard<'_, ErasureFilter> {
-        self.erasures.read().unwrap_or_else(PoisonError::into_inner)
+        self.erasures.read()
     }
 
     pub(crate) fn erasures_mut(&self) -> RwLockWriteGuard<'_, ErasureFilter> {
-        self.erasures.write().unwrap_or_else(PoisonError::into_inner)
+        self.erasures.write()
     }
 
     pub(crate) fn queue_index_file(&self, closed: ClosedSegment) {
-        lock(&self.index_queue).push(closed);
+        self.index_queue.lock().push(closed);
     }
 
     pub(crate) fn take_index_queue(&self) -> Vec<ClosedSegment> {
-        std::mem::take(&mut *lock(&self.index_queue))
+        std::mem::take(&mut *self.index_queue.lock())
     }
 
     pub(crate) fn durable(&self) -> Position {
@@ -169,26 +165,26 @@ impl Shared {
     }
 
     pub(crate) fn log_damage(&self) -> MutexGuard<'_, LogDamage> {
-        lock(&self.log_damage)
+        self.log_damage.lock()
     }
 
     pub(crate) fn last_durable(&self) -> MutexGuard<'_, EntryId> {
-        lock(&self.last_durable)
+        self.last_durable.lock()
     }
 
     pub(crate) fn set_terms(&self, terms: &Terms) {
-        lock(&self.terms).clone_from(terms);
+        self.terms.lock().clone_from(terms);
     }
 
     /// Adds the terms of appended entries, which replace all later entries.
     pub(crate) fn put_terms(&self, appended: impl Iterator<Item = EntryId>) {
-        let mut terms = lock(&self.terms);
+        let mut terms = self.terms.lock();
         appended.for_each(|id| terms.put(id));
     }
 
     /// Whether the log has this entry, and has not replaced it.
     pub(crate) fn has_entry(&self, id: EntryId) -> bool {
-        lock(&self.terms).term(id.index) == Some(id.term)
+        self.terms.lock().term(id.index) == Some(id.term)
     }
 
     pub(crate) fn purged(&self) -> LogIndex {

@@ -17,11 +17,12 @@
 use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tidings_types::limits::MARK_AFTER_IDLE;
 
 use crate::block::DiskSpace;
@@ -246,7 +247,7 @@ impl WriterHandle {
     /// Writes all queued jobs, then stops and joins the threads.
     pub fn stop(&self) {
         let _ = self.threads.sender.send(Message::Stop);
-        let thread = self.threads.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.threads.thread.lock().take();
         if let Some(thread) = thread {
             // A panic of the thread was already reported.
             let _ = thread.join();

@@ -1,11 +1,13 @@
 //! Tests of the writer thread, on a real directory and on a failing disk.
 
 use std::fs;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::block::DiskSpace;
 use crate::disk::{Disk, MemoryDisk, RealDisk};
@@ -83,7 +85,7 @@ fn failed_sync_is_fatal() {
     disk.fail_next_sync();
     let handle = spawn(
         writer,
-        Box::new(move |_| *count.lock().unwrap() += 1),
+        Box::new(move |_| *count.lock() += 1),
         Box::new(move |error| fatal.send(error.to_string()).unwrap()),
     );
     let handle = handle.unwrap();
@@ -93,7 +95,7 @@ fn failed_sync_is_fatal() {
     let n_syncs = disk.n_syncs();
     handle.submit(log.append(vec![plain(2, 1, 400)], None));
     handle.stop();
-    assert_eq!((*answered.lock().unwrap(), disk.n_syncs()), (0, n_syncs));
+    assert_eq!((*answered.lock(), disk.n_syncs()), (0, n_syncs));
 }
 
 /// Maintenance must be retried on a full disk even under constant writes, because acks and hard

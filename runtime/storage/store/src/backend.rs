@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tidings_log::page_file::{NewPage, PAGE_BYTES, PageFile};
 use tidings_log::{ReadError, Reader};
 use tidings_types::id::ClusterId;
@@ -112,7 +113,7 @@ impl Backend {
     }
 
     fn deferred_header(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
-        self.0.deferred_header.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.deferred_header.lock()
     }
 
     /// Whether redb has handed over pages before its commit, because they exceed its cache.
@@ -121,7 +122,7 @@ impl Backend {
     }
 
     fn unwritten(&self) -> RwLockReadGuard<'_, BTreeMap<u64, NewPage>> {
-        self.0.unwritten.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.unwritten.read()
     }
 
     /// The maximum number of pages that wait: a little more than the pages of one transaction of a flush.
@@ -132,8 +133,8 @@ impl Backend {
 
     /// Queues the pages of a write, and returns the number of pages that wait.
     fn add_unwritten(&self, bytes: &[u8], at: u64) -> usize {
-        let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut pages = self.0.unwritten.write().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.0.writing.lock();
+        let mut pages = self.0.unwritten.write();
         pages.extend(NewPage::split(bytes, at));
         pages.len()
     }
@@ -141,10 +142,10 @@ impl Backend {
     /// Writes the pages that wait. Reads of other pages go on meanwhile. After a failure the pages still wait, so no
     /// sync succeeds without them.
     fn write_unwritten(&self) -> io::Result<()> {
-        let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.0.writing.lock();
         if self.has_unwritten_pages() {
             self.write_sorted(&self.unwritten().values().collect::<Vec<_>>())?;
-            self.0.unwritten.write().unwrap_or_else(PoisonError::into_inner).clear();
+            self.0.unwritten.write().clear();
         }
         Ok(())
     }

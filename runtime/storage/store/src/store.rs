@@ -2,9 +2,10 @@
 //!
 //! The applier and the readers share one lock, which nobody holds during I/O.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tidings_log::Reader;
 use tidings_log::page_file::STORE_PATH;
 use tidings_types::limits::STORE_CACHE_BYTES;
@@ -238,7 +239,7 @@ impl Store {
     }
 
     fn compact(&self) -> Result<(), StoreError> {
-        let _no_reads = self.0.pages.write().unwrap_or_else(PoisonError::into_inner);
+        let _no_reads = self.0.pages.write();
         let files = self.files();
         let Some(file) = self.layers().file.clone() else { return Ok(()) };
         let compacted = file.compact().inspect_err(|error| self.failed(&files, &file, error))?;
@@ -336,19 +337,14 @@ impl Store {
 
     /// Keeps the pages of the file in their places.
     pub(crate) fn pin_pages(&self) -> RwLockReadGuard<'_, ()> {
-        self.0.pages.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.pages.read()
     }
 
     pub(crate) fn layers(&self) -> MutexGuard<'_, Layers> {
-        lock(&self.0.layers)
+        self.0.layers.lock()
     }
 
     pub(crate) fn files(&self) -> MutexGuard<'_, Files> {
-        lock(&self.0.files)
+        self.0.files.lock()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic in the core ends the process.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

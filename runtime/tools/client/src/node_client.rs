@@ -6,12 +6,13 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
 use hyper::body::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use tidings_api::routes::Route;
 use tidings_api::{Request, RetryAdvice};
@@ -200,7 +201,7 @@ impl fmt::Debug for NodeClient {
 
 impl Server {
     fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 }
 

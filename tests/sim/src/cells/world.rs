@@ -3,10 +3,11 @@
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, abortable};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::coop::unconstrained;
 use tokio::time::sleep;
 
@@ -90,7 +91,7 @@ impl Sim {
 
     /// A panic ends the run, so nobody relies on the world after it.
     pub(super) fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap_or_else(PoisonError::into_inner)
+        self.world.lock()
     }
 
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut World) -> T) -> T {
@@ -147,6 +148,6 @@ impl Sim {
         // The links have handles too.
         self.world().clusters.clear();
         let world = Arc::into_inner(self.world).expect("no task is left").into_inner();
-        world.unwrap_or_else(PoisonError::into_inner).env
+        world.env
     }
 }

@@ -1,8 +1,9 @@
 //! The compiled schemas of a node. A short text can need much memory, so each credential has a share of it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::name::CredentialName;
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::share::{Share, Usage};
@@ -54,8 +55,7 @@ impl CompiledSchemas {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, Entry>> {
-        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 }
 

@@ -1,9 +1,9 @@
 //! The groups that were just found to read a topic, so that a stream of requests does not ask that each time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::name::{GroupName, TopicName};
 
 /// How long a known reader of a topic is remembered. For this long after a group has left a topic, a request can be
@@ -29,8 +29,7 @@ impl KnownReaders {
     }
 
     fn lock(&self, now: Duration) -> MutexGuard<'_, Inner> {
-        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.lock();
         if now >= inner.valid_until {
             *inner = Inner { readers: BTreeMap::new(), valid_until: now + KEPT_FOR };
         }

@@ -1,8 +1,8 @@
 //! The schemas that this process has asked the cluster to register, and the refusals that it has got.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::id::TopicId;
 use tidings_types::schema::SchemaOwner;
 
@@ -44,7 +44,6 @@ impl SchemaRegistrations {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic cannot leave the sets half-changed, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tidings_types::disk_share::{DiskShares, Emission};
 use tidings_types::effect::Refused;
@@ -79,7 +79,7 @@ impl TopicTable {
 
     /// Takes the leader's answer to an instance that has asked for these topics.
     pub(crate) fn renew(&self, asked: &BTreeSet<TopicName>, visible: Vec<VisibleTopic>) {
-        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.write();
         inner.ids.retain(|name, _| !asked.contains(name));
         inner.names.retain(|_, name| !asked.contains(name));
         for VisibleTopic { name, id, may_publish } in visible {
@@ -93,14 +93,13 @@ impl TopicTable {
     }
 
     pub fn insert(&self, name: TopicName, id: TopicId) {
-        // A panic cannot leave the maps half-changed, so a poisoned lock is safe to use.
-        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.write();
         inner.names.insert(id, name.clone());
         inner.ids.insert(name, id);
     }
 
     pub(crate) fn insert_read_only(&self, name: TopicName, id: TopicId) {
-        self.inner.write().unwrap_or_else(PoisonError::into_inner).read_only.insert(id, name);
+        self.inner.write().read_only.insert(id, name);
     }
 
     /// Replaces the known topics with those of the replica. The topics of delivered events stay, because they can be
@@ -108,19 +107,19 @@ impl TopicTable {
     pub fn replace(&self, topics: impl Iterator<Item = (TopicName, TopicId)>) {
         let ids: BTreeMap<_, _> = topics.collect();
         let names = ids.iter().map(|(name, &id)| (id, name.clone())).collect();
-        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.write();
         inner.ids = ids;
         inner.names = names;
     }
 
     pub fn remove(&self, id: TopicId) {
-        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.write();
         if let Some(name) = inner.names.remove(&id) {
             inner.ids.remove(&name);
         }
         inner.read_only.remove(&id);
         drop(inner);
-        self.publishers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.publishers.write().remove(&id);
     }
 
     /// Checks that a topic takes further events, or further scheduled events. `emission` is `None` for a publisher.
@@ -133,8 +132,7 @@ impl TopicTable {
         if timing == EventTiming::Immediate && !self.is_any_share_used_up.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let Limits { full_schedules, shares } =
-            &*self.limits.read().unwrap_or_else(PoisonError::into_inner);
+        let Limits { full_schedules, shares } = &*self.limits.read();
         if timing == EventTiming::Scheduled && full_schedules.contains(&topic) {
             return Err(Refused::ScheduleFull);
         }
@@ -146,10 +144,10 @@ impl TopicTable {
 
     /// Takes the newest limits. This is cheap if nothing has changed.
     pub fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, shares: &DiskShares) {
-        let known = self.limits.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.limits.read();
         if known.full_schedules != *full_schedules || known.shares != *shares {
             drop(known);
-            *self.limits.write().unwrap_or_else(PoisonError::into_inner) =
+            *self.limits.write() =
                 Limits { full_schedules: full_schedules.clone(), shares: shares.clone() };
             self.is_any_share_used_up.store(!shares.used_up.is_empty(), Ordering::Relaxed);
         }
@@ -157,19 +155,19 @@ impl TopicTable {
 
     /// Records a publisher of a topic. This is cheap if the publisher is already known.
     pub fn add_publisher(&self, topic: TopicId, publisher: &str) {
-        let known = self.publishers.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.publishers.read();
         if known.get(&topic).is_some_and(|publishers| publishers.contains(publisher)) {
             return;
         }
         drop(known);
-        let mut publishers = self.publishers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut publishers = self.publishers.write();
         publishers.entry(topic).or_default().insert(publisher.to_owned());
     }
 
     /// Records a client over HTTP as a publisher of a topic.
     pub(crate) fn add_client(&self, topic: TopicId, name: Option<&str>) {
         let has_room = |name: &&str| {
-            let known = self.publishers.read().unwrap_or_else(PoisonError::into_inner);
+            let known = self.publishers.read();
             known.get(&topic).is_none_or(|it| it.len() < NAMED_PUBLISHERS_MAX || it.contains(*name))
         };
         self.add_publisher(topic, name.filter(has_room).unwrap_or(UNNAMED_CLIENTS));
@@ -177,17 +175,17 @@ impl TopicTable {
 
     pub fn publishers_of(&self, name: &TopicName) -> Option<BTreeSet<String>> {
         let topic = self.id(name)?;
-        self.publishers.read().unwrap_or_else(PoisonError::into_inner).get(&topic).cloned()
+        self.publishers.read().get(&topic).cloned()
     }
 
     /// The publishers of each topic that still exists.
     pub fn publishers(&self) -> BTreeMap<String, BTreeSet<String>> {
-        let publishers = self.publishers.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let publishers = self.publishers.read().clone();
         let named = publishers.into_iter();
         named.filter_map(|(topic, of)| Some((self.name(topic)?.to_string(), of))).collect()
     }
 
     fn read<T>(&self, read: impl FnOnce(&Inner) -> T) -> T {
-        read(&self.inner.read().unwrap_or_else(PoisonError::into_inner))
+        read(&self.inner.read())
     }
 }

@@ -3,9 +3,9 @@
 //! A Rust worker notes nothing unless its handler reports progress, because its batches already have the running
 //! events. The batch of a client over HTTP has left the inbox, so its running events are noted here.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_api::{PROGRESS_MESSAGE_BYTES_MAX, ProgressInfo};
 use tidings_core::worker_batches::Delivery;
 use tidings_types::limits::STEP_NAME_BYTES_MAX;
@@ -160,7 +160,7 @@ impl WorkerActivity {
 
     fn lock(&self) -> MutexGuard<'_, Calls> {
         // After a panic, at worst a note is missing.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -17,10 +17,11 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Buf, BufMut};
+use parking_lot::Mutex;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{DELIVERY_EVENTS_MAX, POISON_EVENTS_MAX, SECTION_BYTES_MAX};
@@ -129,7 +130,7 @@ struct Extent {
 impl RunningSlot {
     /// Writes the [encoded](encode) events of a batch that starts.
     pub fn write(&self, note: &[u8]) {
-        let mut extent = self.extent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut extent = self.extent.lock();
         if note.len() > extent.capacity {
             self.file.clear(&mut extent, 0);
             extent.capacity = (note.len() / EVENT_BYTES).next_power_of_two() * EVENT_BYTES;
@@ -141,7 +142,7 @@ impl RunningSlot {
 
     /// Empties the slot, because none of its events can crash the process any more.
     pub fn clear(&self) {
-        self.file.clear(&mut self.extent.lock().unwrap_or_else(PoisonError::into_inner), 0);
+        self.file.clear(&mut self.extent.lock(), 0);
     }
 
     /// Clears the slot when the returned value is dropped: the handler has returned, has panicked

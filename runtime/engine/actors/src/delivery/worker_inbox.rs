@@ -6,10 +6,11 @@
 //! [`sync::Inbox`] has the lock and its loom model.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ractor::ActorRef;
 use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Recall, WorkerBatches,
@@ -184,11 +185,11 @@ impl WorkerInbox {
 
     /// Leaves the panic of the handler for the supervisor.
     pub(crate) fn set_panic(&self, panic: HandlerPanic) {
-        *self.panic.lock().unwrap_or_else(PoisonError::into_inner) = Some(panic);
+        *self.panic.lock() = Some(panic);
     }
 
     pub(crate) fn take_panic(&self) -> Option<HandlerPanic> {
-        self.panic.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.panic.lock().take()
     }
 
     /// Makes the inbox accept batches for this worker.

@@ -9,11 +9,12 @@ use std::future::ready;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, fs, io};
 
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tidings_core::Leader;
 use tidings_link::instances::{
@@ -474,8 +475,7 @@ impl Uplink {
     }
 
     fn lock(&self) -> MutexGuard<'_, Links> {
-        // A panic cannot leave the links half-changed, so a poisoned lock is safe to use.
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.links.lock()
     }
 }
 

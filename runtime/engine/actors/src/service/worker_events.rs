@@ -1,10 +1,11 @@
 //! The events in a worker's inbox, as its handler takes and finishes them.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tidings_api::payload::is_tombstone;
 use tidings_core::retry::{RetryDecision, decide};
 use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
@@ -102,7 +103,7 @@ impl WorkerParts {
             return DeliveryResult::Reacted(Vec::new());
         }
         let policy = self.policy_of(delivery);
-        let mut rng = self.rng.lock().expect("nobody panics while holding the lock");
+        let mut rng = self.rng.lock();
         let n_counted = delivery.attempt.saturating_sub(delivery.n_uncounted);
         match decide(&policy.retry, n_counted, &mut *rng) {
             RetryDecision::Again { after } => DeliveryResult::Retry { after, class, message },

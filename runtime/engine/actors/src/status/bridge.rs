@@ -1,8 +1,9 @@
 //! The status of a bridge on this node, and whether operators have paused it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, time_text};
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::name::BRIDGE_PREFIX;
@@ -280,8 +281,7 @@ impl BridgeStatus {
     }
 
     fn lock(&self) -> MutexGuard<'_, Report> {
-        // A panic cannot leave the report half-changed, so a poisoned lock is safe to use.
-        self.report.lock().unwrap_or_else(PoisonError::into_inner)
+        self.report.lock()
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tidings_core::Leader;
 use tidings_types::seam::Clock;
@@ -76,39 +77,39 @@ impl Condition {
 
     /// Which node leads.
     pub fn leader(&self) -> Leader {
-        *lock(&self.leader)
+        *self.leader.lock()
     }
 
     pub(crate) fn set_leader(&self, leader: Leader) {
-        *lock(&self.leader) = leader;
+        *self.leader.lock() = leader;
     }
 
     /// Why nothing is committed, and the way out, if a node has just reported that. The text has full sentences.
     pub fn standstill(&self) -> Option<String> {
-        let report = lock(&self.standstill);
+        let report = self.standstill.lock();
         let current = report.as_ref().filter(|it| self.clock.now() < it.at + STANDSTILL_KEPT);
         current.map(|it| it.explanation.clone())
     }
 
     pub fn note_standstill(&self, explanation: String) {
-        *lock(&self.standstill) = Some(StandstillReport { explanation, at: self.clock.now() });
+        *self.standstill.lock() = Some(StandstillReport { explanation, at: self.clock.now() });
     }
 
     pub fn clock_status(&self) -> ClockStatus {
-        *lock(&self.clock_status)
+        *self.clock_status.lock()
     }
 
     pub(crate) fn set_clock_status(&self, status: ClockStatus) {
-        *lock(&self.clock_status) = status;
+        *self.clock_status.lock() = status;
     }
 
     /// The result of the last check for blocked handlers.
     pub fn blockage(&self) -> Blockage {
-        lock(&self.blockage).clone()
+        self.blockage.lock().clone()
     }
 
     pub(crate) fn set_blockage(&self, blockage: Blockage) {
-        *lock(&self.blockage) = blockage;
+        *self.blockage.lock() = blockage;
     }
 
     /// Whether the disk of this node is much slower than the disks of a majority. Its work then moves to other nodes.
@@ -167,12 +168,12 @@ impl Condition {
     }
 
     pub(crate) fn last_error(&self) -> Option<LastError> {
-        lock(&self.last_error).clone()
+        self.last_error.lock().clone()
     }
 
     /// Keeps the latest error, which an instance reports. Returns whether the message differs from the last one.
     pub fn note_error(&self, message: String) -> bool {
-        let mut last = lock(&self.last_error);
+        let mut last = self.last_error.lock();
         let is_new = last.as_ref().is_none_or(|last| last.message != message);
         *last = Some(LastError { at_ms: self.clock.wall_ms(), message });
         is_new
@@ -185,7 +186,7 @@ impl Condition {
 
     /// Notes an erasure at this wall time, and forgets the last error, which may quote an erased event.
     pub(crate) fn note_erasure(&self, at_ms: u64) {
-        *lock(&self.last_error) = None;
+        *self.last_error.lock() = None;
         self.erased_at_ms.store(at_ms, Ordering::Relaxed);
     }
 
@@ -215,9 +216,4 @@ impl fmt::Debug for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Condition").finish_non_exhaustive()
     }
-}
-
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each value is replaced as a whole, so a poisoned lock is safe to use.
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use tidings_api::{UndecodableInfo, time_text};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::erasure::ERASED_TEXT;
@@ -42,7 +42,7 @@ impl DecodeFailures {
             DeliveryResult::NotStarted | DeliveryResult::Ignored | DeliveryResult::Reacted(_) => {}
             _ => {
                 let kind = event.kind();
-                if self.types.read().unwrap_or_else(PoisonError::into_inner).contains_key(kind) {
+                if self.types.read().contains_key(kind) {
                     self.change(|types| drop(types.remove(kind)));
                 }
             }
@@ -51,7 +51,7 @@ impl DecodeFailures {
 
     /// The types with enough undecodable events in a row that the fault is probably in the service.
     pub(crate) fn list(&self) -> Vec<UndecodableInfo> {
-        let types = self.types.read().unwrap_or_else(PoisonError::into_inner);
+        let types = self.types.read();
         types
             .values()
             .map(|(failures, _)| failures)
@@ -69,8 +69,7 @@ impl DecodeFailures {
     }
 
     fn change(&self, change: impl FnOnce(&mut Types)) {
-        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        let mut types = self.types.write().unwrap_or_else(PoisonError::into_inner);
+        let mut types = self.types.write();
         change(&mut types);
         self.has_any.store(!types.is_empty(), Ordering::Relaxed);
     }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_core::supervision::{Health, Restart, Strategy};
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::filter::EventFilters;
@@ -197,13 +198,13 @@ impl ServiceRegistry {
         status: ServiceStatus,
         request_restart: impl Fn() + Send + Sync + 'static,
     ) {
-        let mut supervisors = self.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut supervisors = self.supervisors.lock();
         supervisors.insert(group.clone(), Box::new(request_restart));
         self.lock().insert(group, status);
     }
 
     pub fn remove(&self, group: &GroupName) {
-        self.supervisors.lock().unwrap_or_else(PoisonError::into_inner).remove(group);
+        self.supervisors.lock().remove(group);
         self.lock().remove(group);
     }
 
@@ -261,14 +262,13 @@ impl ServiceRegistry {
     /// Requests a restart. `false` if there is no such service in this process.
     pub fn restart(&self, name: &GroupName, node: NodeId) -> bool {
         let group = self.find(name, node);
-        let supervisors = self.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
+        let supervisors = self.supervisors.lock();
         let request_restart = group.and_then(|group| supervisors.get(&group));
         request_restart.map(|request| request()).is_some()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupName, ServiceStatus>> {
-        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        self.services.lock().unwrap_or_else(PoisonError::into_inner)
+        self.services.lock()
     }
 }
 

@@ -18,9 +18,10 @@ use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::str::{FromStr, SplitWhitespace};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::id::TopicId;
@@ -195,7 +196,7 @@ impl HandlerJournal {
 
     fn write(&self, line: impl fmt::Display) {
         let line = format!("{line}\n");
-        let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stream = self.stream.lock();
         if stream.write_all(line.as_bytes()).is_err() {
             std::process::exit(EXIT_UNREAD);
         }

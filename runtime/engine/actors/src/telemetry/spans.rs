@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use opentelemetry::global::BoxedTracer;
 use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator};
@@ -21,6 +21,7 @@ use opentelemetry::trace::{
     SpanBuilder, SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceId, TraceState,
 };
 use opentelemetry::{Context, KeyValue};
+use parking_lot::Mutex;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::event::NewEvent;
 use tidings_types::layout::acks::{FailureClass, cut_message};
@@ -70,11 +71,11 @@ pub fn is_enabled() -> bool {
 /// Records why the last export has failed, or `None` after a success. The nodes of this process report it as a problem.
 /// Returns the previous error.
 pub fn replace_export_error(error: Option<String>) -> Option<String> {
-    std::mem::replace(&mut EXPORT_ERROR.lock().unwrap_or_else(PoisonError::into_inner), error)
+    std::mem::replace(&mut EXPORT_ERROR.lock(), error)
 }
 
 pub fn export_error() -> Option<String> {
-    EXPORT_ERROR.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    EXPORT_ERROR.lock().clone()
 }
 
 /// Headers for the propagator to read. It finds the first header with a name, whatever its case.

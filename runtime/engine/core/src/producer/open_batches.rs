@@ -1,9 +1,10 @@
 //! The open batches of all topics: callers fill them on their own threads, the process sends them.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tidings_types::id::TopicId;
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::OpenBatch;
@@ -22,12 +23,12 @@ impl OpenBatches {
     pub fn of(&self, topic: TopicId) -> Arc<OpenBatch<BatchResult>> {
         let idx = topic.get() as usize;
         // Each change is complete, so the table is valid even after a panic.
-        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.read();
         if let Some(batch) = topics.get(idx) {
             return Arc::clone(batch);
         }
         drop(topics);
-        let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
+        let mut topics = self.topics.write();
         if topics.len() <= idx {
             topics.resize_with(idx + 1, Arc::default);
         }
@@ -37,7 +38,7 @@ impl OpenBatches {
     /// Fails every batch that has not been sent: for callers that pushed while the node was
     /// stopping.
     pub fn refuse_all(&self) {
-        let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let topics = self.topics.read().clone();
         topics.iter().for_each(|batch| refuse(batch));
     }
 }

@@ -4,9 +4,10 @@
 //! after a handshake has failed. Links that are up keep the certificates with which they were made.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_resources::descriptors::is_exhausted;
 use tidings_types::id::{ClusterId, NodeId};
 use tokio::sync::Notify;
@@ -117,7 +118,7 @@ impl Credentials {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

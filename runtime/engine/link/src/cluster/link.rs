@@ -230,7 +230,9 @@ fn micros(time: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -254,7 +256,7 @@ mod tests {
             let sent = Arc::clone(&self.sent[end]);
             let mut is_up = false;
             let outlet = Box::new(move |frame: Frame<Body>| {
-                sent.lock().unwrap().push(frame.encode());
+                sent.lock().push(frame.encode());
                 true
             });
             self.links[end].open(outlet, || is_up = true);
@@ -273,7 +275,7 @@ mod tests {
 
         /// Delivers the frames that this end has sent.
         fn deliver(&mut self, end: usize) -> Vec<Received> {
-            let frames = std::mem::take(&mut *self.sent[end].lock().unwrap());
+            let frames = std::mem::take(&mut *self.sent[end].lock());
             let target = &mut self.links[1 - end];
             let frames = frames.into_iter().map(|bytes| Frame::decode(bytes.into()).unwrap());
             frames.filter_map(|frame| target.receive(NOW, frame)).collect()
@@ -308,7 +310,7 @@ mod tests {
         }
         assert!(pair.links[0].end_reason().is_some());
         pair.links[0].send(NOW, Body::from(b"small enough"));
-        let sent = pair.sent[0].lock().unwrap();
+        let sent = pair.sent[0].lock();
         assert_eq!(sent.iter().filter(|frame| frame.len() > 1 << 20).count(), 31);
     }
 
@@ -335,7 +337,7 @@ mod tests {
             for end in [0, 1] {
                 pair.links[end].tick(NOW, true);
                 for end in [end, 1 - end] {
-                    n_frames += pair.sent[end].lock().unwrap().len();
+                    n_frames += pair.sent[end].lock().len();
                     pair.deliver(end);
                 }
             }

@@ -3,11 +3,12 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{FRAME_BYTES_MAX, LINK_CONNECT_TIMEOUT, LINK_SILENT_MAX};
 use tidings_types::version::ClusterVersion;
@@ -109,7 +110,7 @@ impl Links {
                 "debug logging prints all messages between nodes; add ractor_cluster=error to log.level"
             );
         }
-        let socket = lock(&self.socket).take().expect("links are started once");
+        let socket = self.socket.lock().take().expect("links are started once");
         let listener = socket
             .listen(BACKLOG)
             .map_err(|problem| LinkError::Listen { address: self.address.clone(), problem })?;
@@ -133,13 +134,13 @@ impl Links {
         tasks.spawn(Arc::clone(&self.credentials).keep_fresh());
         let acceptor = Acceptor { network: Arc::clone(&network), refused: LogLimit::new() };
         tasks.spawn(acceptor.run(listener));
-        *lock(&self.running) = Some(Running { network, tasks, _only: only });
+        *self.running.lock() = Some(Running { network, tasks, _only: only });
         Ok(())
     }
 
     /// Closes all links. Their end is not reported.
     pub async fn stop(&self) {
-        let running = lock(&self.running).take();
+        let running = self.running.lock().take();
         if let Some(Running { network, mut tasks, _only }) = running {
             self.peers.all().iter().for_each(|peer| peer.end("this node is stopping"));
             tasks.shutdown().await;
@@ -255,8 +256,4 @@ async fn bind(address: &str) -> io::Result<TcpSocket> {
         }
         result => result,
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,9 +3,9 @@
 //! The PubSub actor sends and receives here; the task that makes the links ([`crate::cluster::keeper`]) opens
 //! and ends them. All of it is under one lock that is never held for long.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::id::NodeId;
 use tidings_types::limits::LINK_CONNECT_TIMEOUT;
 use tidings_types::version::ClusterVersion;
@@ -206,7 +206,7 @@ impl Peer {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tidings_types::id::NodeId;
 use tokio::sync::{Notify, mpsc};
 use tracing::{info, warn};
@@ -96,7 +97,7 @@ impl Peers {
 
     /// Adds the nodes that are not known yet. Only `from` itself can change its address.
     pub(crate) fn learn(&self, from: Option<NodeId>, addresses: Addresses) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         for (node, address) in addresses {
             if node == self.own_node || known.len() >= PEERS_MAX || self.is_removed(node) {
                 continue;
@@ -122,13 +123,13 @@ impl Peers {
 
     /// Forgets a node that was removed from the cluster.
     pub(crate) fn remove(&self, node: NodeId) {
-        self.removed.lock().unwrap_or_else(PoisonError::into_inner).insert(node);
-        self.known.write().unwrap_or_else(PoisonError::into_inner).remove(&node);
+        self.removed.lock().insert(node);
+        self.known.write().remove(&node);
         self.has_changed.notify_one();
     }
 
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
-        self.removed.lock().unwrap_or_else(PoisonError::into_inner).contains(&node)
+        self.removed.lock().contains(&node)
     }
 
     /// Peers that were added since the last call.
@@ -181,11 +182,11 @@ impl Peers {
     }
 
     fn read<T>(&self, read: impl FnOnce(&BTreeMap<NodeId, Known>) -> T) -> T {
-        read(&self.known.read().unwrap_or_else(PoisonError::into_inner))
+        read(&self.known.read())
     }
 
     fn lock_new(&self) -> MutexGuard<'_, Vec<NewPeer>> {
-        self.new.lock().unwrap_or_else(PoisonError::into_inner)
+        self.new.lock()
     }
 }
 

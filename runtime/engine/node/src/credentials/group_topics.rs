@@ -1,8 +1,9 @@
 //! The topics of groups, against which each lease and each report of a credential is checked.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_state_machine::StateMachine;
 use tidings_types::name::{GroupName, TopicName};
 
@@ -33,6 +34,6 @@ impl GroupTopics {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupName, Arc<[TopicName]>>> {
         // Every change is a single operation, so the map is consistent after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

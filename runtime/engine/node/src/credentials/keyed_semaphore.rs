@@ -1,8 +1,9 @@
 //! A semaphore for each key, which exists only while somebody uses it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 #[derive(Debug)]
@@ -15,8 +16,7 @@ impl<K: Ord> KeyedSemaphore<K> {
 
     /// The semaphore of a key. A new one gets `n_permits`.
     pub(crate) fn of(&self, key: K, n_permits: usize) -> Arc<Semaphore> {
-        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        let mut semaphores = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut semaphores = self.0.lock();
         semaphores.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let semaphore = Arc::new(Semaphore::new(n_permits));
             semaphores.retain(|_, it| it.strong_count() > 0);

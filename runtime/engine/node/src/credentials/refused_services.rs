@@ -3,9 +3,9 @@
 //! Such a client gets no instance that could report its trouble, so the node that refuses it does that.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::name::{CredentialName, GroupName};
 use tokio::time::Instant;
 
@@ -38,6 +38,6 @@ impl RefusedServices {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<CredentialName, (RefusedService, Instant)>> {
         // A panic cannot leave the map half-changed.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

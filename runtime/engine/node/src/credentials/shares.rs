@@ -1,9 +1,10 @@
 //! The [shares](tidings_types::share) that credentials hold at this node, and the refusals that operators see.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::name::CredentialName;
 use tidings_types::share::{Share, ShareExceeded, Usage};
 use tokio::time::Instant;
@@ -111,8 +112,7 @@ impl Shares {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic cannot leave the maps half-changed, so a poisoned lock is safe to use.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_actors::delivery::activity::RunningCall;
 use tidings_actors::delivery::running_file::RunningFile;
 use tidings_actors::delivery::worker_inbox::{InboxOwner, WorkerInbox};
@@ -72,7 +73,7 @@ impl InboxOwner for Doorbell {
     }
 
     fn cancel(&self, events: &[TopicOffset]) {
-        self.cancelled.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(events);
+        self.cancelled.lock().extend_from_slice(events);
         self.notify();
     }
 }
@@ -142,7 +143,7 @@ impl ClientWorker {
 
     /// Takes the events that were cancelled since the last call.
     pub(super) fn take_cancelled(&self) -> Vec<TopicOffset> {
-        mem::take(&mut *self.cancelled.lock().unwrap_or_else(PoisonError::into_inner))
+        mem::take(&mut *self.cancelled.lock())
     }
 
     /// The batch that the worker could lend; `None` if its batch was recalled, or if the leader has not confirmed the

@@ -3,9 +3,10 @@
 //! It has its own id and its own PubSub actor, and reaches the leader through the [relay](crate::instances::relay).
 //! So the leader routes, limits, ejects and shows a client as it does a Rust instance.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::error::{CallError, CommandError};
 use tidings_actors::instance::rpcs::Program;
 use tidings_actors::instance::{heartbeat, role};
@@ -103,7 +104,7 @@ impl HostedInstance {
 
     pub(crate) fn lock_stall(&self) -> MutexGuard<'_, ClientStall> {
         // A panic of a consumer's task aborts the process.
-        self.stall.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stall.lock()
     }
 
     /// Whether the leader has closed it, or it has lost its credential or a group. Its client needs a new instance.

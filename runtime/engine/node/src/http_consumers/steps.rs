@@ -4,9 +4,9 @@
 //! that the records of many handlers share entries.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::service::steps::{OpenSteps, StepClient, StepLogError};
 use tidings_link::instances::Secret;
 use tidings_types::name::TopicName;
@@ -58,7 +58,7 @@ impl StepRequests {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<RequestKey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

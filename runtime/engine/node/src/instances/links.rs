@@ -1,8 +1,9 @@
 //! The instances that have a link to this node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::instance::rpcs::InstanceReport;
 use tidings_actors::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 use tidings_link::Body;
@@ -231,7 +232,6 @@ impl InstanceLinks {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Entry>> {
-        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

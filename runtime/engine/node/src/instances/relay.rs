@@ -9,9 +9,10 @@
 //! handshake. All instances of a host share one window, so that together they cannot overrun the link of the nodes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{fmt, mem};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 use tidings_actors::messages::transport::Transport;
 use tidings_core::Leader;
@@ -202,7 +203,7 @@ impl Relay {
 
     fn lock(&self) -> MutexGuard<'_, Links> {
         // Its users abort the process after a panic.
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.links.lock()
     }
 }
 

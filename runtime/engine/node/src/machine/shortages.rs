@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::time::beat;
 use tidings_actors::time::clock::SystemClock;
 use tidings_resources::descriptors;
@@ -63,7 +64,7 @@ impl Shortages {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Resource, u32>> {
-        self.n_checks_left.lock().unwrap_or_else(PoisonError::into_inner)
+        self.n_checks_left.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Notices that this process was suspended, so that it does not take the requests in its sockets for new ones.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_actors::process::ProcessHandle;
 use tidings_actors::time::beat;
 
@@ -45,8 +46,7 @@ impl Suspensions {
 
     /// Notes that the process runs. Returns the start of the suspension from which it still recovers, if there is one.
     pub(crate) fn note_running(&self, now: Duration) -> Option<Duration> {
-        // No change can panic half way, so a poisoned value is still consistent.
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         let before = inner.running_at.unwrap_or(now);
         inner.running_at = Some(now.max(before));
         if now >= before + SUSPENDED_AFTER {

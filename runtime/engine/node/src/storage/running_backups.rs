@@ -2,9 +2,9 @@
 //!
 //! Entries cannot be filtered. A backup needs the entries after its first state, and nobody else may get them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_types::offset::LogIndex;
 
 /// The time without a request after which no backup counts as running.
@@ -42,7 +42,7 @@ impl RunningBackups {
     }
 
     fn oldest(&self, now: Duration) -> MutexGuard<'_, Option<Activity>> {
-        let mut oldest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut oldest = self.0.lock();
         oldest.take_if(|it| now > it.asked_at + SILENT_MAX);
         oldest
     }

@@ -1,9 +1,10 @@
 //! The context of one running erasure, and the way in which it runs its commands.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_actors::error::CommandError;
 use tidings_api::{AuditRecord, EraseRequest};
 use tidings_state_machine::StateMachine;
@@ -17,7 +18,6 @@ use crate::admin::Admin;
 use crate::erasures::selection::{UnknownNames, scope_of};
 use crate::erasures::tally::{Found, Tally};
 use crate::error::{EraseError, FindError};
-use crate::lock::lock;
 
 /// How long one command is repeated while the leader is busy, or while other commands conflict with it.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
@@ -90,7 +90,7 @@ impl Eraser {
     }
 
     pub(super) fn count(&self, found: Found, count: usize) {
-        lock(&self.tally).add(found, count);
+        self.tally.lock().add(found, count);
     }
 
     pub(super) fn count_searched(&self, n_items: usize) {

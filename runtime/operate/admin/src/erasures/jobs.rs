@@ -13,7 +13,6 @@ use crate::admin::erasure_jobs::Job;
 use crate::erasures::Erasures;
 use crate::erasures::eraser::{Asker, Eraser};
 use crate::error::{EraseError, FindError};
-use crate::lock::lock;
 
 /// The most jobs that are open at the same time. Each job holds a request of at most a megabyte, and a clone of the
 /// state.
@@ -59,19 +58,19 @@ impl Erasures<'_> {
                 ..EraseInfo::default()
             });
         };
-        lock(&self.admin.erasure_jobs).open.remove(&cursor);
+        self.admin.erasure_jobs.lock().open.remove(&cursor);
         ended.ok().and_then(|it| it.clone()).ok_or(FindError::Call(CallError::Stopped))?
     }
 
     fn resume_job(self, cursor: String, request: &EraseRequest) -> Option<(String, Job)> {
-        let mut jobs = lock(&self.admin.erasure_jobs);
+        let mut jobs = self.admin.erasure_jobs.lock();
         let job = jobs.open.get_mut(&cursor).filter(|job| *job.request == *request)?;
         job.asked_at = self.node.now();
         Some((cursor, job.clone()))
     }
 
     fn start_job(self, eraser: Eraser) -> Result<(String, Job), EraseError> {
-        let mut jobs = lock(&self.admin.erasure_jobs);
+        let mut jobs = self.admin.erasure_jobs.lock();
         if jobs.open.len() >= JOBS_MAX {
             return Err(EraseError::Busy { n_running: JOBS_MAX });
         }
@@ -93,14 +92,14 @@ impl Erasures<'_> {
             }
             tokio::select! {
                 () = sender.closed() => {}
-                () = admin.erasures().await_abandonment(&own) => drop(lock(&admin.erasure_jobs).open.remove(&own)),
+                () = admin.erasures().await_abandonment(&own) => drop(admin.erasure_jobs.lock().open.remove(&own)),
             }
         });
         Ok((cursor, job))
     }
 
     async fn await_abandonment(self, cursor: &str) {
-        let asked_at = || lock(&self.admin.erasure_jobs).open.get(cursor).map(|job| job.asked_at);
+        let asked_at = || self.admin.erasure_jobs.lock().open.get(cursor).map(|job| job.asked_at);
         while asked_at().is_some_and(|at| self.node.now() < at + ABANDONED_AFTER) {
             sleep(ANSWER_WITHIN).await;
         }

@@ -34,7 +34,6 @@ use crate::erasures::search::{BacklogSearch, Unhandled};
 use crate::erasures::selection::stateful_groups;
 use crate::erasures::tally::Found;
 use crate::error::{EraseError, FindError};
-use crate::lock::lock;
 use crate::rpcs::nodes::ForgetErased;
 use crate::view::VIEW_TIMEOUT;
 
@@ -279,7 +278,7 @@ impl Eraser {
             cells: Vec::new(),
             unknown_keys,
             events_counted: self.counts_events(),
-            found: lock(&self.tally).counts(admin),
+            found: self.tally.lock().counts(admin),
             wipe_by: index.map(|_| admin.time_text_of(wipe_by_ms)),
         }
     }
@@ -289,7 +288,7 @@ impl Erasures<'_> {
     /// Applies all erasures so far, which clears the records of this node. Returns whether that has succeeded.
     pub(crate) async fn forget_erased(self) -> bool {
         // The last view of a peer is shown while that peer is slow, and names the keys that wait.
-        for peer in lock(&self.admin.peer_views).values_mut() {
+        for peer in self.admin.peer_views.lock().values_mut() {
             (peer.view.backlogs, peer.view.deliveries) = Default::default();
             peer.view.services.values_mut().for_each(|service| service.undecodable.clear());
         }

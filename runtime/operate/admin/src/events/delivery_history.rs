@@ -32,7 +32,6 @@ use crate::admin::Admin;
 use crate::dead_letters::rows;
 use crate::error::FindError;
 use crate::events::search::Cause;
-use crate::lock::lock;
 use crate::recorder::Recorder;
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
 use crate::recorder::recent_attempts::AttemptRecord;
@@ -281,7 +280,7 @@ impl Deliveries<'_> {
                 info.steps.extend(steps.iter().map(StepInfo::new));
             }
             let duplicates =
-                lock(&self.recorder.deliveries).of(group).duplicates.caused_by(found.event.id());
+                self.recorder.deliveries.lock().of(group).duplicates.caused_by(found.event.id());
             for EmittedDuplicate { topic, id, .. } in duplicates {
                 info.duplicates.push(DuplicateInfo { topic: self.reader.topic_text(topic), id });
             }

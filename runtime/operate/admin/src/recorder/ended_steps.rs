@@ -3,14 +3,12 @@
 //! A bounded ring in memory, which is lost on restart. It has no results, and is shown only with a retained event.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Mutex;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
 use tidings_types::step::{Step, StepResult};
-
-use crate::lock::lock;
 
 /// The memory of the ring. It has room for about 15,000 jobs of three steps.
 const BYTES_MAX: usize = 6 << 20;
@@ -42,7 +40,7 @@ impl Record {
 impl EndedSteps {
     pub(crate) fn record(&self, group: GroupId, event: TopicOffset, steps: &[Step]) {
         let record = Record { group, event, steps: steps.iter().map(without_result).collect() };
-        let Ring { records, n_bytes } = &mut *lock(&self.0);
+        let Ring { records, n_bytes } = &mut *self.0.lock();
         *n_bytes += record.n_bytes();
         records.push_back(record);
         while *n_bytes > BYTES_MAX
@@ -59,7 +57,7 @@ impl EndedSteps {
         mut events: BTreeSet<TopicOffset>,
     ) -> BTreeMap<TopicOffset, Vec<Step>> {
         let n_wanted = events.len();
-        let ring = lock(&self.0);
+        let ring = self.0.lock();
         let newest_first = ring.records.iter().rev();
         let found = newest_first.filter(|it| it.group == group && events.remove(&it.event));
         found.take(n_wanted).map(|it| (it.event, it.steps.clone())).collect()

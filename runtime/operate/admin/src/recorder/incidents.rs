@@ -1,16 +1,14 @@
 //! The newest incidents that this process has noticed, and one list for several nodes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tidings_actors::status::registry::quotes_erased;
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{IncidentInfo, time_text};
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::layout::acks::cut_message;
-
-use crate::lock::lock;
 
 const INCIDENTS_MAX: usize = 200;
 /// The time within which a repeated incident is noted once: a handler can panic thousands of times a second.
@@ -48,7 +46,7 @@ impl Incidents {
         message: &str,
         key_hashes: &[u64],
     ) {
-        let mut ring = lock(&self.ring);
+        let mut ring = self.ring.lock();
         let mut newest = ring.iter().rev().take_while(|it| at_ms < it.at_ms + REPEAT_AFTER_MS);
         let is_repeated = |it: &Incident| (it.kind, it.group.as_deref()) == (kind, group);
         if kind == IncidentKind::Crash && newest.any(is_repeated) {
@@ -65,7 +63,7 @@ impl Incidents {
 
     /// Replaces the texts of the panics that events of erased keys have caused.
     pub(crate) fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
-        for Incident { group, message, key_hashes, .. } in lock(&self.ring).iter_mut() {
+        for Incident { group, message, key_hashes, .. } in self.ring.lock().iter_mut() {
             if quotes_erased(key_hashes, is_erased) {
                 *message =
                     format!("{} crashed {ERASED_TEXT}", group.as_deref().unwrap_or("a service"));
@@ -75,7 +73,7 @@ impl Incidents {
 
     /// The incidents of this node, the newest one first.
     pub(crate) fn list(&self, node: &str) -> Vec<IncidentInfo> {
-        lock(&self.ring).iter().rev().map(|incident| incident.info(node)).collect()
+        self.ring.lock().iter().rev().map(|incident| incident.info(node)).collect()
     }
 
     /// The newest incident of this kind for each group, from this wall time on.
@@ -84,7 +82,7 @@ impl Incidents {
         kind: IncidentKind,
         since_ms: u64,
     ) -> BTreeMap<String, IncidentInfo> {
-        let ring = lock(&self.ring);
+        let ring = self.ring.lock();
         let recent = ring.iter().filter(|it| it.kind == kind && it.at_ms >= since_ms);
         recent.filter_map(|it| Some((it.group.clone()?, it.info("")))).collect()
     }

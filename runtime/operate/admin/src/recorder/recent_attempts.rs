@@ -4,15 +4,13 @@
 //! once per report of up to 64 outcomes.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_api::AttemptOutcome;
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::limits::RECENT_ATTEMPTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
-
-use crate::lock::lock;
 
 /// The error texts of all records. With longer texts, the ring has fewer records.
 const MESSAGES_BYTES_MAX: usize = 8 << 20;
@@ -58,7 +56,7 @@ struct Ring {
 
 impl RecentAttempts {
     pub(crate) fn record(&self, attempts: impl Iterator<Item = AttemptRecord>) {
-        let Ring { records, messages_bytes } = &mut *lock(&self.ring);
+        let Ring { records, messages_bytes } = &mut *self.ring.lock();
         for attempt in attempts {
             *messages_bytes += attempt.message_bytes();
             while (records.len() == RECENT_ATTEMPTS_MAX || *messages_bytes > MESSAGES_BYTES_MAX)
@@ -76,7 +74,7 @@ impl RecentAttempts {
         limit: usize,
         mut is_wanted: impl FnMut(&AttemptRecord) -> bool,
     ) -> Vec<AttemptRecord> {
-        let ring = lock(&self.ring);
+        let ring = self.ring.lock();
         ring.records.iter().rev().filter(|it| is_wanted(it)).take(limit).cloned().collect()
     }
 
@@ -84,7 +82,7 @@ impl RecentAttempts {
     pub(crate) fn of(&self, topic: TopicId, offset: Offset, since_ms: u64) -> Vec<AttemptRecord> {
         let is_of_event =
             |attempt: &&AttemptRecord| (attempt.topic, attempt.offset) == (topic, offset);
-        let ring = lock(&self.ring);
+        let ring = self.ring.lock();
         let recent = ring.records.iter().rev().take_while(|attempt| attempt.at_ms >= since_ms);
         let mut found: Vec<_> = recent.filter(is_of_event).cloned().collect();
         found.reverse();

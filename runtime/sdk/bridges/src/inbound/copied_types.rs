@@ -6,9 +6,9 @@
 //! It also warns if the key of a message differs from the key field of its type.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_node::handle::NodeHandle;
 use tidings_types::schema::TopicReader;
 use tokio::time::sleep;
@@ -91,8 +91,7 @@ impl CopiedTypes {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic cannot leave the state half-changed, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::mem;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rdkafka::TopicPartitionList;
 use rdkafka::client::ClientContext;
 use rdkafka::config::RDKafkaLogLevel;
@@ -37,7 +37,7 @@ impl Changes {
     }
 
     pub(super) fn take(&self) -> Vec<Change> {
-        mem::take(&mut self.new.lock().unwrap_or_else(PoisonError::into_inner))
+        mem::take(&mut self.new.lock())
     }
 }
 
@@ -83,6 +83,6 @@ impl ConsumerContext for Changes {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => Change::Gained(partitions),
             _ => Change::Revoked { partitions, is_lost },
         };
-        self.new.lock().unwrap_or_else(PoisonError::into_inner).push(change);
+        self.new.lock().push(change);
     }
 }

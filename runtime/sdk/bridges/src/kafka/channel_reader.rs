@@ -5,13 +5,14 @@
 //! second reader of a channel gets a further consumer.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use rdkafka::consumer::base_consumer::PartitionQueue;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
@@ -21,7 +22,7 @@ use tokio::sync::{Notify, watch};
 
 use super::incidents::{Incidents, Place};
 use super::member::log_refused;
-use super::{client_config, lock, unreachable};
+use super::{client_config, unreachable};
 use crate::broker::BrokerError;
 
 const CONSUMER: [(&str, &str); 8] = [
@@ -96,8 +97,8 @@ impl Consumers {
 
     /// Takes a partition in the first consumer that does not read it.
     fn lease(&self, place: Place) -> Result<Lease, BrokerError> {
-        let mut all = lock(&self.all);
-        let free = all.iter().find(|it| !lock(&it.taken).contains(&place)).cloned();
+        let mut all = self.all.lock();
+        let free = all.iter().find(|it| !it.taken.lock().contains(&place)).cloned();
         let consumer = match free {
             Some(consumer) => consumer,
             None => {
@@ -106,8 +107,8 @@ impl Consumers {
                 consumer
             }
         };
-        lock(&consumer.taken).insert(place.clone());
-        all.retain(|it| !lock(&it.taken).is_empty());
+        consumer.taken.lock().insert(place.clone());
+        all.retain(|it| !it.taken.lock().is_empty());
         Ok(Lease { consumer, place })
     }
 
@@ -140,7 +141,7 @@ impl Drop for Lease {
         list.add_partition(&self.place.topic, self.place.partition);
         // This waits only for a thread of the client.
         log_refused(self.consumer.client.incremental_unassign(&list));
-        lock(&self.consumer.taken).remove(&self.place);
+        self.consumer.taken.lock().remove(&self.place);
     }
 }
 

@@ -1,13 +1,14 @@
 //! The channels of cells at Kafka. Each is one partition of a topic, and one producer writes to all of them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 use tidings_cells::broker::{Broker, BrokerFailure, ChannelReader, Extent};
@@ -20,7 +21,7 @@ use tracing::debug;
 use super::channel_reader::Consumers;
 use super::incidents::{Incidents, Place};
 use super::topic::{Settings, find_fault, prepare};
-use super::{REQUEST_TIMEOUT, client_config, lock, unreachable};
+use super::{REQUEST_TIMEOUT, client_config, unreachable};
 use crate::backoff::wall_ms;
 use crate::broker::{Bridge, BrokerError};
 use crate::channels::{CellBroker, LINK_NAME, numbers_after, replicas_warning, with_deadline};
@@ -80,7 +81,7 @@ impl CellBroker for KafkaBroker {
     }
 
     async fn check_channels(&self) {
-        let topics: Vec<_> = lock(&self.topics).values().cloned().collect();
+        let topics: Vec<_> = self.topics.lock().values().cloned().collect();
         for topic in topics {
             if let Err(error) = self.prepare(&topic).await {
                 debug!(%error, "cannot check the topic of a channel");
@@ -150,7 +151,7 @@ impl Broker for KafkaBroker {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let topics = lock(&self.topics);
+        let topics = self.topics.lock();
         let replicas =
             topics.iter().map(|(name, it)| (name.as_str(), it.n_replicas.load(Ordering::Relaxed)));
         let remedy = format!(
@@ -201,7 +202,7 @@ impl KafkaBroker {
                 n_replicas: AtomicUsize::new(0),
             })
         };
-        Arc::clone(lock(&self.topics).entry(name.to_owned()).or_insert_with(new))
+        Arc::clone(self.topics.lock().entry(name.to_owned()).or_insert_with(new))
     }
 
     /// The settings of a topic, which is created if it is missing.

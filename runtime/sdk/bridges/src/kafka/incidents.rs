@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use rdkafka::client::ClientContext;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::ConsumerContext;
@@ -17,7 +18,6 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use super::health::{is_read, reaches_leader};
-use super::lock;
 use crate::broker::BrokerError;
 
 /// A partition of a topic.
@@ -77,7 +77,7 @@ impl Incidents {
 
     /// The end that a consumer has seen of a partition some seconds ago; 0 if it has seen none.
     pub(super) fn end_of(&self, place: &Place) -> u64 {
-        lock(&self.0.seen).partitions.get(place).map_or(0, |it| it.end)
+        self.0.seen.lock().partitions.get(place).map_or(0, |it| it.end)
     }
 
     /// An error with its remedy, or else with the client's last error, which often has the details.
@@ -86,7 +86,7 @@ impl Incidents {
             Some(Code::TopicAuthorizationFailed) => {
                 "allow the user to Read and Write it".to_owned()
             }
-            _ => lock(&self.0.seen).last_error.clone(),
+            _ => self.0.seen.lock().last_error.clone(),
         };
         let separator = if details.is_empty() { "" } else { "; " };
         BrokerError::Unreachable(format!("topic {topic}: {error}{separator}{details}"))
@@ -95,7 +95,7 @@ impl Incidents {
 
 impl ClientContext for Incidents {
     fn stats(&self, statistics: Statistics) {
-        let mut seen = lock(&self.0.seen);
+        let mut seen = self.0.seen.lock();
         let brokers = || statistics.brokers.values();
         if brokers().any(|broker| broker.state == "UP") {
             seen.last_error.clear();
@@ -136,7 +136,7 @@ impl ClientContext for Incidents {
         }
         // The error before `AllBrokersDown` tells why, such as a wrong password. The group is never used.
         if !matches!(code, Some(Code::AllBrokersDown | Code::GroupAuthorizationFailed)) {
-            reason.clone_into(&mut lock(&self.0.seen).last_error);
+            reason.clone_into(&mut self.0.seen.lock().last_error);
         }
     }
 

@@ -3,9 +3,10 @@
 //! The client retries almost everything by itself. Without these reports, a bridge that copies nothing would look
 //! healthy as long as it is connected.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use rdkafka::TopicPartitionList;
 use rdkafka::client::ClientContext;
 use rdkafka::config::RDKafkaLogLevel;
@@ -16,7 +17,6 @@ use tidings_actors::status::bridge::BridgeStatus;
 use tracing::{debug, warn};
 
 use super::health::{self, Health};
-use super::lock;
 use crate::backoff::wall_ms;
 use crate::broker::{Bridge, BrokerError};
 
@@ -98,15 +98,15 @@ impl Reports {
     }
 
     pub(super) fn last_error(&self) -> MutexGuard<'_, String> {
-        lock(&self.last_error)
+        self.last_error.lock()
     }
 
     pub(super) fn take_gained(&self) -> Option<TopicPartitionList> {
-        lock(&self.gained).take()
+        self.gained.lock().take()
     }
 
     pub(super) fn is_throttled(&self) -> bool {
-        lock(&self.watch.health).is_throttled()
+        self.watch.health.lock().is_throttled()
     }
 
     /// Adds the client's last error, which often has the details.
@@ -198,7 +198,7 @@ impl ClientContext for Reports {
         if self.is_closing.load(Ordering::Relaxed) {
             return;
         }
-        let mut health = lock(&self.watch.health);
+        let mut health = self.watch.health.lock();
         health.update(&statistics);
         let quota = "Kafka delays the bridge, because it has used up a quota of its user or of its client.id. \
                      kafka-configs shows and changes quotas.";
@@ -250,7 +250,7 @@ impl ClientContext for Reports {
 impl ConsumerContext for Reports {
     fn post_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         if let Rebalance::Assign(partitions) = rebalance {
-            *lock(&self.gained) = Some(TopicPartitionList::clone(partitions));
+            *self.gained.lock() = Some(TopicPartitionList::clone(partitions));
         }
     }
 

@@ -1,8 +1,8 @@
 //! The channels of cells at NATS. Each is a stream with one subject, so their leaders spread over a cluster.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_nats::connection::State;
@@ -10,6 +10,7 @@ use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tidings_cells::broker::{Broker, BrokerFailure, ChannelReader, Extent, StoredMessage};
 use tidings_config::config::{BridgeConfig, CellConfig};
 use tidings_types::cell::Channel;
@@ -137,8 +138,7 @@ impl NatsBroker {
     }
 
     fn replicas(&self) -> MutexGuard<'_, BTreeMap<Channel, usize>> {
-        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replicas.lock()
     }
 
     /// Fails while the client connects again, because it would collect all messages until then.

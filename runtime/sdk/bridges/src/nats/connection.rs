@@ -7,14 +7,15 @@
 //! - The server has lost only the routes for this account. Its requests then keep finding no responders.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
 use async_nats::jetstream::{self, Context};
 use async_nats::{Client, ConnectOptions, Event};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tidings_config::config::ConnectionConfig;
 use tokio::sync::watch;
@@ -109,7 +110,7 @@ impl Incidents {
 
     /// The server's last complaint, such as a missing permission. The request that it is about only times out.
     pub(super) fn server_error(&self) -> MutexGuard<'_, Option<String>> {
-        self.server_error.lock().unwrap_or_else(PoisonError::into_inner)
+        self.server_error.lock()
     }
 
     /// Adds the server's last complaint to an error.
@@ -122,7 +123,7 @@ impl Incidents {
 
     /// Notes a request without responders. After it has returned `true`, the time counts anew.
     fn has_long_lacked_responders(&self, now: Instant) -> bool {
-        let mut since = self.no_responders_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.no_responders_since.lock();
         let lasted = since.map_or(Duration::MAX, |since| now.saturating_duration_since(since));
         if lasted >= NO_RESPONDERS_FOR.start {
             *since = Some(now);

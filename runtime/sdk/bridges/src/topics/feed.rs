@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::process::ProcessHandle;
 use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_core::supervision::Restart;
@@ -342,8 +343,7 @@ impl<P: Rebalancing> Feed<P> {
     }
 
     pub(crate) fn partitions(&self) -> MutexGuard<'_, Partitions<P::Receipt>> {
-        // A panic cannot leave them half-changed, so a poisoned lock is safe to use.
-        self.partitions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.partitions.lock()
     }
 
     fn commit_interval(&self) -> Duration {

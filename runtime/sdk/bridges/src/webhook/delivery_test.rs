@@ -1,9 +1,10 @@
 //! Tests of webhooks on a whole node in virtual time, with receivers that answer as each test says.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use tidings_actors::service::ServiceSpec;
 use tidings_admin::{Admin, Recorder};
@@ -63,11 +64,11 @@ impl Scripted {
     }
 
     fn recover(&self) {
-        *self.script.lock().unwrap() = |_| status(204);
+        *self.script.lock() = |_| status(204);
     }
 
     fn calls(&self) -> Vec<Call> {
-        self.calls.lock().unwrap().clone()
+        self.calls.lock().clone()
     }
 
     fn accepted(&self) -> Vec<u64> {
@@ -84,9 +85,9 @@ impl Receiver for Scripted {
         let number =
             serde_json::from_str::<Value>(&request.body).unwrap()["data"].as_u64().unwrap();
         let id = request.headers["webhook-id"].to_str().unwrap().to_owned();
-        let answer = self.script.lock().unwrap()(number);
+        let answer = self.script.lock()(number);
         let is_accepted = answer.as_ref().is_ok_and(|answer| answer.status.is_success());
-        self.calls.lock().unwrap().push(Call { at: Instant::now(), id, number, is_accepted });
+        self.calls.lock().push(Call { at: Instant::now(), id, number, is_accepted });
         sleep(self.latency).await;
         answer
     }

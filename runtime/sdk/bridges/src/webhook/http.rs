@@ -2,11 +2,12 @@
 
 use std::error::Error;
 use std::iter::successors;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use httpdate::parse_http_date;
+use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, DATE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Client, Response, Url, redirect};
 use tidings_cloudevents::percent;
@@ -75,7 +76,7 @@ impl HttpReceiver {
             let read = tokio::fs::read(&self.config.ca_file).await;
             Some(read.map_err(|error| unreadable(&self.config, &error))?)
         };
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if current.pem != pem {
             let client = new_client(&self.config, &self.url, pem.as_deref())?;
             *current = TrustingClient { client, pem };

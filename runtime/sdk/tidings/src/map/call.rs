@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_core::worker_batches::entry_view::EntryView;
 
 use crate::failure::{Failure, Handled};
@@ -50,7 +51,7 @@ impl LazyEntries {
     /// The entries for a map.
     pub(crate) fn open(&self) -> CallEntries {
         let begin = || {
-            let mut view = self.unopened.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut view = self.unopened.lock();
             CallEntries::begin(mem::take(&mut *view))
         };
         self.opened.get_or_init(begin).clone()
@@ -77,7 +78,7 @@ impl LazyEntries {
     }
 
     fn unopened(&mut self) -> &mut EntryView {
-        self.unopened.get_mut().unwrap_or_else(PoisonError::into_inner)
+        self.unopened.get_mut()
     }
 }
 
@@ -103,8 +104,7 @@ impl CallEntries {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<EntryWork>> {
-        // A panic ends the call, so nobody relies on what it has left.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,10 +1,11 @@
 //! The database of a service, as a pool of connections.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use deadpool_postgres::{Manager, Pool, Runtime};
+use parking_lot::Mutex;
 
 use super::connector::Connector;
 use super::error::Error;
@@ -83,7 +84,7 @@ impl Postgres {
     /// A clone for a service. The pool grows, so that no handler spends its time waiting for another handler.
     pub(crate) fn for_service(&self, group: &'static str, n_workers: usize) -> Self {
         if let Some(workers) = &self.workers {
-            let mut workers = workers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut workers = workers.lock();
             if workers.insert(group, n_workers).is_none() {
                 self.pool.resize(SPARE_CONNECTIONS + workers.values().sum::<usize>());
             }

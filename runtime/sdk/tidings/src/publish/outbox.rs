@@ -1,6 +1,6 @@
 //! Prepares events for an outbox: their rows, and the schemas against which the relay checks these rows.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
@@ -42,7 +42,7 @@ impl Publisher {
     pub(crate) async fn announce(&self, event_type: EventType) -> Result<(), PublishError> {
         let topic = topic_name(event_type.topic, event_type.name)?;
         let once = {
-            let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut announced = self.announced.lock();
             Arc::clone(announced.entry(event_type.id).or_default())
         };
         let wait = || async {

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::pending;
 use std::panic::Location;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tidings_actors::cluster::BoxFuture;
@@ -259,8 +259,7 @@ impl CallSteps {
     }
 
     fn usage(&self) -> MutexGuard<'_, Usage> {
-        // A panic ends the call, so nobody relies on what it has left.
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IoSlice};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::{CrashOutcome, Disk, DiskCall, DiskObserver, Fault, File, MemoryDisk, Survivors};
 
@@ -236,11 +238,11 @@ struct Notes(Mutex<Vec<String>>);
 
 impl Notes {
     fn note(&self, text: String) {
-        self.0.lock().unwrap().push(text);
+        self.0.lock().push(text);
     }
 
     fn take(&self) -> Vec<String> {
-        std::mem::take(&mut *self.0.lock().unwrap())
+        std::mem::take(&mut *self.0.lock())
     }
 }
 

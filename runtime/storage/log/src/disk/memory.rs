@@ -16,8 +16,10 @@ mod file;
 mod pages;
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 pub use call::DiskCall;
 #[cfg(feature = "faults")]
@@ -26,7 +28,7 @@ use dir_entries::DirEntries;
 use disk_state::DiskState;
 #[cfg(feature = "faults")]
 pub use faults::Fault;
-use file::{Inode, MemoryFile, lock};
+use file::{Inode, MemoryFile};
 use pages::{CrashPolicy, Durable, Pages};
 
 use super::observer::DiskObserver;
@@ -54,14 +56,14 @@ impl MemoryDisk {
     fn crash_by(&self, policy: &mut dyn CrashPolicy) {
         self.end_process();
         let len = |dir_entries: &DirEntries<Inode>| -> u64 {
-            dir_entries.files().map(|(_, inode)| lock(&inode.pages).len()).sum()
+            dir_entries.files().map(|(_, inode)| inode.pages.lock().len()).sum()
         };
-        let mut dir_entries = lock(&self.dir_entries);
+        let mut dir_entries = self.dir_entries.lock();
         let len_before = len(&dir_entries);
         dir_entries.crash(policy);
         for (path, inode) in dir_entries.files() {
             inode.set_path(path);
-            lock(&inode.pages).crash(path, policy);
+            inode.pages.lock().crash(path, policy);
         }
         let free = self.state.free_bytes.load(Ordering::Relaxed) + len_before;
         self.set_free_bytes(free.saturating_sub(len(&dir_entries)));
@@ -94,8 +96,8 @@ impl MemoryDisk {
 
     /// A file's bytes; `None` if there is no such file.
     pub fn bytes(&self, path: &str) -> Option<Vec<u8>> {
-        let inode = lock(&self.dir_entries).get(path).ok()?;
-        let pages = lock(&inode.pages);
+        let inode = self.dir_entries.lock().get(path).ok()?;
+        let pages = inode.pages.lock();
         let mut bytes = vec![0; usize::try_from(pages.len()).ok()?];
         pages.read(&mut bytes, 0);
         Some(bytes)
@@ -104,27 +106,27 @@ impl MemoryDisk {
     /// Writes bytes that are durable at once, as bit rot or a person with an editor would.
     pub fn put(&self, path: &str, at: u64, bytes: &[u8]) {
         let inode = {
-            let mut dir_entries = lock(&self.dir_entries);
+            let mut dir_entries = self.dir_entries.lock();
             let inode =
                 dir_entries.get(path).unwrap_or_else(|_| Inode::new(path, Pages::default()));
             dir_entries.put(path, inode.clone());
             inode
         };
-        let mut pages = lock(&inode.pages);
+        let mut pages = inode.pages.lock();
         pages.write(bytes, at);
         pages.sync();
     }
 
     /// Cuts a file at a length, durably.
     pub fn cut(&self, path: &str, len: u64) {
-        if let Ok(inode) = lock(&self.dir_entries).get(path) {
-            lock(&inode.pages).cut(len);
+        if let Ok(inode) = self.dir_entries.lock().get(path) {
+            inode.pages.lock().cut(len);
         }
     }
 
     /// Removes a file, durably.
     pub fn lose(&self, path: &str) {
-        lock(&self.dir_entries).lose(path);
+        self.dir_entries.lock().lose(path);
     }
 
     /// A copy of the directory as it would be after a crash: another disk.
@@ -132,9 +134,9 @@ impl MemoryDisk {
         let copy = Self::new();
         let salt = self.state.salt.load(Ordering::Relaxed);
         copy.state.salt.store(salt, Ordering::Relaxed);
-        for (path, inode) in lock(&self.dir_entries).durable_files() {
-            let pages = lock(&inode.pages).durable_copy();
-            lock(&copy.dir_entries).put(path, Inode::new(path, pages));
+        for (path, inode) in self.dir_entries.lock().durable_files() {
+            let pages = inode.pages.lock().durable_copy();
+            copy.dir_entries.lock().put(path, Inode::new(path, pages));
         }
         copy
     }
@@ -218,45 +220,45 @@ impl Disk for MemoryDisk {
     fn create(&self, path: &str) -> io::Result<Arc<dyn File>> {
         self.ask(DiskCall::Create, path)?;
         let inode = Inode::new(path, Pages::default());
-        lock(&self.dir_entries).make(path, inode.clone());
+        self.dir_entries.lock().make(path, inode.clone());
         Ok(Arc::new(MemoryFile::new(inode, self.state.clone())))
     }
 
     fn open(&self, path: &str) -> io::Result<Arc<dyn File>> {
-        let inode = lock(&self.dir_entries).get(path)?;
+        let inode = self.dir_entries.lock().get(path)?;
         Ok(Arc::new(MemoryFile::new(inode, self.state.clone())))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.ask(DiskCall::Rename, from)?;
-        lock(&self.dir_entries).rename(from, to)?.set_path(to);
+        self.dir_entries.lock().rename(from, to)?.set_path(to);
         Ok(())
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
         self.ask(DiskCall::Remove, path)?;
-        let inode = lock(&self.dir_entries).remove(path)?;
-        let len = lock(&inode.pages).len();
+        let inode = self.dir_entries.lock().remove(path)?;
+        let len = inode.pages.lock().len();
         self.state.free_bytes.fetch_add(len, Ordering::Relaxed);
         Ok(())
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
         self.ask(DiskCall::SyncDir, path)?;
-        lock(&self.dir_entries).sync(path);
+        self.dir_entries.lock().sync(path);
         Ok(())
     }
 
     fn make_dir(&self, path: &str) -> io::Result<()> {
-        if !lock(&self.dir_entries).has_dir(path) {
+        if !self.dir_entries.lock().has_dir(path) {
             self.ask(DiskCall::MakeDir, path)?;
-            lock(&self.dir_entries).make_dir(path);
+            self.dir_entries.lock().make_dir(path);
         }
         Ok(())
     }
 
     fn list(&self, path: &str) -> io::Result<Vec<String>> {
-        Ok(lock(&self.dir_entries).list(path))
+        Ok(self.dir_entries.lock().list(path))
     }
 
     fn free_bytes(&self) -> io::Result<u64> {

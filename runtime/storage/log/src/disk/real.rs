@@ -6,10 +6,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidings_resources::descriptors::{LOG, Refill};
 
 use super::{Disk, File, Stamp};
@@ -133,7 +134,7 @@ impl RealDisk {
 
     fn dirs(&self) -> MutexGuard<'_, BTreeMap<String, Arc<RealFile>>> {
         // Every change is a single operation, so the map is consistent after a panic.
-        self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.dirs.lock()
     }
 
     fn writable_path(&self, path: &str) -> io::Result<PathBuf> {

@@ -4,10 +4,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{ChildStderr, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, kill_process_group};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -283,7 +283,7 @@ impl Consumer<'_> {
     }
 
     fn client(&self) -> MutexGuard<'_, NodeClient> {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+        self.client.lock()
     }
 }
 

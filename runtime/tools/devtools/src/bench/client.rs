@@ -6,10 +6,11 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, mem};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings::Event;
@@ -190,7 +191,7 @@ struct SharedMeter(Arc<Mutex<Meter>>);
 
 impl SharedMeter {
     fn lock(&self) -> MutexGuard<'_, Meter> {
-        self.0.lock().expect("nothing panics under this lock")
+        self.0.lock()
     }
 }
 

@@ -1,10 +1,11 @@
 //! Simulated sign-ups over HTTP at a steady rate.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tidings::api::Request;
@@ -82,7 +83,7 @@ impl SignUps {
 
 impl Shared {
     fn sign_ups(&self) -> MutexGuard<'_, SignUps> {
-        self.sign_ups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sign_ups.lock()
     }
 }
 

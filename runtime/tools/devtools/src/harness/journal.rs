@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tidings_actors::telemetry::handler_journal::{HandlerStep, JournalEntry, JournalLine, parse};
 use tidings_checker::history::{HandlerOutcome, HistoryEvent, Line};
 use tidings_checker::program::{GroupSummary, ProgramSummary};
@@ -418,7 +419,7 @@ impl Journal {
     }
 
     fn lock<T>(&self, act: impl FnOnce(&mut Inner) -> T) -> T {
-        act(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut self.inner.lock())
     }
 }
 

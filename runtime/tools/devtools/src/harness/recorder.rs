@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
 use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_checker::history::{HistoryEvent, Line, jsonl};
 
@@ -54,7 +55,7 @@ impl Recorder {
 
     /// Adds a line with an earlier time. The history is sorted when it is read.
     pub(super) fn record_at(&self, at_us: u64, seen: HistoryEvent) {
-        let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.lines.lock();
         let at_us = at_us.saturating_sub(self.began_us);
         if let Some(lines) = lines.as_ref() {
             // Refused only after a write error, which ends the thread.
@@ -66,7 +67,7 @@ impl Recorder {
 impl Writing {
     /// Writes all recorded lines. Later lines are dropped.
     pub(super) fn end(self) -> io::Result<()> {
-        self.recorder.lines.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.recorder.lines.lock().take();
         self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the writer panicked")))
     }
 }

@@ -1,7 +1,8 @@
 //! The context that a supervisor needs from its process, to join its group and to create its workers.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::{Command, DeclaredTypes};

@@ -2,8 +2,10 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::call::{DiskCall, InjectedFailure};
 
@@ -134,12 +136,12 @@ impl Default for Faults {
 
 impl Faults {
     pub(super) fn plan(&self, fault: Fault) {
-        self.plans.lock().unwrap_or_else(PoisonError::into_inner).push(fault);
+        self.plans.lock().push(fault);
         self.is_any.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn heal(&self) {
-        self.plans.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.plans.lock().clear();
         self.is_any.store(false, Ordering::Relaxed);
     }
 
@@ -189,7 +191,7 @@ impl Faults {
         path: &str,
         range: &Range<u64>,
     ) -> Result<(), InjectedFailure> {
-        let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut plans = self.plans.lock();
         for plan in plans.iter_mut() {
             let touches =
                 plan.range.start < range.end.max(range.start + 1) && range.start < plan.range.end;

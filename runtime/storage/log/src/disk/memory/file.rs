@@ -1,17 +1,15 @@
 //! An open file in memory.
 
 use std::io::{self, IoSlice};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::call::DiskCall;
 use super::disk_state::DiskState;
 use super::pages::Pages;
 use crate::disk::File;
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A file, independent of its name.
 pub(super) struct Inode {
@@ -26,11 +24,11 @@ impl Inode {
     }
 
     pub(super) fn path(&self) -> Arc<str> {
-        lock(&self.path).clone()
+        self.path.lock().clone()
     }
 
     pub(super) fn set_path(&self, path: &str) {
-        *lock(&self.path) = path.into();
+        *self.path.lock() = path.into();
     }
 }
 
@@ -69,7 +67,7 @@ impl File for MemoryFile {
         self.check_generation()?;
         let n_bytes = parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let asked = self.state.faults.ask(DiskCall::Write, || self.inode.path(), at..at + n_bytes);
-        let mut pages = lock(&self.inode.pages);
+        let mut pages = self.inode.pages.lock();
         let (room, result) = match asked {
             Ok(()) => self.state.take_space((at + n_bytes).saturating_sub(pages.len())),
             Err(failure) => (0, Err(failure)),
@@ -103,13 +101,13 @@ impl File for MemoryFile {
             at..at + buffer.len() as u64,
         );
         asked.map_err(|failure| failure.error)?;
-        Ok(lock(&self.inode.pages).read(buffer, at))
+        Ok(self.inode.pages.lock().read(buffer, at))
     }
 
     fn sync(&self) -> io::Result<()> {
         self.check_generation()?;
         let asked = self.state.faults.ask(DiskCall::Sync, || self.inode.path(), 0..u64::MAX);
-        let mut pages = lock(&self.inode.pages);
+        let mut pages = self.inode.pages.lock();
         let watch = self.state.observer();
         if let Err(failure) = asked {
             if !failure.is_end {
@@ -125,14 +123,14 @@ impl File for MemoryFile {
     }
 
     fn len_bytes(&self) -> io::Result<u64> {
-        Ok(lock(&self.inode.pages).len())
+        Ok(self.inode.pages.lock().len())
     }
 
     fn set_len(&self, n_bytes: u64) -> io::Result<()> {
         self.check_generation()?;
         let asked = self.state.faults.ask(DiskCall::Write, || self.inode.path(), n_bytes..n_bytes);
         asked.map_err(|failure| failure.error)?;
-        let mut pages = lock(&self.inode.pages);
+        let mut pages = self.inode.pages.lock();
         let (taken, result) = self.state.take_space(n_bytes.saturating_sub(pages.len()));
         let freed = if result.is_ok() { pages.len().saturating_sub(n_bytes) } else { taken };
         let add = |free: u64| Some(free.saturating_add(freed));

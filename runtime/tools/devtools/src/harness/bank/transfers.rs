@@ -1,8 +1,9 @@
 //! The load of the bank: publishes debits, holds and captures, and repeats each until it is acknowledged.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::json;
 use tidings::Event;
 use tidings_types::seam::{Rng, SplitMix};
@@ -74,7 +75,7 @@ impl Transfers {
     }
 
     fn of_cell(&self, cell: usize) -> Vec<Acknowledged> {
-        let all = self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.acknowledged.lock();
         all.iter().filter(|it| it.cell == cell).copied().collect()
     }
 
@@ -104,7 +105,7 @@ impl Transfers {
                 until_stored(&mut client, op, Posting::TOPIC, &body, &self.recorder, &acks);
             let Some(first) = stored.await else { return };
             let acknowledged = Acknowledged { posting, cell, offset: first as usize, sent_ms };
-            self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).push(acknowledged);
+            self.acknowledged.lock().push(acknowledged);
         }
     }
 
