@@ -40,7 +40,7 @@ FEW_KEYS = 5_000
 MANY_KEYS = 1_000_000
 WAIT_SECONDS_MAX = 180
 TYPE = "bench.sample.v1"
-GROUP = "/v1/groups/bench-counter"
+GROUP = "/v1/services/bench-counter"
 EVENTS = "/v1/topics/bench/events"
 
 

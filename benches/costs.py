@@ -113,7 +113,7 @@ class Cluster(contextlib.ExitStack):
     def wait_until_settled(self) -> None:
         # A node closes an idle connection.
         self.connection.close()
-        wait_until(lambda: self.get("/v1/groups/g0")["lag"] == 0)
+        wait_until(lambda: self.get("/v1/services/g0")["lag"] == 0)
 
     def wait_until_resting(self) -> None:
         """Waits for the end of a flush."""
@@ -232,10 +232,10 @@ def latency(build: Build) -> Figures:
 def rows(build: Build) -> Figures:
     def change_rows(n_changes: int) -> None:
         # The events come first, so that their publishing does not wait for the store.
-        cluster.request("POST", "/v1/groups/g0/pause", "{}")
+        cluster.request("POST", "/v1/services/g0/pause", "{}")
         run_load(cluster.client("publish", f"{N_ROWS}:{n_changes}"), [])
         cluster.connection.close()
-        cluster.request("POST", "/v1/groups/g0/resume", "{}")
+        cluster.request("POST", "/v1/services/g0/resume", "{}")
         cluster.wait_until_settled()
         # The last flushes belong to these changes.
         cluster.wait_until_resting()
@@ -262,7 +262,7 @@ def keys(build: Build) -> Figures:
             cluster.publish("bench", [line(it, n_keys) for it in range(start, start + 500)])
             # In a longer backlog, several events of a key would share one change of its row.
             if start % 2_500 == 0:
-                wait_until(lambda: cluster.get("/v1/groups/g0")["lag"] <= 5_000)
+                wait_until(lambda: cluster.get("/v1/services/g0")["lag"] <= 5_000)
         cluster.wait_until_settled()
         cluster.wait_until_resting()
 
@@ -298,7 +298,7 @@ def replay(build: Build) -> Figures:
 def query(build: Build) -> Figures:
     def duration_ms() -> float:
         began = time.perf_counter()
-        cluster.request("GET", "/v1/groups/g0", None)
+        cluster.request("GET", "/v1/services/g0", None)
         return (time.perf_counter() - began) * 1e3
 
     with Cluster(build) as cluster:

@@ -128,7 +128,7 @@ class Cluster(contextlib.ExitStack):
         request = {"topics": [name], "plan": {"state_version": 1}}
 
         def work(client: Client) -> None:
-            lease = client.post(f"/v1/groups/{name}/lease", request)
+            lease = client.post(f"/v1/services/{name}/lease", request)
             ack = {"topic": name, "outcome": "ack", "state": time.time_ns()}
             outcomes = [
                 ack | {"offset": it["offset"]} | handle() for it in lease["events"]

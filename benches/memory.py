@@ -77,7 +77,7 @@ class Load:
 
     def consume(self) -> None:
         request = {"topics": ["orders"], "max_events": 256, "wait_ms": 1_000}
-        lease = self.post("/v1/groups/billing/lease", request | {"plan": {"state_version": 1}})
+        lease = self.post("/v1/services/billing/lease", request | {"plan": {"state_version": 1}})
         if outcomes := [outcome_of(event) for event in lease["events"]]:
             self.post(f"/v1/leases/{lease['lease']}", {"outcomes": outcomes})
             self.n_handled += sum(outcome["outcome"] == "ack" for outcome in outcomes)
@@ -89,7 +89,7 @@ class Load:
                 response.read()
         client, plan = uuid.uuid4().hex, {"broadcast": True, "from": "latest"}
         request = {"topics": ["invoices"], "wait_ms": 100, "client": {"id": client}, "plan": plan}
-        self.post("/v1/groups/screen/lease", request, node=node)
+        self.post("/v1/services/screen/lease", request, node=node)
         self.post(f"/v1/clients/{client}", {"state": "stopped"}, node=node)
 
 

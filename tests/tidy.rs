@@ -763,7 +763,7 @@ fn users_meet_services_and_instances() {
 
 #[test]
 fn internal_words_are_found_in_prose_and_in_help() {
-    let page = "Each Group waits.\n`group` is [a field](http.md#groups).\n```\nGROUP\n```\n\
+    let page = "Each Group waits.\n`group` is [a field](http.md#services).\n```\nGROUP\n```\n\
         Kafka has consumer groups.\nIt remembers [its members](a.md).";
     let lines = |is_help| -> Vec<_> {
         internal_words(page, is_help).into_iter().map(|(line, _)| line).collect()

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tempfile::TempDir;
 use tidings::Event;
-use tidings::api::GroupInfo;
+use tidings::api::ServiceInfo;
 use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_benches::{Result, peak_resident_mib};
 use tidings_client::{Connection, JSON, PublishOutcome};
@@ -122,10 +122,10 @@ impl Cluster {
     pub(crate) async fn wait_for_group(
         &self,
         what: &str,
-        is_it: impl Fn(GroupInfo) -> bool,
+        is_it: impl Fn(ServiceInfo) -> bool,
     ) -> Result<()> {
         let has_happened = async || {
-            let answer = self.client().get(&format!("/v1/groups/{GROUP}")).await;
+            let answer = self.client().get(&format!("/v1/services/{GROUP}")).await;
             answer.and_then(|answer| answer.json()).is_ok_and(&is_it)
         };
         wait_for(what, has_happened).await

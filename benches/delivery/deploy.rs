@@ -24,8 +24,9 @@ pub(crate) async fn run() -> Result<Figure> {
     let mut cluster = Cluster::start(3, "old").await?;
     cluster.stop(1).await?;
     cluster.revive(1, "new").await?;
-    let has_joined =
-        |group: tidings::api::GroupInfo| group.members.len() == 3 && group.subscriptions.len() == 2;
+    let has_joined = |group: tidings::api::ServiceInfo| {
+        group.members.len() == 3 && group.subscriptions.len() == 2
+    };
     cluster.wait_for_group("the new version", has_joined).await?;
 
     let is_over = Cell::new(false);

@@ -76,7 +76,7 @@ const LIMITED: u8 = 2;
 struct Worker<const VERSION: u8>(Arc<File>);
 
 impl<const VERSION: u8> Service for Worker<VERSION> {
-    const GROUP: &'static str = GROUP;
+    const NAME: &'static str = GROUP;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=2.secs()).attempts(1_000);

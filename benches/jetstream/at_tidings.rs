@@ -34,7 +34,7 @@ struct Sink<const IDX: usize>(Arc<Meter>);
 
 impl<const IDX: usize> Service for Sink<IDX> {
     #[allow(clippy::indexing_slicing, reason = "a wrong index is a compile error")]
-    const GROUP: &'static str = GROUPS[IDX];
+    const NAME: &'static str = GROUPS[IDX];
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::sent)
@@ -52,7 +52,7 @@ impl<const IDX: usize> Sink<IDX> {
 struct Counter(Arc<Meter>);
 
 impl Service for Counter {
-    const GROUP: &'static str = Sink::<0>::GROUP;
+    const NAME: &'static str = Sink::<0>::NAME;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::sent)
@@ -78,7 +78,7 @@ struct Customers {
 }
 
 impl Service for Customers {
-    const GROUP: &'static str = Sink::<0>::GROUP;
+    const NAME: &'static str = Sink::<0>::NAME;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::sent)
@@ -109,7 +109,7 @@ impl Customers {
 struct Sessions;
 
 impl Service for Sessions {
-    const GROUP: &'static str = Sink::<0>::GROUP;
+    const NAME: &'static str = Sink::<0>::NAME;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::sent).on(Self::ended)
@@ -161,7 +161,7 @@ pub(crate) async fn node() -> Result<()> {
 
 /// Returns the time at which the first group has settled all events that are stored.
 async fn wait_until_committed(node: &Running) -> Result<u64> {
-    let subscription = (GroupName::new(Counter::GROUP)?, TopicName::new(Sent::TOPIC)?);
+    let subscription = (GroupName::new(Counter::NAME)?, TopicName::new(Sent::TOPIC)?);
     node.handle().catch_up().await?;
     loop {
         let progress = node.handle().progress(vec![subscription.clone()]).await?;

@@ -52,5 +52,5 @@ groups:
         expr: max without (instance) (tidings_dead_letters_held - min_over_time(tidings_dead_letters_held[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.group }} has given up events in the last ten minutes."
-          description: "Run `tidings dead ls {{ $labels.group }}`."
+          summary: "{{ $labels.service }} has given up events in the last ten minutes."
+          description: "Run `tidings dead ls {{ $labels.service }}`."

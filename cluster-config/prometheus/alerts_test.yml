@@ -18,7 +18,7 @@ tests:
               description: "Run `tidings status` to see whether the other nodes continue."
       - {eval_time: 4m, alertname: TidingsNodeDown, exp_alerts: []}
 
-  - name: A stopped group alerts once for all nodes after two minutes, and recovers.
+  - name: A stopped service alerts once for all nodes after two minutes, and recovers.
     interval: 1m
     input_series:
       - {series: 'tidings_problem_severity{kind="stopped",subject="mail",instance="n1"}', values: '_ 4 4 4 4 stale'}
@@ -35,7 +35,7 @@ tests:
       - {eval_time: 3m, alertname: TidingsProblem, exp_alerts: []}
       - {eval_time: 5m, alertname: TidingsOutage, exp_alerts: []}
 
-  - name: A paused group is a warning, and retries are no alert.
+  - name: A paused service is a warning, and retries are no alert.
     interval: 1m
     input_series:
       - {series: 'tidings_problem_severity{kind="paused",subject="mail",instance="n1"}', values: '2 2 2 2'}
@@ -54,15 +54,15 @@ tests:
   - name: New dead letters alert for ten minutes. Old ones do not, also after a restart.
     interval: 1m
     input_series:
-      - {series: 'tidings_dead_letters_held{group="mail",instance="n1"}', values: '0 0 1x15'}
-      - {series: 'tidings_dead_letters_held{group="mail",instance="n2"}', values: '0 0 1x15'}
-      - {series: 'tidings_dead_letters_held{group="crm",instance="n1"}', values: '7 stale 7x15'}
+      - {series: 'tidings_dead_letters_held{service="mail",instance="n1"}', values: '0 0 1x15'}
+      - {series: 'tidings_dead_letters_held{service="mail",instance="n2"}', values: '0 0 1x15'}
+      - {series: 'tidings_dead_letters_held{service="crm",instance="n1"}', values: '7 stale 7x15'}
     alert_rule_test:
       - {eval_time: 1m, alertname: TidingsNewDeadLetters, exp_alerts: []}
       - eval_time: 3m
         alertname: TidingsNewDeadLetters
         exp_alerts:
-          - exp_labels: {severity: warning, group: mail}
+          - exp_labels: {severity: warning, service: mail}
             exp_annotations:
               summary: "mail has given up events in the last ten minutes."
               description: "Run `tidings dead ls mail`."

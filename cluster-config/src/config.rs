@@ -241,7 +241,7 @@ pub struct RetentionConfig {
     /// The idle time of a group. A group no longer holds back an event that has waited for a member for this time,
     /// unless the group is stateful or paused.
     #[serde(with = "value")]
-    pub idle_group: Duration,
+    pub idle_service: Duration,
     /// The age at which events move from the log to the archive, where they are compressed better, and can be
     /// compacted.
     #[serde(with = "value")]
@@ -784,7 +784,7 @@ impl Default for RetentionConfig {
         Self {
             age: week,
             bytes: 0,
-            idle_group: week,
+            idle_service: week,
             archive_after: Duration::from_secs(3_600),
             wipe_within: WIPE_WITHIN,
         }

@@ -178,7 +178,7 @@ fn printed_events_can_be_published_again() {
     assert!(printed.contains(numbers) && printed.contains(r#""data_base64":"AP8K""#), "{printed}");
 
     let dead_letter = |event: &str| {
-        format!(r#"{{"group":"mail","dead_at":"2026-01-02T03:04:05Z","event":{event}}}"#) + "\n"
+        format!(r#"{{"service":"mail","dead_at":"2026-01-02T03:04:05Z","event":{event}}}"#) + "\n"
     };
     publish("third", &printed.lines().map(dead_letter).collect::<String>());
     assert_eq!(tail("third"), printed);

@@ -148,7 +148,7 @@ mod slow {
         node.process().wait(secs(30));
         node.start(tidings("serve"));
         consumer.wait_until(secs(60), || node.folder.join("signalled").exists());
-        becomes(secs(30), json!(0), || node.json("/v1/groups/shell")["lag"].clone());
+        becomes(secs(30), json!(0), || node.json("/v1/services/shell")["lag"].clone());
     }
 
     #[test]
@@ -179,7 +179,7 @@ fn the_exit_code_of_a_command_is_its_outcome() {
     node.wait_until_settled();
     let handled: Value = serde_json::from_str(&text_of(node.folder.join("handled"))).unwrap();
     assert_eq!([&handled["attempt"], &handled["data"]["email"]], [&json!(2), &json!("0")]);
-    assert_eq!(node.json("/v1/groups/shell/dead/users/1")["message"], "no address");
+    assert_eq!(node.json("/v1/services/shell/dead/users/1")["message"], "no address");
 }
 
 #[test]
@@ -192,12 +192,12 @@ fn the_progress_of_a_command_is_shown_and_is_not_its_error() {
     let progress = json!({"done": 3, "total": 10, "message": "copying rows"});
     consumer.wait_until(secs(60), || {
         node.try_run("service show shell").is_ok()
-            && node.json("/v1/groups/shell/work")["items"][0]["progress"] == progress
+            && node.json("/v1/services/shell/work")["items"][0]["progress"] == progress
     });
     node.folder.write("open", "");
     assert!(consumer.wait(secs(60)).success());
     node.wait_until_settled();
-    assert_eq!(node.json("/v1/groups/shell/dead/users/0")["message"], "no address");
+    assert_eq!(node.json("/v1/services/shell/dead/users/0")["message"], "no address");
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn restarts_of_the_node_and_of_the_consumer_repeat_nothing() {
     });
     std::fs::write(&open, "").unwrap();
     assert!(consumer.wait(secs(30)).success());
-    becomes(secs(30), json!(1), || node.json("/v1/groups/shell")["lag"].clone());
+    becomes(secs(30), json!(1), || node.json("/v1/services/shell")["lag"].clone());
     assert_eq!(n_started(), 2);
 }
 

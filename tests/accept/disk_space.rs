@@ -91,7 +91,7 @@ fn load(number: u64, text_bytes: usize) -> Value {
 fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
     let mut node = Node::new();
     node.start(test_node("hoard", node.folder.path()));
-    let group = || node.json("/v1/groups/hoard");
+    let group = || node.json("/v1/services/hoard");
     assert_eq!(
         node.run("service set hoard --state-bytes 1MiB")["keyed_state"]["bytes_max"],
         1 << 20
@@ -129,7 +129,7 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
     node.start(test_node("pages", node.folder.path()));
     let small = SmallNode { node, disk, size_mib: 150 };
     let node = &small.node;
-    let group = |name: &str| node.json(&format!("/v1/groups/{name}"));
+    let group = |name: &str| node.json(&format!("/v1/services/{name}"));
     for name in ["indexer", "copier"] {
         eventually(secs(60), || node.try_run(&format!("service pause {name}")));
     }
@@ -162,7 +162,7 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
     let mut unhandled: BTreeSet<_> = (0..n_pages).collect();
     eventually(secs(120), || {
         let request = json!({ "topics": ["pages"], "types": ["page.scanned.v1"], "max_events": 16, "wait_ms": 100, "plan": { "from": "earliest" } });
-        let lease = post("/v1/groups/counter/lease", request);
+        let lease = post("/v1/services/counter/lease", request);
         let mut outcomes = Vec::new();
         for event in lease["events"].as_array().into_iter().flatten() {
             unhandled.remove(&number(&event["offset"]));
@@ -196,7 +196,7 @@ mod slow {
                 // More events would not fit into one request.
                 let n_events = n_events.min(8_000);
                 small.grow("the state of the service hoard", |step| {
-                    if small.node.json("/v1/groups/hoard")["lag"] == 0 {
+                    if small.node.json("/v1/services/hoard")["lag"] == 0 {
                         small
                             .node
                             .post_events(
@@ -230,8 +230,8 @@ mod slow {
                 assert_contains(&refused, "T0135");
                 // The handler schedules an event for the full topic.
                 small.node.post_events("loads", [load(0, 0)]).unwrap();
-                becomes(secs(60), 0, || number(&small.node.json("/v1/groups/hoard")["lag"]));
-                assert_eq!(small.node.json("/v1/groups/hoard")["dead_letters"], 0);
+                becomes(secs(60), 0, || number(&small.node.json("/v1/services/hoard")["lag"]));
+                assert_eq!(small.node.json("/v1/services/hoard")["dead_letters"], 0);
                 small.assert_way_out(holder, command);
             }
         }

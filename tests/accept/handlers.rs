@@ -125,7 +125,7 @@ fn supervise(node: &mut Node, n_orders: u64) -> std::ops::Range<u64> {
         if node.post_events("orders", [order(new.end, "none")]).is_ok() {
             new.end += 1;
         }
-        let page = node.get("/v1/groups/payment/dead?limit=1000");
+        let page = node.get("/v1/services/payment/dead?limit=1000");
         let Ok(page) = page.and_then(|response| response.json::<Value>()) else { continue };
         let n_dead = page["dead_letters"].as_array().unwrap().len();
         let n_now = handled(&node.folder).range(..n_orders).count() + n_dead;
@@ -188,7 +188,7 @@ mod alone {
         node.run("service pause payment");
         publish(&node, "orders", (0..N_ORDERS).map(|n| order(n, harms.get(&n).unwrap_or(&"none"))));
         // The node can crash before it answers.
-        let _ = node.post("/v1/groups/payment/resume", "application/json", "{}");
+        let _ = node.post("/v1/services/payment/resume", "application/json", "{}");
         let new_orders = supervise(&mut node, N_ORDERS);
         node.wait_until_ready();
         node.wait_until_settled();
@@ -220,7 +220,7 @@ mod alone {
         let took = wait_until(secs(30), || handled(&node.folder).len() == 1_000);
         print_figure("handled ms", took.as_millis());
         node.wait_until_settled();
-        let group = node.json("/v1/groups/payment");
+        let group = node.json("/v1/services/payment");
         assert!(group["dead_letters"] == 1_000 && group["state"] == "running", "{group}");
     }
 }
@@ -312,7 +312,7 @@ mod slow {
             let mut node = Node::new();
             let [first, second] = ["archive-and-former", "archive"].map(|name| {
                 let mut command = services(&node, name);
-                command.arg(limit_bytes.to_string()).env("TIDINGS_RETENTION__IDLE_GROUP", "2s");
+                command.arg(limit_bytes.to_string()).env("TIDINGS_RETENTION__IDLE_SERVICE", "2s");
                 command
             });
             node.start(first);

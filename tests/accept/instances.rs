@@ -144,10 +144,10 @@ fn an_instance_writes_no_file_shows_in_the_status_and_can_scale_from_zero() {
     becomes(PATIENCE, Vec::new(), || bus.node.list("service instances"));
     (2..5).for_each(|number| bus.sign_up(number));
     becomes(PATIENCE, json!(3), || bus.runnable());
-    let gauge = r#"tidings_group_runnable_events{group="welcome"} 3"#;
+    let gauge = r#"tidings_service_runnable_events{service="welcome"} 3"#;
     wait_until(PATIENCE, || bus.node.text("/metrics").contains(gauge));
 
-    let lag = r#"tidings_group_lag_events{group="welcome"}"#;
+    let lag = r#"tidings_service_lag_events{service="welcome"}"#;
     wait_until(PATIENCE, || bus.node.text("/metrics").contains(lag));
 
     let second = bus.start_welcome("1.1");

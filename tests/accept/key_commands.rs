@@ -89,9 +89,9 @@ fn a_key_shows_what_it_waits_for(node: &Node) {
     node.wait_for_text("service show trips", "entries in maps: 24 open asks: 1");
     node.wait_for_text("service show hotels", "open tickets: 1");
     for line in [
-        r#"state_entries{group="trips"} 24"#,
-        r#"open_asks{group="trips"} 1"#,
-        r#"open_tickets{group="hotels"} 1"#,
+        r#"state_entries{service="trips"} 24"#,
+        r#"open_asks{service="trips"} 1"#,
+        r#"open_tickets{service="hotels"} 1"#,
     ] {
         wait_until(secs(30), || node.text("/metrics").contains(line));
     }

@@ -72,14 +72,14 @@ mod slow {
         let node = Node::started(tidings("demo --nodes 1 --rate 5"));
         let prometheus = Prometheus::scraping(&node);
         eventually(secs(60), || {
-            prometheus.query(r#"tidings_dead_letters_held{group="notifications"}"#)
+            prometheus.query(r#"tidings_dead_letters_held{service="notifications"}"#)
         });
         let no_address =
             json!({"user_id": "7d444840-9dc0-11d1-b245-5ffdce74fad2", "email": "nobody"});
         node.run(&format!("publish users {no_address} --type user.signed_up.v1"));
         becomes(secs(60), true, || {
             prometheus
-                .labels(r#"ALERTS{alertname="TidingsNewDeadLetters"}"#, "group")
+                .labels(r#"ALERTS{alertname="TidingsNewDeadLetters"}"#, "service")
                 .contains("notifications")
         });
         node.run("service pause notifications");

@@ -323,7 +323,7 @@ fn many_dead_letters_stop_no_healthy_key_and_are_listed() {
     }
     node.wait_until_settled();
     println!("{n_dead} dead letters after {:?}", began.elapsed());
-    assert_eq!(node.json("/v1/groups/payment")["dead_letters"], n_dead);
+    assert_eq!(node.json("/v1/services/payment")["dead_letters"], n_dead);
     assert_eq!(n_lines("handled"), n_dead / 10);
 
     for (page, after) in
@@ -331,7 +331,7 @@ fn many_dead_letters_stop_no_healthy_key_and_are_listed() {
     {
         let after = after.map(|offset| format!("&after=orders@{offset}")).unwrap_or_default();
         let began = Instant::now();
-        let list = node.json(&format!("/v1/groups/payment/dead?limit=100{after}"));
+        let list = node.json(&format!("/v1/services/payment/dead?limit=100{after}"));
         print_figure("page ms", began.elapsed().as_millis());
         assert_eq!(list["dead_letters"].as_array().unwrap().len(), 100);
         assert_eq!(list["next"].is_null(), page == "last");

@@ -57,7 +57,7 @@ fn keys_are_read_and_listed(cluster: &Cluster) {
     cluster.wait_for_text("event show tidings.timers.carts@0", "carts: handled");
     let shown = cluster.wait_for_text(SHOW, "9 timers");
     assert!(shown.contains("state: 5 keys"), "{shown}");
-    cluster.wait_for_metric("n3", r#"state_keys{group="carts"} 5"#);
+    cluster.wait_for_metric("n3", r#"state_keys{service="carts"} 5"#);
 
     let keys_of = |line: &str| {
         let list = cluster.run(line);

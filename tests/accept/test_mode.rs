@@ -64,7 +64,7 @@ impl TestNode {
         let mut plan = plan.clone();
         plan["workers"] = 4.into();
         let request = json!({"client": {"id": "c"}, "plan": plan, "wait_ms": wait_ms});
-        let lease = self.post("/v1/groups/g/lease", &request);
+        let lease = self.post("/v1/services/g/lease", &request);
         assert!(lease["events"].is_array(), "{lease}");
         lease
     }

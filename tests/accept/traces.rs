@@ -92,7 +92,7 @@ fn a_trace_continues_from_a_client_through_a_consumer_over_http() {
         json!({"outcome": "ack", "emit": [invoice]}),
     ] {
         let lease = eventually(secs(60), || {
-            let lease = post("/v1/groups/billing/lease", json!({"topics": ["orders"]}));
+            let lease = post("/v1/services/billing/lease", json!({"topics": ["orders"]}));
             if lease["lease"].is_string() { Ok(lease) } else { Err(lease) }
         });
         seen.push(header(&lease["events"][0], "traceparent").to_owned());

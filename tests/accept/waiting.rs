@@ -73,9 +73,9 @@ fn keys_and_tenants_are_named(cluster: &Cluster) {
     assert!(shown.contains("later:1 2 parcels@3 the end of a retry delay"), "{shown}");
     for node in NODES {
         let lines = [
-            r#"tidings_tenant_waiting_events{group="dispatch",tenant="slow"} 30"#,
-            r#"tidings_group_waiting_keys{group="dispatch",reason="no_handler",type="parcel.rerouted.v1",topic="parcels"} 1"#,
-            r#"tidings_group_workers{group="dispatch"} 600"#,
+            r#"tidings_tenant_waiting_events{service="dispatch",tenant="slow"} 30"#,
+            r#"tidings_service_waiting_keys{service="dispatch",reason="no_handler",type="parcel.rerouted.v1",topic="parcels"} 1"#,
+            r#"tidings_service_workers{service="dispatch"} 600"#,
         ];
         lines.iter().for_each(|line| cluster.wait_for_metric(node, line));
     }

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	statePath  = "/v1/groups/registers/state"
+	statePath  = "/v1/services/registers/state"
 	eventsPath = "/v1/topics/changes/events"
 	// Short, so that a paused node wakes up to fresh reads. A read that times out is dropped.
 	readTimeout  = time.Second

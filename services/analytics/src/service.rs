@@ -19,7 +19,7 @@ impl Analytics {
 }
 
 impl Service for Analytics {
-    const GROUP: &'static str = "analytics";
+    const NAME: &'static str = "analytics";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // Broadcast, because each process has its own file. One worker, because redb allows one

@@ -61,7 +61,7 @@ async fn events_are_counted() {
 struct CrashBeforeAck(Analytics);
 
 impl Service for CrashBeforeAck {
-    const GROUP: &'static str = "analytics";
+    const NAME: &'static str = "analytics";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.broadcast().workers(1).on(Self::user_signed_up)

@@ -73,10 +73,10 @@ async def judge(history: History, cells: Sequence[Nodes], routes: Connection) ->
     A plain cluster counts as one cell.
     """
     await settle(cells)
-    audit = _Audit(history, {group: {} for group in STATEFUL})
-    for group in STATEFUL:
+    audit = _Audit(history, {service: {} for service in STATEFUL})
+    for service in STATEFUL:
         for nodes in cells:
-            audit.add_states(group, await nodes.states(group))
+            audit.add_states(service, await nodes.states(service))
     for order, checkout in history.checkouts.items():
         audit.check_order(order, checkout)
         audit.check_reservations(order, checkout)
@@ -87,9 +87,9 @@ async def judge(history: History, cells: Sequence[Nodes], routes: Connection) ->
     await audit.check_sellers(routes)
     await audit.check_depots(cells[0])
     for nodes in cells:
-        for group_info in await nodes.groups():
-            what = f"the dead letters of {group_info['name']}"
-            audit.verdict.expect("event_order", what, group_info["dead_letters"], 0)
+        for service_info in await nodes.services():
+            what = f"the dead letters of {service_info['name']}"
+            audit.verdict.expect("event_order", what, service_info["dead_letters"], 0)
     return audit.verdict
 
 
@@ -117,10 +117,10 @@ class _Audit:
             for order, seller in parcels:
                 self.delivered[order].append(seller)
 
-    def add_states(self, group: str, states: dict[str, Any]) -> None:
-        twice = states.keys() & self.states[group].keys()
-        self.expect("atomic", f"the keys of {group} that two cells have", twice, set())
-        self.states[group] |= states
+    def add_states(self, service: str, states: dict[str, Any]) -> None:
+        twice = states.keys() & self.states[service].keys()
+        self.expect("atomic", f"the keys of {service} that two cells have", twice, set())
+        self.states[service] |= states
 
     def check_order(self, order: str, checkout: Checkout) -> None:
         status, lines = checkout.receipt["status"], checkout.receipt["lines"]

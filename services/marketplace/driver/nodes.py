@@ -13,18 +13,18 @@ SETTLE_WITHIN_SECONDS = 180
 class Nodes(Connection):
     """A connection to the nodes, with the rights of an operator."""
 
-    async def groups(self) -> list[Any]:
-        """The groups of all services."""
-        groups: list[Any] = await self.get("/v1/groups")
-        return groups
+    async def services(self) -> list[Any]:
+        """The services of all services."""
+        services: list[Any] = await self.get("/v1/services")
+        return services
 
     async def n_events(self) -> int:
         """The events of all topics."""
         return sum(topic["end"] for topic in await self.get("/v1/topics"))
 
-    async def states(self, group: str) -> dict[str, Any]:
+    async def states(self, service: str) -> dict[str, Any]:
         """The state of each key."""
-        path = f"/v1/groups/{group}/state/keys?limit=1000"
+        path = f"/v1/services/{service}/state/keys?limit=1000"
         page = await self.get(path)
         rows = page["keys"]
         while page["cursor"]:
@@ -32,12 +32,12 @@ class Nodes(Connection):
             rows += page["keys"]
         return {row["key"]: row["state"] for row in rows}
 
-    async def entries(self, group: str, key: str, map_name: str) -> dict[str, Any]:
+    async def entries(self, service: str, key: str, map_name: str) -> dict[str, Any]:
         """The value of each name in one map."""
         entries: dict[str, Any] = {}
         query = {"key": key, "map": map_name, "limit": 1000}
         while True:
-            page = await self.post(f"/v1/groups/{group}/state/entries", query)
+            page = await self.post(f"/v1/services/{service}/state/entries", query)
             entries.update((entry["name"], entry["value"]) for entry in page["entries"])
             if not page["more"]:
                 return entries
@@ -48,7 +48,7 @@ class Nodes(Connection):
         cell = (await self.get("/v1/status")).get("cell")
         if cell and (cell["unsent"], cell["unread"]) != (0, 0):
             return True
-        return any(group["lag"] for group in await self.groups())
+        return any(service["lag"] for service in await self.services())
 
 
 async def settle(cells: Sequence[Nodes]) -> None:

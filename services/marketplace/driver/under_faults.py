@@ -61,12 +61,12 @@ async def interrupt_stock(end: asyncio.Event) -> None:
     nodes = Nodes(NODE_PORTS)
     await wait(STOCK_RUNS_SECONDS / 2)
     while not end.is_set():
-        await nodes.post("/v1/groups/stock/pause", {"this_cell": True})
+        await nodes.post("/v1/services/stock/pause", {"this_cell": True})
         await wait(2 * int(os.environ["RESERVE_WITHIN_MS"]) / 1_000)
-        await nodes.post("/v1/groups/stock/resume", {"this_cell": True})
+        await nodes.post("/v1/services/stock/resume", {"this_cell": True})
         await wait(STOCK_RUNS_SECONDS)
     # A node that was cut off may have passed on a pause after its repeat.
-    await nodes.post("/v1/groups/stock/resume", {"this_cell": True})
+    await nodes.post("/v1/services/stock/resume", {"this_cell": True})
 
 
 async def check() -> None:

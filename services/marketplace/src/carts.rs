@@ -13,7 +13,7 @@ use crate::prices;
 pub struct Carts;
 
 impl Service for Carts {
-    const GROUP: &'static str = "carts";
+    const NAME: &'static str = "carts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::added).on(Self::check_out)
@@ -39,7 +39,7 @@ impl Carts {
         let CheckoutRequested { customer, order, card } = request;
         let mut lines = mem::take(cart);
         prices::update(&mut lines, cx.publisher().clone()).await.unavailable()?;
-        let ticket = cx.ticket_for([Orders::GROUP], 1.hours());
+        let ticket = cx.ticket_for([Orders::NAME], 1.hours());
         cx.emit(OrderPlaced { order, customer, card, lines, ticket });
         Ok(ticket)
     }

@@ -17,7 +17,7 @@ pub struct Customer {
 pub struct Customers;
 
 impl Service for Customers {
-    const GROUP: &'static str = "customers";
+    const NAME: &'static str = "customers";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::charged).on(Self::served)

@@ -22,7 +22,7 @@ pub struct Depot {
 pub struct Dispatch;
 
 impl Service for Dispatch {
-    const GROUP: &'static str = "dispatch";
+    const NAME: &'static str = "dispatch";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::ready).on(Self::deliver)

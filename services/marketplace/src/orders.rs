@@ -40,7 +40,7 @@ pub struct Orders {
 }
 
 impl Service for Orders {
-    const GROUP: &'static str = "orders";
+    const NAME: &'static str = "orders";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed).on(Self::reserved).on(Self::payment_ended).on(Self::shipment_changed)
@@ -60,7 +60,7 @@ impl Orders {
             return Ok(());
         }
         let requests = lines.iter().map(|it| Reserve { sku: it.sku.clone(), units: it.units });
-        cx.ask_all(Stock::GROUP, requests, self.reserve_within);
+        cx.ask_all(Stock::NAME, requests, self.reserve_within);
         *order = Order { customer, card, lines, ticket, ..Order::default() };
         order.enter(Status::Reserving, cx);
         Ok(())

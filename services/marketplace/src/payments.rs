@@ -28,7 +28,7 @@ pub struct Payments {
 }
 
 impl Service for Payments {
-    const GROUP: &'static str = "payments";
+    const NAME: &'static str = "payments";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(64).on(Self::invoiced.timeout(10.secs()))

@@ -23,7 +23,7 @@ struct Price {
 pub struct PriceLists;
 
 impl Service for PriceLists {
-    const GROUP: &'static str = "price-lists";
+    const NAME: &'static str = "price-lists";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::changed)

@@ -21,7 +21,7 @@ pub struct Product {
 pub struct Products;
 
 impl Service for Products {
-    const GROUP: &'static str = "products";
+    const NAME: &'static str = "products";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::listed).on(Self::change_price).on(Self::delete)
@@ -50,7 +50,7 @@ impl Products {
         product.cents = cents;
         product.version += 1;
         let Product { seller, version, .. } = *product;
-        let ticket = cx.ticket_for([PriceLists::GROUP], 1.hours());
+        let ticket = cx.ticket_for([PriceLists::NAME], 1.hours());
         cx.emit(PriceChanged { seller, sku, cents, version, ticket });
         Ok(ticket)
     }

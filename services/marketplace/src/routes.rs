@@ -56,7 +56,7 @@ async fn ask<S: Service, R: Request>(
     Path(id): Path<String>,
     Json(request): Json<R>,
 ) -> Response<R::Reply> {
-    respond(publisher.ask(S::GROUP, &request.with_id(id), REPLY_TIMEOUT).await)
+    respond(publisher.ask(S::NAME, &request.with_id(id), REPLY_TIMEOUT).await)
 }
 
 /// The receipt comes from another service than the one that is asked, and the route need not know that.
@@ -65,7 +65,7 @@ async fn check_out(
     Json(request): Json<CheckoutRequested>,
 ) -> Response<Receipt> {
     let id = request.order.clone();
-    respond(publisher.ask(Carts::GROUP, &request.with_id(id), REPLY_TIMEOUT).await)
+    respond(publisher.ask(Carts::NAME, &request.with_id(id), REPLY_TIMEOUT).await)
 }
 
 /// The totals of a seller and a page of its open orders, as they were at one moment.

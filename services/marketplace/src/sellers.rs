@@ -32,7 +32,7 @@ pub struct Totals {
 pub struct Sellers;
 
 impl Service for Sellers {
-    const GROUP: &'static str = "sellers";
+    const NAME: &'static str = "sellers";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::changed).on(Self::closed)

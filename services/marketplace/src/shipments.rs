@@ -31,7 +31,7 @@ pub struct Parcel {
 pub struct Shipments;
 
 impl Service for Shipments {
-    const GROUP: &'static str = "shipments";
+    const NAME: &'static str = "shipments";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::payment_ended).on(Self::delivered)

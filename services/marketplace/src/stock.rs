@@ -18,7 +18,7 @@ pub struct Item {
 pub struct Stock;
 
 impl Service for Stock {
-    const GROUP: &'static str = "stock";
+    const NAME: &'static str = "stock";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::listed.without_reply())

@@ -22,7 +22,7 @@ impl<M> Notifications<M> {
 }
 
 impl<M: Mailer> Service for Notifications<M> {
-    const GROUP: &'static str = "notifications";
+    const NAME: &'static str = "notifications";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=30.secs()).attempts(20);

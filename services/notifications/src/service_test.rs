@@ -117,7 +117,7 @@ async fn failed_mail_is_retried() {
 struct CrashBeforeAck(Notifications<Outbox>);
 
 impl Service for CrashBeforeAck {
-    const GROUP: &'static str = "notifications";
+    const NAME: &'static str = "notifications";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::user_signed_up)

@@ -57,7 +57,7 @@ async fn cancel(
     Path((order_id, request_id)): Path<(String, String)>,
 ) -> Result<Json<Cancellation>, (StatusCode, String)> {
     let id = format!("{order_id}/cancellations/{request_id}");
-    match publisher.ask(Orders::GROUP, &CancelRequested { order_id }.with_id(id), 2.secs()).await {
+    match publisher.ask(Orders::NAME, &CancelRequested { order_id }.with_id(id), 2.secs()).await {
         Ok(reply) => Ok(Json(reply)),
         Err(error @ AskError::Timeout { .. }) => Err((StatusCode::ACCEPTED, error.to_string())),
         Err(error) => Err(unavailable(error)),
@@ -72,7 +72,7 @@ async fn show(State(publisher): State<Publisher>, Path(order_id): Path<String>) 
 async fn write(publisher: &Publisher, event: impl Event) -> Answer {
     let order_id = event.key().to_string();
     let published = publisher.publish(&event).await.map_err(unavailable)?;
-    let handled = publisher.wait_for(Orders::GROUP, &published, 2.secs()).await;
+    let handled = publisher.wait_for(Orders::NAME, &published, 2.secs()).await;
     // The event is stored, and will be handled later.
     handled.map_err(|error| (StatusCode::ACCEPTED, error.to_string()))?;
     read(publisher, &order_id).await

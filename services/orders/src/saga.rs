@@ -58,7 +58,7 @@ pub enum Status {
 pub struct Orders;
 
 impl Service for Orders {
-    const GROUP: &'static str = "orders";
+    const NAME: &'static str = "orders";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)

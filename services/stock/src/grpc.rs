@@ -42,7 +42,7 @@ impl stock_server::Stock for Api {
             return Err(Status::invalid_argument("a delivery needs an item and a count"));
         }
         let event = ItemRestocked { item, count }.with_id(delivery_id);
-        match self.0.ask(Stock::GROUP, &event, 5.secs()).await {
+        match self.0.ask(Stock::NAME, &event, 5.secs()).await {
             Ok(count) => Ok(Response::new(Level { count })),
             Err(AskError::Publish(error)) if error.retry() == RetryClass::Never => {
                 Err(Status::invalid_argument(error.to_string()))

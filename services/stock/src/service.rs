@@ -41,7 +41,7 @@ impl Stateful for Stock {
 }
 
 impl Service for Stock {
-    const GROUP: &'static str = "stock";
+    const NAME: &'static str = "stock";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::restocked).on(Self::sold)

@@ -33,7 +33,7 @@ async fn calls_and_events_change_the_same_state() {
     }
     let sold = ItemSold { item: "tea".to_owned(), count: 3 };
     let published = node.publisher().publish(&sold).await.unwrap();
-    node.publisher().wait_for(Stock::GROUP, &published, 30.secs()).await.unwrap();
+    node.publisher().wait_for(Stock::NAME, &published, 30.secs()).await.unwrap();
 
     let level = |item: &str| GetLevelRequest { item: item.to_owned() };
     assert_eq!(client.get_level(level("tea")).await.unwrap().into_inner().count, 17);

@@ -19,7 +19,7 @@ impl Users {
 }
 
 impl Service for Users {
-    const GROUP: &'static str = "users";
+    const NAME: &'static str = "users";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // Broadcast, because each process has its own file. One worker, because redb allows one

@@ -13,7 +13,7 @@ struct UserSignedUp {
 struct Welcome;
 
 impl Service for Welcome {
-    const GROUP: &'static str = "welcome"; // identifies the subscription: a new name starts from the oldest event
+    const NAME: &'static str = "welcome"; // identifies the subscription: a new name starts from the oldest event
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(8) // eight users in parallel, the events of each user in order

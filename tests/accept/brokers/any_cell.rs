@@ -42,7 +42,7 @@ impl Node {
 
     /// It is null if the key has no state, or if the read fails.
     pub(super) fn state_of(&self, service: &str, key: &str) -> Value {
-        let response = self.get(&format!("/v1/groups/{service}/state?key={key}"));
+        let response = self.get(&format!("/v1/services/{service}/state?key={key}"));
         response.and_then(|it| it.json::<Value>()).map_or(Value::Null, |mut it| it["state"].take())
     }
 
@@ -173,7 +173,7 @@ fn each_cell_reports_that_a_paused_outbox_is_out_of_reach() {
     commit_notes("missed");
     for (cell, key) in [&two, &one].into_iter().zip(&keys) {
         let target = json!({ "key": key }).to_string();
-        let response = cell.post("/v1/groups/errands/cancellations", JSON, target).unwrap();
+        let response = cell.post("/v1/services/errands/cancellations", JSON, target).unwrap();
         let result: Value = response.json().unwrap();
         assert_eq!(result["outcome"], "outbox_behind", "{result}");
     }

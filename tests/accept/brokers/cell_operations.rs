@@ -131,8 +131,8 @@ fn the_history_of_an_event_follows_its_dead_letter_to_another_cell() {
     one.run("cell move --to 2 --partitions 0-5");
 
     let delivery = |history: &Value| {
-        let mut groups = history["groups"].as_array().unwrap().iter();
-        groups.find(|it| it["group"] == "errands").unwrap().clone()
+        let mut groups = history["services"].as_array().unwrap().iter();
+        groups.find(|it| it["service"] == "errands").unwrap().clone()
     };
     let history = two.run("event show risky");
     assert_eq!(delivery(&history)["state"], "dead", "{history}");

@@ -81,7 +81,7 @@ pub(super) fn publish(node: &Node, numbers: Range<u64>) {
 
 /// All keys of the cell with their states.
 fn states(node: &Node) -> Value {
-    let page = node.json("/v1/groups/marks/state/keys");
+    let page = node.json("/v1/services/marks/state/keys");
     let rows = page["keys"].as_array().unwrap().iter();
     rows.map(|row| (row["key"].as_str().unwrap(), row["state"].clone())).collect()
 }

@@ -45,7 +45,7 @@ struct Prices {
 }
 
 impl Service for Prices {
-    const GROUP: &'static str = "prices";
+    const NAME: &'static str = "prices";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.replay_on_start().on(Self::changed)
@@ -84,7 +84,7 @@ struct Carts {
 }
 
 impl Service for Carts {
-    const GROUP: &'static str = "carts";
+    const NAME: &'static str = "carts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)

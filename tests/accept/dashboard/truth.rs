@@ -58,7 +58,7 @@ fn an_edit_changes_only_what_was_typed() {
             // got.
             browser.open(&demo.page(&format!("/dead/notifications/users/{offset}")), WIDE);
             browser.wait_for_text("As published");
-            let stored = fetch(browser, &format!("/v1/groups/notifications/dead/users/{offset}"));
+            let stored = fetch(browser, &format!("/v1/services/notifications/dead/users/{offset}"));
             let expected = data.replace("nobody", "still nobody");
             assert!(stored.contains(&expected), "{stored}");
             assert!(command.contains(&expected), "{command}");
@@ -236,9 +236,9 @@ fn a_restore_and_the_missing_events_of_a_group_are_shown() {
     }
     old.run("erase --key ann");
     let lease = json!({"topics": ["orders"], "wait_ms": 30_000});
-    old.post("/v1/groups/audit/lease", "application/json", lease.to_string()).unwrap();
+    old.post("/v1/services/audit/lease", "application/json", lease.to_string()).unwrap();
     becomes(secs(30), json!(2), || {
-        old.json("/v1/groups/audit")["subscriptions"][0]["missing"].clone()
+        old.json("/v1/services/audit")["subscriptions"][0]["missing"].clone()
     });
     let backups = old.folder.join("backups");
     old.command("backup").arg(&backups).text();

@@ -142,8 +142,8 @@ impl Node {
     #[track_caller]
     pub(crate) fn wait_until_settled(&self) {
         eventually(secs(120), || {
-            let listed = self.json("/v1/groups");
-            let groups = listed.get("groups").unwrap_or(&listed).as_array().unwrap();
+            let listed = self.json("/v1/services");
+            let groups = listed.get("services").unwrap_or(&listed).as_array().unwrap();
             let is_settled = |group: &Value| group["lag"] == 0 && group["redriven"] == 0;
             (!groups.is_empty() && groups.iter().all(is_settled)).then_some(()).ok_or(listed)
         });

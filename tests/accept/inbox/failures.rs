@@ -135,7 +135,7 @@ fn a_commit_after_the_last_timeout_gets_no_reaction(it: &Ledger) {
     it.sql.run(HOLD_COMMITS);
     it.publish("entries", &with(entry("slow"), "type", "hurried.v1"));
     wait_until(PATIENCE, || {
-        let group = it.node.json("/v1/groups/ledger");
+        let group = it.node.json("/v1/services/ledger");
         group["unavailable"].is_string() || group["lag"] == 0
     });
     it.sql.run("select pg_advisory_unlock(1)");

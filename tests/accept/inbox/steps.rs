@@ -37,7 +37,7 @@ fn a_step_is_called_once_and_its_transaction_takes_effect_once() {
 fn rolled_back_and_redriven(it: &Ledger) {
     it.handle(&scripted("redriven", "select from repaired", "step"));
     assert_eq!([it.n_effects("ledger", "redriven"), it.n_step_calls()], [0, 1]);
-    assert_eq!(it.node.json("/v1/groups/ledger/dead/entries/0")["steps"][0]["name"], "count");
+    assert_eq!(it.node.json("/v1/services/ledger/dead/entries/0")["steps"][0]["name"], "count");
     it.sql.run("create table repaired ()");
     it.node.run("dead redrive ledger --all");
     it.node.wait_until_settled();

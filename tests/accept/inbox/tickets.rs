@@ -39,7 +39,7 @@ fn a_repeat_defers_its_request_again_and_replies_to_its_ticket_again() {
     lose_the_ack(&mut it, |it| assert_eq!(ask(it)["outcome"], "pending"));
     assert_eq!(ask(&it)["outcome"], "pending", "the repeat must leave the request open");
     let column = it.sql.value("select reply::text from tidings.inbox where id = 'loan'");
-    assert_eq!(column, r#"{"$tidings":{"reply_later":{"within_ms":3600000,"groups":[]}}}"#);
+    assert_eq!(column, r#"{"$tidings":{"reply_later":{"within_ms":3600000,"services":[]}}}"#);
 
     let ticket = it.sql.value("select name from effects where service = 'ticket'");
     let cleared =

@@ -21,7 +21,7 @@ fn travel(it: &Deployment, key: &str, hotels: &[&str], timeout_ms: u64) -> Value
 }
 
 fn summaries(it: &Deployment, key: &str) -> Vec<Value> {
-    items(&it.get(&format!("/v1/groups/trips/state?key={key}"))["state"]).to_vec()
+    items(&it.get(&format!("/v1/services/trips/state?key={key}"))["state"]).to_vec()
 }
 
 /// The hotel `relayed` replies through a ticket that the asking service itself answers.

@@ -204,7 +204,7 @@ impl Deployment {
     #[track_caller]
     pub(super) fn wait_for_group(&self, group: &str, condition: impl Fn(&Value) -> bool) {
         eventually(PATIENCE, || {
-            let shown = self.get(&format!("/v1/groups/{group}"));
+            let shown = self.get(&format!("/v1/services/{group}"));
             if condition(&shown) { Ok(()) } else { Err(shown.to_string()) }
         });
     }
@@ -237,7 +237,7 @@ impl Deployment {
 
     /// The state, version and timers of a key; null if it has none.
     pub(super) fn account(&self, key: &str) -> Value {
-        let page = self.get("/v1/groups/accounts/state/keys");
+        let page = self.get("/v1/services/accounts/state/keys");
         items(&page["keys"]).iter().find(|it| it["key"] == key).cloned().unwrap_or_default()
     }
 
@@ -253,7 +253,7 @@ impl Deployment {
     /// Cancels events as an operator.
     #[track_caller]
     pub(super) fn cancel(&self, group: &str, target: &Value) -> Value {
-        self.post(&format!("/v1/groups/{group}/cancellations"), target)
+        self.post(&format!("/v1/services/{group}/cancellations"), target)
     }
 
     /// The lines about the events whose ids have this prefix, in the order in which they were written.

@@ -60,7 +60,7 @@ pub(super) fn wait_for_work(
     condition: impl Fn(&Value) -> bool,
 ) -> Value {
     eventually(PATIENCE, || {
-        let work = it.get("/v1/groups/exports/work");
+        let work = it.get("/v1/services/exports/work");
         let item = items(&work["items"]).iter().find(|item| item["id"] == id && condition(item));
         item.cloned().ok_or_else(|| work.to_string())
     })
@@ -95,7 +95,7 @@ pub(super) fn a_dead_letter_has_its_trace_and_keeps_its_steps_for_a_redrive(it: 
     let jam = it.jam("crumpled");
     it.handle("exports", [export("crumpled", "crumpled", "")]);
     let offset = it.dead_letter("crumpled").unwrap()["event"]["offset"].take();
-    let dead_letter = it.get(&format!("/v1/groups/exports/dead/exports/{offset}"));
+    let dead_letter = it.get(&format!("/v1/services/exports/dead/exports/{offset}"));
     check_records(it, "crumpled", &dead_letter["steps"]);
     let trace = dead_letter["trace"].as_str().expect("the dead letter must have a trace");
     assert_contains(trace, ERROR);

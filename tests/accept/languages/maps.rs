@@ -19,7 +19,7 @@ fn edit(id: &str, room: &str, action: &str, year: u32, title: &str) -> Value {
 /// The entries of a key, as they are stored.
 fn stored(it: &Deployment, key: &str) -> Vec<Value> {
     let query = json!({"key": key, "map": "books"});
-    items(&it.post("/v1/groups/shelves/state/entries", &query)["entries"]).to_vec()
+    items(&it.post("/v1/services/shelves/state/entries", &query)["entries"]).to_vec()
 }
 
 /// One publish has all edits but the first. By their UTF-16, the two titles of the year 10 would have the other order.

@@ -24,7 +24,7 @@ pub(super) fn the_status_names_each_process(it: &Deployment) {
     let printed = it.cluster.printed("status");
     let versions: BTreeSet<_> = items(&instances).iter().map(|it| it["version"].as_str()).collect();
     assert_eq!(versions, ["blue", "green"].map(Some).into());
-    let members = it.get("/v1/groups/jobs")["members"].take();
+    let members = it.get("/v1/services/jobs")["members"].take();
     for instance in items(&instances) {
         let [id, version, program, host] =
             ["id", "version", "program", "host"].map(|field| instance[field].as_str().unwrap());
@@ -50,7 +50,7 @@ pub(super) fn limits_of_concurrency_hold_across_processes(it: &Deployment) {
     it.wait_for_backlog("limited", "tenant_limit", 1);
     // Meanwhile, the rate alone would let further events start.
     std::thread::sleep(millis(150));
-    it.wait_for_backlog("limited", "group_limit", 1);
+    it.wait_for_backlog("limited", "service_limit", 1);
     assert_eq!((it.journal("tenant-").len(), it.journal("tenant-a").len()), (2, 1));
     drop(holds);
     it.wait_until_settled("limited");
@@ -216,7 +216,7 @@ pub(super) fn an_event_that_kills_its_process_becomes_the_only_dead_letter(langu
         if process.ended().is_some() {
             process = it.spawn("blue");
         }
-        it.get("/v1/groups/jobs")["lag"] == 0
+        it.get("/v1/services/jobs")["lag"] == 0
     });
     assert_eq!(it.dead_letters().len(), 1);
     assert_eq!(it.dead_letter("job-10").unwrap()["reason"], "process_crashed");

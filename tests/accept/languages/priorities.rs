@@ -49,8 +49,8 @@ pub(super) fn a_rate_can_be_given_for_a_minute(it: &Deployment) {
     let n_allowed = 2 + began.elapsed().as_millis() / 1_500;
     assert!(n_started as u128 <= n_allowed, "{n_started} events have started");
     let reason = || {
-        let mut work = it.get("/v1/groups/metered/work?state=waiting");
+        let mut work = it.get("/v1/services/metered/work?state=waiting");
         work["items"][0]["waits_for"]["reason"].take()
     };
-    becomes(PATIENCE, "group_limit".into(), reason);
+    becomes(PATIENCE, "service_limit".into(), reason);
 }

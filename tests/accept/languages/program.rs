@@ -137,7 +137,7 @@ async fn ask_in_handler(cx: &mut Cx) -> Handled {
 struct Jobs;
 
 impl Service for Jobs {
-    const GROUP: &'static str = "jobs";
+    const NAME: &'static str = "jobs";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=20.millis());
@@ -215,7 +215,7 @@ impl Jobs {
 struct Accounts<const VERSION: u32>;
 
 impl<const VERSION: u32> Service for Accounts<VERSION> {
-    const GROUP: &'static str = "accounts";
+    const NAME: &'static str = "accounts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::deposit).on(Self::change).on(Self::timer);
@@ -327,7 +327,7 @@ struct Line {
 struct Ledgers;
 
 impl Service for Ledgers {
-    const GROUP: &'static str = "ledger";
+    const NAME: &'static str = "ledger";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::enter.on_max_attempts(PauseKey))
@@ -393,7 +393,7 @@ impl Event for Copied {
 struct Mirror;
 
 impl Service for Mirror {
-    const GROUP: &'static str = "mirror";
+    const NAME: &'static str = "mirror";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::fan_out).on(Self::watch).on_any("rows", Self::copy)
@@ -468,7 +468,7 @@ fn crash_later() {
 struct Hog;
 
 impl Service for Hog {
-    const GROUP: &'static str = "jobs";
+    const NAME: &'static str = "jobs";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::job.timeout(100.millis()))
@@ -486,7 +486,7 @@ impl Hog {
 struct Audit;
 
 impl Service for Audit {
-    const GROUP: &'static str = "audit";
+    const NAME: &'static str = "audit";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on_any("orders.*", record::<Self>)
@@ -496,7 +496,7 @@ impl Service for Audit {
 struct Newcomer;
 
 impl Service for Newcomer {
-    const GROUP: &'static str = "newcomer";
+    const NAME: &'static str = "newcomer";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.from_now().on_any("news", record::<Self>)
@@ -506,7 +506,7 @@ impl Service for Newcomer {
 struct Cache;
 
 impl Service for Cache {
-    const GROUP: &'static str = "cache";
+    const NAME: &'static str = "cache";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.broadcast().on_any("prices", record::<Self>)
@@ -516,7 +516,7 @@ impl Service for Cache {
 struct Limited;
 
 impl Service for Limited {
-    const GROUP: &'static str = "limited";
+    const NAME: &'static str = "limited";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.limit(Limit::concurrency(2).per_second(20))
@@ -542,7 +542,7 @@ struct Settle {
 struct Hotels;
 
 impl Service for Hotels {
-    const GROUP: &'static str = "hotels";
+    const NAME: &'static str = "hotels";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::stay)
@@ -606,7 +606,7 @@ fn note_of(book: Option<Book>) -> String {
 struct Shelves;
 
 impl Service for Shelves {
-    const GROUP: &'static str = "shelves";
+    const NAME: &'static str = "shelves";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::edit)
@@ -680,7 +680,7 @@ struct Browse {
 struct Trips;
 
 impl Service for Trips {
-    const GROUP: &'static str = "trips";
+    const NAME: &'static str = "trips";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::journey).on(Self::answered).on(Self::settle);
@@ -848,7 +848,7 @@ struct Receipt {
 struct Exports;
 
 impl Service for Exports {
-    const GROUP: &'static str = "exports";
+    const NAME: &'static str = "exports";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=20.millis()).attempts(2);
@@ -979,7 +979,7 @@ async fn toil(id: &str) -> Handled {
 struct Mailer;
 
 impl Service for Mailer {
-    const GROUP: &'static str = "mails";
+    const NAME: &'static str = "mails";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::newsletter).on(Self::reset.priority(Priority::High))
@@ -999,7 +999,7 @@ impl Mailer {
 struct Chores;
 
 impl Service for Chores {
-    const GROUP: &'static str = "chores";
+    const NAME: &'static str = "chores";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::chore).on(Self::alarm)
@@ -1026,7 +1026,7 @@ impl Chores {
 struct Metered;
 
 impl Service for Metered {
-    const GROUP: &'static str = "metered";
+    const NAME: &'static str = "metered";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.limit(Limit::per_minute(40)).on_any("metered", record::<Self>)

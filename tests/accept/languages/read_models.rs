@@ -18,7 +18,7 @@ pub(super) fn a_process_takes_no_events_until_its_read_model_has_caught_up(langu
     let has_waited = |group: &Value| {
         group["workers_by_node"][0]["catching_up_ms"].as_u64().is_some_and(|ms| ms > 500)
     };
-    wait_until(PATIENCE, || items(&it.get("/v1/groups")).iter().any(has_waited));
+    wait_until(PATIENCE, || items(&it.get("/v1/services")).iter().any(has_waited));
     assert_eq!(it.journal("order-").len(), 0);
     drop(hold);
     (0..32).for_each(|n| it.wait_for_step(&format!("order-{n}"), "end"));

@@ -24,7 +24,7 @@ pub(super) fn a_job_outlasts_a_short_drain_and_goes_on_in_another_language(langu
     old.wait(DEFAULT_DRAIN - secs(1));
     drop(hold);
     let history = it.get("/v1/topics/exports/events/0");
-    check_records(&it, "job", &history["groups"][0]["steps"]);
+    check_records(&it, "job", &history["services"][0]["steps"]);
 
     it.switch_to(language.next());
     let _new = it.start(["exporter"]);
@@ -65,7 +65,7 @@ pub(super) fn steps_outlast_the_kill_of_the_leader(language: Language) {
     let _exporter = it.start(["exporter"]);
     let hold = begin_export(&it, "job", "job");
     it.cluster.run(&format!("chaos kill {leader}"));
-    check_records(&it, "job", &it.get("/v1/topics/exports/events/0")["groups"][0]["steps"]);
+    check_records(&it, "job", &it.get("/v1/topics/exports/events/0")["services"][0]["steps"]);
     drop(hold);
     check_export(&it, "job");
 }

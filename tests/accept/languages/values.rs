@@ -18,14 +18,14 @@ fn set_state(it: &Deployment, key: &str, state: &str) {
 }
 
 fn state_of(it: &Deployment, key: &str) -> Value {
-    it.get(&format!("/v1/groups/ledger/state?key={key}"))["state"].take()
+    it.get(&format!("/v1/services/ledger/state?key={key}"))["state"].take()
 }
 
 /// Waits until the only group of an event has it in this state, and returns its history there.
 #[track_caller]
 pub(super) fn wait_until_event_is(it: &Deployment, id: &str, state: &str) -> Value {
     eventually(PATIENCE, || {
-        let history = it.get(&format!("/v1/events/{id}"))["groups"][0].take();
+        let history = it.get(&format!("/v1/events/{id}"))["services"][0].take();
         if history["state"] == state { Ok(history) } else { Err(history.to_string()) }
     })
 }
@@ -34,7 +34,7 @@ pub(super) fn wait_until_event_is(it: &Deployment, id: &str, state: &str) -> Val
 pub(super) fn first_error(it: &Deployment, id: &str) -> String {
     eventually(PATIENCE, || {
         let history = it.get(&format!("/v1/events/{id}"));
-        let message = history["groups"][0]["attempt_history"][0]["message"].as_str();
+        let message = history["services"][0]["attempt_history"][0]["message"].as_str();
         message.map(str::to_owned).ok_or_else(|| history.to_string())
     })
 }

@@ -28,8 +28,8 @@ check(published.data?.offset === 0, published);
 const page = await client.GET("/v1/topics/{topic}/events", { params });
 check(page.data?.events[0].id === published.data.id, page);
 
-const leased = await client.POST("/v1/groups/{group}/lease", {
-  params: { path: { group: "billing" } },
+const leased = await client.POST("/v1/services/{service}/lease", {
+  params: { path: { service: "billing" } },
   body: { topics: [topic] },
 });
 check(leased.data?.lease, leased);

@@ -80,31 +80,31 @@ for outcome in [
     {"outcome": "retry", "delay_ms": 3_600_000},
     {"outcome": "dead_letter", "error": "no such customer"},
 ]:
-    leased = call("lease", {"topics": ["orders"], "types": [order["type"]]}, group="billing")
+    leased = call("lease", {"topics": ["orders"], "types": [order["type"]]}, service="billing")
     outcome.update(topic="orders", offset=leased["events"][0]["offset"])
     call("report", {"outcomes": [outcome]}, lease=leased["lease"])
-call("lease", {"topics": ["orders"], "types": [order["type"]], "wait_ms": 0}, group="billing")
+call("lease", {"topics": ["orders"], "types": [order["type"]], "wait_ms": 0}, service="billing")
 named = {"topics": ["orders"], "types": [order["type"]], "wait_ms": 0, "client": {"id": "a"}, "plan": {"workers": 1}}
-call("lease", named, group="billing")
+call("lease", named, service="billing")
 call("stopClient", {"state": "stopped"}, client="a")
-wait_until(lambda: call("showGroup", group="billing")["dead_letters"])
-wait_until(lambda: call("listRetrying", group="billing")["events"])
+wait_until(lambda: call("showService", service="billing")["dead_letters"])
+wait_until(lambda: call("listRetrying", service="billing")["events"])
 wait_until(lambda: len(call("showChain", id="a")["events"]) == 2)
 call("showEvent", id="a")
 call("showEventAt", topic="invoices", offset=0)
-call("waitUntilSettled", group="billing", event="orders@0")
+call("waitUntilSettled", service="billing", event="orders@0")
 # This event can be read.
 call("giveUpEvents", {"offsets": [{"first": 0, "last": 0}]}, 409, topic="orders")
 
 # Keyed state.
 call("publish", {"type": "item.added.v1", "key": "c-1", "data": {"cart": "c-1"}}, 201, topic="items")
-wait_until(lambda: call("listStates", group="carts")["keys"])
-assert call("listTimers", group="carts")["timers"]
-call("showState", group="carts", key="c-1")
-call("setState", {"state": {"items": 2}}, group="carts", key="c-2")
-call("removeState", group="carts", key="c-2")
-call("resetState", {"dry_run": True}, group="carts")
-call("showService", group="carts")
+wait_until(lambda: call("listStates", service="carts")["keys"])
+assert call("listTimers", service="carts")["timers"]
+call("showState", service="carts", key="c-1")
+call("setState", {"state": {"items": 2}}, service="carts", key="c-2")
+call("removeState", service="carts", key="c-2")
+call("resetState", {"dry_run": True}, service="carts")
+call("showSupervisors", service="carts")
 
 # A caller waits again for the reply to its request.
 request = {"type": "item.added.v1", "id": "asked", "key": "c-3", "data": {"cart": "c-3"}}
@@ -115,22 +115,22 @@ call("waitForReply", topic="items", offset=1, id="asked", reply_from="carts", wa
 asker = {"plan": {"state_version": 1, "handlers": [{"topic": "trips"}, {"type": "tidings.answers.order.placed.v1"}]}}
 call("createTopic", {"name": "trips"}, 201)
 call("publish", {"type": "trip.planned.v1", "key": "t-1", "data": {}}, 201, topic="trips")
-leased = call("lease", asker, group="trips")
-ask = {"timeout_ms": 1, "context": 7, "requests": [{**order, "group": "billing", "topic": "orders", "key": "b"}]}
+leased = call("lease", asker, service="trips")
+ask = {"timeout_ms": 1, "context": 7, "requests": [{**order, "service": "billing", "topic": "orders", "key": "b"}]}
 maps = {"legs": {"version": 1, "set": {"first": {"to": "Oslo"}}}}
 outcome = {"outcome": "ack", "topic": "trips", "offset": 0, "asks": [ask], "maps": maps}
 call("report", {"outcomes": [outcome]}, lease=leased["lease"])
-(ended,) = call("lease", asker, group="trips")["events"]
-assert call("readAnswers", group="trips", ask=ended["data"]["ask"]) == ended["answers"]
-assert call("readEntries", {"key": "t-1", "map": "legs", "with_state": True}, group="trips")["entries"]
-assert call("showState", group="trips", key="t-1", with_asks="true")["asks"]
+(ended,) = call("lease", asker, service="trips")["events"]
+assert call("readAnswers", service="trips", ask=ended["data"]["ask"]) == ended["answers"]
+assert call("readEntries", {"key": "t-1", "map": "legs", "with_state": True}, service="trips")["entries"]
+assert call("showState", service="trips", key="t-1", with_asks="true")["asks"]
 
 # A job records steps and reports its progress, another one waits behind it, and both end without an ack.
 exporter = {"plan": {"handlers": [{"topic": "exports", "priority": "high", "cancellable": True}]}, "lease_ms": 60_000}
 call("createTopic", {"name": "exports"}, 201)
 export = {"type": "export.v1", "key": "ann", "data": {}}
 call("publish", {**export, "id": "running"}, 201, topic="exports")
-lease = call("lease", exporter, group="exports")["lease"]
+lease = call("lease", exporter, service="exports")["lease"]
 call("publish", {**export, "id": "waiting"}, 201, topic="exports")
 job = {"topic": "exports", "offset": 0}
 charge = {"name": "charge", "input_hash": "0123456789abcdef", "result": None, "started_ms": 1, "duration_ms": 2}
@@ -141,15 +141,15 @@ for step in [charge, insure]:
 assert call("recordStep", {**job, "step": {**charge, "result": 7}}, lease=lease)["step"]["result"] is None
 running = {**job, "for_ms": 5, "progress": {"done": 1, "total": 2.5, "message": "printing"}, "step": "print"}
 call("report", {"running": [running]}, lease=lease)
-wait_until(lambda: any("progress" in item for item in call("listWork", group="exports")["items"]))
-assert call("listWork", group="exports", state="waiting", limit=1)["items"][0]["waits_for"]
-assert call("showEventAt", **job)["groups"][0]["steps"]
-assert call("cancelEvents", {"topic": "exports", "id": "waiting"}, group="exports")["cancelled"] == 1
-call("cancelEvents", {"topic": "exports", "id": "unknown"}, 404, group="exports")
+wait_until(lambda: any("progress" in item for item in call("listWork", service="exports")["items"]))
+assert call("listWork", service="exports", state="waiting", limit=1)["items"][0]["waits_for"]
+assert call("showEventAt", **job)["services"][0]["steps"]
+assert call("cancelEvents", {"topic": "exports", "id": "waiting"}, service="exports")["cancelled"] == 1
+call("cancelEvents", {"topic": "exports", "id": "unknown"}, 404, service="exports")
 call("report", {"outcomes": [{**job, "outcome": "dead_letter", "trace": "at print"}]}, lease=lease)
-wait_until(lambda: call("showGroup", group="exports")["dead_letters"])
-assert {"trace", "steps"} <= set(call("showDeadLetter", group="exports", **job))
-assert {item["state"] for item in call("listWork", group="exports")["items"]} == {"dead", "cancelled"}
+wait_until(lambda: call("showService", service="exports")["dead_letters"])
+assert {"trace", "steps"} <= set(call("showDeadLetter", service="exports", **job))
+assert {item["state"] for item in call("listWork", service="exports")["items"]} == {"dead", "cancelled"}
 assert len(call("listResults", topic="exports", offsets="0,1")) == 2
 
 # Credentials.
@@ -192,19 +192,19 @@ for operation_id in sorted(uncalled):
         call(operation_id)
 
 # Repairs.
-call("pauseGroup", {}, group="billing")
-call("changeGroup", {"dead_letter_bytes": "1GiB"}, group="billing")
-call("retry", {"all": True}, group="billing")
-call("cancelEvents", {"key": "nobody"}, group="billing")
-call("addDeadLetter", {"topic": "orders", "offset": 1, "reason": "too late"}, group="billing")
-call("editDeadLetter", {"data": {"cents": 1}}, group="billing", topic="orders", offset=2)
-call("showDeadLetter", group="billing", topic="orders", offset=2)
-call("listDeadLettersOfGroup", group="billing", limit=1)
-call("redrive", {"where": {"since": "1h"}, "dry_run": True}, group="billing")
-call("discard", {"all": True}, group="billing")
-call("seek", {"topic": "orders", "to": "start", "dry_run": True}, group="billing")
-call("resumeGroup", {}, group="billing")
-call("restartService", {}, group="carts")
+call("pauseService", {}, service="billing")
+call("changeService", {"dead_letter_bytes": "1GiB"}, service="billing")
+call("retry", {"all": True}, service="billing")
+call("cancelEvents", {"key": "nobody"}, service="billing")
+call("addDeadLetter", {"topic": "orders", "offset": 1, "reason": "too late"}, service="billing")
+call("editDeadLetter", {"data": {"cents": 1}}, service="billing", topic="orders", offset=2)
+call("showDeadLetter", service="billing", topic="orders", offset=2)
+call("listServiceDeadLetters", service="billing", limit=1)
+call("redrive", {"where": {"since": "1h"}, "dry_run": True}, service="billing")
+call("discard", {"all": True}, service="billing")
+call("seek", {"topic": "orders", "to": "start", "dry_run": True}, service="billing")
+call("resumeService", {}, service="billing")
+call("restartService", {}, service="carts")
 
 # Schedules.
 call("setSchedule", {"cron": "@yearly", "topic": "reports", "type": "report.due.v1"}, name="report")
@@ -213,8 +213,8 @@ call("showSchedule", name="report")
 call("listSchedules")
 call("removeSchedule", name="report")
 
-# Removals. A lone node has no other node to remove, and it leaves a group soon after the last lease.
-erasure = {"keys": ["c-1"], "groups": ["carts"], "discard_unhandled": True}
+# Removals. A lone node has no other node to remove, and it leaves a service soon after the last lease.
+erasure = {"keys": ["c-1"], "services": ["carts"], "discard_unhandled": True}
 call("erase", erasure, (200, 202))
 wait_until(lambda: call("listErasures")["erasures"])
 call("cancelScheduled", id="later")
@@ -223,10 +223,10 @@ call("removeSchemas", topic="orders", type=order["type"])
 call("removeTopic", topic="invoices")
 call("removeNodes", {"nodes": ["n2"]}, 409)
 call("continueWithout", {"nodes": ["n2"]}, 404)
-wait_until(lambda: not call("showGroup", group="billing")["members"])
-call("forgetType", {"type": order["type"]}, group="billing")
-call("unsubscribe", group="billing", topic="orders", dry_run="true")
-call("removeGroup", group="billing")
+wait_until(lambda: not call("showService", service="billing")["members"])
+call("forgetType", {"type": order["type"]}, service="billing")
+call("unsubscribe", service="billing", topic="orders", dry_run="true")
+call("removeService", service="billing")
 call("drainNode", {}, 202, node="n1")
 
 assert not uncalled, f"call {sorted(uncalled)} in {__file__}"

@@ -16,7 +16,7 @@ fn commit_job(session: &Session, name: &str) {
 
 /// Sends a request to a route of the service.
 fn post(port: u16, route: &str, body: &Value) -> Value {
-    let path = format!("/v1/groups/jobs/{route}");
+    let path = format!("/v1/services/jobs/{route}");
     let mut connection = Connection::local(port);
     let response = RUNTIME.block_on(connection.post(&path, JSON, body.to_string().into_bytes()));
     serde_json::from_slice(&response.unwrap().body).unwrap()

@@ -12,7 +12,7 @@ use crate::postgres::{PgBouncer, Postgres, Session};
 const PASSWORD: &str = "open-sesame";
 
 fn assert_password_is_hidden(node: &Node) {
-    let pages = ["/v1/status", "/v1/bridges", "/v1/services", "/metrics", "/readyz?verbose"];
+    let pages = ["/v1/status", "/v1/bridges", "/v1/supervisors", "/metrics", "/readyz?verbose"];
     for text in pages.map(|path| node.text(path)).into_iter().chain([node.log()]) {
         assert!(!text.contains(PASSWORD), "{text}");
     }

@@ -174,7 +174,7 @@ fn a_cycle_through_an_outbox_is_a_problem() {
     shop.sql(&insert(1));
     shop.assert_published([1]);
     shop.node
-        .post("/v1/groups/echo/lease", "application/json", r#"{"topics": ["t"], "wait_ms": 0}"#)
+        .post("/v1/services/echo/lease", "application/json", r#"{"topics": ["t"], "wait_ms": 0}"#)
         .unwrap();
     becomes(PATIENCE, true, || {
         shop.sql(

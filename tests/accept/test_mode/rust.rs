@@ -19,7 +19,7 @@ struct Due {
 struct Library;
 
 impl Service for Library {
-    const GROUP: &'static str = "library";
+    const NAME: &'static str = "library";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::remind)
@@ -73,7 +73,7 @@ async fn services_follow_the_clock_of_the_node_also_after_a_deploy() {
 struct Archive;
 
 impl Service for Archive {
-    const GROUP: &'static str = "archive";
+    const NAME: &'static str = "archive";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::file)

@@ -16,7 +16,7 @@ pub(crate) struct Cart {
 pub(crate) struct Carts;
 
 impl Service for Carts {
-    const GROUP: &'static str = "carts";
+    const NAME: &'static str = "carts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::added).on(Self::reminded)

@@ -40,7 +40,7 @@ const ADDRESSES: Map<String, String> = Map::new("addresses");
 pub(crate) struct Customers;
 
 impl Service for Customers {
-    const GROUP: &'static str = "customers";
+    const NAME: &'static str = "customers";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::moved).on(Self::reminded).on(Self::doubted).on(Self::check).on(Self::checked)

@@ -19,7 +19,7 @@ struct Rerouted {
 pub(crate) struct Dispatch;
 
 impl Service for Dispatch {
-    const GROUP: &'static str = "dispatch";
+    const NAME: &'static str = "dispatch";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.workers(200).limit_per_key_prefix(':', Limit::concurrency(20));

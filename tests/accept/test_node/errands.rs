@@ -81,7 +81,7 @@ struct Errands {
 }
 
 impl Service for Errands {
-    const GROUP: &'static str = "errands";
+    const NAME: &'static str = "errands";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=500.millis()).attempts(1_000);
@@ -103,9 +103,9 @@ impl Errands {
         match errand.action {
             Action::Note(text) => self.memo(lines, Memo { key: errand.key, text }, cx).await?,
             Action::Timer(seconds) => cx.set_timer(seconds.to_string(), seconds.secs()),
-            Action::Ask(key) => _ = cx.ask_all(Helpers::GROUP, [Help { key }], 60.mins()),
+            Action::Ask(key) => _ = cx.ask_all(Helpers::NAME, [Help { key }], 60.mins()),
             Action::Delegate(key) => {
-                let ticket = cx.ticket_for([Helpers::GROUP], 60.mins());
+                let ticket = cx.ticket_for([Helpers::NAME], 60.mins());
                 cx.emit(Release { key, ticket: Some(ticket) });
                 return Ok(Reply::Later(ticket));
             }
@@ -150,7 +150,7 @@ impl Errands {
 struct Helpers;
 
 impl Service for Helpers {
-    const GROUP: &'static str = "helpers";
+    const NAME: &'static str = "helpers";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::help).on(Self::release)
@@ -192,7 +192,7 @@ struct Chimes {
 }
 
 impl Service for Chimes {
-    const GROUP: &'static str = "chimes";
+    const NAME: &'static str = "chimes";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.cron("new-year", "0 0 1 1 *", Self::tick)
@@ -214,7 +214,7 @@ impl Chimes {
 struct Overview(Arc<Mutex<BTreeSet<String>>>);
 
 impl Service for Overview {
-    const GROUP: &'static str = "overview";
+    const NAME: &'static str = "overview";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.replay_on_start().on(Self::memo)

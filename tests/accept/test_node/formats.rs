@@ -48,7 +48,7 @@ struct OrderPlaced {
 pub(crate) struct Shop(pub(crate) Journal);
 
 impl Service for Shop {
-    const GROUP: &'static str = "shop-rs";
+    const NAME: &'static str = "shop-rs";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::item).on(Self::read).on(Self::created).on(Self::updated);

@@ -26,7 +26,7 @@ struct Order {
 pub(crate) struct Greedy;
 
 impl Service for Greedy {
-    const GROUP: &'static str = "greedy";
+    const NAME: &'static str = "greedy";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).broadcast().on(Self::order)

@@ -75,7 +75,7 @@ struct Cleared {
 struct Ledger(Postgres);
 
 impl Service for Ledger {
-    const GROUP: &'static str = "ledger";
+    const NAME: &'static str = "ledger";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let once = || Retry::exponential(1.millis()..=1.millis()).attempts(1);
@@ -96,7 +96,7 @@ impl Transactional for Ledger {
 
 impl Ledger {
     async fn entry(&mut self, Entry { name, sql, end }: Entry, cx: &mut DbCx) -> Handled<String> {
-        cx.db().execute(BOOK, &[&Self::GROUP, &name]).await?;
+        cx.db().execute(BOOK, &[&Self::NAME, &name]).await?;
         cx.emit(Booked { name: name.clone() });
         if end == "step" {
             let db = cx.db();
@@ -121,7 +121,7 @@ impl Ledger {
     }
 
     async fn cleared(&mut self, Cleared { name, ticket }: Cleared, cx: &mut DbCx) -> Handled {
-        cx.db().execute(BOOK, &[&Self::GROUP, &name]).await?;
+        cx.db().execute(BOOK, &[&Self::NAME, &name]).await?;
         cx.reply_to(ticket, name);
         Ok(())
     }
@@ -153,7 +153,7 @@ struct Plain {
 }
 
 impl Service for Plain {
-    const GROUP: &'static str = "plain";
+    const NAME: &'static str = "plain";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::entry.timeout(10.mins()))
@@ -167,7 +167,7 @@ impl Plain {
             panic!("the page has other statements: {statements:?}");
         };
         let [group, topic, source, id] =
-            [cx.group(), cx.topic(), cx.source(), cx.event_id()].map(str::to_owned);
+            [cx.service(), cx.topic(), cx.source(), cx.event_id()].map(str::to_owned);
         let mut client = self.db.pool().get().await.unavailable()?;
         let tx = client.transaction().await.unavailable()?;
         tx.batch_execute(settings).await?;
@@ -175,7 +175,7 @@ impl Plain {
             let row = tx.query_one(find_reply, &[&group, &topic, &source, &id]).await?;
             return Ok(serde_json::from_str(row.get(0))?);
         }
-        tx.execute(BOOK, &[&Self::GROUP, &name]).await?;
+        tx.execute(BOOK, &[&Self::NAME, &name]).await?;
         let reply = serde_json::to_string(&name)?;
         cx.emit(Booked { name: name.clone() });
         for row in cx.take_outbox_rows().await? {
@@ -197,7 +197,7 @@ fn columns(row: &OutboxRow) -> [&(dyn ToSql + Sync); 8] {
 struct Careless(Postgres);
 
 impl Service for Careless {
-    const GROUP: &'static str = "careless";
+    const NAME: &'static str = "careless";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::entry.without_reply().timeout(10.mins()))
@@ -206,7 +206,7 @@ impl Service for Careless {
 
 impl Careless {
     async fn entry(&mut self, entry: Entry, _: &mut Cx) -> Handled {
-        self.0.pool().get().await?.execute(BOOK, &[&Self::GROUP, &entry.name]).await?;
+        self.0.pool().get().await?.execute(BOOK, &[&Self::NAME, &entry.name]).await?;
         Ok(())
     }
 }
@@ -215,7 +215,7 @@ impl Careless {
 struct Upstream;
 
 impl Service for Upstream {
-    const GROUP: &'static str = "upstream";
+    const NAME: &'static str = "upstream";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::draft)

@@ -170,7 +170,7 @@ struct Payment {
 }
 
 impl Service for Payment {
-    const GROUP: &'static str = "payment";
+    const NAME: &'static str = "payment";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(4).on(Self::order_placed)
@@ -216,7 +216,7 @@ struct Drinker {
 }
 
 impl Service for Drinker {
-    const GROUP: &'static str = "drinkers";
+    const NAME: &'static str = "drinkers";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=50.millis()).attempts(3);
@@ -241,7 +241,7 @@ struct ReminderDue {
 struct Reminders(Journal);
 
 impl Service for Reminders {
-    const GROUP: &'static str = "reminders";
+    const NAME: &'static str = "reminders";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(4).on(Self::reminder_due)
@@ -274,7 +274,7 @@ struct AlarmSet {
 struct Alarms(Journal);
 
 impl Service for Alarms {
-    const GROUP: &'static str = "alarms";
+    const NAME: &'static str = "alarms";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::alarm_set).on(Self::timer)
@@ -316,7 +316,7 @@ struct Profile {
 struct Profiles;
 
 impl Service for Profiles {
-    const GROUP: &'static str = "profiles";
+    const NAME: &'static str = "profiles";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::visited)
@@ -358,7 +358,7 @@ struct LoadDue {
 struct Hoard;
 
 impl Service for Hoard {
-    const GROUP: &'static str = "hoard";
+    const NAME: &'static str = "hoard";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::added.retry(Retry::exponential(10.millis()..=50.millis()).attempts(1)))
@@ -390,7 +390,7 @@ async fn visit(
 ) -> Result<String, (StatusCode, String)> {
     let visited = async {
         let published = publisher.publish(&ProfileVisited { user }).await?;
-        publisher.wait_for(Profiles::GROUP, &published, 8.secs()).await?;
+        publisher.wait_for(Profiles::NAME, &published, 8.secs()).await?;
         Ok::<_, Failure>(publisher.state::<Profiles>(user).await?)
     };
     match visited.await {
@@ -410,7 +410,7 @@ struct ScanStored {
 struct Archive(Journal);
 
 impl Service for Archive {
-    const GROUP: &'static str = "archive";
+    const NAME: &'static str = "archive";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(4).on(Self::scan_stored)
@@ -428,7 +428,7 @@ impl Archive {
 struct Former;
 
 impl Service for Former {
-    const GROUP: &'static str = "former";
+    const NAME: &'static str = "former";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::scan_stored)

@@ -23,7 +23,7 @@ pub(crate) fn add_with_read_model(node: Node) -> tidings::Result<Node> {
         let write_and_read = move |Path((key, number)): Path<(String, u64)>| async move {
             let mark = Mark::new(key.clone(), number);
             let published = publisher.publish(&mark).await.expect("the cell runs");
-            let waited = publisher.wait_for(MarkList::GROUP, &published, 8.secs()).await;
+            let waited = publisher.wait_for(MarkList::NAME, &published, 8.secs()).await;
             Json(waited.ok().and_then(|()| shown.numbers().remove(&key)))
         };
         Router::new()
@@ -53,7 +53,7 @@ impl Mark {
 struct Marks;
 
 impl Service for Marks {
-    const GROUP: &'static str = "marks";
+    const NAME: &'static str = "marks";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::mark)
@@ -79,7 +79,7 @@ impl Marks {
 struct MarkList(Arc<Mutex<BTreeMap<String, Vec<u64>>>>);
 
 impl Service for MarkList {
-    const GROUP: &'static str = "mark-list";
+    const NAME: &'static str = "mark-list";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.replay_on_start().on(Self::mark.without_reply())
@@ -101,7 +101,7 @@ impl MarkList {
 pub(crate) struct Clock;
 
 impl Service for Clock {
-    const GROUP: &'static str = "clock";
+    const NAME: &'static str = "clock";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.cron("minute", "* * * * *", Self::tick)

@@ -26,7 +26,7 @@ struct PageCopied {
 pub(crate) struct Indexer;
 
 impl Service for Indexer {
-    const GROUP: &'static str = "indexer";
+    const NAME: &'static str = "indexer";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::scanned)
@@ -45,7 +45,7 @@ impl Indexer {
 pub(crate) struct Copier;
 
 impl Service for Copier {
-    const GROUP: &'static str = "copier";
+    const NAME: &'static str = "copier";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=50.millis()).attempts(1);

@@ -39,7 +39,7 @@ fn soon() -> Retry {
 pub(crate) struct Billing;
 
 impl Service for Billing {
-    const GROUP: &'static str = "billing";
+    const NAME: &'static str = "billing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(8).on(Self::booked.retry(soon()))
@@ -62,7 +62,7 @@ impl Billing {
 pub(crate) struct Archive;
 
 impl Service for Archive {
-    const GROUP: &'static str = "archive";
+    const NAME: &'static str = "archive";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let timeout = Duration::from_millis(500);
@@ -93,7 +93,7 @@ impl Archive {
 pub(crate) struct Refunds;
 
 impl Service for Refunds {
-    const GROUP: &'static str = "refunds";
+    const NAME: &'static str = "refunds";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::refund_asked)
@@ -110,7 +110,7 @@ impl Refunds {
 pub(crate) struct Cache;
 
 impl Service for Cache {
-    const GROUP: &'static str = "cache";
+    const NAME: &'static str = "cache";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.broadcast().replay_on_start().on(Self::booked)
@@ -127,7 +127,7 @@ impl Cache {
 pub(crate) struct Reminders;
 
 impl Service for Reminders {
-    const GROUP: &'static str = "reminders";
+    const NAME: &'static str = "reminders";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         match std::env::var_os("IGNORES_BOOKINGS") {
@@ -168,7 +168,7 @@ struct LabelPrinted {
 pub(crate) struct Labels;
 
 impl Service for Labels {
-    const GROUP: &'static str = "labels";
+    const NAME: &'static str = "labels";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::booked)
@@ -186,7 +186,7 @@ impl Labels {
 pub(crate) struct Tracking;
 
 impl Service for Tracking {
-    const GROUP: &'static str = "tracking";
+    const NAME: &'static str = "tracking";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::booked).on(Self::printed)

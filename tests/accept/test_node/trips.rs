@@ -24,7 +24,7 @@ const NIGHTS: Map<String, u64> = Map::new("nights");
 pub(crate) struct Trips;
 
 impl Service for Trips {
-    const GROUP: &'static str = "trips";
+    const NAME: &'static str = "trips";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::planned).on(Self::booked)
@@ -57,7 +57,7 @@ impl Trips {
 pub(crate) struct Hotels;
 
 impl Service for Hotels {
-    const GROUP: &'static str = "hotels";
+    const NAME: &'static str = "hotels";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::book)

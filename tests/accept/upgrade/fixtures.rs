@@ -108,7 +108,7 @@ fn check_open_requests(node: &Node, prefix: &str) {
     let ended = || node.events(&timer_topic).into_iter().find(|event| event["key"] == "bob");
     becomes(secs(60), true, || ended().is_some());
     let ask = ended().unwrap()["data"]["ask"].clone();
-    let path = format!("/v1/groups/{prefix}-audits/asks/{ask}/answers");
+    let path = format!("/v1/services/{prefix}-audits/asks/{ask}/answers");
     let items = json!([
         {"key": "ada", "outcome": "replied", "reply": {"balance": 16}},
         {"key": "bob", "outcome": "timeout"},
@@ -128,7 +128,7 @@ fn check_jobs(node: &Node, prefix: &str) {
         node.post(path, "application/json", body.to_string()).unwrap().json().unwrap()
     };
     let lease = || {
-        let grant = post(&format!("/v1/groups/{prefix}-jobs/lease"), json!({"topics": [topic]}));
+        let grant = post(&format!("/v1/services/{prefix}-jobs/lease"), json!({"topics": [topic]}));
         grant["lease"].as_str().map(str::to_owned).ok_or(grant)
     };
     let lease = eventually(secs(60), lease);

@@ -22,7 +22,7 @@ spec:
     - type: metrics-api
       authenticationRef: {name: "{{ .Release.Name }}"}
       metadata:
-        url: {{ include "nodes.url" . }}/v1/groups/{{ .Values.keda.service }}
+        url: {{ include "nodes.url" . }}/v1/services/{{ .Values.keda.service }}
         authMode: bearer
         valueLocation: backlog.runnable
         targetValue: {{ .Values.keda.eventsPerInstance | int | quote }}

@@ -19,9 +19,9 @@ use crate::payload::json_text;
 pub struct ReplyLaterRequest {
     /// The time after the `asked_ms` of the event at which the request expires. The cluster waits at most 90 days.
     pub within_ms: u64,
-    /// At most 8 further groups that may answer. The group of the handler always may.
+    /// At most 8 further services that may answer. The service of the handler always may.
     #[serde(default, deserialize_with = "null_as_default")]
-    pub groups: Vec<String>,
+    pub svc__s: Vec<String>,
 }
 
 /// The reply to the request of a ticket.
@@ -61,13 +61,13 @@ pub struct AskRequest {
     pub requests: Vec<Box<RawValue>>,
 }
 
-/// A request of an ask: a new event, which also names its topic and the group that answers. Its id derives from the
+/// A request of an ask: a new event, which also names its topic and the service that answers. Its id derives from the
 /// handled event, and it cannot be published later.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AskedEvent {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub group: GroupName,
+    pub svc__: GroupName,
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub topic: TopicName,
     #[serde(rename = "type")]
@@ -108,9 +108,9 @@ pub struct AnswerPage {
 pub struct AnswerInfo {
     /// The place of the request in its ask, from 0.
     pub index: u32,
-    /// The group that was asked.
+    /// The service that was asked.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub group: Option<String>,
+    pub svc__: Option<String>,
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
     /// The key of the request, which is empty if it has none.
@@ -138,15 +138,15 @@ open_enum! {
     pub enum AnswerOutcome {
         /// A handler has replied, and `reply` has its reply.
         Replied = "replied",
-        /// The group has settled the request without a reply.
+        /// The service has settled the request without a reply.
         NoReply = "no_reply",
-        /// The group has given the request up, and `error` says why.
+        /// The service has given the request up, and `error` says why.
         DeadLetter = "dead_letter",
         /// The handler has taken a ticket, and no handler has answered it before its deadline.
         Expired = "expired",
-        /// The request was cancelled before the group had settled it.
+        /// The request was cancelled before the service had settled it.
         Cancelled = "cancelled",
-        /// The cluster cannot tell the answer, for example because the group has left the topic.
+        /// The cluster cannot tell the answer, for example because the service has left the topic.
         Unavailable = "unavailable",
         /// The ask has ended first. The answer follows as a late one.
         Timeout = "timeout",
@@ -173,7 +173,7 @@ pub struct AskInfo {
     pub deadline: String,
     /// Whether the event with its answers is stored. Further answers are late.
     pub has_ended: bool,
-    /// The groups that have not answered all their requests.
+    /// The services that have not answered all their requests.
     pub waits_for: Vec<String>,
 }
 
@@ -210,7 +210,7 @@ impl From<AnswerItem> for AnswerInfo {
             json_text(&payload, &[]).and_then(|text| serde_json::from_str(text).ok());
         Self {
             index: idx,
-            group: Some(group),
+            svc__: Some(group),
             kind: Some(kind),
             key: Some(String::from_utf8_lossy(&key).into_owned()),
             data_base64: data.is_none().then(|| STANDARD.encode(&payload)),
@@ -247,7 +247,7 @@ mod tests {
         ];
         let page = AnswerPage::from(AnswersPage { items, ..AnswersPage::default() });
         let faulty = json!({
-            "index": 0, "group": "stock", "type": "a.v1", "key": "k", "data_base64": "MSwy",
+            "index": 0, "service": "stock", "type": "a.v1", "key": "k", "data_base64": "MSwy",
             "outcome": "unavailable", "error": "the reply of the handler is not JSON",
         });
         let erased = json!({"index": 1, "outcome": "erased"});

@@ -1,4 +1,4 @@
-//! Which keys and tenants of a group wait, and why.
+//! Which keys and tenants of a service wait, and why.
 
 use serde::{Deserialize, Serialize};
 use tidings_types::filter::EventFilter;
@@ -6,13 +6,13 @@ use tidings_types::filter::EventFilter;
 use crate::open_enum::open_enum;
 use crate::text::printable;
 
-/// The events of a group that the leader has read and that are not settled.
+/// The events of a service that the leader has read and that are not settled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct BacklogInfo {
-    /// The number for autoscalers: the group's lag, read or not, without the events that more workers cannot
-    /// start. It is 0 while the group is paused, and at least 1 while some event needs a worker later.
+    /// The number for autoscalers: the service's lag, read or not, without the events that more workers cannot
+    /// start. It is 0 while the service is paused, and at least 1 while some event needs a worker later.
     pub runnable: u64,
     /// Number of these events.
     pub events: u64,
@@ -49,7 +49,7 @@ open_enum! {
     pub enum WaitReason {
         /// An earlier event of the key is running, or its outcome is not committed yet.
         EarlierEvent = "earlier_event",
-        /// An operator has paused the group. Only for single events.
+        /// An operator has paused the service. Only for single events.
         Paused = "paused",
         /// No instance of the service takes events. Only for single events.
         NoInstance = "no_instance",
@@ -61,12 +61,12 @@ open_enum! {
         Commit = "commit",
         /// A handler of the key goes on in an instance whose node has stopped. Only for single events.
         HandOver = "hand_over",
-        /// All workers that can handle the event are busy. A backlog also has this reason while its group is paused.
+        /// All workers that can handle the event are busy. A backlog also has this reason while its service is paused.
         FreeWorker = "free_worker",
         /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
         FullBatch = "full_batch",
-        /// The group has reached the limit that its author set.
-        GroupLimit = "group_limit",
+        /// The service has reached the limit that its author set.
+        ServiceLimit = "service_limit",
         /// The tenant of the key has reached the limit that the author set.
         TenantLimit = "tenant_limit",
         /// The event has failed, and its back-off has not ended.
@@ -79,7 +79,7 @@ open_enum! {
         NoHandler = "no_handler",
         /// The event becomes a dead letter, and the quota of dead letters is used up.
         DeadLetterQuota = "dead_letter_quota",
-        /// The event makes the state of its key larger, and the group has reached its limit or its share of the disk.
+        /// The event makes the state of its key larger, and the service has reached its limit or its share of the disk.
         StateLimit = "state_limit",
         /// The event is a possible poison event: a process crashed while it handled the event. It waits
         /// for its turn among such events.
@@ -160,7 +160,7 @@ pub struct CircuitBreakerInfo {
     pub since: String,
 }
 
-/// A node or an instance that does not serve its group well.
+/// A node or an instance that does not serve its service well.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnhealthyMemberInfo {
@@ -191,7 +191,7 @@ impl WaitInfo {
             }
             WaitReason::FreeWorker => "a free worker",
             WaitReason::FullBatch => "more events for their batch",
-            WaitReason::GroupLimit => "the limit of the service",
+            WaitReason::ServiceLimit => "the limit of the service",
             WaitReason::TenantLimit => "the limit of the tenant",
             WaitReason::Retry => "the end of a retry delay",
             WaitReason::Operator => "an operator to retry a failed event",

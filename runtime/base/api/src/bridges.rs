@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::groups::GroupState;
 use crate::open_enum::open_enum;
+use crate::services::ServiceState;
 
 /// A bridge, which copies events between topics and another system: a broker, the outbox of a database, or the
 /// receiver of a webhook. Counters start at zero when a node starts.
@@ -68,7 +68,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// The state of a bridge. While its group does not run, this is the state of that group.
+    /// The state of a bridge. While its service does not run, this is the state of that service.
     pub enum BridgeState {
         Running = "running",
         /// It has had nothing to copy yet.
@@ -85,9 +85,9 @@ open_enum! {
     }
 }
 
-/// Each state of a group is a state of a bridge.
-impl From<&GroupState> for BridgeState {
-    fn from(state: &GroupState) -> Self {
+/// Each state of a service is a state of a bridge.
+impl From<&ServiceState> for BridgeState {
+    fn from(state: &ServiceState) -> Self {
         state.as_str().into()
     }
 }

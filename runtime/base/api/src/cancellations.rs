@@ -1,4 +1,4 @@
-//! Cancellations of the events that a group has not settled.
+//! Cancellations of the events that a service has not settled.
 
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::events::{GroupDeliveryInfo, is_zero};
+use crate::events::{ServiceDeliveryInfo, is_zero};
 
 /// The chain of an event, or the chains of the events with one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct ChainEventInfo {
     /// The timers that handlers of the event have set, and that have not fired yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_timers: Vec<PendingTimerInfo>,
-    /// Present if the publisher of the event waits for the answer of a group.
+    /// Present if the publisher of the event waits for the answer of a service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<ChainRequestInfo>,
     /// Present if the event stands for the answers of an ask. Its cause is the event whose handler has asked.
@@ -50,16 +50,16 @@ pub struct ChainEventInfo {
     /// The cause, if the chain has the event whose handler emitted this event, or set this timer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CauseInfo>,
-    /// The state of the event in each group that subscribes to the topic. Their `emitted` is empty.
-    pub groups: Vec<GroupDeliveryInfo>,
+    /// The state of the event in each service that subscribes to the topic. Their `emitted` is empty.
+    pub svc__s: Vec<ServiceDeliveryInfo>,
 }
 
 /// The request that an event of a chain is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainRequestInfo {
-    /// The group that is asked.
-    pub group: String,
+    /// The service that is asked.
+    pub svc__: String,
     /// Set while the request waits for a reply to its ticket: when that ticket expires, RFC 3339.
     pub ticket_expires_at: Option<String>,
 }
@@ -82,7 +82,7 @@ pub struct ChainAnswersInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PendingTimerInfo {
-    pub group: String,
+    pub svc__: String,
     pub name: String,
     /// When it fires, RFC 3339.
     pub due_at: String,
@@ -94,8 +94,8 @@ pub struct PendingTimerInfo {
 pub struct CauseInfo {
     /// The index of the cause in the events of the chain. It is smaller than the index of the event.
     pub index: usize,
-    /// The group whose handler emitted the event, or set the timer.
-    pub group: String,
+    /// The service whose handler emitted the event, or set the timer.
+    pub svc__: String,
     /// How long after its cause the event was stored, in milliseconds.
     pub after_ms: u64,
 }

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::bridges::BridgeInfo;
 use crate::cells::CellInfo;
 use crate::fields::null_as_default;
-use crate::groups::GroupInfo;
 use crate::instances::InstanceInfo;
 use crate::open_enum::open_enum;
+use crate::services::ServiceInfo;
 use crate::topics::TopicInfo;
 
 /// Everything that changes while a cluster works, as one node sees it.
@@ -22,7 +22,7 @@ pub struct OverviewInfo {
     pub problems: Vec<ProblemInfo>,
     pub nodes: Vec<NodeInfo>,
     pub topics: Vec<TopicInfo>,
-    pub groups: Vec<GroupInfo>,
+    pub svc__s: Vec<ServiceInfo>,
     pub bridges: Vec<BridgeInfo>,
     pub instances: Vec<InstanceInfo>,
     /// The cell that the cluster is, if it shares topics with other clusters.
@@ -177,9 +177,9 @@ pub struct ProblemInfo {
     pub error: Option<String>,
     /// When the problem began, RFC 3339.
     pub since: Option<String>,
-    pub service: Option<String>,
-    /// The group for which the command is.
-    pub group: Option<String>,
+    pub base_service: Option<String>,
+    /// The service for which the command is.
+    pub svc__: Option<String>,
     pub node: Option<String>,
     /// A command that helps. It neither deletes data nor delivers settled events again.
     pub command: String,
@@ -291,7 +291,7 @@ pub struct IncidentInfo {
     pub kind: IncidentKind,
     /// The node that noticed it.
     pub node: String,
-    pub group: Option<String>,
+    pub svc__: Option<String>,
     pub message: String,
 }
 
@@ -326,15 +326,15 @@ pub struct HistoryInfo {
     /// Time between two values of `totals`.
     pub interval_ms: u64,
     pub totals: HistoryTotals,
-    /// Time between two values of `topics` and `groups`.
+    /// Time between two values of `topics` and `services`.
     pub detail_interval_ms: u64,
     /// Published events per second, by topic.
     pub topics: BTreeMap<String, Vec<f64>>,
-    /// Lag, by group.
-    pub groups: BTreeMap<String, Vec<u64>>,
+    /// Lag, by service.
+    pub svc__s: BTreeMap<String, Vec<u64>>,
 }
 
-/// Sums over all topics and groups.
+/// Sums over all topics and services.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HistoryTotals {
@@ -390,8 +390,8 @@ pub struct StatusInfo {
     pub data_dir: String,
     /// Number of topics.
     pub topics: u64,
-    /// Number of groups.
-    pub groups: u64,
+    /// Number of services.
+    pub svc__s: u64,
 }
 
 /// The lost cluster from which a cluster comes, and how far its erasures and revocations were applied.

@@ -1,4 +1,4 @@
-//! Credentials: the role, groups and topics of a service or a person.
+//! Credentials: the role, services and topics of a service or a person.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -102,7 +102,7 @@ impl fmt::Debug for IssuedCredential {
 pub struct NewCredential {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub name: CredentialName,
-    /// The groups, each with the topics that it may read. A topic is a name, or a prefix that ends in `*`.
+    /// The services, each with the topics that it may read. A topic is a name, or a prefix that ends in `*`.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
@@ -133,7 +133,7 @@ pub struct NewCredential {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewPermissions {
-    /// The groups, each with the topics that it may read. A topic is a name, or a prefix that ends in `*`.
+    /// The services, each with the topics that it may read. A topic is a name, or a prefix that ends in `*`.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     /// The topics to which it may publish or emit.

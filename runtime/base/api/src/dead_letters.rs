@@ -11,11 +11,11 @@ use crate::fields::{is_false, null_as_default};
 use crate::open_enum::open_enum;
 use crate::steps::{StepInfo, StepsChoice};
 
-/// A dead letter: an event that a group stopped retrying.
+/// A dead letter: an event that a service stopped retrying.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeadLetterInfo {
-    pub group: String,
+    pub svc__: String,
     pub topic: String,
     pub reason: DeadLetterReason,
     /// Text of the last error.
@@ -69,7 +69,7 @@ pub struct DeadLetterList {
     /// Not all dead letters were read, so there may be more matches than `more`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_uncounted: bool,
-    /// In a list of one group that may have another page: the `after` of that page, as `TOPIC@OFFSET`.
+    /// In a list of one service that may have another page: the `after` of that page, as `TOPIC@OFFSET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
@@ -105,7 +105,7 @@ pub struct RedriveInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DeadLetterQuery {
-    pub group: Option<String>,
+    pub svc__: Option<String>,
     pub topic: Option<String>,
     #[serde(rename = "type")]
     pub kind: Option<String>,
@@ -117,7 +117,7 @@ pub struct DeadLetterQuery {
     pub since: Option<String>,
     /// The time before which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
     pub until: Option<String>,
-    /// Continues the list of one group after this dead letter: `TOPIC@OFFSET`.
+    /// Continues the list of one service after this dead letter: `TOPIC@OFFSET`.
     pub after: Option<String>,
     /// The most dead letters on the page: from 1 to 1,000, which is the default. A number outside the range counts as
     /// the nearest bound.

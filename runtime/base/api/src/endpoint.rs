@@ -9,13 +9,13 @@ pub enum Permission {
     Credential,
     /// A credential that may publish to the `{topic}`.
     Publisher,
-    /// A credential that names the `{group}`, or whoever may look at the cluster.
+    /// A credential that names the `{service}`, or whoever may look at the cluster.
     Member,
-    /// A credential that names the `{group}`, or the role `reader`.
+    /// A credential that names the `{service}`, or the role `reader`.
     KeyReader,
-    /// A credential that names the `{group}`, and may read all topics of that group.
+    /// A credential that names the `{service}`, and may read all topics of that service.
     Consumer,
-    /// A [`Consumer`](Self::Consumer) of the group of the `{lease}`.
+    /// A [`Consumer`](Self::Consumer) of the service of the `{lease}`.
     LeaseHolder,
     /// Every role but `service`.
     Metrics,
@@ -24,11 +24,11 @@ pub enum Permission {
     /// The role `reader`, or a team that owns or consumes the `{topic}`.
     TopicReader,
     /// The role `reader`, or a team that is a [`Consumer`](Self::Consumer).
-    GroupReader,
+    ServiceReader,
     /// A team that owns the `{topic}`.
     TopicOwner,
     /// A team that is a [`Consumer`](Self::Consumer).
-    GroupOwner,
+    ServiceOwner,
     /// Only administrators.
     Admin,
 }

@@ -6,7 +6,7 @@ use tidings_types::data_kind::DataKind;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
 
-/// The keys to erase, and where. Without topics and groups, they are erased everywhere.
+/// The keys to erase, and where. Without topics and services, they are erased everywhere.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -14,13 +14,13 @@ pub struct EraseRequest {
     /// The keys to erase, 1 to 1,000.
     pub keys: Vec<String>,
     /// The topics whose events, scheduled events, dead letters and replies are erased: names, or patterns such as
-    /// `orders.*`. The default is the topics that the groups read.
+    /// `orders.*`. The default is the topics that the services read.
     /// An empty list is refused.
     pub topics: Option<Vec<String>>,
-    /// The groups whose state and timers are erased, also as patterns. The default is the groups that read the topics.
+    /// The services whose state and timers are erased, also as patterns. The default is the services that read the topics.
     /// An empty list is refused.
-    pub groups: Option<Vec<String>>,
-    /// Also erases events that a group has not handled yet. Otherwise such events refuse the erasure.
+    pub svc__s: Option<Vec<String>>,
+    /// Also erases events that a service has not handled yet. Otherwise such events refuse the erasure.
     #[serde(default, deserialize_with = "null_as_default")]
     pub discard_unhandled: bool,
     /// The nodes wipe their files at once, instead of within `retention.wipe_within`.
@@ -57,8 +57,8 @@ pub struct EraseInfo {
     pub keys: u64,
     /// The selected topics.
     pub topics: Vec<String>,
-    /// The selected groups that keep state.
-    pub groups: Vec<String>,
+    /// The selected services that keep state.
+    pub svc__s: Vec<String>,
     /// The places at brokers that have events of the selected topics. They are not erased.
     pub at_broker: Vec<BrokerCopyInfo>,
     /// The reports of bridges about messages whose key could not be read. They may have data of the keys, and are not
@@ -79,7 +79,7 @@ impl EraseInfo {
     pub fn add(&mut self, later: Self) {
         for found in later.found {
             let is_same = |it: &&mut ErasedCount| {
-                (&it.kind, &it.topic, &it.group) == (&found.kind, &found.topic, &found.group)
+                (&it.kind, &it.topic, &it.svc__) == (&found.kind, &found.topic, &found.svc__)
             };
             match self.found.iter_mut().find(is_same) {
                 Some(known) => known.count += found.count,
@@ -93,7 +93,7 @@ impl EraseInfo {
         unite(&mut self.at_broker, later.at_broker);
         unite(&mut self.unknown_keys, later.unknown_keys);
         unite(&mut self.topics, later.topics);
-        unite(&mut self.groups, later.groups);
+        unite(&mut self.svc__s, later.svc__s);
         self.keys += later.keys;
         self.searched += later.searched;
         self.id = later.id;
@@ -162,7 +162,7 @@ pub struct UnknownKeyInfo {
 pub struct ErasedCount {
     pub kind: ErasedKind,
     pub topic: Option<String>,
-    pub group: Option<String>,
+    pub svc__: Option<String>,
     pub count: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Stored and scheduled events, and the history of an event in each group.
+//! Stored and scheduled events, and the history of an event in each service.
 
 use std::fmt;
 use std::str::FromStr;
@@ -262,7 +262,7 @@ pub struct RetryingEventInfo {
     pub message: String,
 }
 
-/// The failed events of a group that have another attempt to come.
+/// The failed events of a service that have another attempt to come.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetryingList {
@@ -309,7 +309,7 @@ pub struct IdQuery {
     pub related: Option<bool>,
 }
 
-/// Delivery history of an event: where it is stored and how each group handled it.
+/// Delivery history of an event: where it is stored and how each service handled it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeliveryHistoryInfo {
@@ -323,8 +323,8 @@ pub struct DeliveryHistoryInfo {
     /// The event whose handler emitted this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<RelatedEventInfo>,
-    /// The state of the event in each group that subscribes to the topic.
-    pub groups: Vec<GroupDeliveryInfo>,
+    /// The state of the event in each service that subscribes to the topic.
+    pub svc__s: Vec<ServiceDeliveryInfo>,
     /// The facts that the history cannot show, and why. It is empty if the history is complete.
     pub note: String,
 }
@@ -348,12 +348,12 @@ pub struct RelatedEventInfo {
     pub service: String,
 }
 
-/// How one group handled an event.
+/// How one service handled an event.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct GroupDeliveryInfo {
-    pub group: String,
-    pub service: String,
+pub struct ServiceDeliveryInfo {
+    pub svc__: String,
+    pub base_service: String,
     pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.
     pub settled_as: Option<SettledAs>,
@@ -408,7 +408,7 @@ pub struct GroupDeliveryInfo {
 }
 
 open_enum! {
-    /// The state of an event in a group.
+    /// The state of an event in a service.
     pub enum DeliveryState {
         /// It waits, and no attempt has failed.
         Pending = "pending",
@@ -426,7 +426,7 @@ open_enum! {
     }
 }
 
-/// An emitted event that was dropped, because its group had emitted that id to the topic before.
+/// An emitted event that was dropped, because its service had emitted that id to the topic before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DuplicateInfo {
@@ -480,7 +480,7 @@ open_enum! {
         Done = "done",
         /// The handler chose to skip the event.
         Skipped = "skipped",
-        /// The group has no handler for its type.
+        /// The service has no handler for its type.
         Ignored = "ignored",
         Failed = "failed",
         /// It has failed, and the event is given up.

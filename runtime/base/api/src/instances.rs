@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::open_enum::open_enum;
-use crate::services::ServiceState;
+use crate::supervisors::SupervisorState;
 
 /// An open instance.
 ///
-/// The cluster vouches for `id`, `credential`, `is_revoked`, `address` and `groups`. The other fields are the
+/// The cluster vouches for `id`, `credential`, `is_revoked`, `address` and `services`. The other fields are the
 /// instance's own account, cut in length and without control characters. They are empty until it has reported
 /// to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,9 +36,9 @@ pub struct InstanceInfo {
     pub state: InstanceState,
     /// When the instance started, RFC 3339.
     pub started_at: Option<String>,
-    /// The groups of which it is a member.
-    pub groups: Vec<String>,
-    /// Its services, including services that have not joined their groups.
+    /// The services of which it is a member.
+    pub joined_services: Vec<String>,
+    /// Its services, including services that have not joined their services.
     pub services: Vec<InstanceServiceInfo>,
     /// Its latest failed attempt, crash of a worker, or refusal by the cluster.
     pub last_error: Option<String>,
@@ -75,8 +75,8 @@ open_enum! {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct InstanceServiceInfo {
-    pub group: String,
-    pub state: ServiceState,
+    pub svc__: String,
+    pub state: SupervisorState,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
 }

@@ -68,9 +68,9 @@ pub struct ClientRequest {
     pub host: String,
     #[serde(default, deserialize_with = "null_as_default")]
     pub pid: u32,
-    /// The groups of all services of the process. The instance is ready once it has asked for events of all of them.
+    /// The services of all services of the process. The instance is ready once it has asked for events of all of them.
     #[serde(default, deserialize_with = "null_as_default")]
-    pub groups: BTreeSet<String>,
+    pub svc__s: BTreeSet<String>,
     /// How long the process waits for its handlers when it stops. `tidings restart` gives it that time.
     pub drain_timeout_ms: Option<u64>,
 }
@@ -111,8 +111,8 @@ pub enum ClientState {
 pub struct LeaseInfo<E = Box<RawValue>> {
     /// The instance of the client, such as `i7`.
     pub instance: String,
-    /// The group whose events these are. For a broadcast service, this is the client's own group.
-    pub group: String,
+    /// The service whose events these are. For a broadcast service, this is the client's own service.
+    pub svc__: String,
     /// The wall time of the cluster, in milliseconds since 1970.
     pub now_ms: u64,
     /// Whether a broadcast service still has events from before its start, or from a time in which its client was
@@ -148,14 +148,14 @@ pub struct LeasedEventInfo<'a> {
     /// false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_resumed: bool,
-    /// The state of the key. In a stateful group, the first event of each key has it. Later events see the state of the
+    /// The state of the key. In a stateful service, the first event of each key has it. Later events see the state of the
     /// last ack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<LeasedStateInfo>,
     /// The reason why the event becomes a dead letter, if it does. An ack can emit events together with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_up: Option<GivenUpInfo>,
-    /// Whether the publisher has asked this group for a reply. Absent if it is false; a reply is then dropped.
+    /// Whether the publisher has asked this service for a reply. Absent if it is false; a reply is then dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_reply: bool,
     /// With `wants_reply`: the ticket with which a later handler answers, if the ack has `reply_later`.
@@ -382,7 +382,7 @@ pub enum OutcomeKind {
 }
 
 /// A new event, which also names its topic. Its `id` is by default a UUID that derives from the handled event. An
-/// id of your own is stored once within ten minutes for each group.
+/// id of your own is stored once within ten minutes for each service.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EmittedEvent {
@@ -400,7 +400,7 @@ pub struct LeaseStateInfo {
     /// Whether the node drains. With `plan.workers`, it will hand the lease over. Absent if it is false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_draining: bool,
-    /// The emitted types that no group handles, and the dropped replies to tickets. Absent if there are none.
+    /// The emitted types that no service handles, and the dropped replies to tickets. Absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub warnings: BTreeSet<String>,
     /// With `plan.workers`: the acks that have become failed attempts. Absent if there are none.

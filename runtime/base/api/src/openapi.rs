@@ -276,7 +276,7 @@ fn path_parameter(name: &str) -> Value {
     let description = match name {
         "ask" => "The `ask` in the data of an event with answers.",
         "code" => "An error code, such as `T0122`.",
-        "group" => "The name of a consumer group.",
+        "service" => "The name of a service.",
         "id" => "The id of an event.",
         "lease" => "The id of a lease.",
         "client" => "The `id` with which the client asks for leases.",

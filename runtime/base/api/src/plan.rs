@@ -23,15 +23,15 @@ pub struct PlanRequest {
     /// The event types that the service acknowledges without a handler, on purpose.
     #[serde(default, deserialize_with = "null_as_default")]
     pub ignore: BTreeSet<String>,
-    /// Where a new group starts. The default is `earliest`.
+    /// Where a new service starts. The default is `earliest`.
     pub from: Option<StartPosition>,
-    /// Whether each client has a group of its own, and so gets every event. It needs `client`.
+    /// Whether each client has a service of its own, and so gets every event. It needs `client`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub broadcast: bool,
     /// The headers that emitted events inherit, beside the trace context and `correlationid`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub propagate: Vec<String>,
-    /// The limit of the whole group.
+    /// The limit of the whole service.
     pub limit: Option<LimitRequest>,
     /// The limit of each tenant.
     pub limit_per_key_prefix: Option<TenantLimitRequest>,
@@ -107,7 +107,7 @@ pub struct RetryPolicyRequest {
     pub attempts: Option<NonZeroU32>,
 }
 
-/// A limit across all members of a group. It has one rate at most.
+/// A limit across all members of a service. It has one rate at most.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -164,7 +164,7 @@ pub enum HandlerPriority {
     High,
 }
 
-/// The first event of a new group: the earliest retained event, or the next new event.
+/// The first event of a new service: the earliest retained event, or the next new event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]

@@ -59,7 +59,7 @@ pub struct EventBody<'a> {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PublishQuery {
-    /// The group whose handler replies. It must read the topic.
+    /// The service whose handler replies. It must read the topic.
     pub reply_from: Option<String>,
     /// How long to wait once the event is stored: at most 30,000 ms, and 5,000 ms by default.
     pub wait_ms: Option<u64>,
@@ -70,7 +70,7 @@ pub struct PublishQuery {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ReplyQuery {
-    /// The group that was asked.
+    /// The service that was asked.
     pub reply_from: String,
     /// The id of the event. After a restore, another request can have its offset.
     pub id: String,
@@ -83,17 +83,17 @@ open_enum! {
     pub enum RequestOutcome {
         /// The handler has succeeded, and `reply` has its reply.
         Replied = "replied",
-        /// The group has settled the event without a reply.
+        /// The service has settled the event without a reply.
         NoReply = "no_reply",
-        /// The group has given the event up, and `error` says why.
+        /// The service has given the event up, and `error` says why.
         DeadLetter = "dead_letter",
         /// The handler has taken a ticket, and no handler has answered it before its deadline.
         Expired = "expired",
-        /// The event was cancelled before the group had settled it.
+        /// The event was cancelled before the service had settled it.
         Cancelled = "cancelled",
         /// The request has no answer yet. Wait again by its offset and its id.
         Pending = "pending",
-        /// The answer is no longer kept, or the first event with this id was no request of this caller to this group.
+        /// The answer is no longer kept, or the first event with this id was no request of this caller to this service.
         Unavailable = "unavailable",
     }
 }
@@ -117,7 +117,7 @@ pub struct PublishedInfo {
     /// The result of each event. Absent unless the request has a duplicate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<EventResult>,
-    /// The types that no group handles. Absent if there are none.
+    /// The types that no service handles. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// The outcome of the request; absent unless the request has `reply_from`.

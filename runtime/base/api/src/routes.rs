@@ -11,9 +11,9 @@ use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
     asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*, chain::*, cluster::*,
-    credentials::*, dead_letters::*, entries::*, erasures::*, events::*, fields::*, groups::*,
-    instances::*, leases::*, problem::*, publish::*, request::*, schedules::*, schemas::*,
-    services::*, state::*, steps::*, test_mode::*, topics::*, work::*,
+    credentials::*, dead_letters::*, entries::*, erasures::*, events::*, fields::*, instances::*,
+    leases::*, problem::*, publish::*, request::*, schedules::*, schemas::*, services::*, state::*,
+    steps::*, supervisors::*, test_mode::*, topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -22,7 +22,7 @@ routes! {
         /// Publish an event. The route also takes one event per line as `application/x-ndjson`, and CloudEvents 1.0 as
         /// `application/cloudevents+json` or `application/cloudevents-batch+json`. A request with the header
         /// `ce-specversion` is a CloudEvent in binary mode, with any content type. With `reply_from`, the status is 200
-        /// with the answer of that group, or 202 if the event is stored and has no answer yet. The header `location`
+        /// with the answer of that service, or 202 if the event is stored and has no answer yet. The header `location`
         /// then says where to wait for it. A retry after an unknown outcome should have the header `tidings-retry-age-ms`.
         Publish(topic) = POST "/v1/topics/{topic}/events" for Publisher,
             query PublishQuery, body EventBody<'_> => 200 | 201 | 202, json PublishedInfo;
@@ -33,13 +33,13 @@ routes! {
         /// Read a page of events, or search from the newest event back. The header `accept` can ask for
         /// `application/x-ndjson` or `application/cloudevents-batch+json` instead.
         ReadEvents(topic) = GET "/v1/topics/{topic}/events" for TopicReader, query PageQuery => 200, json EventPage;
-        /// Show how each group handled the event at an offset.
+        /// Show how each service handled the event at an offset.
         ShowEventAt(topic, offset) = GET "/v1/topics/{topic}/events/{offset}" for Viewer,
             query HistoryQuery => 200, json DeliveryHistoryInfo;
-        /// Show the results of several events in each group, for a list of events.
+        /// Show the results of several events in each service, for a list of events.
         ListResults(topic) = GET "/v1/topics/{topic}/results" for Viewer,
             query ResultsQuery => 200, json Vec<EventResultsInfo>;
-        /// Find an event, and show how each group handled it.
+        /// Find an event, and show how each service handled it.
         ShowEvent(id) = GET "/v1/events/{id}" for Viewer, query IdQuery => 200, json DeliveryHistoryInfo;
         /// Follow an event or a key through all services. Give `id` with or without `topic`, or `key`, or `topic` and
         /// `offset`.
@@ -62,9 +62,9 @@ routes! {
         CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for Credential, query CancelQuery => 200, json CancelInfo;
     }
     "consumers" {
-        /// Wait for events of a group, which is created if it does not exist. With the headers `tidings-request-number`
+        /// Wait for events of a service, which is created if it does not exist. With the headers `tidings-request-number`
         /// and `tidings-unanswered-from`, a client ends the leases whose responses it has lost.
-        Lease(group) = POST "/v1/groups/{group}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
+        Lease(service) = POST "/v1/services/{service}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
         /// Report outcomes, and extend the lease.
         Report(lease) = POST "/v1/leases/{lease}" for LeaseHolder, body ReportRequest => 200, json LeaseStateInfo;
         /// Read the recorded steps of a leased event before its first step, and extend the lease. The later events of its
@@ -76,7 +76,7 @@ routes! {
             body RecordStepRequest => 200, json RecordedStepInfo;
         /// Read a page of the answers for which an event of the type `tidings.answers.TYPE` stands. 404 if the ask has not
         /// ended, or is gone.
-        ReadAnswers(group, ask) = GET "/v1/groups/{group}/asks/{ask}/answers" for KeyReader,
+        ReadAnswers(service, ask) = GET "/v1/services/{service}/asks/{ask}/answers" for KeyReader,
             query AnswerPageQuery => 200, json AnswerPage;
         /// Say that a client drains, or has stopped.
         StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json Empty;
@@ -99,83 +99,83 @@ routes! {
             query DryRunQuery, body TopicSettings => 200, json TopicChangeInfo;
         /// Remove a topic with its events.
         RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for TopicOwner, query DryRunQuery => 200, json TopicInfo;
-        /// Give up damaged events of which no node has a good copy. They become gaps for all groups.
+        /// Give up damaged events of which no node has a good copy. They become gaps for all services.
         GiveUpEvents(topic) = POST "/v1/topics/{topic}/give-up" for Admin, body LostEvents => 200, json GivenUpEvents;
     }
-    "groups" {
-        /// List the consumer groups.
-        ListGroups() = GET "/v1/groups" for Viewer => 200, json Vec<GroupInfo>;
-        /// Show a group with its backlog.
-        ShowGroup(group) = GET "/v1/groups/{group}" for Member => 200, json GroupInfo;
-        /// Wait up to 3 s until the group has settled an event. The status is 409 if it has not.
-        WaitUntilSettled(group) = GET "/v1/groups/{group}/settled" for Member, query SettledQuery => 200, json Empty;
-        /// Change the limits of a group. Limits that are missing stay as they are, and a lower limit deletes nothing.
-        ChangeGroup(group) = PUT "/v1/groups/{group}" for GroupOwner, body GroupLimits => 200, json GroupInfo;
-        /// Remove a group with its positions and dead letters.
-        RemoveGroup(group) = DELETE "/v1/groups/{group}" for GroupOwner, query RemoveGroupQuery => 200, json GroupInfo;
-        /// Stop delivery to a group, in all cells.
-        PauseGroup(group) = POST "/v1/groups/{group}/pause" for GroupOwner, body PauseRequest => 200, json GroupInfo;
-        /// Resume delivery to a group, in all cells.
-        ResumeGroup(group) = POST "/v1/groups/{group}/resume" for GroupOwner, body PauseRequest => 200, json GroupInfo;
-        /// Move the position of a group on a topic.
-        Seek(group) = POST "/v1/groups/{group}/seek" for GroupOwner, body SeekRequest => 200, json SeekInfo;
-        /// Make a group stop reading a topic, or a pattern such as `orders.*`, that none of its members handles.
-        Unsubscribe(group, topic) = DELETE "/v1/groups/{group}/topics/{topic}" for GroupOwner,
+    "services" {
+        /// List the services.
+        ListServices() = GET "/v1/services" for Viewer => 200, json Vec<ServiceInfo>;
+        /// Show a service with its backlog.
+        ShowService(service) = GET "/v1/services/{service}" for Member => 200, json ServiceInfo;
+        /// Wait up to 3 s until the service has settled an event. The status is 409 if it has not.
+        WaitUntilSettled(service) = GET "/v1/services/{service}/settled" for Member, query SettledQuery => 200, json Empty;
+        /// Change the limits of a service. Limits that are missing stay as they are, and a lower limit deletes nothing.
+        ChangeService(service) = PUT "/v1/services/{service}" for ServiceOwner, body ServiceLimits => 200, json ServiceInfo;
+        /// Remove a service with its positions and dead letters.
+        RemoveService(service) = DELETE "/v1/services/{service}" for ServiceOwner, query RemoveServiceQuery => 200, json ServiceInfo;
+        /// Stop delivery to a service, in all cells.
+        PauseService(service) = POST "/v1/services/{service}/pause" for ServiceOwner, body PauseRequest => 200, json ServiceInfo;
+        /// Resume delivery to a service, in all cells.
+        ResumeService(service) = POST "/v1/services/{service}/resume" for ServiceOwner, body PauseRequest => 200, json ServiceInfo;
+        /// Move the position of a service on a topic.
+        Seek(service) = POST "/v1/services/{service}/seek" for ServiceOwner, body SeekRequest => 200, json SeekInfo;
+        /// Make a service stop reading a topic, or a pattern such as `orders.*`, that none of its members handles.
+        Unsubscribe(service, topic) = DELETE "/v1/services/{service}/topics/{topic}" for ServiceOwner,
             query DryRunQuery => 200, json SubscriptionInfo;
-        /// Make a group forget an event type.
-        ForgetType(group) = POST "/v1/groups/{group}/forget" for GroupOwner, body ForgetRequest => 200, json ForgetInfo;
+        /// Make a service forget an event type.
+        ForgetType(service) = POST "/v1/services/{service}/forget" for ServiceOwner, body ForgetRequest => 200, json ForgetInfo;
         /// List the events that run, wait, have failed or are done.
-        ListWork(group) = GET "/v1/groups/{group}/work" for Viewer, query WorkQuery => 200, json WorkList;
+        ListWork(service) = GET "/v1/services/{service}/work" for Viewer, query WorkQuery => 200, json WorkList;
         /// List the events that are retried.
-        ListRetrying(group) = GET "/v1/groups/{group}/retrying" for Viewer => 200, json RetryingList;
-        /// Cancel an event, or the unsettled events of a key. Operators of the group can cancel any event. Other
-        /// credentials reach the events of cancellable handlers, in the topics that they publish or consume in the group.
-        CancelEvents(group) = POST "/v1/groups/{group}/cancellations" for Credential,
+        ListRetrying(service) = GET "/v1/services/{service}/retrying" for Viewer => 200, json RetryingList;
+        /// Cancel an event, or the unsettled events of a key. Operators of the service can cancel any event. Other
+        /// credentials reach the events of cancellable handlers, in the topics that they publish or consume in the service.
+        CancelEvents(service) = POST "/v1/services/{service}/cancellations" for Credential,
             body CancellationRequest => 200, json CancelledInfo;
         /// Retry events now.
-        Retry(group) = POST "/v1/groups/{group}/retry" for GroupOwner, body RetryRequest => 200, json RetryInfo;
+        Retry(service) = POST "/v1/services/{service}/retry" for ServiceOwner, body RetryRequest => 200, json RetryInfo;
     }
     "state" {
         /// Show the state and the timers of a key.
-        ShowState(group) = GET "/v1/groups/{group}/state" for KeyReader, query ReadStateQuery => 200, json KeyStateInfo;
+        ShowState(service) = GET "/v1/services/{service}/state" for KeyReader, query ReadStateQuery => 200, json KeyStateInfo;
         /// Replace the state of a key, and keep its timers.
-        SetState(group) = PUT "/v1/groups/{group}/state" for GroupOwner,
+        SetState(service) = PUT "/v1/services/{service}/state" for ServiceOwner,
             query KeyQuery, body NewState => 200, json StateEditInfo;
         /// Remove the state and the timers of a key.
-        RemoveState(group) = DELETE "/v1/groups/{group}/state" for GroupOwner, query KeyQuery => 200, json StateEditInfo;
+        RemoveState(service) = DELETE "/v1/services/{service}/state" for ServiceOwner, query KeyQuery => 200, json StateEditInfo;
         /// Read entries in a map of a key. The request changes nothing, and is a POST only because its names need a body.
-        ReadEntries(group) = POST "/v1/groups/{group}/state/entries" for KeyReader,
+        ReadEntries(service) = POST "/v1/services/{service}/state/entries" for KeyReader,
             body EntriesRequest => 200, json EntryPage;
         /// List keys with their states.
-        ListStates(group) = GET "/v1/groups/{group}/state/keys" for KeyReader,
+        ListStates(service) = GET "/v1/services/{service}/state/keys" for KeyReader,
             query KeyPageQuery => 200, json KeyStatePage;
         /// List the timers that have not fired.
-        ListTimers(group) = GET "/v1/groups/{group}/state/timers" for GroupReader,
+        ListTimers(service) = GET "/v1/services/{service}/state/timers" for ServiceReader,
             query KeyPageQuery => 200, json TimerPage;
-        /// Delete all state and dead letters of a group, and deliver all retained events again.
-        ResetState(group) = POST "/v1/groups/{group}/state/reset" for GroupOwner,
+        /// Delete all state and dead letters of a service, and deliver all retained events again.
+        ResetState(service) = POST "/v1/services/{service}/state/reset" for ServiceOwner,
             body ResetRequest => 200, json ResetInfo;
     }
     "dead letters" {
         /// Make an event a dead letter at once.
-        AddDeadLetter(group) = POST "/v1/groups/{group}/dead-letter" for GroupOwner,
+        AddDeadLetter(service) = POST "/v1/services/{service}/dead-letter" for ServiceOwner,
             body DeadLetterRequest => 200, json DeadLetterInfo;
-        /// List the dead letters of all groups.
+        /// List the dead letters of all services.
         ListDeadLetters() = GET "/v1/dead" for Viewer, query DeadLetterQuery => 200, json DeadLetterList;
-        /// List the dead letters of a group.
-        ListDeadLettersOfGroup(group) = GET "/v1/groups/{group}/dead" for Viewer,
+        /// List the dead letters of a service.
+        ListServiceDeadLetters(service) = GET "/v1/services/{service}/dead" for Viewer,
             query DeadLetterQuery => 200, json DeadLetterList;
         /// Show a dead letter.
-        ShowDeadLetter(group, topic, offset) = GET "/v1/groups/{group}/dead/{topic}/{offset}" for Viewer
+        ShowDeadLetter(service, topic, offset) = GET "/v1/services/{service}/dead/{topic}/{offset}" for Viewer
             => 200, json DeadLetterInfo;
         /// Replace the payload for the next redrive.
-        EditDeadLetter(group, topic, offset) = PUT "/v1/groups/{group}/dead/{topic}/{offset}" for GroupOwner,
+        EditDeadLetter(service, topic, offset) = PUT "/v1/services/{service}/dead/{topic}/{offset}" for ServiceOwner,
             body NewPayload => 200, json DeadLetterInfo;
         /// Deliver dead letters again.
-        Redrive(group) = POST "/v1/groups/{group}/dead/redrive" for GroupOwner,
+        Redrive(service) = POST "/v1/services/{service}/dead/redrive" for ServiceOwner,
             body SelectionRequest => 200, json RedriveInfo;
         /// Delete dead letters.
-        Discard(group) = POST "/v1/groups/{group}/dead/discard" for GroupOwner,
+        Discard(service) = POST "/v1/services/{service}/dead/discard" for ServiceOwner,
             body SelectionRequest => 200, json DiscardInfo;
     }
     "erasures" {
@@ -187,11 +187,11 @@ routes! {
     }
     "services" {
         /// Show the cluster's supervision tree: each service's supervisor on each node and instance.
-        ListServices() = GET "/v1/services" for Viewer => 200, json Vec<ServiceInfo>;
+        ListSupervisors() = GET "/v1/supervisors" for Viewer => 200, json Vec<SupervisorInfo>;
         /// Show one service's supervisors on all nodes and instances.
-        ShowService(group) = GET "/v1/services/{group}" for Viewer => 200, json Vec<ServiceInfo>;
+        ShowSupervisors(service) = GET "/v1/supervisors/{service}" for Viewer => 200, json Vec<SupervisorInfo>;
         /// Restart a service on all nodes and instances, and end the leases of its HTTP clients.
-        RestartService(group) = POST "/v1/services/{group}/restart" for GroupOwner, body Empty => 200, json RestartInfo;
+        RestartService(service) = POST "/v1/services/{service}/restart" for ServiceOwner, body Empty => 200, json RestartInfo;
         /// List the service instances.
         ListInstances() = GET "/v1/instances" for Viewer => 200, json Vec<InstanceInfo>;
         /// List the bridges to other brokers.
@@ -234,14 +234,14 @@ routes! {
         ListSchemas() = GET "/v1/schemas" for Viewer => 200, json Vec<TopicTypesInfo>;
         /// Show the event types of a topic, with their schemas.
         ShowSchemas(topic) = GET "/v1/topics/{topic}/schemas" for Viewer => 200, json TopicTypesInfo;
-        /// Register a JSON Schema as the newest version of the caller or of a group. A credential must be allowed to
-        /// publish to the topic, or to read it in that group.
+        /// Register a JSON Schema as the newest version of the caller or of a service. A credential must be allowed to
+        /// publish to the topic, or to read it in that service.
         RegisterSchema(topic, r#type) = PUT "/v1/topics/{topic}/schemas/{type}" for Credential,
             query RegisterQuery, body JsonSchema => 200, json RegistrationInfo;
         /// Remove schemas of an event type, in all cells.
         RemoveSchemas(topic, r#type) = DELETE "/v1/topics/{topic}/schemas/{type}" for TopicOwner,
             query RemoveSchemasQuery => 200, json RemovedSchemasInfo;
-        /// Get the AsyncAPI 3 document of the topics, types and groups.
+        /// Get the AsyncAPI 3 document of the topics, types and services.
         DescribeEvents() = GET "/v1/asyncapi" for Viewer => 200, json Value;
     }
     "cluster" {
@@ -332,11 +332,11 @@ impl Publish {
 }
 
 impl Route {
-    /// Its `action` in audit records: `pause service` for `PauseGroup`, because users know a group as a service.
+    /// Its `action` in audit records: `pause service` for `PauseService`, because users know a service as a service.
     pub fn action(self) -> String {
         let spaced =
             |it: char| it.is_uppercase().then_some(' ').into_iter().chain(it.to_lowercase());
-        format!("{self:?}").replace("Group", "Service").chars().flat_map(spaced).skip(1).collect()
+        format!("{self:?}").replace("Service", "Service").chars().flat_map(spaced).skip(1).collect()
     }
 }
 
@@ -347,6 +347,6 @@ mod tests {
     #[test]
     fn a_post_is_a_read_only_if_its_route_says_so() {
         assert!(ReadEntries::request("mail", &EntriesRequest::default()).is_read());
-        assert!(!PauseGroup::request("mail", &PauseRequest::default()).is_read());
+        assert!(!PauseService::request("mail", &PauseRequest::default()).is_read());
     }
 }

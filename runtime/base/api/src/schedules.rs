@@ -17,8 +17,8 @@ pub struct ScheduleInfo {
     /// The expression in English.
     pub description: String,
     pub zone: String,
-    /// The group whose service declares it. `None` for the schedule of an operator.
-    pub group: Option<String>,
+    /// The service whose service declares it. `None` for the schedule of an operator.
+    pub svc__: Option<String>,
     pub topic: String,
     #[serde(rename = "type")]
     pub kind: String,
@@ -39,7 +39,7 @@ open_enum! {
     pub enum ScheduleState {
         /// No tick is due.
         Scheduled = "scheduled",
-        /// The group has not settled the last tick.
+        /// The service has not settled the last tick.
         Waiting = "waiting",
         /// The tick is overdue, which is a problem.
         Late = "late",
@@ -54,7 +54,7 @@ pub struct TickInfo {
     pub due_at: String,
     pub topic: String,
     pub offset: u64,
-    /// Whether the group of the schedule has yet to settle it.
+    /// Whether the service of the schedule has yet to settle it.
     pub is_pending: bool,
 }
 

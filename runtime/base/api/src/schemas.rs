@@ -15,9 +15,9 @@ pub struct TopicTypesInfo {
     pub topic: String,
     /// The owners of publishers' schemas, and the publishers that the running nodes have seen.
     pub publishers: Vec<String>,
-    /// The groups that read the topic. The groups of a broadcast service appear as that service.
+    /// The services that read the topic. The services of a broadcast service appear as that service.
     pub consumers: Vec<String>,
-    /// The event types of the topic, by name. A type without a schema is missing if all its groups read several topics.
+    /// The event types of the topic, by name. A type without a schema is missing if all its services read several topics.
     pub types: Vec<TopicTypeInfo>,
 }
 
@@ -38,7 +38,7 @@ pub struct TopicTypeInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = RegisteredSchema))]
 pub struct SchemaInfo {
     pub role: SchemaRole,
-    /// The name of a service, a credential or a group, or `http` for operators.
+    /// The name of a service, a credential or a service, or `http` for operators.
     pub owner: String,
     /// Whether it is the version that its owner has registered last.
     pub is_newest: bool,
@@ -64,13 +64,13 @@ open_enum! {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = Value))]
 pub struct JsonSchema(pub Box<RawValue>);
 
-/// Says whether a schema belongs to a group or to a publisher.
+/// Says whether a schema belongs to a service or to a publisher.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RegisterQuery {
-    /// The schema describes the events that this group can decode.
-    pub group: Option<String>,
+    /// The schema describes the events that this service can decode.
+    pub svc__: Option<String>,
     /// Registers it in all cells. A service leaves this out, so that it can start while another cell is down.
     #[serde(default)]
     pub all_cells: bool,

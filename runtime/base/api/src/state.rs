@@ -11,7 +11,7 @@ use crate::entries::MapInfo;
 use crate::fields::{is_false, null_as_default};
 use crate::text::time_text;
 
-/// The keyed state of a stateful group, in total.
+/// The keyed state of a stateful service, in total.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -35,7 +35,7 @@ pub struct KeyedStateInfo {
     pub answer_bytes: u64,
     /// The memory of its open asks.
     pub ask_memory_bytes: u64,
-    /// The group's share of the memory for asks. Beyond it, handlers that ask wait.
+    /// The service's share of the memory for asks. Beyond it, handlers that ask wait.
     pub ask_memory_bytes_max: u64,
     /// Set while the state of a key has reached half of its limit.
     pub large: Option<LargeStateInfo>,
@@ -105,7 +105,7 @@ pub struct TimerInfo {
     pub due_at: String,
 }
 
-/// A page of the keys of a group, in the order of their bytes.
+/// A page of the keys of a service, in the order of their bytes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStatePage {
@@ -117,7 +117,7 @@ pub struct KeyStatePage {
     pub cursor: Option<String>,
 }
 
-/// A page of the timers of a group that have not fired, the next timer first.
+/// A page of the timers of a service that have not fired, the next timer first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TimerPage {
@@ -141,7 +141,7 @@ pub struct StateEditInfo {
     pub existed: bool,
 }
 
-/// Result of a reset: the group builds its state again from the retained events.
+/// Result of a reset: the service builds its state again from the retained events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResetInfo {
@@ -149,7 +149,7 @@ pub struct ResetInfo {
     pub deletes_keys: u64,
     /// Dead letters and redriven events that are discarded.
     pub discards_dead_letters: u64,
-    /// The topics of the group, without its timer topic.
+    /// The topics of the service, without its timer topic.
     pub topics: Vec<ResetTopicInfo>,
     /// Fired timers that retention has deleted. If an event sets such a timer again, it fires and emits again.
     pub missing_timers: u64,
@@ -180,7 +180,7 @@ pub struct ResetTopicInfo {
 pub struct ReadStateQuery {
     /// A key of 1 to 1,024 bytes.
     pub key: String,
-    /// An event, as `TOPIC@OFFSET`. The read first waits up to 3 s until the group has settled it.
+    /// An event, as `TOPIC@OFFSET`. The read first waits up to 3 s until the service has settled it.
     pub after: Option<String>,
     /// The cluster that has given out the offset. 409 if a restore has undone its events.
     pub cluster: Option<String>,

@@ -29,8 +29,8 @@ pub struct TopicInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
     pub overrun: OverrunPolicy,
-    /// Groups that subscribe to the topic.
-    pub groups: Vec<String>,
+    /// Services that subscribe to the topic.
+    pub svc__s: Vec<String>,
     /// The services and clients that have published to the topic since their nodes started. A client over HTTP has the
     /// name of its credential, or else of its program. `http` stands for clients without a name, and for further
     /// clients once a node knows 32 publishers.
@@ -40,7 +40,7 @@ pub struct TopicInfo {
 }
 
 open_enum! {
-    /// How the retention of a topic treats events that a group has not settled.
+    /// How the retention of a topic treats events that a service has not settled.
     pub enum OverrunPolicy {
         Keep = "keep",
         Drop = "drop",
@@ -138,7 +138,7 @@ pub struct GivenUpEvents {
     pub topic: String,
     /// The number of offsets. Some of them may have been gaps before.
     pub events: u64,
-    /// How many of them each group had not settled. A group that had settled all is left out.
+    /// How many of them each service had not settled. A service that had settled all is left out.
     pub unhandled: BTreeMap<String, u64>,
     /// The nodes that did not answer, and may have the events. It is empty without `force`.
     pub silent_nodes: Vec<String>,

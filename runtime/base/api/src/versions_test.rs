@@ -8,8 +8,8 @@ use crate::backlog::WaitInfo;
 use crate::bridges::BridgeState;
 use crate::cluster::{NodeInfo, NodeRole, NodeState};
 use crate::credentials::{CallerInfo, CredentialRole};
-use crate::groups::GroupState;
-use crate::services::{ServiceState, WorkersState};
+use crate::services::ServiceState;
+use crate::supervisors::{SupervisorState, WorkersState};
 
 fn read<T: DeserializeOwned>(json: &Value) -> T {
     serde_json::from_str(&json.to_string()).unwrap()
@@ -37,11 +37,11 @@ fn a_new_state_is_printed_and_passed_on() {
 /// These states are converted by their words, so the compiler does not notice a missing one.
 #[test]
 fn wider_states_know_the_states_that_they_include() {
-    for state in ServiceState::KNOWN {
-        assert!(GroupState::KNOWN.contains(&state.into()), "{state}");
+    for state in SupervisorState::KNOWN {
+        assert!(ServiceState::KNOWN.contains(&state.into()), "{state}");
         assert!(WorkersState::KNOWN.contains(&state.into()), "{state}");
     }
-    for state in GroupState::KNOWN {
+    for state in ServiceState::KNOWN {
         assert!(BridgeState::KNOWN.contains(&state.into()), "{state}");
     }
 }

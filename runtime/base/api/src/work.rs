@@ -1,4 +1,4 @@
-//! The work of a group: the events that run, wait, have failed or are done.
+//! The work of a service: the events that run, wait, have failed or are done.
 
 use serde::{Deserialize, Serialize};
 use tidings_types::name::TopicName;
@@ -10,7 +10,7 @@ use crate::open_enum::open_enum;
 use crate::progress::ProgressInfo;
 use crate::steps::StepInfo;
 
-/// Selects the work of a group.
+/// Selects the work of a service.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -22,7 +22,7 @@ pub struct WorkQuery {
     pub limit: Option<usize>,
 }
 
-/// A part of the work of a group.
+/// A part of the work of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -37,7 +37,7 @@ pub enum WorkPart {
     Done,
 }
 
-/// The work of a group.
+/// The work of a service.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkList {
@@ -55,7 +55,7 @@ pub struct WorkCounts {
     pub failed: u64,
 }
 
-/// One event in the work of a group. A field is absent if its value is not known.
+/// One event in the work of a service. A field is absent if its value is not known.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkInfo {
@@ -108,7 +108,7 @@ pub struct WorkInfo {
 }
 
 open_enum! {
-    /// The state of an event in the work of a group.
+    /// The state of an event in the work of a service.
     pub enum WorkState {
         Running = "running",
         Waiting = "waiting",
@@ -149,20 +149,20 @@ pub struct ResultsQuery {
     pub offsets: Option<String>,
 }
 
-/// The result of one event in each group that subscribes to its topic.
+/// The result of one event in each service that subscribes to its topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventResultsInfo {
     pub offset: u64,
-    pub groups: Vec<GroupResultInfo>,
+    pub svc__s: Vec<ServiceResultInfo>,
 }
 
-/// The result of an event in one group, as in its delivery history.
+/// The result of an event in one service, as in its delivery history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct GroupResultInfo {
-    pub group: String,
-    pub service: String,
+pub struct ServiceResultInfo {
+    pub svc__: String,
+    pub base_service: String,
     pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.
     pub settled_as: Option<SettledAs>,

@@ -22,7 +22,7 @@ pub struct Retention {
     /// events first. 0: no limit.
     pub bytes: u64,
     /// How long an event may wait for a member before its group no longer holds it back.
-    pub idle_group: Duration,
+    pub idle_service: Duration,
     /// The age at which events move from the log to the archive, which compresses them better.
     pub archive_after: Duration,
 }
@@ -30,7 +30,7 @@ pub struct Retention {
 impl Retention {
     /// Nothing is deleted.
     pub const FOREVER: Self =
-        Self { age: FOREVER, bytes: 0, idle_group: FOREVER, archive_after: FOREVER };
+        Self { age: FOREVER, bytes: 0, idle_service: FOREVER, archive_after: FOREVER };
     /// Every settled event is deleted.
     pub const NONE: Self = Self { age: Duration::ZERO, ..Self::FOREVER };
 }

@@ -40,7 +40,7 @@ pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
         (left, running) =
             left.into_iter().partition(|(name, _)| is_disk_slow || blockage.is_blocked(name));
         for (name, group) in running {
-            info!(group = %name, "handlers run again; taking events");
+            info!(service = %name, "handlers run again; taking events");
             process.pubsub().tell(Input::HandlersUnblocked(group));
         }
         let mut due: BTreeSet<_> = process.registry().read(|all| all.keys().cloned().collect());
@@ -55,7 +55,7 @@ pub(crate) async fn leave_while_blocked(process: ProcessHandle) {
         // A node that does not answer in time is asked again at the next check.
         for (id, name) in process.cluster().served_elsewhere(due).await.unwrap_or_default() {
             let reason = if is_disk_slow { "the disk is slow" } else { "handlers are blocked" };
-            warn!(group = %name, "{reason}; leaving the events to other nodes and instances");
+            warn!(service = %name, "{reason}; leaving the events to other nodes and instances");
             process.pubsub().tell(Input::HandlersBlocked(id));
             graces.entry(name.clone()).or_default().left();
             left.insert(name, id);

@@ -117,7 +117,7 @@ async fn confirm(link: &Link, recovery: &Recovery) -> Result<Found, LinkError> {
     disown(link, released.clone()).await?;
     let ends = searched.iter().map(|it| (it.partition, it.offsets.end)).collect();
     link.run(CellCommand::Confirm { released, ends }).await?;
-    Ok(Found { searched, ..found.into_inner().expect("nothing panics under this lock") })
+    Ok(Found { searched, ..found.into_inner() })
 }
 
 /// Those causes of the emitted events that no handler of this cell gets again, because their keys were erased or have
@@ -441,6 +441,6 @@ impl Replay<'_> {
             }
         })
         .await?;
-        Ok(names.into_inner().expect("nothing panics under this lock"))
+        Ok(names.into_inner())
     }
 }

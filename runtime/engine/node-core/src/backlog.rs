@@ -50,7 +50,7 @@ pub enum WaitReason {
     /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
     FullBatch,
     /// The group has reached the limit that its author set.
-    GroupLimit,
+    ServiceLimit,
     /// The tenant of the key has reached the limit that the author set.
     TenantLimit,
     /// The event has failed, and its back-off has not ended.

@@ -8,7 +8,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use tidings_actors::telemetry::metrics::{GroupLabel, duration_histogram, encode, new_registry};
+use tidings_actors::telemetry::metrics::{ServiceLabel, duration_histogram, encode, new_registry};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ShardLabel {
@@ -26,9 +26,9 @@ pub(crate) struct NodeMetrics {
     pub(crate) log_bytes: Gauge,
     pub(crate) scrubbed_at: Gauge,
     pub(crate) scheduled_events: Gauge,
-    pub(crate) dead_letters: Family<GroupLabel, Counter>,
-    pub(crate) cancelled_events: Family<GroupLabel, Counter>,
-    pub(crate) lost_events: Family<GroupLabel, Counter>,
+    pub(crate) dead_letters: Family<ServiceLabel, Counter>,
+    pub(crate) cancelled_events: Family<ServiceLabel, Counter>,
+    pub(crate) lost_events: Family<ServiceLabel, Counter>,
     pub(crate) elections_won: Counter,
     shard_leader: Family<ShardLabel, Gauge>,
     /// The only gauge of `shard_leader`, because there is one shard.
@@ -88,7 +88,7 @@ impl NodeMetrics {
     /// Creates the counters of a group, because Prometheus does not see the first increase of a
     /// counter that did not exist before it.
     pub(crate) fn add_group(&self, group: String) {
-        let label = GroupLabel { group };
+        let label = ServiceLabel { svc__: group };
         for counters in [&self.dead_letters, &self.cancelled_events, &self.lost_events] {
             drop(counters.get_or_create(&label));
         }
@@ -96,7 +96,7 @@ impl NodeMetrics {
 
     /// Removes the counters of a group that was removed.
     pub(crate) fn remove_group(&self, group: String) {
-        let label = GroupLabel { group };
+        let label = ServiceLabel { svc__: group };
         for counters in [&self.dead_letters, &self.cancelled_events, &self.lost_events] {
             counters.remove(&label);
         }

@@ -39,7 +39,7 @@ pub struct Admin {
     /// Whether `tidings up` has started this node, and so its whole cluster.
     pub(crate) is_launched: bool,
     /// For how long retention keeps an event that waits for a consumer.
-    pub(crate) idle_group_retention: Duration,
+    pub(crate) idle_service_retention: Duration,
     pub(crate) peer_views: Mutex<BTreeMap<NodeId, PeerView>>,
     pub(crate) history: Mutex<History>,
     pub(crate) problem_log: Mutex<ProblemLog>,
@@ -71,7 +71,7 @@ impl Admin {
             reports: node.reports(),
             control: node.control(),
             is_launched: is_launched(&data_dir),
-            idle_group_retention: node.reports().retention().idle_group,
+            idle_service_retention: node.reports().retention().idle_service,
             peer_views: Mutex::default(),
             history: Mutex::default(),
             problem_log: Mutex::default(),

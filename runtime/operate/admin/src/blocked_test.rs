@@ -5,7 +5,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use tidings_actors::service::{Handler, ServiceSpec, WorkerEvents};
-use tidings_api::{GroupInfo, OverviewInfo, ProblemInfo, ProblemKind};
+use tidings_api::{OverviewInfo, ProblemInfo, ProblemKind, ServiceInfo};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_node::testkit::{TestNetwork, TestOptions};
 use tidings_types::id::NodeId;
@@ -91,7 +91,7 @@ impl Cluster {
     async fn until(
         &self,
         what: &str,
-        holds: impl Fn(&GroupInfo, &[ProblemInfo]) -> bool,
+        holds: impl Fn(&ServiceInfo, &[ProblemInfo]) -> bool,
     ) -> OverviewInfo {
         let mut last = None;
         let found = timeout(Duration::from_secs(90), async {
@@ -141,7 +141,8 @@ fn find(problems: &[ProblemInfo], kind: ProblemKind) -> Option<&ProblemInfo> {
 async fn a_node_with_blocked_threads_leaves_its_groups_until_they_run() {
     let cluster = Cluster::start(1, 2).await;
     cluster.block_n2().await;
-    let has_left = |readers: &GroupInfo, _: &_| readers.members == ["n1", "n3"] && readers.lag == 0;
+    let has_left =
+        |readers: &ServiceInfo, _: &_| readers.members == ["n1", "n3"] && readers.lag == 0;
     let found = cluster.until("the others have handled all events", has_left).await;
     let problem = find(&found.problems, ProblemKind::HandlersBlocked).unwrap();
     assert_eq!(problem.title, "The handlers of n2 are blocked");
@@ -151,11 +152,14 @@ async fn a_node_with_blocked_threads_leaves_its_groups_until_they_run() {
         cluster.nodes[1].admin.health().checks().iter().any(|it| it.check == "handlers" && !it.ok)
     );
     let metrics = cluster.nodes[1].admin.gauges().metrics();
-    assert!(metrics.contains("tidings_handlers_blocked_total{group=\"readers\"} 1\n"), "{metrics}");
+    assert!(
+        metrics.contains("tidings_handlers_blocked_total{service=\"readers\"} 1\n"),
+        "{metrics}"
+    );
 
     cluster.gate.close_for(&[]);
     let is_back =
-        |readers: &GroupInfo, problems: &[_]| readers.members.len() == 3 && problems.is_empty();
+        |readers: &ServiceInfo, problems: &[_]| readers.members.len() == 3 && problems.is_empty();
     cluster.until("n2 has joined again", is_back).await;
     cluster.block_n2().await;
 }
@@ -166,7 +170,8 @@ async fn a_node_with_blocked_threads_leaves_its_groups_until_they_run() {
 async fn a_node_whose_workers_are_all_blocked_leaves_their_group() {
     let cluster = Cluster::start(3, 1).await;
     cluster.block_n2().await;
-    let has_left = |readers: &GroupInfo, _: &_| readers.members == ["n1", "n3"] && readers.lag == 0;
+    let has_left =
+        |readers: &ServiceInfo, _: &_| readers.members == ["n1", "n3"] && readers.lag == 0;
     let found = cluster.until("the others have handled all events", has_left).await;
     assert_eq!(
         find(&found.problems, ProblemKind::Blocking).unwrap().title,
@@ -203,7 +208,7 @@ async fn one_blocked_handler_is_a_problem_and_its_node_stays() {
     let cluster = Cluster::start(3, 2).await;
     cluster.gate.close_for(&[(1, "poison"), (2, "poison"), (3, "poison")]);
     publish(&cluster.nodes[0], "k", "poison").await;
-    let is_named = |readers: &GroupInfo, problems: &[_]| {
+    let is_named = |readers: &ServiceInfo, problems: &[_]| {
         find(problems, ProblemKind::Blocking).is_some() && readers.oldest_unsettled_ms > 9_000
     };
     let found = cluster.until("the handler is named", is_named).await;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_actors::error::CallError;
 use tidings_actors::status::bridge::{bridge_group, bridge_name};
-use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, CheckInfo, GroupInfo, GroupState};
+use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, CheckInfo, ServiceInfo, ServiceState};
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
 use tidings_types::name::GroupName;
@@ -52,7 +52,7 @@ pub(crate) fn bridge_check(group: &GroupName, bridge: BridgeInfo) -> CheckInfo {
 /// One description of each bridge. `of_nodes` has a description for each node that runs it.
 pub(crate) fn merge_bridges(
     of_nodes: impl Iterator<Item = BridgeInfo>,
-    groups: &[GroupInfo],
+    groups: &[ServiceInfo],
 ) -> Vec<BridgeInfo> {
     let mut merged = BTreeMap::<String, BridgeInfo>::new();
     for bridge in of_nodes {
@@ -69,7 +69,7 @@ pub(crate) fn merge_bridges(
 /// Whether a group belongs to a bridge that is failing.
 pub(crate) fn is_failing_bridge(
     of_nodes: impl Iterator<Item = BridgeInfo>,
-    group: &GroupInfo,
+    group: &ServiceInfo,
 ) -> bool {
     let Some(name) = bridge_name(&group.name) else { return false };
     let own = of_nodes.filter(|bridge| bridge.name == name);
@@ -117,15 +117,15 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
 
 /// Adds the state of its group to a bridge. A bridge out is a group that reads its topic. Both directions can be paused
 /// as groups.
-fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
+fn with_group(mut bridge: BridgeInfo, groups: &[ServiceInfo]) -> BridgeInfo {
     let name = bridge_group(&bridge.name);
     let Some(group) = groups.iter().find(|group| group.name == name) else { return bridge };
-    if group.state != GroupState::Running {
+    if group.state != ServiceState::Running {
         bridge.state = (&group.state).into();
         bridge.state_since = group.state_since.clone();
     }
     // The broker may take other keys meanwhile, and the next attempt can be minutes away.
-    if group.state == GroupState::Running
+    if group.state == ServiceState::Running
         && group.retrying > 0
         && bridge.state != BridgeState::Failing
     {
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(found.state, BridgeState::Running);
 
         let name = "bridge.orders".to_owned();
-        let group = GroupInfo { name, state: GroupState::Paused, ..GroupInfo::default() };
+        let group = ServiceInfo { name, state: ServiceState::Paused, ..ServiceInfo::default() };
         assert_eq!(merge_bridges(nodes().into_iter(), &[group])[0].state, BridgeState::Paused);
     }
 
@@ -189,12 +189,12 @@ mod tests {
         let nodes = [writing("n1", BridgeState::Running), writing("n2", BridgeState::Failing)];
         assert_eq!(merge_bridges(nodes.into_iter(), &[])[0].state, BridgeState::Failing);
 
-        let group = GroupInfo {
+        let group = ServiceInfo {
             name: "bridge.orders".to_owned(),
-            state: GroupState::Running,
+            state: ServiceState::Running,
             retrying: 1,
             last_error: Some("no queue takes it".to_owned()),
-            ..GroupInfo::default()
+            ..ServiceInfo::default()
         };
         let found =
             merge_bridges([writing("n1", BridgeState::Running)].into_iter(), &[group]).remove(0);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
-    BridgeInfo, BridgeState, CellInfo, CellState, GroupInfo, MoveInfo, MovePhase, RecoveryInfo,
+    BridgeInfo, BridgeState, CellInfo, CellState, MoveInfo, MovePhase, RecoveryInfo, ServiceInfo,
     time_text,
 };
 use tidings_cells::status::Part;
@@ -104,7 +104,7 @@ impl CellFacts {
     pub(crate) fn info(
         &self,
         link: Option<&LinkView>,
-        groups: &[GroupInfo],
+        groups: &[ServiceInfo],
         bridges: &[BridgeInfo],
     ) -> CellInfo {
         let Cell { number, n_partitions, .. } = self.settings.cell;

@@ -14,7 +14,7 @@ use tidings_types::name::GroupName;
 use tokio::time::timeout;
 
 use crate::admin::Admin;
-use crate::metrics::{BridgeLabel, CellLabel, CertificateLabel, GroupLabel, Metrics, PeerLabel};
+use crate::metrics::{BridgeLabel, CellLabel, CertificateLabel, Metrics, PeerLabel, ServiceLabel};
 
 /// The bridges of this node, by group.
 type Bridges = BTreeMap<GroupName, BridgeInfo>;
@@ -134,7 +134,8 @@ impl Gauges<'_> {
     }
 
     async fn refresh_node(self) {
-        let Ok(OverviewInfo { nodes, groups, cell, .. }) = self.admin.health().overview().await
+        let Ok(OverviewInfo { nodes, svc__s: groups, cell, .. }) =
+            self.admin.health().overview().await
         else {
             return;
         };
@@ -169,7 +170,7 @@ impl Gauges<'_> {
     async fn refresh_groups(self, bridges: &Bridges) {
         let Ok(groups) = self.admin.groups().views().await else { return };
         let metrics = self.metrics;
-        let labels = groups.iter().map(|group| GroupLabel { group: group.name.to_string() });
+        let labels = groups.iter().map(|group| ServiceLabel { svc__: group.name.to_string() });
         metrics.keep_groups(labels.clone().collect());
         let labelled: Vec<_> = labels.zip(&groups).collect();
         for (label, group) in &labelled {

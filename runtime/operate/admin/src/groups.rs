@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{
-    BacklogInfo, GroupInfo, GroupState, HandlerMsInfo, KeyedStateInfo, LargeStateInfo,
-    PatternScopeInfo, PausedBy, SubscriptionInfo, UnreadableStateInfo, time_text,
+    BacklogInfo, HandlerMsInfo, KeyedStateInfo, LargeStateInfo, PatternScopeInfo, PausedBy,
+    ServiceInfo, ServiceState, SubscriptionInfo, UnreadableStateInfo, time_text,
 };
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
@@ -66,7 +66,7 @@ impl Groups<'_> {
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn list(self) -> Result<Vec<GroupInfo>, CallError> {
+    pub async fn list(self) -> Result<Vec<ServiceInfo>, CallError> {
         let view = self.admin.cluster().view().await?;
         self.infos(self.views().await?, &view).await
     }
@@ -75,12 +75,12 @@ impl Groups<'_> {
     ///
     /// # Errors
     /// If the group does not exist, or the node does not reply.
-    pub async fn get(self, name: &GroupName) -> Result<GroupInfo, FindError> {
+    pub async fn get(self, name: &GroupName) -> Result<ServiceInfo, FindError> {
         let group = self.find(name).await?;
         Ok(self.describe(group).await?)
     }
 
-    async fn describe(self, group: GroupView) -> Result<GroupInfo, CallError> {
+    async fn describe(self, group: GroupView) -> Result<ServiceInfo, CallError> {
         let view = self.admin.cluster().view_of(Scope::group(&group.name)).await?;
         Ok(self.infos(vec![group], &view).await?.swap_remove(0))
     }
@@ -90,7 +90,7 @@ impl Groups<'_> {
     ///
     /// # Errors
     /// If the group does not exist, or the command fails.
-    pub async fn pause(self, group: &GroupName) -> Result<GroupInfo, FindError> {
+    pub async fn pause(self, group: &GroupName) -> Result<ServiceInfo, FindError> {
         self.set_paused(group, true).await
     }
 
@@ -98,7 +98,7 @@ impl Groups<'_> {
     ///
     /// # Errors
     /// If the group does not exist, or the command fails.
-    pub async fn resume(self, group: &GroupName) -> Result<GroupInfo, FindError> {
+    pub async fn resume(self, group: &GroupName) -> Result<ServiceInfo, FindError> {
         self.set_paused(group, false).await
     }
 
@@ -106,7 +106,7 @@ impl Groups<'_> {
         self,
         name: &GroupName,
         is_paused: bool,
-    ) -> Result<GroupInfo, FindError> {
+    ) -> Result<ServiceInfo, FindError> {
         let group = self.find(name).await?.id;
         self.node.run(Command::SetPaused { group, is_paused }).await?;
         self.get(name).await
@@ -152,7 +152,7 @@ impl Groups<'_> {
         self,
         name: &GroupName,
         GroupRemoval { delete_state, dry_run }: GroupRemoval,
-    ) -> Result<GroupInfo, RemoveError> {
+    ) -> Result<ServiceInfo, RemoveError> {
         let found = self.find(name).await?;
         let group = found.id;
         if !found.members.is_empty() {
@@ -236,7 +236,7 @@ impl Groups<'_> {
         self,
         groups: Vec<GroupView>,
         view: &ClusterView,
-    ) -> Result<Vec<GroupInfo>, CallError> {
+    ) -> Result<Vec<ServiceInfo>, CallError> {
         let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
         let details = self
             .node
@@ -251,7 +251,7 @@ impl Groups<'_> {
         for (group, (last_error, pattern_scope, requests)) in groups.iter().zip(details) {
             let oldest = self.oldest(group).await.unwrap_or_default();
             let info = self.group_info(group, view);
-            infos.push(GroupInfo {
+            infos.push(ServiceInfo {
                 // A node without a leader may have missed the erasure of that event.
                 last_error: last_error.filter(|_| view.leader().is_some()),
                 pattern_scope,
@@ -313,12 +313,12 @@ impl Groups<'_> {
         }
     }
 
-    fn group_info(self, group: &GroupView, view: &ClusterView) -> GroupInfo {
+    fn group_info(self, group: &GroupView, view: &ClusterView) -> ServiceInfo {
         let sum = |count: fn(&SubscriptionView) -> u64| group.subscriptions.iter().map(count).sum();
         let (service, node) = service_of(group.name.as_str());
-        let mut info = GroupInfo {
+        let mut info = ServiceInfo {
             name: group.name.to_string(),
-            service: service.to_owned(),
+            base_service: service.to_owned(),
             node: node.map(str::to_owned),
             members: group.members.iter().map(|member| member.node.to_string()).collect(),
             lag: sum(|subscription| subscription.lag),
@@ -339,7 +339,7 @@ impl Groups<'_> {
                 .map(|filter| view.event_type(group.name.as_str(), filter))
                 .collect(),
             patterns: group.filters.patterns().iter().map(ToString::to_string).collect(),
-            ..GroupInfo::default()
+            ..ServiceInfo::default()
         };
         view.add_workers(&mut info);
         self.add_delivery(&mut info, group, view.delivery(group.name.as_str()));
@@ -351,7 +351,7 @@ impl Groups<'_> {
     }
 
     /// Adds whether delivery is paused or failing, as the leader knows it.
-    fn add_delivery(self, info: &mut GroupInfo, group: &GroupView, delivery: DeliverySummary) {
+    fn add_delivery(self, info: &mut ServiceInfo, group: &GroupView, delivery: DeliverySummary) {
         let ms = |micros: u64| micros as f64 / 1_000.0;
         let handler_ms = |(p50, p99)| HandlerMsInfo { p50: ms(p50), p99: ms(p99) };
         info.handler_ms = delivery.duration_us.map(handler_ms);
@@ -363,7 +363,7 @@ impl Groups<'_> {
         // Without an event to deliver, an automatic pause has no effect.
         let has_events = info.lag > 0 || info.redriven > 0;
         // A service that has stopped needs a restart first, so its own reason takes precedence.
-        let is_stopped = info.state == GroupState::Stopped;
+        let is_stopped = info.state == ServiceState::Stopped;
         if group.is_paused && !is_stopped {
             // The leader may not know when the pause began, because it may have been elected later.
             let pause = operator_pause(&info.name);
@@ -374,7 +374,7 @@ impl Groups<'_> {
             info.reason = delivery.reason;
         }
         if info.paused_by.is_some() {
-            info.state = GroupState::Paused;
+            info.state = ServiceState::Paused;
         }
         if info.paused_by.is_some() || (delivery.consecutive_failures > 0 && !is_stopped) {
             info.state_since = delivery.since_ms.map(time_text);
@@ -425,7 +425,7 @@ impl Groups<'_> {
         let since_ms = self.node.wall_ms().saturating_sub(waited_ms);
         // Whole seconds, so that the text does not change with each request.
         let from = time_text(
-            since_ms.checked_add(millis(self.admin.idle_group_retention))? / 1_000 * 1_000,
+            since_ms.checked_add(millis(self.admin.idle_service_retention))? / 1_000 * 1_000,
         );
         Some(format!(
             "no instance runs it; from {from} on, retention can delete its events, unless the service is paused"

@@ -20,11 +20,13 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tidings_actors::telemetry::metrics::duration_histogram;
-use tidings_api::{BacklogInfo, GroupInfo, KeyedStateInfo, WaitInfo, WaitingCountInfo, printable};
+use tidings_api::{
+    BacklogInfo, KeyedStateInfo, ServiceInfo, WaitInfo, WaitingCountInfo, printable,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct GroupLabel {
-    pub(crate) group: String,
+pub(crate) struct ServiceLabel {
+    pub(crate) svc__: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -45,14 +47,14 @@ pub(crate) struct CellLabel {
 /// Labels of a group's outcomes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct OutcomeLabel {
-    pub(crate) group: String,
+    pub(crate) svc__: String,
     pub(crate) outcome: &'static str,
 }
 
 /// Labels of the answers of a group to tickets that have done nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct MissedTicketLabel {
-    pub(crate) group: String,
+    pub(crate) svc__: String,
     pub(crate) reason: &'static str,
 }
 
@@ -117,13 +119,13 @@ impl Default for AttemptMetrics {
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     registry: Registry,
-    pub(crate) group_lag: Family<GroupLabel, Gauge>,
-    pub(crate) group_oldest_seconds: Family<GroupLabel, Gauge<f64, AtomicU64>>,
-    pub(crate) state_keys: Family<GroupLabel, Gauge>,
-    pub(crate) state_bytes: Family<GroupLabel, Gauge>,
-    pub(crate) state_timers: Family<GroupLabel, Gauge>,
+    pub(crate) group_lag: Family<ServiceLabel, Gauge>,
+    pub(crate) group_oldest_seconds: Family<ServiceLabel, Gauge<f64, AtomicU64>>,
+    pub(crate) state_keys: Family<ServiceLabel, Gauge>,
+    pub(crate) state_bytes: Family<ServiceLabel, Gauge>,
+    pub(crate) state_timers: Family<ServiceLabel, Gauge>,
     /// The labels that these gauges may have.
-    groups: Mutex<HashSet<GroupLabel>>,
+    groups: Mutex<HashSet<ServiceLabel>>,
     pub(crate) of_groups: Arc<GroupMetrics>,
     pub(crate) of_topics: Arc<TopicMetrics>,
     pub(crate) bridge_copied: Family<BridgeLabel, Counter>,
@@ -172,18 +174,18 @@ impl Metrics {
         r.register("attempts", text, of_attempts.attempts.clone());
         let text = "Answers to tickets that have done nothing; every node counts all of them";
         r.register("missed_tickets", text, of_attempts.missed_tickets.clone());
-        r.register("group_lag_events", "Events not settled", self.group_lag.clone());
+        r.register("service_lag_events", "Events not settled", self.group_lag.clone());
         let text = "Age of the oldest event that is not settled, by its publisher's clock";
-        r.register("group_oldest_unsettled_seconds", text, self.group_oldest_seconds.clone());
+        r.register("service_oldest_unsettled_seconds", text, self.group_oldest_seconds.clone());
         r.register(
-            "group_state_keys",
+            "service_state_keys",
             "Keys with a state, a timer or an entry",
             self.state_keys.clone(),
         );
         let text = "Size of the keys, states, timers, entries and asks";
-        r.register("group_state_bytes", text, self.state_bytes.clone());
+        r.register("service_state_bytes", text, self.state_bytes.clone());
         let text = "Timers that are set, including expiries";
-        r.register("group_state_timers", text, self.state_timers.clone());
+        r.register("service_state_timers", text, self.state_timers.clone());
         let text = "Events that the bridge has copied";
         r.register("bridge_events", text, self.bridge_copied.clone());
         let text = "Copied events that may have been copied before";
@@ -246,7 +248,7 @@ impl Metrics {
 
     /// Removes the gauges of all other groups. The groups of an instance end with it, and their last values
     /// would keep an alert firing.
-    pub(crate) fn keep_groups(&self, groups: HashSet<GroupLabel>) {
+    pub(crate) fn keep_groups(&self, groups: HashSet<ServiceLabel>) {
         let mut known = self.groups.lock();
         for removed in mem::replace(&mut *known, groups).difference(&known) {
             for family in [&self.group_lag, &self.state_keys, &self.state_bytes, &self.state_timers]
@@ -268,32 +270,32 @@ type Sample = (Vec<(&'static str, String)>, u64);
 /// Name, help text, and the samples of one group.
 type GaugeOf<T> = (&'static str, &'static str, fn(&T) -> Vec<Sample>);
 
-const GROUP_GAUGES: [GaugeOf<GroupInfo>; 4] = [
-    ("group_state", "1 for the state that the group has now", |group| {
+const GROUP_GAUGES: [GaugeOf<ServiceInfo>; 4] = [
+    ("service_state", "1 for the state that the group has now", |group| {
         vec![(vec![("state", group.state.to_string())], 1)]
     }),
     ("dead_letters_held", "Dead letters that wait for an operator", |it| plain(it.dead_letters)),
     ("retrying_events", "Failed events with another attempt to come", |it| plain(it.retrying)),
-    ("group_open_tickets", "Requests that wait for a reply to their ticket", |it| {
+    ("service_open_tickets", "Requests that wait for a reply to their ticket", |it| {
         plain(it.open_tickets)
     }),
 ];
 
 const STATE_GAUGES: [GaugeOf<KeyedStateInfo>; 4] = [
-    ("group_state_entries", "Entries in the maps of all keys", |it| plain(it.entries)),
-    ("group_open_asks", "Asks that wait for answers", |it| plain(it.open_asks)),
-    ("group_ask_memory_bytes", "Memory of the asks", |it| plain(it.ask_memory_bytes)),
-    ("group_ask_memory_limit_bytes", "Share of that memory", |it| plain(it.ask_memory_bytes_max)),
+    ("service_state_entries", "Entries in the maps of all keys", |it| plain(it.entries)),
+    ("service_open_asks", "Asks that wait for answers", |it| plain(it.open_asks)),
+    ("service_ask_memory_bytes", "Memory of the asks", |it| plain(it.ask_memory_bytes)),
+    ("service_ask_memory_limit_bytes", "Share of that memory", |it| plain(it.ask_memory_bytes_max)),
 ];
 
 const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [
-    ("group_waiting_events", "Events that wait, by the reason why their key waits", |backlog| {
+    ("service_waiting_events", "Events that wait, by the reason why their key waits", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.events)).collect()
     }),
-    ("group_waiting_keys", "Keys with waiting events, by the reason why they wait", |backlog| {
+    ("service_waiting_keys", "Keys with waiting events, by the reason why they wait", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.keys)).collect()
     }),
-    ("group_largest_key_events", "Waiting events of the key that has the most", |backlog| {
+    ("service_largest_key_events", "Waiting events of the key that has the most", |backlog| {
         plain(backlog.keys.first().map_or(0, |key| key.events))
     }),
     ("tenant_waiting_events", "Events that wait for the limit of ten tenants at most", |backlog| {
@@ -306,25 +308,25 @@ const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [
     ("circuit_breaker_open", "1 while retries of the event type are held back", |backlog| {
         backlog.circuit_breakers.iter().map(|it| (vec![("type", it.kind.clone())], 1)).collect()
     }),
-    ("group_runnable_events", "Events that workers could start, for autoscalers", |it| {
+    ("service_runnable_events", "Events that workers could start, for autoscalers", |it| {
         plain(it.runnable)
     }),
-    ("group_backlog_events", "Events that are read and not settled", |it| plain(it.events)),
-    ("group_backlog_limit_events", "Backlog at which reading stops", |it| plain(it.events_max)),
-    ("group_unread_events", "Events that the leader has not read yet", |it| plain(it.unread)),
-    ("group_payload_bytes", "Events in the leader's memory", |it| plain(it.payload_bytes)),
-    ("group_payload_limit_bytes", "Limit of that memory", |it| plain(it.payload_bytes_max)),
-    ("group_workers", "Workers that take events, on all nodes", |it| plain(it.workers.into())),
-    ("group_busy_workers", "Workers that have an event", |it| plain(it.busy_workers.into())),
+    ("service_backlog_events", "Events that are read and not settled", |it| plain(it.events)),
+    ("service_backlog_limit_events", "Backlog at which reading stops", |it| plain(it.events_max)),
+    ("service_unread_events", "Events that the leader has not read yet", |it| plain(it.unread)),
+    ("service_payload_bytes", "Events in the leader's memory", |it| plain(it.payload_bytes)),
+    ("service_payload_limit_bytes", "Limit of that memory", |it| plain(it.payload_bytes_max)),
+    ("service_workers", "Workers that take events, on all nodes", |it| plain(it.workers.into())),
+    ("service_busy_workers", "Workers that have an event", |it| plain(it.busy_workers.into())),
 ];
 
 /// Each group, with the backlog that this node last got from the leader. The labels of these
 /// gauges come and go with the groups.
 #[derive(Debug, Default)]
-pub(crate) struct GroupMetrics(Mutex<Vec<GroupInfo>>);
+pub(crate) struct GroupMetrics(Mutex<Vec<ServiceInfo>>);
 
 impl GroupMetrics {
-    pub(crate) fn set(&self, groups: Vec<GroupInfo>) {
+    pub(crate) fn set(&self, groups: Vec<ServiceInfo>) {
         *self.0.lock() = groups;
     }
 }
@@ -341,14 +343,14 @@ impl Collector for GroupMetrics {
 fn encode_gauges<T>(
     encoder: &mut DescriptorEncoder<'_>,
     gauges: &[GaugeOf<T>],
-    groups: &[GroupInfo],
-    part: fn(&GroupInfo) -> Option<&T>,
+    groups: &[ServiceInfo],
+    part: fn(&ServiceInfo) -> Option<&T>,
 ) -> fmt::Result {
     for (name, help, samples) in gauges {
         let mut gauge = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for group in groups {
             for (mut labels, value) in part(group).map(samples).unwrap_or_default() {
-                labels.insert(0, ("group", group.name.clone()));
+                labels.insert(0, ("service", group.name.clone()));
                 let value = i64::try_from(value).unwrap_or(i64::MAX);
                 gauge.encode_family(&labels)?.encode_gauge(&value)?;
             }

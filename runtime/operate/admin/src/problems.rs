@@ -10,8 +10,8 @@ use std::fmt;
 
 use tidings_actors::status::bridge::{bridge_group, bridge_name};
 use tidings_api::{
-    BacklogInfo, BridgeDirection, BridgeInfo, BridgeState, GroupInfo, GroupState, InstanceInfo,
-    InstanceState, Membership, NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind,
+    BacklogInfo, BridgeDirection, BridgeInfo, BridgeState, InstanceInfo, InstanceState, Membership,
+    NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind, ServiceInfo, ServiceState,
     Severity,
 };
 use tidings_types::cell::{ENTRANCE_PREFIX, SENDER_GROUP};
@@ -52,22 +52,22 @@ mod upgrade;
 pub(crate) fn problems(
     nodes: &[NodeInfo],
     instances: &[InstanceInfo],
-    groups: &[GroupInfo],
+    groups: &[ServiceInfo],
     bridges: &[BridgeInfo],
 ) -> Vec<ProblemInfo> {
     let mut problems = of_nodes(nodes);
     problems.extend(upgrade::of_versions(nodes));
     problems.extend(of_instances(instances, nodes, groups));
-    let mut services = BTreeMap::<&str, Vec<&GroupInfo>>::new();
+    let mut services = BTreeMap::<&str, Vec<&ServiceInfo>>::new();
     for group in groups {
-        services.entry(&group.service).or_default().push(group);
+        services.entry(&group.base_service).or_default().push(group);
     }
     let is_down = |name: &str| {
         nodes.iter().any(|node| node.name == name && node.state != NodeState::Up)
             || instances.iter().any(|it| it.id == name && it.state == InstanceState::Lost)
     };
     for (service, groups) in services {
-        let is_here = |group: &&&GroupInfo| !group.node.as_deref().is_some_and(is_down);
+        let is_here = |group: &&&ServiceInfo| !group.node.as_deref().is_some_and(is_down);
         let groups: Vec<_> = groups.iter().filter(is_here).copied().collect();
         problems.extend(of_service(service, &groups, instances));
     }
@@ -80,7 +80,7 @@ pub(crate) fn problems(
                 | ProblemKind::CannotStart
                 | ProblemKind::Stopped
         );
-        is_of_task || problem.group.as_deref() != Some(SENDER_GROUP)
+        is_of_task || problem.svc__.as_deref() != Some(SENDER_GROUP)
     });
     // The problem of a node whose threads are all blocked names the handlers.
     let blocked = problems.iter().filter(|problem| problem.kind == ProblemKind::HandlersBlocked);
@@ -91,7 +91,7 @@ pub(crate) fn problems(
     problems.extend(dead_letters(groups));
     for mut problem in bridges.iter().filter(|it| it.state == BridgeState::Failing).map(of_bridge) {
         let is_symptom = |known: &mut ProblemInfo| {
-            known.service == problem.service
+            known.base_service == problem.base_service
                 && matches!(
                     known.kind,
                     ProblemKind::Behind
@@ -111,7 +111,7 @@ pub(crate) fn problems(
     }
     for paused in bridges.iter().filter(|it| it.state == BridgeState::Paused) {
         let group = Some(bridge_group(&paused.name));
-        problems.retain(|problem| problem.kind != ProblemKind::Retrying || problem.group != group);
+        problems.retain(|problem| problem.kind != ProblemKind::Retrying || problem.svc__ != group);
     }
     problems.extend(bridges.iter().flat_map(notes_on_bridge));
     sort(&mut problems);
@@ -119,10 +119,10 @@ pub(crate) fn problems(
 }
 
 /// Whether a group runs, and has the problem `failing`.
-pub(crate) fn is_failing(group: &GroupInfo) -> bool {
+pub(crate) fn is_failing(group: &ServiceInfo) -> bool {
     let unknown = BacklogInfo::default();
     let backlog = group.backlog.as_ref().unwrap_or(&unknown);
-    group.state == GroupState::Running
+    group.state == ServiceState::Running
         && GroupProblems { group, backlog, lag: group.lag, advice: Advice::of(group, &[]) }
             .failing()
             .is_some()
@@ -131,9 +131,9 @@ pub(crate) fn is_failing(group: &GroupInfo) -> bool {
 /// Drops the problem that a group is not running if another problem says why its service handles nothing.
 pub(crate) fn drop_explained(problems: &mut Vec<ProblemInfo>) {
     let causes = problems.iter().filter(|problem| problem.severity == Severity::Critical);
-    let services: Vec<_> = causes.map(|problem| problem.service.clone()).collect();
+    let services: Vec<_> = causes.map(|problem| problem.base_service.clone()).collect();
     problems.retain(|problem| {
-        problem.kind != ProblemKind::NotRunning || !services.contains(&problem.service)
+        problem.kind != ProblemKind::NotRunning || !services.contains(&problem.base_service)
     });
 }
 
@@ -276,10 +276,10 @@ fn start_command(nodes: &[&NodeInfo]) -> String {
 /// The problems of a service, including its events that are retried or wait for an operator.
 fn of_service(
     service: &str,
-    groups: &[&GroupInfo],
+    groups: &[&ServiceInfo],
     instances: &[InstanceInfo],
 ) -> Vec<ProblemInfo> {
-    let sum = |count: fn(&GroupInfo) -> u64| groups.iter().map(|group| count(group)).sum::<u64>();
+    let sum = |count: fn(&ServiceInfo) -> u64| groups.iter().map(|group| count(group)).sum::<u64>();
     let lag = sum(|group| group.lag);
     let mut problems = Vec::<ProblemInfo>::new();
     let unknown = BacklogInfo::default();
@@ -302,8 +302,8 @@ fn of_service(
     };
     let base = ProblemInfo {
         error: group.last_error.clone(),
-        service: Some(service.to_owned()),
-        group: Some(group.name.clone()),
+        base_service: Some(service.to_owned()),
+        svc__: Some(group.name.clone()),
         command: format!("tidings service retrying {}", group.name),
         ..ProblemInfo::default()
     };
@@ -344,8 +344,8 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
         detail: format!("It keeps retrying at {url}.{waiting}"),
         error: bridge.last_error.clone(),
         since: bridge.state_since.clone(),
-        service: Some(group.clone()),
-        group: Some(group.clone()),
+        base_service: Some(group.clone()),
+        svc__: Some(group.clone()),
         command: format!("tidings bridge show {name}"),
         ..problem(Severity::Error, ProblemKind::Failing, format!("{group} is failing"))
     }
@@ -353,8 +353,12 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
 
 /// Rewrites the problem of a paused group if that group is a bridge. A webhook also pauses itself, and the error of its
 /// waiting event then says why.
-fn explain_paused_bridge(problem: &mut ProblemInfo, groups: &[GroupInfo], bridges: &[BridgeInfo]) {
-    let group = groups.iter().find(|group| problem.group.as_ref() == Some(&group.name));
+fn explain_paused_bridge(
+    problem: &mut ProblemInfo,
+    groups: &[ServiceInfo],
+    bridges: &[BridgeInfo],
+) {
+    let group = groups.iter().find(|group| problem.svc__.as_ref() == Some(&group.name));
     let Some(group) = group.filter(|it| it.paused_by == Some(PausedBy::Operator)) else {
         return;
     };
@@ -384,10 +388,10 @@ fn is_outbox(bridge: &BridgeInfo) -> bool {
 pub(crate) fn unread_sources(
     leader: &str,
     of_leader: &[BridgeInfo],
-    groups: &[GroupInfo],
+    groups: &[ServiceInfo],
     bridges: &[BridgeInfo],
 ) -> Vec<ProblemInfo> {
-    let unread = |group: &GroupInfo| {
+    let unread = |group: &ServiceInfo| {
         let name = bridge_name(&group.name).filter(|name| !name.contains('.'))?;
         // Any node can read from RabbitMQ, but only the leader reads the sources with positions.
         let mut readers = bridges.iter().filter(|it| it.url.starts_with("amqp")).chain(of_leader);
@@ -398,8 +402,8 @@ pub(crate) fn unread_sources(
                  source. Give every node that table. If it is not needed, see `tidings service rm {} --dry-run`.",
                 group.name
             ),
-            service: Some(group.name.clone()),
-            group: Some(group.name.clone()),
+            base_service: Some(group.name.clone()),
+            svc__: Some(group.name.clone()),
             command: "tidings bridge ls".to_owned(),
             ..problem(Severity::Warning, ProblemKind::NotRunning, format!("No node reads the source of {}", group.name))
         })
@@ -419,8 +423,8 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     };
     let note = |kind, title: String, detail: &str| ProblemInfo {
         detail: detail.to_owned(),
-        service: Some(group.clone()),
-        group: Some(group.clone()),
+        base_service: Some(group.clone()),
+        svc__: Some(group.clone()),
         command: format!("tidings bridge show {name}"),
         ..problem(Severity::Notice, kind, title)
     };
@@ -451,7 +455,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     notes
 }
 
-fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
+fn dead_letters(groups: &[ServiceInfo]) -> Option<ProblemInfo> {
     let n_dead: u64 = groups.iter().map(|group| group.dead_letters).sum();
     (n_dead > 0).then(|| ProblemInfo {
         detail: "Each is stored with its payload and its error. Open one to see its remedy."

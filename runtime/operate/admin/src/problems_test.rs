@@ -1,9 +1,9 @@
 //! Tests of the table of problems.
 
 use tidings_api::{
-    BridgeDirection, CircuitBreakerInfo, DrainState, GroupState, InstanceServiceInfo,
-    InstanceState, KeyedStateInfo, Language, LargeStateInfo, Membership, NodeRole, NodeWorkersInfo,
-    ProblemKind, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo,
+    BridgeDirection, CircuitBreakerInfo, DrainState, InstanceServiceInfo, InstanceState,
+    KeyedStateInfo, Language, LargeStateInfo, Membership, NodeRole, NodeWorkersInfo, ProblemKind,
+    ServiceState, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo,
     WorkersState,
 };
 
@@ -21,17 +21,17 @@ fn nodes(states: [&str; 3]) -> Vec<NodeInfo> {
     states.into_iter().enumerate().map(node).collect()
 }
 
-fn group(name: &str) -> GroupInfo {
-    GroupInfo {
+fn group(name: &str) -> ServiceInfo {
+    ServiceInfo {
         name: name.to_owned(),
         service: name.split('.').next().unwrap().to_owned(),
         node: name.split_once('.').map(|(_, node)| node.to_owned()),
-        state: GroupState::Running,
-        ..GroupInfo::default()
+        state: ServiceState::Running,
+        ..ServiceInfo::default()
     }
 }
 
-fn titles(nodes: &[NodeInfo], groups: &[GroupInfo]) -> Vec<(u8, String)> {
+fn titles(nodes: &[NodeInfo], groups: &[ServiceInfo]) -> Vec<(u8, String)> {
     let found = problems(nodes, &[], groups, &[]);
     for problem in &found {
         assert!(
@@ -97,38 +97,42 @@ fn drained_nodes_handle_nothing() {
 #[test]
 fn each_state_of_a_group_has_its_problem() {
     let error = || Some("no such host".to_owned());
-    let paused = |by: &str| GroupInfo {
-        state: GroupState::Paused,
+    let paused = |by: &str| ServiceInfo {
+        state: ServiceState::Paused,
         paused_by: Some(by.into()),
         reason: Some("the log cannot be read".to_owned()),
         last_error: error(),
         ..group("mail")
     };
-    let behind = GroupInfo { lag: 21, oldest_unsettled_ms: 10_001, ..group("mail") };
+    let behind = ServiceInfo { lag: 21, oldest_unsettled_ms: 10_001, ..group("mail") };
     let cases = [
         (
-            GroupInfo { consecutive_failures: 5, lag: 1, last_error: error(), ..group("mail") },
+            ServiceInfo { consecutive_failures: 5, lag: 1, last_error: error(), ..group("mail") },
             4,
             "mail is failing",
         ),
         (
-            GroupInfo { lag: 1, backlog: Some(open_breaker()), ..group("mail") },
+            ServiceInfo { lag: 1, backlog: Some(open_breaker()), ..group("mail") },
             4,
             "mail is failing",
         ),
         (paused("read_error"), 3, "mail is paused"),
         (paused("operator"), 2, "mail is paused"),
-        (GroupInfo { state: GroupState::NotRunning, ..behind.clone() }, 2, "mail is not running"),
-        (behind, 3, "mail is falling behind"),
-        (GroupInfo { retrying: 2, ..group("mail") }, 1, "mail: 2 events retrying"),
         (
-            GroupInfo { retrying: 1, paused_events: 1, ..group("mail") },
+            ServiceInfo { state: ServiceState::NotRunning, ..behind.clone() },
+            2,
+            "mail is not running",
+        ),
+        (behind, 3, "mail is falling behind"),
+        (ServiceInfo { retrying: 2, ..group("mail") }, 1, "mail: 2 events retrying"),
+        (
+            ServiceInfo { retrying: 1, paused_events: 1, ..group("mail") },
             2,
             "mail: 1 event waits for an operator",
         ),
         // All that failed has become a dead letter, and nothing fails any more.
         (
-            GroupInfo { dead_letters: 1, consecutive_failures: 5, ..group("mail") },
+            ServiceInfo { dead_letters: 1, consecutive_failures: 5, ..group("mail") },
             1,
             "1 dead letter",
         ),
@@ -142,7 +146,7 @@ fn each_state_of_a_group_has_its_problem() {
         let problem = problems(&nodes(ALL_UP), &[], &[group], &[]).swap_remove(0);
         assert!(!names_error || problem.error == error(), "{problem:?}");
     }
-    let almost = GroupInfo { consecutive_failures: 4, lag: 20, ..group("mail") };
+    let almost = ServiceInfo { consecutive_failures: 4, lag: 20, ..group("mail") };
     assert_eq!(titles(&nodes(ALL_UP), &[almost]), []);
 }
 
@@ -157,7 +161,7 @@ fn lag_is_explained_by_its_bottleneck() {
         (waiting_for(PoisonEvent), "behind", "after a process crashed"),
         (waiting_for(EarlierEvent), "hot_key", r#"Key "acme:\u{1b}": 600 events"#),
         (waiting_for(Retry), "blocked_key", "the failed event users@7"),
-        (waiting_for(GroupLimit), "limited", "raise the limit"),
+        (waiting_for(ServiceLimit), "limited", "raise the limit"),
         (waiting_for(TenantLimit), "limited", r#"600 for "acme""#),
         (waiting_for(NoHandler), "no_handler", r"tidings service forget mail --type 'a'\''.v1'"),
         (
@@ -171,8 +175,8 @@ fn lag_is_explained_by_its_bottleneck() {
     for (backlog, kind, words) in cases {
         let backlog = Some(backlog);
         let oldest_unsettled_ms = 60_000;
-        let mail = GroupInfo { lag: 600, oldest_unsettled_ms, backlog, ..group("mail") };
-        let mail = GroupInfo { dead_letter_bytes_max: 4 << 30, ..mail };
+        let mail = ServiceInfo { lag: 600, oldest_unsettled_ms, backlog, ..group("mail") };
+        let mail = ServiceInfo { dead_letter_bytes_max: 4 << 30, ..mail };
         let found = problems(&nodes(ALL_UP), &[], &[mail], &[]);
         let text = |it: &ProblemInfo| format!("{} {} {}", it.title, it.detail, it.command);
         assert!(
@@ -187,7 +191,7 @@ fn lag_is_explained_by_its_bottleneck() {
 
 /// The problems of a service that is late, as text. `node` stands for a node, and any other word for an instance.
 fn advice_for(places: &[&str], backlog: BacklogInfo) -> String {
-    let mut mail = GroupInfo { lag: 600, oldest_unsettled_ms: 60_000, ..group("mail") };
+    let mut mail = ServiceInfo { lag: 600, oldest_unsettled_ms: 60_000, ..group("mail") };
     mail.backlog = Some(backlog);
     let mut instances = Vec::new();
     for (idx, &word) in places.iter().enumerate() {
@@ -221,7 +225,7 @@ fn advice_fits_the_language_of_the_service() {
         assert!(advice_for(places, busy.clone()).contains(scale), "{places:?}");
         let settings = [
             (busy, "workers"),
-            (waiting_for(GroupLimit), "limit"),
+            (waiting_for(ServiceLimit), "limit"),
             (waiting_for(TenantLimit), tenant_limit),
             (waiting_for(NoHandler), "ignore"),
         ];
@@ -237,7 +241,7 @@ fn advice_fits_the_language_of_the_service() {
 fn running_events_are_no_backlog() {
     let n_problems = |state, running, oldest_waiting_ms| {
         let backlog = Some(BacklogInfo { running, ..waiting_for(WaitReason::EarlierEvent) });
-        let mail = GroupInfo {
+        let mail = ServiceInfo {
             state,
             lag: 600,
             oldest_unsettled_ms: 900_000,
@@ -247,7 +251,7 @@ fn running_events_are_no_backlog() {
         };
         problems(&nodes(ALL_UP), &[], &[mail], &[]).len()
     };
-    for state in [GroupState::Running, GroupState::Draining] {
+    for state in [ServiceState::Running, ServiceState::Draining] {
         assert_eq!(n_problems(state.clone(), 1, None), 1, "{state}");
         assert_eq!(n_problems(state.clone(), 600, None), 0, "{state}");
         assert_eq!(n_problems(state.clone(), 1, Some(50)), 0, "{state}");
@@ -260,7 +264,7 @@ fn running_events_are_no_backlog() {
 fn only_the_detail_of_a_problem_names_a_key() {
     for reason in [WaitReason::Retry, WaitReason::Operator, WaitReason::EarlierEvent] {
         let backlog = Some(waiting_for(reason));
-        let mail = GroupInfo { lag: 600, oldest_unsettled_ms: 60_000, backlog, ..group("mail") };
+        let mail = ServiceInfo { lag: 600, oldest_unsettled_ms: 60_000, backlog, ..group("mail") };
         let found = problems(&nodes(ALL_UP), &[], &[mail], &[]);
         assert!(found.iter().any(|it| it.detail.contains("acme:")), "{found:#?}");
         assert!(!found.iter().any(|it| it.title.contains("acme:")), "{found:#?}");
@@ -270,8 +274,8 @@ fn only_the_detail_of_a_problem_names_a_key() {
 /// Events that wait for a node that is down are no second problem.
 #[test]
 fn one_cause_is_one_problem() {
-    let waits = GroupInfo {
-        state: GroupState::NotRunning,
+    let waits = ServiceInfo {
+        state: ServiceState::NotRunning,
         lag: 5_000,
         oldest_unsettled_ms: 60_000,
         ..group("users.n3")
@@ -296,7 +300,7 @@ fn an_unreachable_broker_is_a_problem() {
     let lag = 5_000;
     let oldest_unsettled_ms = 60_000;
     let name = "bridge.orders".to_owned();
-    let group = GroupInfo { service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
+    let group = ServiceInfo { service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
     let bridges = [bridge("running"), bridge("failing")];
     assert_eq!(
         problems(&nodes(ALL_UP), &[], std::slice::from_ref(&group), &[])[0].kind,
@@ -309,14 +313,14 @@ fn an_unreachable_broker_is_a_problem() {
     assert_eq!(problem.command, "tidings bridge show orders");
     assert_eq!(problem.severity.level(), 3);
 
-    let tripped = GroupInfo { backlog: Some(open_breaker()), ..group };
+    let tripped = ServiceInfo { backlog: Some(open_breaker()), ..group };
     let found = problems(&nodes(ALL_UP), &[], &[tripped], &bridges);
     assert_eq!(found.iter().map(|it| it.severity.level()).collect::<Vec<_>>(), [4]);
 }
 
 #[test]
 fn the_worst_problem_comes_first() {
-    let failing = GroupInfo { consecutive_failures: 5, lag: 1, dead_letters: 3, ..group("mail") };
+    let failing = ServiceInfo { consecutive_failures: 5, lag: 1, dead_letters: 3, ..group("mail") };
     let severities = |states| {
         let found = titles(&nodes(states), std::slice::from_ref(&failing));
         found.into_iter().map(|(severity, _)| severity).collect::<Vec<_>>()
@@ -336,7 +340,7 @@ fn instances_with_the_same_cause_share_one_problem() {
         let credential = "mailer".to_owned();
         InstanceInfo { id, credential, state, services, ..InstanceInfo::default() }
     };
-    let titles = |nodes: &[NodeInfo], instances: &[InstanceInfo], group: GroupInfo| {
+    let titles = |nodes: &[NodeInfo], instances: &[InstanceInfo], group: ServiceInfo| {
         let found = problems(nodes, instances, &[group], &[]);
         found.iter().map(|it| format!("{} {}", it.severity.level(), it.title)).collect::<Vec<_>>()
     };
@@ -346,7 +350,7 @@ fn instances_with_the_same_cause_share_one_problem() {
 
     let lost = |id| instance(id, InstanceState::Lost, "stopped", Some("boom"));
     let lost = [lost("i1"), lost("i2"), InstanceInfo { is_revoked: true, ..lost("i3") }];
-    let own = GroupInfo { lag: 99, oldest_unsettled_ms: 99_000, ..group("mail.i1") };
+    let own = ServiceInfo { lag: 99, oldest_unsettled_ms: 99_000, ..group("mail.i1") };
     assert_eq!(titles(&nodes, &lost, own), ["2 mailer has lost 2 instances"]);
 
     let refused =
@@ -363,7 +367,7 @@ fn instances_with_the_same_cause_share_one_problem() {
         ..NodeWorkersInfo::default()
     };
     let mail =
-        GroupInfo { state: GroupState::Stopped, workers_by_node: vec![place], ..group("mail") };
+        ServiceInfo { state: ServiceState::Stopped, workers_by_node: vec![place], ..group("mail") };
     let stopped = [instance("i1", InstanceState::Ready, "stopped", Some("boom"))];
     assert_eq!(titles(&nodes, &stopped, mail), ["4 mail has stopped on i1"]);
 
@@ -375,15 +379,15 @@ fn instances_with_the_same_cause_share_one_problem() {
 /// A nightly job has one event. A removed group would start again with all its history.
 #[test]
 fn one_old_event_of_a_service_that_does_not_run_is_a_problem() {
-    let idle = |state: &str, oldest_unsettled_ms| GroupInfo {
+    let idle = |state: &str, oldest_unsettled_ms| ServiceInfo {
         state: state.into(),
         lag: 1,
         oldest_unsettled_ms,
         ..group("carts")
     };
     let stateful =
-        GroupInfo { keyed_state: Some(KeyedStateInfo::default()), ..idle("not_running", 10_001) };
-    let redriven = GroupInfo { lag: 0, redriven: 1, ..idle("not_running", 0) };
+        ServiceInfo { keyed_state: Some(KeyedStateInfo::default()), ..idle("not_running", 10_001) };
+    let redriven = ServiceInfo { lag: 0, redriven: 1, ..idle("not_running", 0) };
     for group in [idle("not_running", 10_001), idle("starting", 60_001), stateful, redriven] {
         let found = problems(&nodes(ALL_UP), &[], &[group], &[]);
         let found: Vec<_> =
@@ -406,9 +410,9 @@ fn a_loss_at_a_broker_is_more_than_a_warning() {
     assert_eq!(found, [(3, "events_lost", "It has lost."), (1, "bridge_warning", "It may lose.")]);
 }
 
-fn with_large_state(key: &str) -> GroupInfo {
+fn with_large_state(key: &str) -> ServiceInfo {
     let large = Some(LargeStateInfo { key: key.to_owned(), bytes: 130 << 10, limit: 256 << 10 });
-    GroupInfo {
+    ServiceInfo {
         keyed_state: Some(KeyedStateInfo { large, ..KeyedStateInfo::default() }),
         ..group("sellers")
     }
@@ -434,7 +438,7 @@ fn a_large_state_names_its_key() {
 fn a_hot_key_with_a_large_state_needs_a_map() {
     for (large_key, advice) in [("acme:\u{1b}", "in a map"), ("other", "make the handler faster")] {
         let backlog = Some(waiting_for(WaitReason::EarlierEvent));
-        let sellers = GroupInfo {
+        let sellers = ServiceInfo {
             lag: 600,
             oldest_unsettled_ms: 60_000,
             backlog,
@@ -449,7 +453,7 @@ fn a_hot_key_with_a_large_state_needs_a_map() {
 
 #[test]
 fn answers_that_fill_the_share_of_the_disk_are_named() {
-    let orders = GroupInfo {
+    let orders = ServiceInfo {
         lag: 1,
         retrying: 1,
         unavailable: Some(tidings_state_machine::Objection::StateFull.to_string()),
@@ -465,7 +469,7 @@ fn answers_that_fill_the_share_of_the_disk_are_named() {
 #[test]
 fn steps_without_room_are_no_outage() {
     let unavailable = Some(tidings_types::step::StepRefused::NoRoom.to_string());
-    let orders = GroupInfo { lag: 1, retrying: 1, unavailable, ..group("orders") };
+    let orders = ServiceInfo { lag: 1, retrying: 1, unavailable, ..group("orders") };
     let [found]: [ProblemInfo; 1] =
         problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
     assert_eq!(found.kind.as_str(), "retrying");
@@ -487,7 +491,7 @@ fn asks_without_room_are_no_outage() {
         (roomy, "failing"),
     ] {
         let unavailable = Some("no room".to_owned());
-        let orders = GroupInfo {
+        let orders = ServiceInfo {
             lag: 1,
             retrying: 1,
             unavailable,

@@ -132,31 +132,31 @@ impl Recorder {
     }
 
     fn ticket_missed(&self, group: GroupId, name: String, why: MissedTicket, now: Duration) {
-        let labels = MissedTicketLabel { group: name, reason: reason_label(why) };
+        let labels = MissedTicketLabel { svc__: name, reason: reason_label(why) };
         self.metrics.missed_tickets.get_or_create(&labels).inc();
         let mut deliveries = self.deliveries.lock();
         let record = deliveries.of(group);
         record.missed_tickets.add(why, now);
-        record.metric_label = labels.group;
+        record.metric_label = labels.svc__;
     }
 
     fn remove_group(&self, group: GroupId) {
         let Some(record) = self.deliveries.lock().remove(group) else { return };
         for outcome in AttemptOutcome::KNOWN {
             let labels =
-                OutcomeLabel { group: record.metric_label.clone(), outcome: outcome.as_str() };
+                OutcomeLabel { svc__: record.metric_label.clone(), outcome: outcome.as_str() };
             self.metrics.attempts.remove(&labels);
             self.metrics.handler_seconds.remove(&labels);
         }
         for reason in REASONS.map(reason_label) {
-            let labels = MissedTicketLabel { group: record.metric_label.clone(), reason };
+            let labels = MissedTicketLabel { svc__: record.metric_label.clone(), reason };
             self.metrics.missed_tickets.remove(&labels);
         }
     }
 
     fn paused(&self, group: GroupId, name: &str, reason: &PauseReason, at_ms: u64) {
         let text = pause_text(reason);
-        warn!(group = name, ?reason, "{text}");
+        warn!(service = name, ?reason, "{text}");
         self.incident(at_ms, IncidentKind::DeliveryPaused, Some(name), &format!("{name}: {text}"));
         if let Some(cause) = pause_cause(reason) {
             let pause = Pause { reason: text, since_ms: Some(at_ms) };
@@ -166,7 +166,7 @@ impl Recorder {
 
     fn resumed(&self, group: GroupId, name: &str, reason: &PauseReason, at_ms: u64) {
         let text = resume_text(reason);
-        info!(group = name, ?reason, "{text}");
+        info!(service = name, ?reason, "{text}");
         self.incident(at_ms, IncidentKind::DeliveryResumed, Some(name), &format!("{name}: {text}"));
         if let Some(cause) = pause_cause(reason) {
             self.deliveries.lock().of(group).pauses.remove(&cause);
@@ -232,7 +232,7 @@ impl Recorder {
             if n_outcomes == 0 {
                 continue;
             }
-            let labels = OutcomeLabel { group: group.to_owned(), outcome: label.as_str() };
+            let labels = OutcomeLabel { svc__: group.to_owned(), outcome: label.as_str() };
             self.metrics.attempts.get_or_create(&labels).inc_by(n_outcomes);
             if *label == AttemptOutcome::Ignored {
                 // No handler ran.

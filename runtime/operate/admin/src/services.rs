@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidings_actors::error::CallError;
 use tidings_actors::status::summary::{CallSummary, ServiceSummary};
 use tidings_api::{
-    ChildInfo, ChildState, InstanceState, RestartInfo, RestartPolicy, RunningInfo, ServiceInfo,
+    ChildInfo, ChildState, InstanceState, RestartInfo, RestartPolicy, RunningInfo, SupervisorInfo,
     WorkersState,
 };
 use tidings_node::handle::NodeHandle;
@@ -53,12 +53,12 @@ impl Admin {
 
 impl Services<'_> {
     /// All services of this process, each with its children in start order. Does not wait.
-    pub fn list(self) -> Vec<ServiceInfo> {
+    pub fn list(self) -> Vec<SupervisorInfo> {
         self.reports.service_trees()
     }
 
     /// This node's supervisors, for one service or for all.
-    pub(crate) fn own_supervisors(self, name: Option<&GroupName>) -> Vec<ServiceInfo> {
+    pub(crate) fn own_supervisors(self, name: Option<&GroupName>) -> Vec<SupervisorInfo> {
         match name {
             Some(name) => self.reports.service_tree(name).into_iter().collect(),
             None => self.list(),
@@ -73,7 +73,7 @@ impl Services<'_> {
     pub async fn supervision_tree(
         self,
         name: Option<&GroupName>,
-    ) -> Result<Vec<ServiceInfo>, FindError> {
+    ) -> Result<Vec<SupervisorInfo>, FindError> {
         let rpc = ListSupervisors(name.cloned());
         let mut answers = self.control.call_peers(&rpc, PEER_TIMEOUT).await;
         answers.insert(self.node.id(), self.own_supervisors(name));
@@ -107,7 +107,7 @@ impl Services<'_> {
         {
             return Err(FindError::NotFound { what: format!("running service {name}") });
         }
-        tree.sort_by(|a, b| service_of(&a.group).0.cmp(service_of(&b.group).0));
+        tree.sort_by(|a, b| service_of(&a.svc__).0.cmp(service_of(&b.svc__).0));
         Ok(tree)
     }
 
@@ -118,7 +118,7 @@ impl Services<'_> {
         group: &str,
         instance: &str,
         service: &ServiceSummary,
-    ) -> Result<ServiceInfo, CallError> {
+    ) -> Result<SupervisorInfo, CallError> {
         let age_ms = self.node.wall_ms().saturating_sub(service.since_ms);
         let busy_workers = self.busy_workers(group, &service.calls, age_ms).await?;
         let n_busy = view.busy(group, instance).max(busy_workers.len() as u32);
@@ -130,8 +130,8 @@ impl Services<'_> {
             }
         }
         let n_listed = children.iter().filter(|child| child.is_worker()).count();
-        Ok(ServiceInfo {
-            group: group.to_owned(),
+        Ok(SupervisorInfo {
+            svc__: group.to_owned(),
             node: instance.to_owned(),
             state: WorkersState::from(&service.state),
             since_ms: age_ms,
@@ -217,11 +217,11 @@ impl Services<'_> {
     }
 }
 
-fn unreachable_supervisor(group: &str, process: &str) -> ServiceInfo {
-    ServiceInfo {
-        group: group.to_owned(),
+fn unreachable_supervisor(group: &str, process: &str) -> SupervisorInfo {
+    SupervisorInfo {
+        svc__: group.to_owned(),
         node: process.to_owned(),
         state: WorkersState::Unreachable,
-        ..ServiceInfo::default()
+        ..SupervisorInfo::default()
     }
 }

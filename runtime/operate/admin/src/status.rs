@@ -9,8 +9,8 @@ use tidings_actors::error::CallError;
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_actors::time::beat;
 use tidings_api::{
-    CheckInfo, GroupInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, RestoredInfo,
-    ServiceState, StatusInfo, time_text,
+    CheckInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, RestoredInfo, ServiceInfo,
+    StatusInfo, SupervisorState, time_text,
 };
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
@@ -95,7 +95,7 @@ impl Health<'_> {
         };
         let intake = if node.is_draining { "draining" } else { "accepts work" };
         let n_started =
-            node.services.values().filter(|it| it.state != ServiceState::Starting).count();
+            node.services.values().filter(|it| it.state != SupervisorState::Starting).count();
         let n_services = node.services.len();
         // A rolling deploy must not stop the old processes before this one can take their partitions.
         let services = match &node.unbuilt_read_model {
@@ -171,7 +171,7 @@ impl Health<'_> {
                 uptime_ms: millis(uptime),
                 data_dir: data_dir.display().to_string(),
                 topics: state.topics().filter(|it| !it.name.is_audit()).count() as u64,
-                groups: state.group_ids().len() as u64,
+                svc__s: state.group_ids().len() as u64,
             }
         };
         self.reports.replica(query).await
@@ -235,7 +235,7 @@ impl Health<'_> {
             problems,
             nodes,
             topics,
-            groups,
+            svc__s: groups,
             bridges,
             instances,
         })
@@ -245,7 +245,10 @@ impl Health<'_> {
         self.node.read_state(|state| state.losses().cloned().collect()).await
     }
 
-    async fn retention_problems(self, groups: &[GroupInfo]) -> Result<Vec<ProblemInfo>, CallError> {
+    async fn retention_problems(
+        self,
+        groups: &[ServiceInfo],
+    ) -> Result<Vec<ProblemInfo>, CallError> {
         let cluster = self.reports.retention();
         let now_ms = self.node.cluster_ms();
         let held = self.node.read_state(move |state| state.held_back(&cluster, now_ms)).await?;
@@ -262,7 +265,7 @@ impl Health<'_> {
         Ok(held.chain(missed).collect())
     }
 
-    async fn replay_problems(self, groups: &[GroupInfo]) -> Result<Vec<ProblemInfo>, CallError> {
+    async fn replay_problems(self, groups: &[ServiceInfo]) -> Result<Vec<ProblemInfo>, CallError> {
         let since_ms = self.node.wall_ms().saturating_sub(millis(MISSED_SHOWN_FOR));
         let replays = self.node.read_state(move |state| state.repeating_replays(since_ms)).await?;
         let problems = replays.iter().filter_map(|replay| {
@@ -297,7 +300,7 @@ impl Health<'_> {
     }
 
     /// The problems with the events and answers that a group emits.
-    fn emit_problems(self, group: &GroupInfo, view: &ClusterView) -> Vec<ProblemInfo> {
+    fn emit_problems(self, group: &ServiceInfo, view: &ClusterView) -> Vec<ProblemInfo> {
         let delivery = view.delivery(&group.name);
         let duplicate = delivery
             .duplicate

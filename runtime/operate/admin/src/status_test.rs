@@ -205,7 +205,7 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
     .await;
     assert!(waiting.detail.starts_with("1 event waits"), "{waiting:?}");
 
-    let retention = Retention { idle_group: Duration::ZERO, ..Retention::NONE };
+    let retention = Retention { idle_service: Duration::ZERO, ..Retention::NONE };
     for command in [Command::Trim { retention }, Command::Checkpoint] {
         cluster.handle(1).run(command).await.unwrap();
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidings_actors::status::summary::{CallSummary, ServiceSummary};
 use tidings_api::{
-    BacklogInfo, BridgeInfo, DiskSpaceState, EventTypeInfo, GroupInfo, GroupState, InstanceInfo,
-    InstanceState, NodeInfo, NodeRole, NodeState, NodeWorkersInfo, ServiceState, WorkersState,
+    BacklogInfo, BridgeInfo, DiskSpaceState, EventTypeInfo, InstanceInfo, InstanceState, NodeInfo,
+    NodeRole, NodeState, NodeWorkersInfo, ServiceInfo, ServiceState, SupervisorState, WorkersState,
     time_text,
 };
 use tidings_log::DiskSpace;
@@ -32,13 +32,13 @@ pub(crate) mod leader;
 pub(crate) const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The states of a service. A group has the first of them that its service has in some process.
-const BEST_STATES_FIRST: &[ServiceState] = &[
-    ServiceState::Running,
-    ServiceState::Blocked,
-    ServiceState::Restarting,
-    ServiceState::Starting,
-    ServiceState::Draining,
-    ServiceState::Stopped,
+const BEST_STATES_FIRST: &[SupervisorState] = &[
+    SupervisorState::Running,
+    SupervisorState::Blocked,
+    SupervisorState::Restarting,
+    SupervisorState::Starting,
+    SupervisorState::Draining,
+    SupervisorState::Stopped,
 ];
 
 /// A node's description of itself, and of the groups and topics within a [`Scope`].
@@ -274,16 +274,16 @@ impl ClusterView {
     }
 
     /// Adds the workers of a group on all nodes and instances, and the state that follows from them.
-    pub(crate) fn add_workers(&self, info: &mut GroupInfo) {
+    pub(crate) fn add_workers(&self, info: &mut ServiceInfo) {
         let places: Vec<_> = self.places(&info.name).collect();
         let up = || places.iter().filter(|place| place.absence.is_none()).map(|it| it.service);
         let best =
             BEST_STATES_FIRST.iter().find_map(|state| up().find(|service| service.state == *state));
         info.workers = up().map(|service| service.workers).sum();
         info.restarts = up().map(|service| service.restarts).sum();
-        info.state = best.map_or(GroupState::NotRunning, |service| (&service.state).into());
+        info.state = best.map_or(ServiceState::NotRunning, |service| (&service.state).into());
         if let Some(service) = best.filter(|service| {
-            matches!(service.state, ServiceState::Restarting | ServiceState::Stopped)
+            matches!(service.state, SupervisorState::Restarting | SupervisorState::Stopped)
         }) {
             info.reason.clone_from(&service.reason);
             info.state_since = Some(time_text(service.since_ms));

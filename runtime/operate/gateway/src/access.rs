@@ -115,7 +115,7 @@ pub(crate) async fn authorize(
         if matched.permission == Permission::Consumer && problem.status() == StatusCode::FORBIDDEN {
             node.refused_services().note(RefusedService {
                 credential: secret.name().clone(),
-                group: group(matched.param(uri.path(), "{group}").to_owned())?,
+                group: group(matched.param(uri.path(), "{service}").to_owned())?,
                 reason: problem.detail().to_owned(),
             });
         }
@@ -138,29 +138,30 @@ fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option
         | (Permission::Metrics, Role::Metrics | Role::Viewer | Role::Reader | Role::Team)
         | (Permission::Viewer | Permission::Member, Role::Viewer | Role::Reader | Role::Team)
         | (
-            Permission::KeyReader | Permission::TopicReader | Permission::GroupReader,
+            Permission::KeyReader | Permission::TopicReader | Permission::ServiceReader,
             Role::Reader,
         ) => return Ok(None),
         (Permission::Publisher, _) => return Ok(Some(Action::Publish(topic(param("{topic}"))?))),
-        (Permission::Consumer, _) => return consume(group(param("{group}"))?),
+        (Permission::Consumer, _) => return consume(group(param("{service}"))?),
         (Permission::LeaseHolder, _) => return consume(param("{lease}").parse::<LeaseId>()?.group),
         (Permission::Metrics, _) => "the role metrics, viewer, reader, team or admin".to_owned(),
         (Permission::Viewer, _) => "the role viewer, reader, team or admin".to_owned(),
         (Permission::Admin, _) => "the role admin".to_owned(),
         (needed @ (Permission::Member | Permission::KeyReader), _) => {
-            let group = group(param("{group}"))?;
+            let group = group(param("{service}"))?;
             if permissions.may_join(&group) {
                 return Ok(None);
             }
             let role = if needed == Permission::Member { Role::Viewer } else { Role::Reader };
             format!("the role {role} or admin, or a credential with the service {group}")
         }
-        (needed @ (Permission::GroupReader | Permission::GroupOwner), role) => {
-            let group = group(param("{group}"))?;
+        (needed @ (Permission::ServiceReader | Permission::ServiceOwner), role) => {
+            let group = group(param("{service}"))?;
             if role == Role::Team && permissions.may_join(&group) {
                 return consume(group);
             }
-            let roles = if needed == Permission::GroupReader { "reader or admin" } else { "admin" };
+            let roles =
+                if needed == Permission::ServiceReader { "reader or admin" } else { "admin" };
             format!("the role {roles}, or a team that has the service {group}")
         }
         (Permission::TopicReader, _) => {

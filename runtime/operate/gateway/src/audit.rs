@@ -185,7 +185,7 @@ fn is_dry_run(route: Route, arguments: &Arguments) -> bool {
     let Some(flag) = arguments.get("dry_run") else { return false };
     match route {
         // The body of `ChangeTopic` refuses this field.
-        Route::ChangeTopic | Route::RemoveTopic | Route::RemoveGroup | Route::Unsubscribe => {
+        Route::ChangeTopic | Route::RemoveTopic | Route::RemoveService | Route::Unsubscribe => {
             flag == "true"
         }
         Route::Seek

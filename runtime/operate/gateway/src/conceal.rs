@@ -9,9 +9,9 @@ use serde_json::value::{RawValue, to_raw_value};
 use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
     BridgeInfo, CellList, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo,
-    EventInfo, GroupDeliveryInfo, GroupInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo,
-    OverviewInfo, ProblemInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
-    StepInfo, WorkList,
+    EventInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo, ProblemInfo,
+    RetryingList, ScheduleInfo, ScheduledList, ServiceDeliveryInfo, ServiceInfo, StatusInfo,
+    StepInfo, SupervisorInfo, WorkList,
 };
 
 use crate::identity::Identity;
@@ -92,7 +92,7 @@ impl Conceal for OverviewInfo {
     fn conceal(&mut self, from: &Identity) {
         self.problems.conceal(from);
         self.nodes.conceal(from);
-        self.groups.conceal(from);
+        self.svc__s.conceal(from);
         self.bridges.conceal(from);
         self.instances.conceal(from);
     }
@@ -121,7 +121,7 @@ impl Conceal for NodeInfo {
 
 impl Conceal for ProblemInfo {
     fn conceal(&mut self, from: &Identity) {
-        if !self.group.iter().chain(&self.service).any(|it| from.can_read_group(it)) {
+        if !self.svc__.iter().chain(&self.base_service).any(|it| from.can_read_group(it)) {
             hide(&mut self.error);
         }
     }
@@ -134,14 +134,14 @@ impl Conceal for IncidentInfo {
             IncidentKind::ServiceStopped => "stopped",
             _ => return,
         };
-        let group = self.group.as_deref().unwrap_or("a service");
+        let group = self.svc__.as_deref().unwrap_or("a service");
         if !from.can_read_group(group) {
             self.message = format!("{group} {verb} {HIDDEN}");
         }
     }
 }
 
-impl Conceal for GroupInfo {
+impl Conceal for ServiceInfo {
     fn conceal(&mut self, from: &Identity) {
         if from.can_read_group(&self.name) {
             return;
@@ -159,9 +159,9 @@ impl Conceal for GroupInfo {
     }
 }
 
-impl Conceal for ServiceInfo {
+impl Conceal for SupervisorInfo {
     fn conceal(&mut self, from: &Identity) {
-        if !from.can_read_group(&self.group) {
+        if !from.can_read_group(&self.svc__) {
             hide(&mut self.reason);
             hide(self.children.iter_mut().flat_map(|it| &mut it.last_reason));
         }
@@ -170,11 +170,11 @@ impl Conceal for ServiceInfo {
 
 impl Conceal for InstanceInfo {
     fn conceal(&mut self, from: &Identity) {
-        let groups = || self.groups.iter().chain(self.services.iter().map(|it| &it.group));
+        let groups = || self.joined_services.iter().chain(self.services.iter().map(|it| &it.svc__));
         if groups().next().is_none() || !groups().all(|it| from.can_read_group(it)) {
             hide(&mut self.last_error);
         }
-        let foreign = self.services.iter_mut().filter(|it| !from.can_read_group(&it.group));
+        let foreign = self.services.iter_mut().filter(|it| !from.can_read_group(&it.svc__));
         hide(foreign.flat_map(|it| &mut it.reason));
     }
 }
@@ -192,19 +192,19 @@ impl Conceal for DeliveryHistoryInfo {
         if !from.can_read_topic(&self.topic) {
             hide_event(&mut self.event);
         }
-        self.groups.conceal(from);
+        self.svc__s.conceal(from);
     }
 }
 
 impl Conceal for ChainInfo {
     fn conceal(&mut self, from: &Identity) {
-        self.events.iter_mut().for_each(|event| event.groups.conceal(from));
+        self.events.iter_mut().for_each(|event| event.svc__s.conceal(from));
     }
 }
 
-impl Conceal for GroupDeliveryInfo {
+impl Conceal for ServiceDeliveryInfo {
     fn conceal(&mut self, from: &Identity) {
-        if !from.can_read_group(&self.group) {
+        if !from.can_read_group(&self.svc__) {
             hide(&mut self.error);
             hide(self.attempt_history.iter_mut().flat_map(|it| &mut it.message));
             hide(self.progress.iter_mut().flat_map(|it| &mut it.message));
@@ -221,7 +221,7 @@ impl Conceal for DeadLetterList {
 
 impl Conceal for DeadLetterInfo {
     fn conceal(&mut self, from: &Identity) {
-        if from.can_read_group(&self.group) && from.can_read_topic(&self.topic) {
+        if from.can_read_group(&self.svc__) && from.can_read_topic(&self.topic) {
             return;
         }
         self.original.iter_mut().chain([&mut self.event]).for_each(hide_event);
@@ -306,7 +306,7 @@ mod tests {
             NewEvent { id: "e", kind: "a", key: b"", time_ms: 0, headers: b"", payload: b"1" };
         let records = single_event(TopicId::new(1), &event);
         let dead_letter = json!({
-            "group": "mail", "topic": "users", "reason": "fatal", "message": "", "attempts": 1, "dead_at": "",
+            "service": "mail", "topic": "users", "reason": "fatal", "message": "", "attempts": 1, "dead_at": "",
             "trace": "KeyError: 'Zoe'",
             "event": EventInfo::new(Offset::ZERO, &only_event(records).unwrap()),
         });
@@ -335,7 +335,7 @@ mod tests {
         });
         let overview = json!({
             "time_ms": 0, "problems": [], "nodes": [], "topics": [], "instances": [],
-            "groups": [group],
+            "services": [group],
             "bridges": [{"name": "crm", "last_error": "Zoe"}],
         });
         let overview: OverviewInfo = serde_json::from_value(overview).unwrap();

@@ -117,12 +117,13 @@ fn client(
 ) -> Result<ClientIdentity, Problem> {
     let cut = |text: &str| text.chars().take(ID_BYTES_MAX).collect();
     let language = language(user_agent);
-    let Some(ClientRequest { id, program, version, host, pid, groups, drain_timeout_ms }) = body
+    let Some(ClientRequest { id, program, version, host, pid, svc__s: groups, drain_timeout_ms }) =
+        body
     else {
         let program = Program { name: cut(user_agent), language, ..Program::default() };
         return Ok(ClientIdentity { credential, id: None, program, services: Vec::new() });
     };
-    within("the length of client.groups", groups.len() as u64, 0..=PERMISSIONS_MAX as u64)?;
+    within("the length of client.services", groups.len() as u64, 0..=PERMISSIONS_MAX as u64)?;
     Ok(ClientIdentity {
         credential,
         id: Some(client_id(id)?),

@@ -17,8 +17,8 @@ use tidings_types::id::NodeId;
 use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, answers, backup, bridges, cancellations, cells, chain, cluster, credentials,
-    dead_letters, entries, erasures, events, files, groups, leases, probes, publish, replies,
-    reports, scheduled, schedules, schemas, services, socket, state, steps, test_mode, topics,
+    dead_letters, entries, erasures, events, files, leases, probes, publish, replies, reports,
+    scheduled, schedules, schemas, services, socket, state, steps, supervisors, test_mode, topics,
     work,
 };
 use crate::params::PathParams;
@@ -77,38 +77,38 @@ handlers! {
     ChangeTopic: UpToDateNode, topics::change;
     RemoveTopic: UpToDateNode, topics::remove;
     GiveUpEvents: UpToDateNode, topics::give_up;
-    ListGroups: Leader, groups::list;
-    ShowGroup: Leader, groups::show;
+    ListServices: Leader, services::list;
+    ShowService: Leader, services::show;
     WaitUntilSettled: UpToDateNode, state::wait;
-    ChangeGroup: Leader, groups::change;
-    RemoveGroup: Leader, groups::remove;
-    PauseGroup: Leader, groups::pause;
-    ResumeGroup: Leader, groups::resume;
-    Seek: Leader, groups::seek;
-    Unsubscribe: Leader, groups::unsubscribe;
-    ForgetType: Leader, groups::forget;
+    ChangeService: Leader, services::change;
+    RemoveService: Leader, services::remove;
+    PauseService: Leader, services::pause;
+    ResumeService: Leader, services::resume;
+    Seek: Leader, services::seek;
+    Unsubscribe: Leader, services::unsubscribe;
+    ForgetType: Leader, services::forget;
     ListWork: Leader, work::list;
-    ListRetrying: UpToDateNode, groups::retrying;
+    ListRetrying: UpToDateNode, services::retrying;
     CancelEvents: AnyNode, cancellations::cancel;
-    Retry: UpToDateNode, groups::retry;
+    Retry: UpToDateNode, services::retry;
     ShowState: UpToDateNode, state::show;
     SetState: Leader, state::set;
     RemoveState: Leader, state::remove;
     ListStates: UpToDateNode, state::keys;
     ListTimers: UpToDateNode, state::timers;
     ResetState: Leader, state::reset;
-    AddDeadLetter: UpToDateNode, groups::dead_letter;
+    AddDeadLetter: UpToDateNode, services::dead_letter;
     ListDeadLetters: UpToDateNode, dead_letters::list;
-    ListDeadLettersOfGroup: UpToDateNode, dead_letters::list_of;
+    ListServiceDeadLetters: UpToDateNode, dead_letters::list_of;
     ShowDeadLetter: Leader, dead_letters::show;
     EditDeadLetter: UpToDateNode, dead_letters::edit;
     Redrive: UpToDateNode, dead_letters::redrive;
     Discard: UpToDateNode, dead_letters::discard;
     Erase: Leader, erasures::erase;
     ListErasures: UpToDateNode, erasures::list;
-    ListServices: AnyNode, services::list;
-    ShowService: AnyNode, services::show;
-    RestartService: AnyNode, services::restart;
+    ListSupervisors: AnyNode, supervisors::list;
+    ShowSupervisors: AnyNode, supervisors::show;
+    RestartService: AnyNode, supervisors::restart;
     ListInstances: AnyNode, cluster::instances;
     ListBridges: AnyNode, bridges::list;
     ListSchedules: UpToDateNode, schedules::list;
@@ -177,7 +177,7 @@ impl DirectCall {
         let route = matched.route?;
         let param = match route {
             Route::Publish => "{topic}",
-            Route::Lease => "{group}",
+            Route::Lease => "{service}",
             Route::Report | Route::OpenSteps | Route::RecordStep => "{lease}",
             _ => return None,
         };
@@ -259,7 +259,7 @@ impl Matched {
         })
     }
 
-    /// The segment of the path for a parameter such as `{group}`. It is empty, and so no name, if there is none.
+    /// The segment of the path for a parameter such as `{service}`. It is empty, and so no name, if there is none.
     pub(crate) fn param<'a>(self, path: &'a str, name: &str) -> &'a str {
         let mut segments = self.pattern.split('/').zip(path.split('/'));
         segments.find(|(own, _)| *own == name).map_or("", |(_, segment)| segment)
@@ -319,7 +319,7 @@ mod tests {
         };
         for (path, name, value) in [
             ("/v1/topics/orders/events", "topic", "orders"),
-            ("/v1/groups/billing/lease", "group", "billing"),
+            ("/v1/services/billing/lease", "service", "billing"),
             ("/v1/leases/1.9f2c.billing", "lease", "1.9f2c.billing"),
         ] {
             assert_eq!(params(Method::POST, path), Some(vec![(name.to_owned(), value.to_owned())]));

@@ -30,7 +30,7 @@ export function answersView(topic, event) {
   const from = startOf(event.id) ?? 0;
   const range = late ? `&late_from=${late.start}&late_to=${late.end}` : '';
   const { value, error } = get(
-    `/v1/groups/${group}/asks/${ask}/answers?from=${from}${range}`,
+    `/v1/services/${group}/asks/${ask}/answers?from=${from}${range}`,
     15e3,
   );
   const section = (...parts) =>
@@ -54,7 +54,7 @@ export function answersView(topic, event) {
 }
 
 /** @param {Api.Answer} answer */
-const row = ({ index, group, type, key, data, outcome, reply, error }) =>
+const row = ({ index, service: group, type, key, data, outcome, reply, error }) =>
   h(
     'tr',
     { key: index, title: data && `${type} ${compact(data)}` },

@@ -132,7 +132,7 @@ function frame() {
   const nodes = state.tick?.nodes ?? [];
   const up = nodes.filter((node) => node.state === 'up').length;
   const isLost = state.link === 'lost';
-  const dead = sum(state.tick?.groups ?? [], (group) => group.dead_letters);
+  const dead = sum(state.tick?.services ?? [], (group) => group.dead_letters);
   const isCurrent = ({ hash }) =>
     hash === `#/${first}` || (hash === '#/topics' && ['events', 'at', 'keys'].includes(first));
   /** @param {(typeof PAGES)[number]} it */

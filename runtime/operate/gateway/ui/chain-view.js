@@ -34,7 +34,7 @@ export function chainOf({ topic, event }) {
   const canGrow = (step) =>
     step.pending_timers ||
     step.request?.ticket_expires_at ||
-    step.groups.some((group) => group.state !== 'settled') ||
+    step.services.some((group) => group.state !== 'settled') ||
     state.tick.time_ms - Date.parse(step.stored_at) < RECENT_MS;
   if (value && !value.events.some(canGrow)) return get(path, 60e3);
   return get(path, value?.gaps.length ? 15e3 : 2000);
@@ -107,7 +107,7 @@ function storyOf({ view, next }) {
 
 /** @param {Api.ChainEvent} step */
 function stepView(step, isCurrent) {
-  const { cause, groups } = step;
+  const { cause, services: groups } = step;
   const passive = groups.filter(isPassive);
   const active = merge(groups.filter((group) => !isPassive(group))).toSorted(byAttention);
   return h(
@@ -138,7 +138,7 @@ function stepView(step, isCurrent) {
   );
 }
 
-/** @param {Api.GroupResult[]} groups */
+/** @param {Api.ServiceResult[]} groups */
 const passiveWords = (groups) =>
   [...new Set(groups.toSorted(byAttention).map((it) => resultOf(it).text))].join(' or ');
 
@@ -147,15 +147,15 @@ const delay = (ms) => (ms < 10 ? `${ms} ms` : duration(ms));
 
 /** @param {Api.ChainEvent} event */
 function originOf({ timer, answers, request, topic, cause, published_by: client }) {
-  if (timer) return cause ? `set by ${cause.group}` : '';
+  if (timer) return cause ? `set by ${cause.service}` : '';
   if (answers) return count(answers.requests, 'request') + (answers.timed_out ? ', timed out' : '');
-  const publisher = client ?? cause?.group;
-  if (request) return `${publisher ?? 'a caller'} asks ${request.group}, in ${topic}`;
+  const publisher = client ?? cause?.service;
+  if (request) return `${publisher ?? 'a caller'} asks ${request.service}, in ${topic}`;
   return publisher ? `from ${publisher}, in ${topic}` : `in ${topic}`;
 }
 
 /** @param {Api.PendingTimer} timer */
-const pendingView = ({ group, name, due_at: due }) =>
+const pendingView = ({ service: group, name, due_at: due }) =>
   h(
     'div.step.internal',
     h('i.timer'),

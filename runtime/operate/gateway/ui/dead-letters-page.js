@@ -48,12 +48,12 @@ export function deadLettersPage(group, topic, offset) {
   }
   const classes = [
     ...Map.groupBy(letters, (letter) =>
-      JSON.stringify([letter.group, letter.reason, letter.message]),
+      JSON.stringify([letter.service, letter.reason, letter.message]),
     ).values(),
   ];
   const named = letters.find(
     (letter) =>
-      letter.group === group && letter.topic === topic && offsetOf(letter.event) === offset,
+      letter.service === group && letter.topic === topic && offsetOf(letter.event) === offset,
   );
   if (topic) editor.isDone = false;
   const chosen = named ?? (innerWidth > 900 && !topic && !editor.isDone ? classes[0][0] : null);
@@ -69,7 +69,7 @@ export function deadLettersPage(group, topic, offset) {
       ? h(
           'p.notice',
           `The first ${number(letters.length)} are shown. Redrive all of a service slowly: `,
-          h('code', command(`tidings dead redrive ${letters[0].group} --all --rate 100`)),
+          h('code', command(`tidings dead redrive ${letters[0].service} --all --rate 100`)),
         )
       : null,
     topic && !named
@@ -92,7 +92,7 @@ export function deadLettersPage(group, topic, offset) {
 
 /** @param {Api.DeadLetter[]} list */
 function classView(list, chosen) {
-  const [{ group, reason, message }] = list;
+  const [{ service: group, reason, message }] = list;
   const where = { where: { reason, error: message } };
   const [action, open] = isMisplaced(list[0]) ? ['Discard', openDiscard] : ['Redrive', openRedrive];
   return h(
@@ -131,7 +131,7 @@ function classView(list, chosen) {
 }
 
 /** @param {Api.DeadLetter} letter */
-const linkTo = ({ group, topic, event }) => `#/dead/${group}/${topic}/${offsetOf(event)}`;
+const linkTo = ({ service: group, topic, event }) => `#/dead/${group}/${topic}/${offsetOf(event)}`;
 
 /** Either answer can do harm, so none is chosen in advance. */
 function stepsChoice(nSteps) {
@@ -162,8 +162,8 @@ function stepsChoice(nSteps) {
 
 /** @param {Api.DeadLetter} letter */
 function letterView(letter) {
-  const { group, topic, event, message, attempts, original, reason } = letter;
-  const path = /** @type {const} */ (`/v1/groups/${group}/dead/${topic}/${offsetOf(event)}`);
+  const { service: group, topic, event, message, attempts, original, reason } = letter;
+  const path = /** @type {const} */ (`/v1/services/${group}/dead/${topic}/${offsetOf(event)}`);
   const isJson = hasJson(event);
   // Somebody else may have replaced the payload. What is being typed here is kept.
   if (editor.path !== path || (editor.data !== event.data && !editor.draft.isEdited))
@@ -190,7 +190,7 @@ function letterView(letter) {
           const isNull = draft.payload.trim() === 'null';
           await request('PUT', path, { data, data_is_null: isNull, steps });
         }
-        const result = await inSteps(`/v1/groups/${group}/dead/redrive`, one, 'redriven');
+        const result = await inSteps(`/v1/services/${group}/dead/redrive`, one, 'redriven');
         Object.assign(editor, { path: '', isDone: true });
         location.hash = '#/dead';
         return result;

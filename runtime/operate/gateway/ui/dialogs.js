@@ -90,10 +90,11 @@ export async function run(command, describe) {
  */
 const post = (path, body) => () => request('POST', path, body ?? /** @type {typeof body} */ ({}));
 
-export const resume = (group) => run(post(`/v1/groups/${group}/resume`), () => `${group} resumed.`);
+export const resume = (group) =>
+  run(post(`/v1/services/${group}/resume`), () => `${group} resumed.`);
 export const retryAll = (group) =>
   run(
-    post(`/v1/groups/${group}/retry`, { all: true }),
+    post(`/v1/services/${group}/retry`, { all: true }),
     ({ retried }) => `${count(retried, 'event')} of ${group} retried now.`,
   );
 export const restart = (service) =>
@@ -160,7 +161,7 @@ export const openPause = (group) =>
     text: 'Events in flight are finished, and no others are delivered until you resume the service, even after a restart. New events stay pending.',
     line: `tidings service pause ${group}`,
     label: 'Pause',
-    action: () => run(post(`/v1/groups/${group}/pause`), () => `${group} is paused.`),
+    action: () => run(post(`/v1/services/${group}/pause`), () => `${group} is paused.`),
   });
 
 export const openRunSchedule = (name) =>
@@ -240,7 +241,7 @@ async function countAndConfirm(send, selection, describe) {
 /**
  * Repeats a redrive or discard with the cursor of each response, and sums up `field` of the responses. It
  * gives up when a redrive only waits, because a page may be closed at any time.
- * @param {`/v1/groups/${string}/dead/${'redrive' | 'discard'}`} path
+ * @param {`/v1/services/${string}/dead/${'redrive' | 'discard'}`} path
  * @param {Api.DeadLetterSelection} body
  * @param {('redriven' & keyof Api.Redrive) | ('discarded' & keyof Api.Discard)} field
  * @returns {Promise<Partial<Api.Redrive & Api.Discard>>}
@@ -266,7 +267,7 @@ export async function inSteps(path, body, field) {
  * @param {Api.DeadLetterSelection} selection
  */
 export function openRedrive(group, selection) {
-  const send = (body) => inSteps(`/v1/groups/${group}/dead/redrive`, body, 'redriven');
+  const send = (body) => inSteps(`/v1/services/${group}/dead/redrive`, body, 'redriven');
   countAndConfirm(send, selection, ({ redriven }) => ({
     title: `Redrive ${count(redriven, 'event')} to ${group}?`,
     text: 'Each gets all its attempts again, and keeps its recorded steps. Those that fail again become dead letters again.',
@@ -285,7 +286,7 @@ export function openRedrive(group, selection) {
  * @param {Api.DeadLetterSelection} selection
  */
 export function openDiscard(group, selection) {
-  const send = (body) => inSteps(`/v1/groups/${group}/dead/discard`, body, 'discarded');
+  const send = (body) => inSteps(`/v1/services/${group}/dead/discard`, body, 'discarded');
   countAndConfirm(send, selection, ({ discarded }) => ({
     title: `Discard ${count(discarded, 'dead letter')}?`,
     text: `${group} will never handle these events. Their topic keeps them until retention deletes them. This cannot be undone.`,
@@ -324,7 +325,7 @@ export function openCancel(group, { topic, offset }, key) {
   };
   const onsubmit = onSubmit(() =>
     run(
-      post(`/v1/groups/${group}/cancellations`, isWholeKey ? { key } : { topic, offset }),
+      post(`/v1/services/${group}/cancellations`, isWholeKey ? { key } : { topic, offset }),
       describe,
     ),
   );
@@ -361,7 +362,7 @@ export function openCancel(group, { topic, offset }, key) {
 }
 
 export function openForget(group, topic, type) {
-  const path = /** @type {const} */ (`/v1/groups/${group}/forget`);
+  const path = /** @type {const} */ (`/v1/services/${group}/forget`);
   const send = (body) => request('POST', path, body);
   countAndConfirm(send, { topic, type }, ({ waiting_events: events, waiting_keys: keys }) => ({
     title: `Make ${group} forget ${type} in ${topic}?`,
@@ -394,7 +395,7 @@ function emitsText(silent, emits) {
 
 function openReset(group, emits) {
   const send = (body) =>
-    request('POST', `/v1/groups/${group}/state/reset`, { ...body, ...emits.fields });
+    request('POST', `/v1/services/${group}/state/reset`, { ...body, ...emits.fields });
   const ofTimers = (missing) =>
     missing && emits !== EMITS.again
       ? ` Retention has deleted ${count(missing, 'fired timer')}, which can fire and emit again.`
@@ -430,7 +431,7 @@ function openReset(group, emits) {
 
 /**
  * Moves a group. The node previews the result.
- * @param {Api.Group} group
+ * @param {Api.Service} group
  */
 export function openSeek(group) {
   const topics = group.subscriptions
@@ -439,7 +440,7 @@ export function openSeek(group) {
   /** @type {{ topic: string, to: string, emits: typeof EMITS.once, effect: OrProblem<Api.Seek> }} */
   const form = { topic: topics[0], to: '10m', emits: EMITS.once, effect: null };
   const appliesTwice = () => Boolean(group.keyed_state && form.effect?.redelivers);
-  const path = /** @type {const} */ (`/v1/groups/${group.name}/seek`);
+  const path = /** @type {const} */ (`/v1/services/${group.name}/seek`);
   const body = () => ({
     topic: form.topic,
     to: /^\d+$/.test(form.to) ? new JsonText(String(BigInt(form.to))) : form.to,

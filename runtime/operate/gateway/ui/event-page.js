@@ -51,7 +51,7 @@ export function eventPage(idOrTopic, offset) {
     );
   }
   if (!history?.event) return h('p.soft', { key: 'loading' }, 'Loading…');
-  const { event, topic, groups } = history;
+  const { event, topic, services: groups } = history;
   const chain = chainOf(history);
   const step = chain.value?.events.find((it) => it.topic === topic && it.id === event.id);
   const cause = chain.value?.events[step?.cause?.index];
@@ -68,7 +68,7 @@ export function eventPage(idOrTopic, offset) {
       ? h(
           'p.cause',
           verbOf(step),
-          h('a', { href: `#/services/${step.cause.group}` }, step.cause.group),
+          h('a', { href: `#/services/${step.cause.service}` }, step.cause.service),
           ' while it handled ',
           h(
             'a',
@@ -140,7 +140,7 @@ const pair = (name, value) => [h('dt', name), h('dd', value)];
 
 /**
  * Green only if a handler has finished the event, and the results of all other groups are known.
- * @param {Api.GroupDelivery[]} groups
+ * @param {Api.ServiceDelivery[]} groups
  */
 function toneOf(groups) {
   const has = (name) => groups.some((group) => resultOf(group).name === name);
@@ -152,14 +152,16 @@ function toneOf(groups) {
 
 /**
  * For example "retrying in mail; handled by billing and dispatch". Passive groups are named only if all are passive.
- * @param {Api.GroupDelivery[]} groups
+ * @param {Api.ServiceDelivery[]} groups
  */
 function resultText(groups) {
   if (!groups.length) return 'stored; no service subscribes to it';
-  /** @param {Api.GroupDelivery[]} alike */
+  /** @param {Api.ServiceDelivery[]} alike */
   const describe = (alike) => {
     const areAll = alike.length === groups.length && groups.length > 2;
-    const who = areAll ? `all ${groups.length} services` : list(alike.map((group) => group.group));
+    const who = areAll
+      ? `all ${groups.length} services`
+      : list(alike.map((group) => group.service));
     const { text } = resultOf(alike[0]);
     return `${text} ${prepositionOf(alike[0])} ${who}`;
   };
@@ -172,7 +174,7 @@ function resultText(groups) {
  * Time grows by powers of ten, so that a handler of 2 ms and a back-off of 30 s both show.
  * @param {Api.DeliveryHistory} history
  */
-function traceView({ topic, event, groups, note, stored_at: storedAt }) {
+function traceView({ topic, event, services: groups, note, stored_at: storedAt }) {
   if (!groups.length) return h('section', h('p.soft', 'No service subscribes to this topic.'));
   const start = Date.parse(storedAt);
   const times = groups.flatMap((group) => [
@@ -197,7 +199,7 @@ function traceView({ topic, event, groups, note, stored_at: storedAt }) {
     [86400e3, '1 day'],
   ];
   const shown = marks.filter(([ms]) => ms < span && left(ms) > 12 && left(ms) < 93);
-  /** @param {Api.GroupDelivery[]} some */
+  /** @param {Api.ServiceDelivery[]} some */
   const rows = (some) => merge(some).map((group) => groupRow(topic, event, group, start, left));
   const folded = groups.every(isPassive) ? [] : groups.filter(isPassive);
   return h(
@@ -241,16 +243,16 @@ function groupRow(topic, event, group, start, left) {
     failed.length > 0 && group.next_attempt_at && group.waits_for?.reason === 'retry';
   const letter =
     group.state === 'dead'
-      ? get(`/v1/groups/${group.group}/dead/${topic}/${offsetOf(event)}`, 5000).value
+      ? get(`/v1/services/${group.service}/dead/${topic}/${offsetOf(event)}`, 5000).value
       : null;
   return h(
     'div',
-    { key: group.group, class: colour(topic) },
+    { key: group.service, class: colour(topic) },
     h(
       'div.row',
       h(
         'a.cut',
-        { href: `#/services/${group.service}` },
+        { href: `#/services/${group.base_service}` },
         h('b', group.name),
         group.n > 1 ? h('span.soft', ` × ${group.n}`) : null,
       ),
@@ -305,7 +307,7 @@ function groupRow(topic, event, group, start, left) {
   );
 }
 
-/** @param {Api.GroupDelivery} delivery */
+/** @param {Api.ServiceDelivery} delivery */
 function runningBar({ since_ms: sinceMs, duration_ms: ms }, start, left) {
   const from = left(sinceMs - start);
   const style = { left: `${from}%`, width: `${left(sinceMs + ms - start) - from}%` };
@@ -324,10 +326,10 @@ function waitView(wait) {
 /**
  * @param {string} topic
  * @param {Api.Event} event
- * @param {Api.GroupDelivery} delivery
+ * @param {Api.ServiceDelivery} delivery
  * @param {Api.DeadLetter} letter
  */
-function actionsView(topic, event, { service, group, state }, letter) {
+function actionsView(topic, event, { base_service: service, service: group, state }, letter) {
   // A redrive would deliver such an event from the same wrong topic again.
   const action =
     letter?.reason === 'wrong_topic' ? null : actionOf(service, group, { ...event, topic, state });
@@ -338,7 +340,7 @@ function actionsView(topic, event, { service, group, state }, letter) {
 
 /**
  * The last attempts in words. An error that repeats is shown once.
- * @param {Api.GroupDelivery} group
+ * @param {Api.ServiceDelivery} group
  * @param {Api.Attempt[]} failed
  */
 function failedAttempts(group, failed) {

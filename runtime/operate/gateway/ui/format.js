@@ -87,7 +87,7 @@ export const printable = (text) =>
 
 /**
  * The failed attempts of an event, and how many of them do not count against its retry policy.
- * @param {Api.RetryingEvent | Api.GroupDelivery} delivery
+ * @param {Api.RetryingEvent | Api.ServiceDelivery} delivery
  */
 export const failures = ({ failed_attempts: failed, uncounted_attempts: uncounted }) =>
   count(failed, 'failed attempt') + (uncounted ? ` (${number(uncounted)} not counted)` : '');

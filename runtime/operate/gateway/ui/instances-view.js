@@ -64,7 +64,7 @@ function row(instance) {
     text('td.wide-only', version),
     text('td.wide-only', host, `${host}, process ${instance.pid}, from ${instance.address}`),
     h('td.wide-only', instance.started_at && state !== 'lost' ? since(instance.started_at) : '–'),
-    text('td.wide-only', instance.groups.join(', ')),
+    text('td.wide-only', instance.joined_services.join(', ')),
     h(
       'td.fill',
       { title: error },

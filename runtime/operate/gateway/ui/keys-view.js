@@ -68,7 +68,7 @@ export function keysView({ name, main }) {
  */
 function pageView(group, list, headers, row) {
   const path = /** @type {const} */ (
-    `/v1/groups/${group}/state/${list}?limit=${PAGE_ROWS}&prefix=${encodeURIComponent(prefix)}`
+    `/v1/services/${group}/state/${list}?limit=${PAGE_ROWS}&prefix=${encodeURIComponent(prefix)}`
   );
   const { value, error } = get(`${path}&cursor=${encodeURIComponent(startOf(path) ?? '')}`, 3000);
   if (error) return h('p.notice.bad', `The ${list} could not be read: ${error.detail}`);

@@ -99,7 +99,7 @@ function headline(worst) {
   if (busy.length) return workHeadline(busy);
   const isRetrying = services().some((service) => service.retrying);
   const readers = services().filter((service) => service.topics.length).length;
-  const ignored = sum(state.tick.groups, (group) => group.ignored_per_second);
+  const ignored = sum(state.tick.services, (group) => group.ignored_per_second);
   const rule = ignored
     ? 'A service ignores an event if it has no handler for the type.'
     : 'Each event is stored until every subscribed service has handled it.';
@@ -152,8 +152,8 @@ function workHeadline(busy) {
 }
 
 function exceptions() {
-  /** @param {keyof Api.Group & ('retrying' | 'dead_letters')} field */
-  const total = (field) => sum(state.tick.groups, (group) => group[field]);
+  /** @param {keyof Api.Service & ('retrying' | 'dead_letters')} field */
+  const total = (field) => sum(state.tick.services, (group) => group[field]);
   const parts = [
     total('retrying') ? `${number(total('retrying'))} retrying` : '',
     total('dead_letters') ? count(total('dead_letters'), 'dead letter') : '',
@@ -187,7 +187,7 @@ function otherProblems(problems) {
 }
 
 function numbers() {
-  const { topics, groups, problems } = state.tick;
+  const { topics, services: groups, problems } = state.tick;
   const past = get('/v1/history', 10e3).value?.totals;
   const lag = sum(
     groups.filter((group) => !isDown(group)),
@@ -321,41 +321,42 @@ function latestEvents() {
  */
 function groupsOf({ topic, offset }) {
   const path = /** @type {const} */ (`/v1/topics/${topic}/events/${offset}?related=false`);
-  const groups = get(path).value?.groups ?? [];
+  const groups = get(path).value?.services ?? [];
   return groups.every((group) => group.state === 'settled') && groups.length
     ? groups
-    : (get(path, 2000).value?.groups ?? []);
+    : (get(path, 2000).value?.services ?? []);
 }
 
 /**
  * One result for each service: of its groups, the one that needs most attention.
- * @param {Api.GroupDelivery[]} groups
+ * @param {Api.ServiceDelivery[]} groups
  */
 function resultsOf(groups) {
   const results = new Map();
-  const down = new Set(state.tick.groups.filter(isDown).map((group) => group.name));
-  for (const group of groups.filter((it) => !down.has(it.group))) {
-    const before = results.get(group.service);
-    if (!before || byAttention(group, before) < 0) results.set(group.service, group);
+  const down = new Set(state.tick.services.filter(isDown).map((group) => group.name));
+  for (const group of groups.filter((it) => !down.has(it.service))) {
+    const before = results.get(group.base_service);
+    if (!before || byAttention(group, before) < 0) results.set(group.base_service, group);
   }
   return results;
 }
 
 /**
  * Without room for a column each: the services that are not done, or else the services that have worked.
- * @param {Map<string, Api.GroupDelivery>} results
+ * @param {Map<string, Api.ServiceDelivery>} results
  */
 function shortResult(results) {
   const groups = [...results.values()];
   const open = groups.filter((group) => group.state !== 'settled');
-  if (open.length && map.width <= 900) return open.map((group) => resultView(group, group.service));
+  if (open.length && map.width <= 900)
+    return open.map((group) => resultView(group, group.base_service));
   if (open.length) return resultsLine(open);
   const active = groups.filter((group) => !isPassive(group));
   const shown = (active.length ? active : groups).toSorted(byAttention);
   return [...Map.groupBy(shown, (group) => resultOf(group).text)].map(([text, alike]) => {
     const who =
       map.width > 900 && alike.length <= 4
-        ? list(alike.map((it) => it.service).toSorted())
+        ? list(alike.map((it) => it.base_service).toSorted())
         : alike.length;
     return h('div', resultView(alike[0], `${text} ${prepositionOf(alike[0])} ${who}`));
   });

@@ -14,7 +14,7 @@ export const toneOf = (problem) =>
  * The page with the details. The page of the cluster takes all problems that have no other.
  * @param {Api.OperationalProblem} problem
  */
-export function linkOf({ kind, service }) {
+export function linkOf({ kind, base_service: service }) {
   if (kind === 'dead_letters') return '#/dead';
   return services().some(({ name }) => name === service) ? `#/services/${service}` : '#/cluster';
 }
@@ -23,7 +23,7 @@ export function linkOf({ kind, service }) {
  * The button that helps, if a button can.
  * @param {Api.OperationalProblem} problem
  */
-export function remedy({ kind, group }) {
+export function remedy({ kind, service: group }) {
   if (kind === 'failing' && !isInbound(services().find(({ name }) => name === group)))
     return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
   return kind === 'paused' ? h('button.button', { onclick: () => resume(group) }, 'Resume') : null;

@@ -39,7 +39,7 @@ const RESULTS = {
 
 /**
  * The result of an entry in the `groups` of a delivery history, as { name, text, tone, help, isPassive }. A passive group did nothing.
- * @param {Api.GroupResult} group
+ * @param {Api.ServiceResult} group
  */
 export function resultOf(group) {
   const name = group.settled_as ?? group.state;
@@ -58,7 +58,7 @@ export function byAttention(a, b) {
 
 /**
  * The run time of the handler that finished the event, or else the result in words.
- * @param {Api.GroupDelivery} group
+ * @param {Api.ServiceDelivery} group
  */
 export function durationOrResult(group) {
   const done = group.attempt_history.findLast((attempt) => attempt.outcome === 'done');
@@ -78,13 +78,13 @@ export function resultView(group, text = durationOrResult(group)) {
 
 /**
  * The results of one event in a line. A narrow page has room only for the first result, without its services.
- * @param {Api.GroupResult[]} groups
+ * @param {Api.ServiceResult[]} groups
  */
 export function resultsLine(groups) {
   const named = groups.every(isPassive) ? groups : groups.filter((group) => !isPassive(group));
   const byResult = Map.groupBy(named.toSorted(byAttention), (group) => resultOf(group).text);
   return [...byResult].map(([text, alike], index) => {
-    const who = ` ${prepositionOf(alike[0])} ${list(new Set(alike.map((it) => it.service)))}`;
+    const who = ` ${prepositionOf(alike[0])} ${list(new Set(alike.map((it) => it.base_service)))}`;
     return h(
       'span',
       { class: index ? 'wide-only' : '' },
@@ -97,22 +97,22 @@ export const isPassive = (group) => Boolean(resultOf(group).isPassive);
 
 /**
  * For example "skipped by payment; ignored by basket and catalog".
- * @param {Api.GroupResult[]} groups
+ * @param {Api.ServiceResult[]} groups
  */
 export function passiveText(groups) {
   const byResult = Map.groupBy(groups.toSorted(byAttention), (group) => resultOf(group).text);
-  /** @param {Api.GroupResult[]} alike */
-  const names = (alike) => list(new Set(alike.map((group) => group.service)));
+  /** @param {Api.ServiceResult[]} alike */
+  const names = (alike) => list(new Set(alike.map((group) => group.base_service)));
   return [...byResult].map(([text, alike]) => `${text} by ${names(alike)}`).join('; ');
 }
 
 /**
  * Merges the groups of a broadcast service that settled the event alike. Each entry gets a `name`, and the number `n` of its groups.
- * @param {Api.GroupDelivery[]} groups
+ * @param {Api.ServiceDelivery[]} groups
  */
 export function merge(groups) {
-  /** @param {Api.GroupDelivery} group */
-  const nameOf = (group) => (group.state === 'settled' ? group.service : group.group);
+  /** @param {Api.ServiceDelivery} group */
+  const nameOf = (group) => (group.state === 'settled' ? group.base_service : group.service);
   const merged = Map.groupBy(groups, (group) => `${nameOf(group)} ${resultOf(group).name}`);
   return [...merged.values()].map((alike) => ({
     ...alike[0],

@@ -44,7 +44,16 @@ export function schedulesView(isSelected = () => true) {
 
 /** @param {Api.Schedule} schedule */
 function row(schedule) {
-  const { name, group, topic, cron, description, zone, next_at: next, last_tick: last } = schedule;
+  const {
+    name,
+    service: group,
+    topic,
+    cron,
+    description,
+    zone,
+    next_at: next,
+    last_tick: last,
+  } = schedule;
   const delay = DELAYS[schedule.state];
   return h(
     'tr',

@@ -109,7 +109,7 @@ const lagText = ({ bridge, lag }) => (bridge?.lag === null ? '–' : number(lag)
 
 /** @param {ServiceSummary} service */
 function lagChart({ groups, tone }) {
-  const past = get('/v1/history', 60e3).value?.groups ?? {};
+  const past = get('/v1/history', 60e3).value?.services ?? {};
   const lists = groups.map((group) => past[group.name]).filter(Boolean);
   return chart(
     lists[0]?.map((_, index) => sum(lists, (list) => list[index] ?? 0)),
@@ -205,7 +205,7 @@ export function servicePage(name) {
       treeView(service.name),
     ),
     keysView(service),
-    schedulesView((it) => it.group === service.name),
+    schedulesView((it) => it.service === service.name),
     instancesView(service.instances),
   );
 }
@@ -219,7 +219,7 @@ const fact = (name, value, more) =>
  */
 function notices({ name, problem: worst, tone, main }) {
   const problems = state.tick.problems.filter(
-    (it) => it.service === name && it.kind !== 'retrying',
+    (it) => it.base_service === name && it.kind !== 'retrying',
   );
   const remark = main.reason === worst?.error || worst?.kind === 'paused' ? null : main.reason;
   return problems.map((problem) =>
@@ -234,7 +234,7 @@ function notices({ name, problem: worst, tone, main }) {
 function retryingView(service) {
   if (!service.retrying) return null;
   const events = service.groups.flatMap((group) =>
-    (get(`/v1/groups/${group.name}/retrying`, 2000).value?.events ?? []).map((event) => ({
+    (get(`/v1/services/${group.name}/retrying`, 2000).value?.events ?? []).map((event) => ({
       ...event,
       group: group.name,
     })),

@@ -18,15 +18,15 @@ import { get, state } from './store.js';
 
 const PAGE_ENTRIES = 20;
 
-export const statefulGroups = () => state.tick.groups.filter((group) => group.keyed_state);
+export const statefulGroups = () => state.tick.services.filter((group) => group.keyed_state);
 
 /**
  * Lists the key itself, or else a longer key or none. So a key without a state is no error.
- * @param {Api.Group} group
+ * @param {Api.Service} group
  */
 export const statePath = (group, key) =>
   /** @type {const} */ (
-    `/v1/groups/${group.name}/state/keys?prefix=${encodeURIComponent(key)}&limit=1&with_asks=true`
+    `/v1/services/${group.name}/state/keys?prefix=${encodeURIComponent(key)}&limit=1&with_asks=true`
   );
 
 /** A section for each group that has the key. */
@@ -112,7 +112,7 @@ function asksView(asks) {
 function entriesView(group, key, { name: map, entries: nEntries, bytes: size }) {
   const id = JSON.stringify([group, map]);
   const body = { key, map, from: startOf(id), limit: PAGE_ENTRIES };
-  const { value: page, error } = get(`/v1/groups/${group}/state/entries`, 2000, body);
+  const { value: page, error } = get(`/v1/services/${group}/state/entries`, 2000, body);
   /** @param {Api.Entry} entry */
   const row = ({ name, version, value }) =>
     h(

@@ -57,7 +57,7 @@ export const stackView = (trace) =>
 
 /**
  * The recorded steps of an entry in the `groups` of a delivery history, or of a dead letter, and the running step.
- * @param {Partial<Api.GroupDelivery>} delivery
+ * @param {Partial<Api.ServiceDelivery>} delivery
  */
 export function stepsView({
   steps = [],

@@ -267,7 +267,7 @@ let derived = { tick: null, services: [] };
 /** The services, each with its groups: one that runs everywhere has a group on each node. */
 export function services() {
   if (derived.tick === state.tick) return derived.services;
-  const groups = Map.groupBy(state.tick.groups, (group) => group.service);
+  const groups = Map.groupBy(state.tick.services, (group) => group.base_service);
   const all = [...groups].map(([name, of]) => describe(name, of));
   // Connections to a broker are shown while they fail.
   derived = {
@@ -290,18 +290,18 @@ export const runsOnlyInInstances = ({ places }) => places.length > 0 && places.e
 
 /**
  * Whether the group belongs to a node that is down, or to a lost instance. It continues with that process.
- * @param {Api.Group} group
+ * @param {Api.Service} group
  */
 export const isDown = (group) =>
   state.tick.nodes.some((node) => node.name === group.node && node.state !== 'up') ||
   state.tick.instances.some((instance) => instance.id === group.node && instance.state === 'lost');
 
-/** @param {Api.Group} group */
+/** @param {Api.Service} group */
 const runningIn = (group) => group.backlog?.running ?? 0;
 
 /**
  * The unsettled events of a group that neither run nor retry. Redriven events are no part of the lag.
- * @param {Api.Group} group
+ * @param {Api.Service} group
  */
 const waitingIn = (group) =>
   Math.max(0, group.lag + group.redriven - runningIn(group) - group.retrying);
@@ -318,7 +318,7 @@ export const hasLastingWork = ({ running, waiting, oldest, redriven }) =>
 
 /**
  * @param {string} name
- * @param {Api.Group[]} groups
+ * @param {Api.Service[]} groups
  */
 export function describe(name, groups) {
   const { topics, problems } = state.tick;
@@ -328,16 +328,16 @@ export function describe(name, groups) {
   const problem = problems.find((it) => it.service === name && isAtLeast(it, 'warning'));
   // The group with the problem, or the one that is furthest behind.
   const main =
-    of.find((group) => group.name === problem?.group) ?? of.toSorted((a, b) => b.lag - a.lag)[0];
+    of.find((group) => group.name === problem?.service) ?? of.toSorted((a, b) => b.lag - a.lag)[0];
   const places = groups
     .flatMap((group) => group.workers_by_node)
     .toSorted((a, b) => a.node.localeCompare(b.node, 'en', { numeric: true }));
   const instances = state.tick.instances.filter(
     (instance) =>
       places.some((place) => place.node === instance.id) ||
-      instance.services.some((it) => it.group === name),
+      instance.services.some((it) => it.service === name),
   );
-  /** @param {(group: Api.Group) => number} value */
+  /** @param {(group: Api.Service) => number} value */
   const total = (value) => sum(of, value);
   return {
     name,

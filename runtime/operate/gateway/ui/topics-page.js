@@ -48,7 +48,7 @@ const view = {
   pageAt: 0,
   /**
    * The groups of each listed event with their results, by its offset.
-   * @type {Map<string, Api.GroupResult[]>}
+   * @type {Map<string, Api.ServiceResult[]>}
    */
   results: new Map(),
   /** The tick and the offsets of the last request for results. */
@@ -192,7 +192,7 @@ export function topicPage(name) {
       pageAt: 0,
       results: new Map(),
     });
-  const groups = state.tick.groups.filter((group) => topic.groups.includes(group.name));
+  const groups = state.tick.services.filter((group) => topic.services.includes(group.name));
   return h(
     'div',
     { key: `topic ${name}`, class: colour(name) },
@@ -225,7 +225,7 @@ export function topicPage(name) {
 
 /**
  * Where a group is on its topic. The scale is logarithmic, so that a lag of ten and one of ten thousand both show.
- * @param {Api.Group} group
+ * @param {Api.Service} group
  * @param {Api.Topic} topic
  */
 function positionView(group, topic) {
@@ -238,7 +238,7 @@ function positionView(group, topic) {
   return h(
     'div.position',
     { key: group.name },
-    h('a.cut', { href: `#/services/${group.service}` }, group.name),
+    h('a.cut', { href: `#/services/${group.base_service}` }, group.name),
     h(
       'div.track',
       lag ? h('u', { style: { left: `${percent}%` } }) : null,
@@ -305,7 +305,7 @@ async function readResults(topic, events) {
   const found = await request('GET', `/v1/topics/${topic.name}/results?offsets=${open}`).catch(
     () => /** @type {Api.EventResults[]} */ ([]),
   );
-  for (const { offset, groups } of found) results.set(String(offset), groups);
+  for (const { offset, services: groups } of found) results.set(String(offset), groups);
   view.isReadingResults = false;
   updateSoon();
 }
@@ -351,7 +351,7 @@ function withoutEvents(topic, page) {
 function eventsView(topic) {
   const page = eventsOf(topic);
   const events = page?.events ?? [];
-  const hasResults = topic.groups.length > 0;
+  const hasResults = topic.services.length > 0;
   if (hasResults) readResults(topic, events);
   const isLive = view.before === null && !view.found;
   const older = events.at(-1)?.offset ?? 0;

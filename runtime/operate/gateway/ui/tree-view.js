@@ -7,7 +7,7 @@ import { get, services } from './store.js';
 /** The tree of the service with this name, or of the whole cluster. */
 export function treeView(name) {
   const { value: supervisors = [], error } = get(
-    name ? `/v1/services/${name}` : '/v1/services',
+    name ? `/v1/supervisors/${name}` : '/v1/supervisors',
     1500,
   );
   return h(
@@ -20,10 +20,10 @@ export function treeView(name) {
 
 /**
  * @param {ServiceSummary} service
- * @param {Api.Service[]} supervisors
+ * @param {Api.Supervisor[]} supervisors
  */
 function serviceView({ name, groups }, supervisors) {
-  const own = supervisors.filter(({ group }) => groups.some((it) => it.name === group));
+  const own = supervisors.filter(({ service: group }) => groups.some((it) => it.name === group));
   if (!own.length) return null;
   return h(
     'div',
@@ -33,8 +33,17 @@ function serviceView({ name, groups }, supervisors) {
   );
 }
 
-/** @param {Api.Service} supervisor */
-function supervisorView({ group, node, state, strategy, restarts, children, omitted, busy }) {
+/** @param {Api.Supervisor} supervisor */
+function supervisorView({
+  service: group,
+  node,
+  state,
+  strategy,
+  restarts,
+  children,
+  omitted,
+  busy,
+}) {
   const details = `, ${strategy.replaceAll('_', ' ')}, ${count(restarts, 'restart')}`;
   const othersBusy = busy - children.filter((child) => child.running).length;
   return h(

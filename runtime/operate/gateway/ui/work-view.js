@@ -55,7 +55,7 @@ export function workView(service) {
   const query = `${part ? `state=${part}&` : ''}limit=${limit}`;
   const responses = service.groups
     .filter((group) => !isDown(group))
-    .map(({ name }) => ({ group: name, ...get(`/v1/groups/${name}/work?${query}`, 1000) }));
+    .map(({ name }) => ({ group: name, ...get(`/v1/services/${name}/work?${query}`, 1000) }));
   const loaded = responses.filter((it) => it.value);
   const items = loaded.flatMap(({ group, value }) => value.items.map((it) => ({ ...it, group })));
   const error = responses.find((it) => it.error)?.error;

@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[4]
 IS_QUICK = bool(os.getenv("QUICK_TESTS"))
 QUICK_SOURCES = ["asyncpg-session", "async-pool", "blocking-session"]
 
-# By the group of their service.
+# By service name.
 Sources: TypeAlias = dict[str, Any]
 Body: TypeAlias = Callable[[Job, tidings.Cx], Coroutine[Any, Any, object]]
 
@@ -125,7 +125,7 @@ async def open_sources(url: str) -> AsyncIterator[Sources]:
             "blocking-engine": engine(create_engine, "psycopg"),
             "blocking-pool": stack.enter_context(pool),
         }
-        yield {group: sources[group] for group in QUICK_SOURCES} if IS_QUICK else sources
+        yield {service: sources[service] for service in QUICK_SOURCES} if IS_QUICK else sources
 
 
 def services_of(sources: Sources, body: Body, **options: Any) -> list[tidings.Service]:
@@ -139,9 +139,9 @@ def services_of(sources: Sources, body: Body, **options: Any) -> list[tidings.Se
         raise AssertionError("with a blocking driver, the body never waits for the event loop")
 
     services = []
-    for group, source in sources.items():
+    for service, source in sources.items():
         database = tidings.Postgres(source)
-        services.append(tidings.Service(group, database=database, retry=ONCE, **options))
+        services.append(tidings.Service(service, database=database, retry=ONCE, **options))
         services[-1].on(body if database.is_async else blocking)
     return services
 

@@ -79,7 +79,7 @@ class Leases:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(body["wait_ms"] / 1000, 0.2)):
                     grant = await self._grants.get()
-            return 200, {"instance": "i", "group": "worker", "now_ms": 10**12} | grant
+            return 200, {"instance": "i", "service": "worker", "now_ms": 10**12} | grant
         if call.path.endswith("/cancellations"):
             return 200, {"outcome": "too_late", "cancelled": 0, "was_running": False, "refused": 0}
         if not call.path.startswith("/v1/leases/"):

@@ -48,7 +48,7 @@ class Rehearsal:
         plan = service._plan
         self._caller = Caller(plan)
         self._scope = Scope(
-            plan.group, (client, client), 0, plan.handles_timer, plan.answered_types, set()
+            plan.name, (client, client), 0, plan.handles_timer, plan.answered_types, set()
         )
         stored = msgspec.json.encode(state or {"version": 1})
         self._row = Row("a", msgspec.json.decode(stored, type=StoredState))

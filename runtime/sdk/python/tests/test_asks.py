@@ -27,7 +27,7 @@ class Trip(BaseModel):
 
 
 def item(index: int, outcome: str = "replied", **fields: object) -> dict[str, object]:
-    request = {"group": "stock", "type": "reserve.v1", "data": {"sku": str(index)}}
+    request = {"service": "stock", "type": "reserve.v1", "data": {"sku": str(index)}}
     return {"index": index, "outcome": outcome, **request, **fields}
 
 
@@ -38,7 +38,7 @@ def rehearse_answers(service: Service[Any], *pages: list[dict[str, object]]) -> 
         for number, items in enumerate(pages)
     ]
 
-    async def read(group: str, ended: EndedAsk, start: int, timeout: float) -> AnswersPage:
+    async def read(service: str, ended: EndedAsk, start: int, timeout: float) -> AnswersPage:
         assert timeout == 15, "an outage must end the read before the timeout ends the handler"
         if not pages[start]:
             raise tidings.Unavailable("no leader")
@@ -99,7 +99,7 @@ async def test_an_ask_keeps_its_place_among_the_emitted_events_and_needs_its_han
         Service("plain").on(reserved)
 
     run, common = Rehearsal(service), {"timeout_ms": 1000, "n_emitted_before": 1}
-    request = {"group": "stock", "topic": "stock", "type": "reserve.v1", "key": "a"}
+    request = {"service": "stock", "topic": "stock", "type": "reserve.v1", "key": "a"}
     assert (await run.handle(Job()))["asks"] == [
         common | {"context": {"name": "Rome"}, "requests": [request | {"data": {"sku": "a"}}]}
     ]

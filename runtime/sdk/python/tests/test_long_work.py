@@ -80,7 +80,7 @@ async def test_a_running_job_shows_its_progress_and_can_be_cancelled(
     asking = asyncio.create_task(node.ask(service, Add(), id="slow"))
     async with asyncio.timeout(20):
         while True:
-            items = (await operate(node, "GET", "/v1/groups/worker/work?state=running"))["items"]
+            items = (await operate(node, "GET", "/v1/services/worker/work?state=running"))["items"]
             if items and items[0].get("step") == "copy":
                 break
             await asyncio.sleep(0.05)

@@ -206,7 +206,7 @@ async def test_a_request_for_a_lease_names_the_attempts_without_a_response() -> 
         if len(sent) in (2, 3):
             return problem(504, "unknown")
         await asyncio.sleep(0.01)
-        return 200, {"instance": "i", "group": "worker", "now_ms": 10**12, "events": []}
+        return 200, {"instance": "i", "service": "worker", "now_ms": 10**12, "events": []}
 
     async with fake_node(answer) as node, Instance(service, server=node.url):
         await until(lambda: len(sent) >= 5)
@@ -298,7 +298,7 @@ async def test_the_clients_cancel_and_learn_of_cancellations() -> None:
         await client.cancel_event("worker", "7", topic="jobs")
         with tidings.Client(server=node.url) as blocking:
             await asyncio.to_thread(blocking.cancel_key, "worker", "a")
-        assert {call.path for call in node.calls} == {"/v1/groups/worker/cancellations"}
+        assert {call.path for call in node.calls} == {"/v1/services/worker/cancellations"}
         bodies = [{"topic": "jobs", "offset": 0}, {"topic": "jobs", "id": "7"}, {"key": "a"}]
         assert [json.loads(call.body) for call in node.calls] == bodies
         with pytest.raises(tidings.AskCancelled):

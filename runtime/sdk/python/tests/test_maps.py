@@ -51,7 +51,9 @@ class Store:
         state = {"version": 1, "revision": "delivered", "maps": {map.name: len(self.values)}}
         return Rehearsal(service, state, _read_entries=self.read)
 
-    async def read(self, group: str, key: str, map: str, query: EntryQuery, _: float) -> EntryPage:
+    async def read(
+        self, service: str, key: str, map: str, query: EntryQuery, _: float
+    ) -> EntryPage:
         self.queries.append(query)
         names = [name for name in query.names or () if name in self.values]
         if query.names is None:

@@ -115,11 +115,11 @@ async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_sh
                 published = await node.publish(Job(action=source), id="7", headers=headers)
                 assert not published.is_duplicate
                 await node.advance(minutes=15, timeout=120)
-            assert server.effects() == {group: ["east", "west"] for group in sources}
+            assert server.effects() == {service: ["east", "west"] for service in sources}
             assert await emitters(node) == dict.fromkeys(sources, 2)
             # The first outcome is discarded, so each reply comes from the inbox.
-            for group in sources:
-                assert await node.ask(group, AskedJob(), timeout=60) == 1
+            for service in sources:
+                assert await node.ask(service, AskedJob(), timeout=60) == 1
             await node.stop_services()
     events = (await operate(node, "GET", "/v1/topics/results/events"))["events"]
     first = next(event for event in events if event["data"]["text"] == "async-pool")
@@ -206,7 +206,7 @@ async def test_a_kill_between_commit_and_ack_doubles_nothing_and_loses_no_emitte
     # It has the same key, so it comes after the repeat.
     await node.publish(Job(action="then"))
     await until(lambda: all("then" in notes for notes in server.effects().values()), pause=0.1)
-    assert server.effects() == {group: ["once", "then"] for group in sources}
+    assert server.effects() == {service: ["once", "then"] for service in sources}
     assert await emitters(node) == dict.fromkeys(sources, 2)
 
 
@@ -225,7 +225,7 @@ async def test_a_handler_waits_for_the_late_commit_or_the_rollback_of_an_earlier
             )
             earlier.execute(end)
             await node.wait_until_settled()
-    assert server.effects() == {group: ["rollback"] for group in sources}
+    assert server.effects() == {service: ["rollback"] for service in sources}
 
 
 async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledged(
@@ -286,14 +286,14 @@ async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledg
     await node.publish_all(Job(action=action) for action in actions)
     await node.advance(timeout=120)
     emitted = await emitters(node)
-    for group in sources:
-        kept = ["commit"] * ("session" in group) + ["conflict", "savepoint"]
-        assert (server.effects()[group], emitted[group]) == (kept, len(kept)), group
-        dead = {it.event.json()["action"]: it.error for it in await node.dead_letters(group)}
-        assert dead.keys() == errors.keys() - kept, group
+    for service in sources:
+        kept = ["commit"] * ("session" in service) + ["conflict", "savepoint"]
+        assert (server.effects()[service], emitted[service]) == (kept, len(kept)), service
+        dead = {it.event.json()["action"]: it.error for it in await node.dead_letters(service)}
+        assert dead.keys() == errors.keys() - kept, service
         assert all(errors[action] in error for action, error in dead.items()), dead
         with pytest.raises(Exception, match=r"has ended|is closed"):
-            await execute(loans[group], "select 1")
+            await execute(loans[service], "select 1")
     assert server.n_open_transactions() == 0
 
 
@@ -329,8 +329,8 @@ async def test_an_interrupted_handler_holds_no_lock_and_cannot_write(
     await until(lambda: ended == sources.keys())
     if interruption == "timeout":
         await node.wait_until_settled()
-        for group in sources:
-            assert "timeout of 1 s" in (await node.dead_letters(group))[0].error
+        for service in sources:
+            assert "timeout of 1 s" in (await node.dead_letters(service))[0].error
         await node.stop_services()
     await node.start_services(*services_of(sources, note_and_emit))
     await node.publish(Job(action="next"))
@@ -354,8 +354,8 @@ async def test_a_statement_behind_a_migration_ends_soon_after_its_handler(
         with server.locking("effects"):
             await node.publish(Job())
             await node.advance(minutes=1)
-            for group in sources:
-                assert "timeout of 0.5 s" in (await node.dead_letters(group))[0].error
+            for service in sources:
+                assert "timeout of 0.5 s" in (await node.dead_letters(service))[0].error
             await until(lambda: server.n_waiting() == 0, pause=0.1)
     finally:
         server.run("alter role service reset statement_timeout")
@@ -375,10 +375,10 @@ async def test_outages_make_no_dead_letters_and_name_their_causes(
         except Exception:
             raise tidings.Fatal("this handler blames the event for everything") from None
 
-    async def wait_for_cause(cause: str, groups: list[str]) -> None:
+    async def wait_for_cause(cause: str, services: list[str]) -> None:
         async with asyncio.timeout(120):
-            for group in groups:
-                path = f"/v1/groups/{group}"
+            for service in services:
+                path = f"/v1/services/{service}"
                 while cause not in str((await operate(node, "GET", path)).get("unavailable")):
                     await asyncio.sleep(0.2)
 
@@ -402,14 +402,14 @@ async def test_outages_make_no_dead_letters_and_name_their_causes(
         server.run(change)
     server.run("insert into tidings.relay (name) values ('tidings-serve-test')")
     await node.advance(minutes=1)
-    assert server.effects() == {group: ["first"] for group in sources}
+    assert server.effects() == {service: ["first"] for service in sources}
 
     # The stale connections of the pools cost no further delivery.
     server.run(
         """select pg_terminate_backend(pid) from pg_stat_activity
         where backend_type = 'client backend' and pid <> pg_backend_pid()"""
     )
-    replies = (node.ask(group, AskedJob(key=group), timeout=60) for group in sources)
+    replies = (node.ask(service, AskedJob(key=service), timeout=60) for service in sources)
     assert set(await asyncio.gather(*replies)) == {1}
 
 
@@ -458,7 +458,7 @@ async def test_batches_reactions_and_ticks_get_sessions_that_are_flushed(
     assert server.effects() == {"batch": ["1", "2", "3"], "reaction": ["bad"]}
     assert b"\xff" in [dead.event.payload for dead in await node.dead_letters(service)]
     is_mended = True
-    await operate(node, "POST", "/v1/groups/sink/dead/redrive", {"all": True})
+    await operate(node, "POST", "/v1/services/sink/dead/redrive", {"all": True})
     await node.advance(minutes=31)
     assert server.effects()["batch"] == ["1", "2", "3", "bad"]
     assert "done.v1" in server.effects()["any"]
@@ -470,23 +470,23 @@ async def test_within_publishes_at_the_commit_and_needs_a_transaction_but_no_nod
     node = await tidings_node(outbox=server.url)
     async with tidings.AsyncClient(server="http://127.0.0.1:1") as cut_off:
         with tidings.Client() as blocking:
-            for group, source in sources.items():
-                client: Any = blocking if "blocking" in group else cut_off
+            for service, source in sources.items():
+                client: Any = blocking if "blocking" in service else cut_off
                 connect: Any = getattr(source, "connection", getattr(source, "connect", source))
                 async with entering(connect()) as db:
-                    if group == "async-pool":
+                    if service == "async-pool":
                         with pytest.raises(tidings.TransactionError, match="needs a transaction"):
                             await client.publish(Done(), within=db)
                         await db.set_autocommit(False)
                     for end in (db.rollback, db.commit):
-                        await finish(client.publish(Done(text=f"{group}\0%s:x"), within=db))
+                        await finish(client.publish(Done(text=f"{service}\0%s:x"), within=db))
                         await finish(end())
                     with pytest.raises(ValueError, match="exceed 1048576 bytes"):
                         await finish(client.publish(Done(text="x" * 2**20), within=db))
                 for wrong in (source, None):
                     with pytest.raises(tidings.TransactionError, match="session or a connection"):
                         await finish(client.publish(Done(), within=wrong))
-    assert await node.published(Done) == [Done(text=f"{group}\0%s:x") for group in sources]
+    assert await node.published(Done) == [Done(text=f"{service}\0%s:x") for service in sources]
     with pytest.raises(tidings.Refused, match="text"):
         await node.publish(tidings.RawEvent("results", "done.v1", {"text": 1}))
 

@@ -302,7 +302,7 @@ async def test_a_job_takes_one_write_and_only_a_blocked_loop_needs_a_second_sock
         await node.publish(Job())
         await until(reports)
         assert len(writes) == 1
-        assert [call.path.split("/")[2] for call in proxy.calls[-2:]] == ["groups", "leases"]
+        assert [call.path.split("/")[2] for call in proxy.calls[-2:]] == ["services", "leases"]
 
         await node.publish(Job(action="wait"))
         await until(lambda: len(reports()) == 3)

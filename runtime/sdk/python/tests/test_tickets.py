@@ -156,7 +156,9 @@ async def test_a_forgotten_ticket_is_a_dead_letter(tidings_node: StartNode) -> N
             await node.ask(service, Checkout(cart="a"))
 
 
-async def test_a_timeout_in_a_test_names_the_group_without_a_right(tidings_node: StartNode) -> None:
+async def test_a_timeout_in_a_test_names_the_service_without_a_right(
+    tidings_node: StartNode,
+) -> None:
     carts, strangers = Service("carts"), Service("strangers")
     carts.on(checkout)
 

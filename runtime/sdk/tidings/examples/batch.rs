@@ -19,7 +19,7 @@ struct ReadingTaken {
 struct Archive(Arc<AtomicUsize>);
 
 impl Service for Archive {
-    const GROUP: &'static str = "archive";
+    const NAME: &'static str = "archive";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // A batch starts with 50 events, or when its oldest event has waited for 100 ms.

@@ -21,7 +21,7 @@ struct InvoiceCreated {
 struct Invoices;
 
 impl Service for Invoices {
-    const GROUP: &'static str = "invoices";
+    const NAME: &'static str = "invoices";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::order_placed)

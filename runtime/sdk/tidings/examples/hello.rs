@@ -18,7 +18,7 @@ struct UserSignedUp {
 struct Hello;
 
 impl Service for Hello {
-    const GROUP: &'static str = "hello";
+    const NAME: &'static str = "hello";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::user_signed_up)

@@ -46,7 +46,7 @@ struct Receipts {
 }
 
 impl Service for Receipts {
-    const GROUP: &'static str = "receipts";
+    const NAME: &'static str = "receipts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1)

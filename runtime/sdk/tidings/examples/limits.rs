@@ -23,7 +23,7 @@ struct Webhooks {
 }
 
 impl Service for Webhooks {
-    const GROUP: &'static str = "webhooks";
+    const NAME: &'static str = "webhooks";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(256)

@@ -22,7 +22,7 @@ struct Reminder {
 struct Payments;
 
 impl Service for Payments {
-    const GROUP: &'static str = "payments";
+    const NAME: &'static str = "payments";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::order_placed).on_dead_letter(Self::cancel)

@@ -18,7 +18,7 @@ const REVENUE: TableDefinition<&str, u64> = TableDefinition::new("revenue");
 struct Revenue(Projection);
 
 impl Service for Revenue {
-    const GROUP: &'static str = "revenue";
+    const NAME: &'static str = "revenue";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // Each process has its own file, so each one must receive every event.

@@ -55,7 +55,7 @@ struct LabelPrinted {
 struct Shipping;
 
 impl Service for Shipping {
-    const GROUP: &'static str = "shipping";
+    const NAME: &'static str = "shipping";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.actor("printer", |_| (Printer, ())).on(Self::placed)

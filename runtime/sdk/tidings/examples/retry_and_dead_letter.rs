@@ -19,7 +19,7 @@ struct PaymentRequested {
 struct Payments;
 
 impl Service for Payments {
-    const GROUP: &'static str = "payments";
+    const NAME: &'static str = "payments";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=30.secs()).attempts(5);

@@ -92,8 +92,8 @@ impl Reader {
 pub struct Answer<R: Request> {
     /// The place of the request in its ask, from 0.
     pub index: usize,
-    /// The group that was asked.
-    pub group: String,
+    /// The service that was asked.
+    pub svc__: String,
     /// The request.
     pub request: R,
     /// Its reply, or why it has none.
@@ -104,7 +104,7 @@ pub struct Answer<R: Request> {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum NoAnswer {
-    /// The handler has skipped the request or only watches it, or the group has no handler for its type.
+    /// The handler has skipped the request or only watches it, or the service has no handler for its type.
     #[error("the request was settled without a reply")]
     NoReply,
     /// The request has become a dead letter, with this last error of its handler.
@@ -119,7 +119,7 @@ pub enum NoAnswer {
     /// The request was cancelled before its service had settled it.
     #[error("the request was cancelled")]
     Cancelled,
-    /// No answer will come, for example because the group has left the topic.
+    /// No answer will come, for example because the service has left the topic.
     #[error("the answer to the request is unavailable")]
     Unavailable,
     /// The handler has succeeded, but its reply is no [`Event::Reply`] of the request.
@@ -225,9 +225,9 @@ impl<T> Answers<T> {
 
     async fn read(&self, from: u32) -> Handled<AnswersPage> {
         let reader = self.reader();
-        let group = reader.context.group.clone();
+        let svc__ = reader.context.group.clone();
         let query = AnswersQuery { ask: self.ended.ask, late: self.ended.late.clone(), from };
-        let page = reader.context.publisher().handle.read_answers(group, query).await;
+        let page = reader.context.publisher().handle.read_answers(svc__, query).await;
         page.map_err(|error| {
             let reason = format!("the answers cannot be read: {error}");
             reader.fail(match error {
@@ -344,7 +344,7 @@ fn decode<R: Request>(item: AnswerItem) -> Handled<Option<Answer<R>>> {
         Some(answer::Answer::Unavailable) => Err(NoAnswer::Unavailable),
         None => Err(NoAnswer::Timeout),
     };
-    Ok(Some(Answer { index, group: asked.group, request, outcome }))
+    Ok(Some(Answer { index, svc__: asked.group, request, outcome }))
 }
 
 fn is_version_of<E: Event>(kind: &str) -> bool {

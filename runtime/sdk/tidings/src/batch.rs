@@ -49,7 +49,7 @@ use crate::returned::LazyReply;
 /// }
 /// # }
 /// # impl Service for Ledger {
-/// #     const GROUP: &'static str = "ledger";
+/// #     const NAME: &'static str = "ledger";
 /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
 /// # }
 /// # #[tokio::main(flavor = "current_thread")]
@@ -277,8 +277,8 @@ impl BatchCx {
     }
 
     /// Group of the service. For a broadcast service, it ends in the node's name.
-    pub fn group(&self) -> &str {
-        self.context.group()
+    pub fn service(&self) -> &str {
+        self.context.service()
     }
 
     fn item_outcome(&mut self, idx: usize) -> &mut ItemOutcome {

@@ -82,7 +82,7 @@ impl ServiceContext {
     }
 
     /// Group of the service. For a broadcast service, it ends in the node's name.
-    pub fn group(&self) -> &str {
+    pub fn service(&self) -> &str {
         self.group.as_str()
     }
 

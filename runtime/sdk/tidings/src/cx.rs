@@ -56,7 +56,7 @@ pub use asks::Ask;
 /// }
 /// # }
 /// # impl Service for Payments {
-/// #     const GROUP: &'static str = "payments";
+/// #     const NAME: &'static str = "payments";
 /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
 /// # }
 /// # #[tokio::main(flavor = "current_thread")]
@@ -148,8 +148,8 @@ impl Cx {
     }
 
     /// Group of the service. For a broadcast service, it ends in the node's name.
-    pub fn group(&self) -> &str {
-        self.context.group()
+    pub fn service(&self) -> &str {
+        self.context.service()
     }
 }
 

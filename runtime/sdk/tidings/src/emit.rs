@@ -111,7 +111,7 @@ impl Emitted {
             &new,
             delay_ms,
             &cause.delivery,
-            context.group(),
+            context.service(),
             context.propagated(),
         )?;
         let new = NewEvent { headers: &headers, ..new };
@@ -122,7 +122,7 @@ impl Emitted {
 
     fn ids(&mut self, cause: &Metadata, context: &ServiceContext) -> &mut DerivedIds {
         self.ids.get_or_insert_with(|| {
-            let ids = DerivedIds::new(context.group(), &cause.topic, &cause.delivery.event);
+            let ids = DerivedIds::new(context.service(), &cause.topic, &cause.delivery.event);
             Box::new(if self.is_for_dead_letter { ids.for_dead_letter() } else { ids })
         })
     }
@@ -260,7 +260,7 @@ impl Emitted {
         cause: &Delivery,
     ) -> Result<Vec<Bytes>, Failure> {
         let n_bytes = self.sections.iter().map(|section| section.builder.n_bytes()).sum();
-        let emission = cause.emission(context.group(), n_bytes);
+        let emission = cause.emission(context.service(), n_bytes);
         self.seal_checking(context.publisher(), cause, Some(emission)).await
     }
 

@@ -72,7 +72,7 @@ impl<H: Method<A>, A> Method<WithoutReply<A>> for WithoutReply<H> {
 /// #     async fn placed(&mut self, _: OrderPlaced, _: &mut Cx) -> Handled { Ok(()) }
 /// # }
 /// # impl Service for Ledger {
-/// #     const GROUP: &'static str = "ledger";
+/// #     const NAME: &'static str = "ledger";
 /// fn plan(plan: Plan<Self>) -> Plan<Self> {
 ///     plan.on(Self::placed.timeout(10.secs()).on_max_attempts(PauseKey))
 /// }

@@ -35,8 +35,8 @@ impl Deref for Call {
 
 impl Call {
     /// Group of the service. For a broadcast service, it ends in the node's name.
-    pub fn group(&self) -> &str {
-        self.context.group()
+    pub fn service(&self) -> &str {
+        self.context.service()
     }
 
     /// Number of events in the call: 1, unless the handler takes batches.

@@ -22,7 +22,7 @@
 //! struct Welcome { mailer: Mailer }
 //!
 //! impl Service for Welcome {
-//!     const GROUP: &'static str = "welcome-mail"; // identifies the subscription
+//!     const NAME: &'static str = "welcome-mail"; // identifies the subscription
 //!
 //!     fn plan(plan: Plan<Self>) -> Plan<Self> {
 //!         let retry = Retry::exponential(100.millis()..=30.secs()).attempts(20);

@@ -40,7 +40,7 @@ use crate::{instance, logging};
 /// # struct UserSignedUp { user_id: Uuid }
 /// # struct Welcome;
 /// # impl Service for Welcome {
-/// #     const GROUP: &'static str = "welcome";
+/// #     const NAME: &'static str = "welcome";
 /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::user_signed_up) }
 /// # }
 /// # impl Welcome {
@@ -120,7 +120,7 @@ impl Node {
     /// ```no_run
     /// # use tidings::prelude::*;
     /// # struct Mail { smtp: Smtp }
-    /// # impl Service for Mail { const GROUP: &'static str = "mail"; fn plan(plan: Plan<Self>) -> Plan<Self> { plan } }
+    /// # impl Service for Mail { const NAME: &'static str = "mail"; fn plan(plan: Plan<Self>) -> Plan<Self> { plan } }
     /// # struct Smtp;
     /// # impl Smtp { async fn connect(_: &str) -> std::io::Result<Self> { Ok(Self) } }
     /// # fn example(node: Node) -> Node {

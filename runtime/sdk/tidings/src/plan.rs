@@ -67,7 +67,7 @@ impl<S: 'static> Plan<S> {
     /// struct Statistics;
     ///
     /// impl Service for Statistics {
-    ///     const GROUP: &'static str = "statistics";
+    ///     const NAME: &'static str = "statistics";
     ///
     ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
     ///         plan.on(Self::signed_up.timeout(10.secs())).on(Self::viewed)
@@ -138,7 +138,7 @@ impl<S: 'static> Plan<S> {
     /// struct Audit;
     ///
     /// impl Service for Audit {
-    ///     const GROUP: &'static str = "audit";
+    ///     const NAME: &'static str = "audit";
     ///
     ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
     ///         plan.on_any("orders.*", Self::record)
@@ -178,7 +178,7 @@ impl<S: 'static> Plan<S> {
     /// struct Catalog;
     ///
     /// impl Service for Catalog {
-    ///     const GROUP: &'static str = "catalog";
+    ///     const NAME: &'static str = "catalog";
     ///
     ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
     ///         plan.cron("nightly", "0 2 * * *", Self::nightly.zone("Europe/Berlin"))
@@ -364,7 +364,7 @@ impl<S: 'static> Plan<S> {
     /// #     async fn signed_up(&mut self, _: SignedUp, _: &mut Cx) -> Handled { Ok(()) }
     /// # }
     /// # impl Service for Welcome {
-    /// #     const GROUP: &'static str = "welcome";
+    /// #     const NAME: &'static str = "welcome";
     /// fn plan(plan: Plan<Self>) -> Plan<Self> {
     ///     plan.on(Self::signed_up)
     ///         .task("inbox", Restart::Permanent, |context| async move {

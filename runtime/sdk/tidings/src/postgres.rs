@@ -32,7 +32,7 @@ pub use {deadpool_postgres, tokio_postgres};
 /// struct Catalog { db: Postgres }
 ///
 /// impl Service for Catalog {
-///     const GROUP: &'static str = "catalog";
+///     const NAME: &'static str = "catalog";
 ///
 ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
 ///         plan.on(Self::paid)

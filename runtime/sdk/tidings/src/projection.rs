@@ -16,7 +16,7 @@
 //! struct Revenue { projection: Projection }
 //!
 //! impl Service for Revenue {
-//!     const GROUP: &'static str = "revenue";
+//!     const NAME: &'static str = "revenue";
 //!
 //!     fn plan(plan: Plan<Self>) -> Plan<Self> {
 //!         // Each process has a file of its own, so each one must receive every event.

@@ -105,7 +105,7 @@ pub struct RawEvent<'a> {
 /// # struct OrderPlaced { id: u64 }
 /// # struct Shipping;
 /// # impl Service for Shipping {
-/// #     const GROUP: &'static str = "shipping";
+/// #     const NAME: &'static str = "shipping";
 /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
 /// # }
 /// # impl Shipping { async fn placed(&mut self, _: OrderPlaced, _: &mut Cx) -> Handled { Ok(()) } }

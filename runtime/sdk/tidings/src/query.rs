@@ -23,29 +23,29 @@ pub use tidings_actors::cluster::ReadStateError;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum StateError {
-    /// No leader has answered for 5 s, the group is not stateful, or the credential of this instance does not name it.
-    #[error("the state of {group} cannot be read: {source}")]
+    /// No leader has answered for 5 s, the service is not stateful, or the credential of this instance does not name it.
+    #[error("the state of {svc__} cannot be read: {source}")]
     Read {
-        /// The group of the service.
-        group: &'static str,
+        /// The service of the service.
+        svc__: &'static str,
         /// Why the read has failed.
         source: ReadStateError,
     },
     /// The stored state does not fit the type of this process.
-    #[error("key {key:?} of {group}: {source}")]
+    #[error("key {key:?} of {svc__}: {source}")]
     Unreadable {
-        /// The group of the service.
-        group: &'static str,
+        /// The service of the service.
+        svc__: &'static str,
         /// The key that was read.
         key: String,
         /// Why it does not fit.
         source: UnreadableState,
     },
     /// A stored entry does not fit the types of its map in this process.
-    #[error("key {key:?} of {group}: {source}")]
+    #[error("key {key:?} of {svc__}: {source}")]
     UnreadableEntry {
-        /// The group of the service.
-        group: &'static str,
+        /// The service of the service.
+        svc__: &'static str,
         /// The key that was read.
         key: String,
         /// The entry, and why it does not fit.
@@ -54,12 +54,12 @@ pub enum StateError {
     /// A range [with the state](crate::map::MapRange::with_state) needs several reads, and the entries of the key have
     /// changed between them, again and again.
     #[error(
-        "the entries of key {key:?} of {group} keep changing while they are read; ask for at most 1,000 \
+        "the entries of key {key:?} of {svc__} keep changing while they are read; ask for at most 1,000 \
          entries and 256 KiB together with the state"
     )]
     Changing {
-        /// The group of the service.
-        group: &'static str,
+        /// The service of the service.
+        svc__: &'static str,
         /// The key that was read.
         key: String,
     },
@@ -73,8 +73,8 @@ impl Publisher {
     /// event, or let its handler reply to [`ask`](Self::ask).
     ///
     /// # Errors
-    /// - [`StateError::Read`] if no leader answers for 5 s, if the group is not stateful, or if the credential of
-    ///   this instance does not name the group.
+    /// - [`StateError::Read`] if no leader answers for 5 s, if the service is not stateful, or if the credential of
+    ///   this instance does not name the service.
     /// - [`StateError::Unreadable`] if the state has a newer version or cannot be decoded.
     pub async fn state<S: Service + Stateful>(
         &self,
@@ -88,11 +88,11 @@ impl Publisher {
 }
 
 fn group_of<S: Service>() -> Result<GroupName, StateError> {
-    GroupName::new(S::GROUP).map_err(|_| read_failed::<S>(ReadStateError::NotStateful))
+    GroupName::new(S::NAME).map_err(|_| read_failed::<S>(ReadStateError::NotStateful))
 }
 
 const fn read_failed<S: Service>(source: ReadStateError) -> StateError {
-    StateError::Read { group: S::GROUP, source }
+    StateError::Read { svc__: S::NAME, source }
 }
 
 /// Decodes the version and the JSON that a read has found.
@@ -103,6 +103,6 @@ fn decode_state<S: Service + Stateful>(
     let Some((version, json)) = stored else { return Ok(None) };
     match Loaded::decode(&format_of::<S>(), version, &json.into()) {
         Ok(loaded) => Ok(Some(loaded.into_value())),
-        Err(source) => Err(StateError::Unreadable { group: S::GROUP, key: key.to_owned(), source }),
+        Err(source) => Err(StateError::Unreadable { svc__: S::NAME, key: key.to_owned(), source }),
     }
 }

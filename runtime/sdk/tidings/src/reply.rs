@@ -28,11 +28,11 @@
 //! }
 //! # }
 //! # impl Service for Carts {
-//! #     const GROUP: &'static str = "carts";
+//! #     const NAME: &'static str = "carts";
 //! #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::checkout) }
 //! # }
 //! # impl Service for Orders {
-//! #     const GROUP: &'static str = "orders";
+//! #     const NAME: &'static str = "orders";
 //! #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
 //! # }
 //! # #[tokio::main(flavor = "current_thread")]

@@ -90,7 +90,7 @@ async fn run_transaction(
         .expect("the worker has the database of each plan with a transaction");
     let context = &worker_context.context;
     let event = cx.metadata.clone();
-    let row = InboxRow { group: context.group(), event: &event };
+    let row = InboxRow { group: context.service(), event: &event };
     let transaction = match row.claim(database, cx.emitted.is_for_dead_letter, timeout).await? {
         Claim::New(transaction) => transaction,
         Claim::Known(None) => return Ok(()),

@@ -159,7 +159,7 @@ fn apply_edits(
         ));
     }
     let Metadata { topic, delivery } = &cx.metadata;
-    let token = || timer_token(cx.context.group(), topic, &delivery.event);
+    let token = || timer_token(cx.context.service(), topic, &delivery.event);
     mem::take(edits).apply(row, delivery.revision_origin(), token).map_err(Failure::unstorable)
 }
 

@@ -48,7 +48,7 @@ impl Server {
         config: &Config,
         services: Vec<ServiceSpec>,
     ) -> Result<Box<dyn Process>> {
-        let RetentionConfig { age, bytes, idle_group, archive_after, wipe_within, .. } =
+        let RetentionConfig { age, bytes, idle_service, archive_after, wipe_within, .. } =
             config.retention;
         let node = config.node.id;
         let cluster = &config.cluster;
@@ -75,7 +75,7 @@ impl Server {
             drain_timeout: config.node.drain_timeout,
             payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
             store_memory_bytes: (store_memory_bytes > 0).then_some(store_memory_bytes),
-            retention: Retention { age, bytes, idle_group, archive_after },
+            retention: Retention { age, bytes, idle_service, archive_after },
             wipe_within,
             scrub_interval: config.node.scrub_interval,
             observer: Arc::<Recorder>::clone(&recorder),

@@ -32,7 +32,7 @@ pub use crate::stored::UnreadableState;
 /// struct Views;
 ///
 /// impl Service for Views {
-///     const GROUP: &'static str = "views";
+///     const NAME: &'static str = "views";
 ///
 ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
 ///         plan.on(Self::viewed)
@@ -73,7 +73,7 @@ pub use crate::stored::UnreadableState;
 ///   [`Publisher::states`](crate::publish::Publisher::states).
 ///
 /// A group is stateful from its first start or never: to add state to an existing service, give it a new
-/// [`GROUP`](crate::service::Service::GROUP). A stateful service can neither take batches nor
+/// [`NAME`](crate::service::Service::NAME). A stateful service can neither take batches nor
 /// [broadcast](crate::plan::Plan::broadcast), and does not start with `[broker]`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has a handler that takes a state, but is not stateful",
@@ -102,7 +102,7 @@ pub trait Stateful: Sized + Send + 'static {
     /// # use tidings::codec::Json;
     /// # struct Views;
     /// # impl Service for Views {
-    /// #     const GROUP: &'static str = "views";
+    /// #     const NAME: &'static str = "views";
     /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan }
     /// # }
     /// #[derive(Default, Serialize, Deserialize)]

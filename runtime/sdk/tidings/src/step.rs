@@ -35,7 +35,7 @@
 //! }
 //!
 //! impl Service for Shop {
-//!     const GROUP: &'static str = "shop";
+//!     const NAME: &'static str = "shop";
 //!
 //!     fn plan(plan: Plan<Self>) -> Plan<Self> {
 //!         plan.on(Self::placed)
@@ -95,7 +95,7 @@
 //! }
 //! # }
 //! # impl Service for Shop {
-//! #     const GROUP: &'static str = "shop";
+//! #     const NAME: &'static str = "shop";
 //! #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
 //! # }
 //! ```
@@ -133,7 +133,7 @@
 //! }
 //! # }
 //! # impl Service for Shop {
-//! #     const GROUP: &'static str = "shop";
+//! #     const NAME: &'static str = "shop";
 //! #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
 //! # }
 //! ```
@@ -171,7 +171,7 @@
 //! }
 //! # }
 //! # impl Service for Shop {
-//! #     const GROUP: &'static str = "shop";
+//! #     const NAME: &'static str = "shop";
 //! #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
 //! # }
 //! ```

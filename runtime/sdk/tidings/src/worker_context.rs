@@ -63,7 +63,7 @@ impl WorkerContext {
     pub(crate) fn new(context: ServiceContext, hook: Option<HookFn>, handles_timers: bool) -> Self {
         let worker = context.journal().map_or(0, |journal| journal.add_worker());
         Self {
-            group: context.group().into(),
+            group: context.service().into(),
             context: Arc::new(context),
             topics: BTreeMap::new(),
             worker,
@@ -110,7 +110,7 @@ impl WorkerContext {
     /// The spans of one call of a handler or of a reaction.
     pub(crate) fn spans(&self, first: &Delivery, n_events: usize) -> CallSpans {
         let fields = CallFields {
-            group: Arc::clone(&self.group),
+            svc__: Arc::clone(&self.group),
             first: first.event.clone(),
             attempt: first.attempt,
             n_events,
@@ -127,7 +127,7 @@ impl WorkerContext {
         self.context.journal()?;
         let context = Arc::clone(&self.context);
         let topic = self.topic(delivery.topic, events);
-        let place = Place { group: context.group(), worker: self.worker, topic: &topic };
+        let place = Place { group: context.service(), worker: self.worker, topic: &topic };
         Some(RunningHandler::start(context.journal()?, place, delivery))
     }
 
@@ -135,7 +135,7 @@ impl WorkerContext {
     pub(crate) fn ignored(&mut self, delivery: &Delivery, events: &WorkerEvents) {
         if let Some(journal) = self.context.journal().cloned() {
             let topic = self.topic(delivery.topic, events);
-            let place = Place { group: self.context.group(), worker: self.worker, topic: &topic };
+            let place = Place { group: self.context.service(), worker: self.worker, topic: &topic };
             journal.ignore(place, delivery);
         }
     }
@@ -155,7 +155,7 @@ impl WorkerContext {
     pub(crate) fn warn_of_kept_field(&mut self, name: &str) {
         if self.kept_fields.len() < KEPT_FIELDS_MAX && self.kept_fields.insert(name.to_owned()) {
             warn!(
-                group = self.context.group(),
+                service = self.context.service(),
                 field = name,
                 "a state has a field which this version does not know and keeps; that is expected \
                  after a rollback; if the field was renamed, raise `Stateful::VERSION` and convert it \
@@ -237,10 +237,10 @@ impl WorkerContext {
             ),
             Err(failure) => failure.to_string(),
         };
-        let group = self.context.group();
+        let group = self.context.service();
         let event_id = delivery.event.id();
         warn!(
-            group,
+            service = group,
             event_id, error, "on_dead_letter failed; the dead letter is stored without its events"
         );
         DeliveryResult::Reacted(Vec::new())
@@ -307,9 +307,15 @@ impl WorkerContext {
 
     fn log_with(&self, delivery: &Delivery, result: &DeliveryResult, details: Details<'_>) {
         if let DeliveryResult::Skipped { reason } = result {
-            let group = self.context.group();
+            let group = self.context.service();
             let event_id = delivery.event.id();
-            info!(group, event_id, event_type = delivery.event.kind(), reason, "event skipped");
+            info!(
+                service = group,
+                event_id,
+                event_type = delivery.event.kind(),
+                reason,
+                "event skipped"
+            );
         }
         // The leader does not count a failure that may be the fault of an outage or of this process.
         let unless = match result {
@@ -336,7 +342,7 @@ impl WorkerContext {
         macro_rules! log {
             ($level:ident, $text:literal $(, $name:ident = $value:expr)*) => {
                 $level!(
-                    group = self.context.group(),
+                    service = self.context.service(),
                     event_id = delivery.event.id(),
                     event_type = delivery.event.kind(),
                     key = %String::from_utf8_lossy(delivery.event.key()),

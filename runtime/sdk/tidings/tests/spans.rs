@@ -49,7 +49,7 @@ struct Shipped;
 struct Shop;
 
 impl Service for Shop {
-    const GROUP: &'static str = "shop";
+    const NAME: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed.timeout(10.secs())).on(Self::shipped)

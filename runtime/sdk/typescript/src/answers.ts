@@ -156,7 +156,7 @@ export class PagedAnswers implements Answers<RequestType> {
   #read(from: number): Promise<AnswersPage> {
     const { ask, late } = this.#ended;
     const path =
-      route`/v1/groups/${this.#reader.group}/asks/${String(ask)}/answers?from=${from}` +
+      route`/v1/services/${this.#reader.service}/asks/${String(ask)}/answers?from=${from}` +
       (late ? route`&late_from=${late.start}&late_to=${late.end}` : "");
     return this.#reader.read({ method: "GET", path });
   }
@@ -167,7 +167,7 @@ export class PagedAnswers implements Answers<RequestType> {
 
   #decodeItem({
     index,
-    group: service,
+    service,
     type,
     key = "",
     data,

@@ -46,8 +46,8 @@ export class AskBuilder implements Ask {
   andAll(service: ServiceRef, type: EventType, data: Iterable<unknown>): this {
     if (!this.#asker.isOpen()) return this;
     this.#asker.admit(type, this.#ask.type);
-    const group = nameOf(service);
-    const encoded = Array.from(data, (one) => encodeRequest(group, type, one));
+    const serviceName = nameOf(service);
+    const encoded = Array.from(data, (one) => encodeRequest(serviceName, type, one));
     const { requests } = this.#ask;
     for (const request of encoded) requests.push(request);
     this.#ask.type = requests[0]?.type ?? this.#ask.type;
@@ -65,11 +65,15 @@ export class AskBuilder implements Ask {
   }
 }
 
-function encodeRequest(group: string, type: EventType, data: unknown): NewAsk["requests"][number] {
+function encodeRequest(
+  serviceName: string,
+  type: EventType,
+  data: unknown,
+): NewAsk["requests"][number] {
   try {
     const event = encodeEvent(type, data, {});
     injectTrace(event);
-    return Object.assign(event, { group });
+    return Object.assign(event, { service: serviceName });
   } catch (cause) {
     throw new Unstorable(`cannot ask with ${type.type}`, { cause });
   }

@@ -95,7 +95,7 @@ export class CallMap<Name, Value> extends Entries<Name, Value> implements KeyMap
     const { key, row, reader } = this.#owner;
     const expected = { revision: row.revision, changes: row.nChanges };
     return reader.read(
-      entriesRequest(reader.group, { key, map: this.type.name, ...selection, ...expected }),
+      entriesRequest(reader.service, { key, map: this.type.name, ...selection, ...expected }),
     );
   }
 

@@ -104,7 +104,7 @@ export class Call implements CallView {
     try {
       const invoke = () => asHandler(() => this.#invoke(first, 0));
       pending = inOwnContext(() =>
-        isTracing() ? inSpan(this.host.group, first.event, invoke) : invoke(),
+        isTracing() ? inSpan(this.host.service, first.event, invoke) : invoke(),
       );
     } catch (error) {
       return this.#finishAfterSteps({ error });
@@ -322,7 +322,7 @@ export function failed(
 
 async function tellOfError(host: Host, event: LeasedEvent, error: Error): Promise<void> {
   const { topic, offset, id: eventId, type: eventType, key = "", attempt } = event;
-  const service = host.group;
+  const service = host.service;
   await host.onError?.(error, { service, topic, offset, eventId, eventType, key, attempt });
 }
 

@@ -145,7 +145,7 @@ interface Publication {
 
 /** The wait for the reply to a stored request. */
 interface ReplyWait extends StoredRequest {
-  group: string;
+  serviceName: string;
   topic: string;
   deadline: number;
   signal: AbortSignal | undefined;
@@ -335,13 +335,13 @@ export class Client {
     data: Input<Data>,
     options: PublishOptions = {},
   ): Promise<Output<Reply>> {
-    const { group, schema } = checkAsk(service, type);
+    const { serviceName, schema } = checkAsk(service, type);
     const publication = this.#prepare(type, [encodeEvent(type, data, options)], options);
     const { topic, ids, request, deadline } = publication;
     // The wait for the reply depends on the time that the schema leaves.
     if (publication.offer) await endsWithin((deadline - monotonicMs()) / 2, publication.offer);
     const waitMs = nextWaitMs(deadline);
-    const path = request.path + route`?reply_from=${group}&wait_ms=${waitMs}`;
+    const path = request.path + route`?reply_from=${serviceName}&wait_ms=${waitMs}`;
     let response = await this.#store({
       ...publication,
       offer: undefined,
@@ -349,7 +349,7 @@ export class Client {
       deadline: deadline + ASK_GRACE_MS,
     });
     const { offset } = response;
-    const wait = { group, topic, eventId: ids[0]!, offset, deadline, signal: options.signal };
+    const wait = { serviceName, topic, eventId: ids[0]!, offset, deadline, signal: options.signal };
     if (response.outcome === "pending" && monotonicMs() < deadline)
       response = await this.#wait(wait);
     return replyOf(response, schema, wait);
@@ -365,9 +365,16 @@ export class Client {
     { eventId, offset }: StoredRequest,
     options: CallOptions = {},
   ): Promise<Output<Reply>> {
-    const { group, schema } = checkAsk(service, type);
+    const { serviceName, schema } = checkAsk(service, type);
     const deadline = this.#deadline(options);
-    const wait = { group, topic: type.topic, eventId, offset, deadline, signal: options.signal };
+    const wait = {
+      serviceName,
+      topic: type.topic,
+      eventId,
+      offset,
+      deadline,
+      signal: options.signal,
+    };
     return replyOf(await this.#wait(wait), schema, wait);
   }
 
@@ -389,15 +396,15 @@ export class Client {
     const { signal } = options;
     const deadline = this.#deadline(options);
     for (;;) {
-      // A broadcast service can get another group while it is waited for.
-      const group = nameOf(service);
-      const path = route`/v1/groups/${group}/settled?event=${event.topic}@${event.offset}`;
+      // A broadcast service's name can change during the wait.
+      const serviceName = nameOf(service);
+      const path = route`/v1/services/${serviceName}/settled?event=${event.topic}@${event.offset}`;
       const request: Request = { method: "GET", path, signal, waitMs: STATE_WAIT_MS };
       try {
         await this.#send(request, deadline);
         return;
       } catch (error) {
-        const isReplaced = hasCode(error, NOT_FOUND) && nameOf(service) !== group;
+        const isReplaced = hasCode(error, NOT_FOUND) && nameOf(service) !== serviceName;
         if (!(hasCode(error, NOT_YET) || isReplaced) || monotonicMs() >= deadline) throw error;
       }
     }
@@ -413,10 +420,10 @@ export class Client {
     options: CallOptions & { after?: Pick<Published, "topic" | "offset"> } = {},
   ): Promise<State | undefined> {
     const { after, signal } = options;
-    const group = nameOf(service);
+    const serviceName = nameOf(service);
     const query =
       route`?key=${keyText(key)}` + (after ? route`&after=${after.topic}@${after.offset}` : "");
-    const path = route`/v1/groups/${group}/state` + query;
+    const path = route`/v1/services/${serviceName}/state` + query;
     const request: Request = { method: "GET", path, signal, waitMs: after ? STATE_WAIT_MS : 0 };
     await this.beforeRead();
     const deadline = this.#deadline(options);
@@ -427,7 +434,10 @@ export class Client {
         if (hasCode(error, NOT_YET) && monotonicMs() < deadline) continue;
         if (!hasCode(error, NOT_FOUND)) throw error;
         // A misspelled name has the same code, and must not look like a key without state.
-        await this.#send({ method: "GET", path: route`/v1/groups/${group}`, signal }, deadline);
+        await this.#send(
+          { method: "GET", path: route`/v1/services/${serviceName}`, signal },
+          deadline,
+        );
         return undefined;
       }
     }
@@ -447,7 +457,7 @@ export class Client {
     options: StatesOptions = {},
   ): AsyncGenerator<[key: string, state: State | undefined], void> {
     const { prefix = "", signal } = options;
-    const list = route`/v1/groups/${nameOf(service)}/state/keys?prefix=${prefixText(prefix)}`;
+    const list = route`/v1/services/${nameOf(service)}/state/keys?prefix=${prefixText(prefix)}`;
     let nLeft = limitOf(options);
     let cursor: KeyPage["cursor"];
     await this.beforeRead();
@@ -504,7 +514,7 @@ export class Client {
 
   async #cancel(service: ServiceRef, target: object, options: CancelOptions): Promise<Cancelled> {
     const except = options.except && { topic: options.except.topic, offset: options.except.offset };
-    const path = route`/v1/groups/${nameOf(service)}/cancellations`;
+    const path = route`/v1/services/${nameOf(service)}/cancellations`;
     const response = await this.#send<CancelResponse>(
       { method: "POST", path, body: stringify({ ...target, except }), signal: options.signal },
       this.#deadline(options),
@@ -540,10 +550,10 @@ export class Client {
 
   /** Waits by the position of the request, until it has an answer or the deadline has passed. */
   async #wait(wait: ReplyWait): Promise<PublishResponse> {
-    const { group, topic, eventId, offset, deadline, signal } = wait;
+    const { serviceName, topic, eventId, offset, deadline, signal } = wait;
     for (;;) {
       const waitMs = nextWaitMs(deadline);
-      const query = route`?reply_from=${group}&id=${eventId}&wait_ms=${waitMs}`;
+      const query = route`?reply_from=${serviceName}&id=${eventId}&wait_ms=${waitMs}`;
       const path = route`/v1/topics/${topic}/events/${offset}/reply` + query;
       const request: Request = { method: "GET", path, waitMs, signal };
       try {
@@ -551,7 +561,7 @@ export class Client {
         if (response.outcome !== "pending" || monotonicMs() >= deadline) return response;
       } catch (cause) {
         if (!(cause instanceof RequestError)) throw cause;
-        const message = `event ${eventId} is stored, but the wait for the reply of ${group} has failed`;
+        const message = `event ${eventId} is stored, but the wait for the reply of ${serviceName} has failed`;
         // After `pending` a caller waits again, which a refusal would turn into an endless loop.
         const outcome = cause.isTransient ? "pending" : "unavailable";
         throw new AskError(`${message}: ${cause.message}`, outcome, eventId, offset, { cause });
@@ -613,15 +623,15 @@ function decodeState<State>(service: string | HasState<State>, stored: StoredSta
 function checkAsk<Reply extends Schema>(
   service: ServiceRef,
   type: Pick<EventType<Schema, Reply>, "type" | "reply">,
-): { group: string; schema: Reply } {
+): { serviceName: string; schema: Reply } {
   if (!type.reply) throw new TypeError(`${type.type} declares no reply`);
-  const group = nameOf(service);
+  const serviceName = nameOf(service);
   if (isInHandler()) {
     throw new AskedByHandler(
-      `a handler cannot ask ${group}: two services that wait for each other would stop; use cx.ask, or emit an event instead`,
+      `a handler cannot ask ${serviceName}: two services that wait for each other would stop; use cx.ask, or emit an event instead`,
     );
   }
-  return { group, schema: type.reply };
+  return { serviceName, schema: type.reply };
 }
 
 /** The length of the next part of a wait. */
@@ -633,7 +643,7 @@ function nextWaitMs(deadline: number): number {
 function replyOf<Reply extends Schema>(
   { outcome, reply = null, error }: PublishResponse,
   schema: Reply,
-  { group, eventId, offset }: ReplyWait,
+  { serviceName, eventId, offset }: ReplyWait,
 ): Output<Reply> {
   if (outcome === "replied") return decode(schema, reply, "reply");
   const reasons: Record<string, string> = {
@@ -645,7 +655,7 @@ function replyOf<Reply extends Schema>(
   };
   const reason = reasons[outcome] ?? `has no reply for it: ${error ?? outcome}`;
   throw new AskError(
-    `event ${eventId} is stored, but ${group} ${reason}`,
+    `event ${eventId} is stored, but ${serviceName} ${reason}`,
     outcome,
     eventId,
     offset,

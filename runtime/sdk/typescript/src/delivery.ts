@@ -110,7 +110,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   get service() {
-    return this.#host.group;
+    return this.#host.service;
   }
   get resources() {
     return this.#host.resources;
@@ -277,7 +277,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
       throw new Unstorable("a ticket names a service that cannot exist", { cause });
     }
     names.push(...added);
-    (this.deferrals ??= new Map()).set(text, { within_ms, groups: names });
+    (this.deferrals ??= new Map()).set(text, { within_ms, services: names });
     return text as Ticket<Reply>;
   }
 
@@ -440,11 +440,11 @@ export function warnOfKeptFields(
   for (const { path, value } of unknown) {
     if (value === null) continue;
     host.warn(
-      `${subject} of ${host.group} has the field ${path.at(-1)}, which this version does not know and keeps; that is expected after a rollback; if the field was renamed, raise \`version\` and convert it in \`upgrade\``,
+      `${subject} of ${host.service} has the field ${path.at(-1)}, which this version does not know and keeps; that is expected after a rollback; if the field was renamed, raise \`version\` and convert it in \`upgrade\``,
     );
   }
 }
 
-export function logOf({ logger, group }: Host, { id, type, key, attempt }: LeasedEvent): Log {
-  return logWith(logger, { service: group, id, type, key, attempt });
+export function logOf({ logger, service }: Host, { id, type, key, attempt }: LeasedEvent): Log {
+  return logWith(logger, { service, id, type, key, attempt });
 }

@@ -104,7 +104,7 @@ export class Instance implements AsyncDisposable {
         version,
         host,
         pid: process.pid,
-        groups: names,
+        services: names,
         drain_timeout_ms: this.#drainMs,
       },
       client: this.client,
@@ -137,10 +137,10 @@ export class Instance implements AsyncDisposable {
     event: Pick<Published, "topic" | "offset">,
     options: CallOptions = {},
   ): Promise<void> {
-    const member = this.#members.find(({ plan }) => plan.group === nameOf(service));
+    const member = this.#members.find(({ plan }) => plan.name === nameOf(service));
     const current = {
       get name(): string {
-        return member?.group ?? nameOf(service);
+        return member?.service ?? nameOf(service);
       },
     };
     await this.client.waitFor(current, event, options);

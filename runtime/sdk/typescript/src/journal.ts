@@ -43,24 +43,24 @@ export class Journal {
     return new Journal(socket.unref());
   }
 
-  addReplay(group: string): void {
-    this.#write(`replay ${group}`);
+  addReplay(service: string): void {
+    this.#write(`replay ${service}`);
   }
 
-  addHandler(group: string, topic: string, type: string): void {
-    this.#write(`handler ${group} ${topic} ${type}`);
+  addHandler(service: string, topic: string, type: string): void {
+    this.#write(`handler ${service} ${topic} ${type}`);
   }
 
-  start(group: string, worker: number, event: LeasedEvent): void {
+  start(service: string, worker: number, event: LeasedEvent): void {
     if (event.given_up) return;
     this.#write(
-      `start ${place(group, worker, event)} ${event.id.replace(/\s/g, "_")} ${event.attempt} ${event.fence}`,
+      `start ${place(service, worker, event)} ${event.id.replace(/\s/g, "_")} ${event.attempt} ${event.fence}`,
     );
   }
 
-  end(group: string, worker: number, event: LeasedEvent, { outcome }: Outcome): void {
+  end(service: string, worker: number, event: LeasedEvent, { outcome }: Outcome): void {
     if (event.given_up) return;
-    this.#write(`end ${place(group, worker, event)} ${ENDINGS[outcome]}`);
+    this.#write(`end ${place(service, worker, event)} ${ENDINGS[outcome]}`);
   }
 
   #write(line: string): void {
@@ -69,6 +69,6 @@ export class Journal {
   }
 }
 
-function place(group: string, worker: number, { topic, offset }: LeasedEvent): string {
-  return `${Math.floor(monotonicMs() * 1e3)} ${group} ${worker} ${topic} ${offset}`;
+function place(service: string, worker: number, { topic, offset }: LeasedEvent): string {
+  return `${Math.floor(monotonicMs() * 1e3)} ${service} ${worker} ${topic} ${offset}`;
 }

@@ -145,7 +145,7 @@ export class Lease implements RunOwner {
     if (this.#hasEnded) return;
     this.#end();
     this.host.logger.warn(
-      { service: this.host.group, reason },
+      { service: this.host.service, reason },
       "a lease has ended early, so its open events will come again",
     );
     for (const run of this.#runs) run.cancel(reason);
@@ -155,7 +155,7 @@ export class Lease implements RunOwner {
   /** Ends the lease, but keeps its running handlers and its outcomes for the leases that resume their events. */
   handOver(expiresAt = this.#slot.confirmedAt + HOLD_MS): void {
     if (this.#hasEnded) return;
-    const { reservations, logger, group } = this.host;
+    const { reservations, logger, service } = this.host;
     this.#hasEnded = true;
     this.drain();
     reservations.suspend(this, expiresAt);
@@ -168,7 +168,7 @@ export class Lease implements RunOwner {
       if (outcome.outcome !== "release" && outcome !== OVERDUE && !this.#isVoid(event))
         reservations.add(event, { finished }, expiresAt);
     }
-    logger.info({ service: group }, "a node has handed a lease over; its handlers go on");
+    logger.info({ service }, "a node has handed a lease over; its handlers go on");
     this.#free();
   }
 

@@ -56,7 +56,7 @@ export interface Shared {
 }
 
 export class Member implements LeaseHost {
-  group: string;
+  service: string;
   journal: Journal | undefined;
   drainDeadline = Infinity;
   readonly resources = {};
@@ -94,7 +94,7 @@ export class Member implements LeaseHost {
     readonly plan: Plan,
     private readonly shared: Shared,
   ) {
-    this.group = plan.group;
+    this.service = plan.name;
     this.client = shared.client;
     this.transport = shared.transport;
     this.registry = shared.registry;
@@ -162,11 +162,11 @@ export class Member implements LeaseHost {
   async run(journal: Journal | undefined): Promise<void> {
     this.journal = journal;
     const { broadcast, from, handlers } = this.#declared;
-    if (broadcast && from !== "latest") journal?.addReplay(this.group);
-    for (const { topic = `tidings.timers.${this.group}`, type = "*", schedule } of handlers) {
+    if (broadcast && from !== "latest") journal?.addReplay(this.service);
+    for (const { topic = `tidings.timers.${this.service}`, type = "*", schedule } of handlers) {
       if (schedule)
-        journal?.addHandler(this.group, `tidings.schedules.${this.group}`, tickType(schedule));
-      else journal?.addHandler(this.group, topic, type);
+        journal?.addHandler(this.service, `tidings.schedules.${this.service}`, tickType(schedule));
+      else journal?.addHandler(this.service, topic, type);
     }
     const opening = new AbortController();
     await Promise.all([
@@ -279,8 +279,8 @@ export class Member implements LeaseHost {
   #followReadModel(isCurrent: boolean): void {
     if (!this.#declared.broadcast) return;
     const { readModels } = this.shared;
-    if (isCurrent) readModels.setCurrent(this.plan.group, monotonicMs() + CURRENT_FOR_MS);
-    else readModels.setBehind(this.plan.group);
+    if (isCurrent) readModels.setCurrent(this.plan.name, monotonicMs() + CURRENT_FOR_MS);
+    else readModels.setBehind(this.plan.name);
   }
 
   #request(): Request {
@@ -309,7 +309,7 @@ export class Member implements LeaseHost {
       lease_ms: LEASE_MS,
       ...fields,
     });
-    return { method: "POST", path: route`/v1/groups/${this.plan.group}/lease`, body };
+    return { method: "POST", path: route`/v1/services/${this.plan.name}/lease`, body };
   }
 
   /** Throws if the cluster has never accepted the plan. A secret or a permission may still arrive. */
@@ -322,19 +322,19 @@ export class Member implements LeaseHost {
     const kind = error.code ?? String(error.status);
     if (kind !== this.#lastError) {
       this.logger.warn(
-        { service: this.group, error: describe(error) },
+        { service: this.service, error: describe(error) },
         "cannot get events; trying again",
       );
     }
     this.#lastError = kind;
   }
 
-  #noteAnswer({ group, instance, now_ms, is_catching_up }: LeaseResponse): void {
+  #noteAnswer({ service, instance, now_ms, is_catching_up }: LeaseResponse): void {
     const wasReady = this.isReady;
-    this.group = group;
+    this.service = service;
     this.#clockOffsetMs = now_ms - monotonicMs();
     if (this.#link === "down" || instance !== this.#instance)
-      this.logger.info({ service: group, instance }, "the service has joined");
+      this.logger.info({ service, instance }, "the service has joined");
     if (!this.#instance) void this.#registerSchemas();
     this.#instance = instance;
     this.#lastError = undefined;
@@ -345,7 +345,7 @@ export class Member implements LeaseHost {
   async #registerSchemas(): Promise<void> {
     const { draining } = this.shared;
     for (const type of this.plan.types) {
-      while (!(await this.registry.register(type, this.group, draining)))
+      while (!(await this.registry.register(type, this.service, draining)))
         await sleep(WAIT_MS, draining);
     }
     this.#hasSchemas = true;

@@ -71,7 +71,7 @@ export class Plan {
   #hasStarted = false;
 
   constructor(
-    readonly group: string,
+    readonly name: string,
     readonly options: StatelessOptions,
     readonly state: StateCodec | undefined,
     readonly database: Postgres | undefined,
@@ -250,7 +250,7 @@ export class Plan {
   }
 
   #error(reason: string): PlanError {
-    return new PlanError(`service ${this.group}: ${reason}`);
+    return new PlanError(`service ${this.name}: ${reason}`);
   }
 }
 

@@ -92,7 +92,7 @@ export interface AnswersPage {
 /** An item with the outcome `erased` has only its `index`. */
 export interface AnswerItem {
   index: number;
-  group: string;
+  service: string;
   type: string;
   key?: string;
   data: Json;
@@ -133,7 +133,7 @@ export interface KeyPage {
 
 export interface LeaseResponse {
   instance: string;
-  group: string;
+  service: string;
   now_ms: number;
   is_catching_up?: boolean;
   lease?: string;
@@ -201,7 +201,7 @@ export interface NewAsk {
   timeout_ms: number;
   context?: Json;
   n_emitted_before: number;
-  requests: (NewEvent & { group: string })[];
+  requests: (NewEvent & { service: string })[];
 }
 
 export interface MapChange {
@@ -213,7 +213,7 @@ export interface MapChange {
 
 export interface ReplyLater {
   within_ms: number;
-  groups: string[];
+  services: string[];
 }
 
 /** The changes that are committed together with an ack. */
@@ -290,10 +290,14 @@ export interface PublishResponse {
 }
 
 export function entriesRequest(
-  group: string,
+  service: string,
   query: EntrySelection & { key: string; map: string },
 ): Request {
-  return { method: "POST", path: route`/v1/groups/${group}/state/entries`, body: stringify(query) };
+  return {
+    method: "POST",
+    path: route`/v1/services/${service}/state/entries`,
+    body: stringify(query),
+  };
 }
 
 /** Builds the path of a route, and escapes each value in it. */

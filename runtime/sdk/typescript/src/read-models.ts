@@ -6,13 +6,13 @@ import { monotonicMs } from "./time.js";
 export class ReadModels {
   readonly #currentUntil = new Map<string, number>();
 
-  setBehind(group: string): void {
-    this.#currentUntil.set(group, -Infinity);
+  setBehind(service: string): void {
+    this.#currentUntil.set(service, -Infinity);
   }
 
   /** A node has said that it has caught up. That holds until the next answer is overdue. */
-  setCurrent(group: string, until: number): void {
-    this.#currentUntil.set(group, until);
+  setCurrent(service: string, until: number): void {
+    this.#currentUntil.set(service, until);
   }
 
   get areBehind(): boolean {

@@ -9,7 +9,7 @@ const READ_MS_MIN = 1_000;
 const ASK_GONE = "T0318";
 
 export interface ReadHost {
-  readonly group: string;
+  readonly service: string;
   read<T>(request: Request, timeoutMs: number): Promise<T>;
 }
 
@@ -26,8 +26,8 @@ export class CallReader {
     private readonly call: ReadingCall,
   ) {}
 
-  get group(): string {
-    return this.host.group;
+  get service(): string {
+    return this.host.service;
   }
 
   async read<T>(request: Request): Promise<T> {

@@ -62,10 +62,10 @@ export class Registry {
     this.#unanswered.clear();
   }
 
-  /** Registers a schema, with `group` as a consumer. Returns `false` if it is worth trying again. */
-  async register(type: EventType, group?: string, signal?: AbortSignal): Promise<boolean> {
+  /** Registers a schema, with `service` as a consumer. Returns `false` if it is worth trying again. */
+  async register(type: EventType, service?: string, signal?: AbortSignal): Promise<boolean> {
     if (type.topic.endsWith("*")) return true;
-    const query = group ? route`?group=${group}` : "";
+    const query = service ? route`?service=${service}` : "";
     const path = route`/v1/topics/${type.topic}/schemas/${type.type}` + query;
     try {
       const schema = jsonSchemaOf(type);

@@ -215,7 +215,7 @@ export class Run implements StepLog {
         this.#row = this.host.plan.state && new Row(event.state);
       const events = this.#take(handler);
       for (const started of events)
-        this.host.journal?.start(this.host.group, this.#worker, started);
+        this.host.journal?.start(this.host.service, this.#worker, started);
       this.#begin(handler, events, this.host.isRepeating);
     }
   }
@@ -268,7 +268,7 @@ export class Run implements StepLog {
     events.forEach((event, index) => {
       const outcome = this.#record(event, outcomes[index]!, durationUs);
       if (outcome.outcome === "ack") this.#row?.apply(this.host.plan.state!, outcome, handover);
-      this.host.journal?.end(this.host.group, this.#worker, event, outcome);
+      this.host.journal?.end(this.host.service, this.#worker, event, outcome);
     });
   }
 

@@ -83,7 +83,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
     /** For the library's own use. */
     readonly plan: Plan,
   ) {
-    this.name = plan.group;
+    this.name = plan.name;
     this.stateCodec = plan.state as typeof this.stateCodec;
   }
 

@@ -44,7 +44,7 @@ export interface StepProbe {
 }
 
 export interface StepHost {
-  readonly group: string;
+  readonly service: string;
   readonly probe?: StepProbe | undefined;
   /** When the stop of the instance interrupts the running handlers. */
   readonly drainDeadline?: number;
@@ -233,7 +233,7 @@ export class Steps {
     input_hash: string | undefined,
     schema: Schema | undefined,
   ): Promise<Performed> {
-    const { group, probe } = this.host;
+    const { service, probe } = this.host;
     const { event } = this.cx;
     this.#check();
     if (this.#isTooLate) await this.#giveBack();
@@ -246,7 +246,7 @@ export class Steps {
     const started = { name, started_ms };
     this.#running.push(started);
     try {
-      probe?.called(group, event, name);
+      probe?.called(service, event, name);
       let value: unknown;
       let fatal: Fatal | undefined;
       try {
@@ -271,7 +271,7 @@ export class Steps {
       this.#nRecorded += 1;
       this.#longestMs = Math.max(this.#longestMs, own.duration_ms);
       const counting = step ?? Object.assign(own, { [field]: parse(text), fatal });
-      probe?.recorded(group, event, counting);
+      probe?.recorded(service, event, counting);
       if (!probe?.mustCrash) return counting;
       throw this.#fail("release", `the test crashes the handler after the step "${name}"`);
     } finally {

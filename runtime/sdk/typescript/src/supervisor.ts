@@ -28,12 +28,12 @@ export class Supervisor {
   ) {
     this.#cx = {
       get service() {
-        return host.group;
+        return host.service;
       },
       resources: host.resources,
       client: host.client,
       signal: this.#stopping.signal,
-      log: logWith(host.logger, { service: plan.group }),
+      log: logWith(host.logger, { service: plan.name }),
       now: () => host.now(),
     };
   }
@@ -111,7 +111,7 @@ export class Supervisor {
         this.#crashes.set(part, { error, stableAt: now + pauseMs + stableMs });
         failingSince ??= now;
         if (now - failingSince >= escalateMs) {
-          throw new Error(`the ${part} of ${this.plan.group} keeps failing`, {
+          throw new Error(`the ${part} of ${this.plan.name} keeps failing`, {
             cause: result.reason,
           });
         }

@@ -30,14 +30,14 @@ export function injectTrace(event: NewEvent): void {
 }
 
 /** Runs a handler in a span whose parent is in the headers of its event. */
-export function inSpan(group: string, event: LeasedEvent, handle: () => unknown): unknown {
+export function inSpan(service: string, event: LeasedEvent, handle: () => unknown): unknown {
   if (!api) return handle();
   const headers = (event.headers ?? []).map(([name, value]) => [name.toLowerCase(), value]);
   const parent = api.propagation.extract(api.ROOT_CONTEXT, Object.fromEntries(headers));
   const attributes = {
     "messaging.system": "tidings",
     "messaging.destination.name": event.topic,
-    "messaging.consumer.group.name": group,
+    "messaging.consumer.group.name": service,
     "messaging.message.id": event.id,
     "messaging.tidings.message.type": event.type,
     "messaging.tidings.message.key": event.key,

@@ -1,4 +1,4 @@
-// Tickets, asks and maps on the real binary. The tests share one node, and each has its own topics and groups.
+// Tickets, asks and maps on the real binary. The tests share one node, and each has its own topics and services.
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
@@ -67,7 +67,7 @@ test("a forgotten ticket is a dead letter", async () => {
   await assert.rejects(node.ask(forgetful, Own, { key: "a", by: 1 }), /has taken a ticket, but/);
 });
 
-test("the clock waits for a running ask, and a timeout names the failing group", async () => {
+test("the clock waits for a running ask, and a timeout names the failing service", async () => {
   const Own = Add.in("unanswered");
   const silent = service("silent").on(Own, ({ by }, cx) => {
     if (by < 0) throw new RetryIn("1d", "the bank is closed");

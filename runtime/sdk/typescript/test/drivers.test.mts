@@ -111,7 +111,7 @@ async function get(node: TestNode, path: string): Promise<any> {
 async function assertUnavailable(node: TestNode, cause: RegExp) {
   await node.advance("10s");
   for (const name of names) {
-    const { unavailable } = await get(node, `/v1/groups/${name}`);
+    const { unavailable } = await get(node, `/v1/services/${name}`);
     assert.match(`${name}: ${JSON.stringify(unavailable)}`, cause);
   }
 }
@@ -185,11 +185,11 @@ test("only a transaction that the handler has left intact is acknowledged", asyn
   );
   await node.publishAll(Job, Object.keys(cases));
   const dead = await node.deadLetters();
-  for (const group of names) {
+  for (const service of names) {
     for (const [name, [, error = /^$/]] of Object.entries(cases)) {
       const { message = "" } =
-        dead.find((it) => it.service === group && it.event.data === name) ?? {};
-      assert.match(message, error, `${group}, ${name}: ${message}`);
+        dead.find((it) => it.service === service && it.event.data === name) ?? {};
+      assert.match(message, error, `${service}, ${name}: ${message}`);
     }
   }
   for (const [subject, db] of leftovers) await assert.rejects(subject.run(db, outside));
@@ -375,7 +375,7 @@ test("an adapter that bypasses its transaction claims no event", async (t) => {
   t.after(() => node.stop());
   await node.publish(Job, "");
   await node.advance("10s");
-  assert.match(JSON.stringify(await get(node, "/v1/groups/wrong")), /outside of its transaction/);
+  assert.match(JSON.stringify(await get(node, "/v1/services/wrong")), /outside of its transaction/);
   assert.equal(await count("tidings.inbox"), 0);
 });
 

@@ -173,7 +173,7 @@ suite("long jobs", () => {
   test("a running job shows its progress, and its cancellation frees its key", async () => {
     const { Own, jobs, started } = await startJobs("renders");
     const job = await node.publish(Own, { key: "a", by: 5 });
-    const running = async () => (await get("/v1/groups/renders/work?state=running")).items[0];
+    const running = async () => (await get("/v1/services/renders/work?state=running")).items[0];
     await until(async () => (await running())?.step === "render");
     assert.deepEqual((await running()).progress, { done: 3, total: 10, message: "rendering" });
 

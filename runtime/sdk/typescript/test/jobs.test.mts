@@ -118,7 +118,7 @@ suite("long jobs", () => {
     const answer = { outcome: "cancelled", cancelled: 2, was_running: true, refused: 1 };
     const bodies: unknown[] = [];
     node.intercept = ({ path, body }) =>
-      path === "/v1/groups/exports/cancellations" && bodies.push(body) > 0 && [200, answer];
+      path === "/v1/services/exports/cancellations" && bodies.push(body) > 0 && [200, answer];
     const client = new Client({ server: node.url });
     const published = { id: "x", topic: "t", offset: 7, isDuplicate: false };
     assert.deepEqual(await client.cancelEvent("exports", published), {
@@ -229,7 +229,7 @@ suite("long jobs", () => {
 
   test("a held event is cancelled, and released when its handler has ended", async (t) => {
     const { node, cx, lease, finish } = await job(t);
-    const answer = { instance: "i1", group: "counter", now_ms: Date.now(), events: [] };
+    const answer = { instance: "i1", service: "counter", now_ms: Date.now(), events: [] };
     node.intercept = ({ body }) =>
       body.held?.length > 0 && [200, { ...answer, cancelled: body.held }];
     node.notify("handed_over", { lease, hold_ms: 55_000 });

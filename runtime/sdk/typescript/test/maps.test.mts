@@ -41,7 +41,7 @@ function runOf(stored: Map<string, number>, queries: any[] = []) {
     const host: any = {
       plan,
       read,
-      group: "counter",
+      service: "counter",
       stragglers: { postpone() {} },
       logger: { warn() {}, error() {} },
     };
@@ -267,7 +267,7 @@ suite("maps", () => {
     ]);
     assert.equal(
       node.requests[2]?.path,
-      "/v1/groups/counter/state/keys?prefix=s%2F&limit=1&cursor=y",
+      "/v1/services/counter/state/keys?prefix=s%2F&limit=1&cursor=y",
     );
   });
 });

@@ -1,4 +1,4 @@
-// Services on the real binary. The tests share one node, and each has its own topics and groups.
+// Services on the real binary. The tests share one node, and each has its own topics and services.
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
@@ -261,7 +261,7 @@ test("a caller waits until its event is handled", async () => {
   }
 });
 
-test("limits hold for the group and for each tenant", async () => {
+test("limits hold for the service and for each tenant", async () => {
   const [Own, running, gate] = [
     Add.in("limited").withoutReply(),
     [] as string[],

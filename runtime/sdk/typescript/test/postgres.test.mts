@@ -149,7 +149,7 @@ slowTest(
   async (t) => {
     const node = await start(t, []);
     const successor = () => ledger().on(Add, (_, cx) => noteAndEmit("again", cx));
-    // Only a group that exists can be asked.
+    // Only a service that exists can be asked.
     await (await node.start(successor())).stop();
     const reply = node.ask("ledger", Add, { key: "a", by: 1 }, { timeout: "100s" });
     const env = { TIDINGS_CLIENT__SERVER: node.url };
@@ -296,7 +296,7 @@ slowTest(
     const node = await start(t, [slow]);
     const only = await pool.connect();
     await node.publish(Job, "");
-    await until(async () => (await operate(node, "/v1/groups/ledger")).unavailable, 200);
+    await until(async () => (await operate(node, "/v1/services/ledger")).unavailable, 200);
     only.release();
     await node.advance("1m");
     assert.match((await node.deadLetters())[0]!.message, /timeout of 200 ms/);
@@ -312,7 +312,7 @@ test("outages make no dead letters, name their causes, and end no process", asyn
   const node = await start(t, [ledger().on(Job, handle)], { outbox: undefined });
   const expectCause = async (cause: RegExp) => {
     await node.advance("10s");
-    assert.match(JSON.stringify((await operate(node, "/v1/groups/ledger")).unavailable), cause);
+    assert.match(JSON.stringify((await operate(node, "/v1/services/ledger")).unavailable), cause);
   };
   await node.publish(Job, "first");
   await expectCause(/ECONNREFUSED/).finally(server.start);
@@ -353,7 +353,7 @@ slowTest("batches, reactions, catch-alls and ticks get transactions", async (t) 
   assert.deepEqual(sizes.slice(0, 2), [5, 2]);
   assert.deepEqual(await effects(), ["1", "2", "3", "reaction"]);
   isMended = true;
-  await operate(node, "/v1/groups/ledger/dead/redrive", { all: true });
+  await operate(node, "/v1/services/ledger/dead/redrive", { all: true });
   await node.advance("31m");
   assert.deepEqual(await effects(), ["1", "2", "3", "bad", "later", "reaction"]);
 });

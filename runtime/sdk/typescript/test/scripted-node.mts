@@ -176,6 +176,6 @@ export class ScriptedNode {
       expires_in_ms: this.leaseMs,
     };
     if (lease) for (const { offset } of events) this.leaseOf[offset] = lease.lease;
-    return { instance: "i1", group: "counter", now_ms: Date.now(), events, ...lease };
+    return { instance: "i1", service: "counter", now_ms: Date.now(), events, ...lease };
   }
 }

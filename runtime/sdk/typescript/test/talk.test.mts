@@ -37,7 +37,7 @@ function ended(key: string, data: object, answers?: object): object {
 }
 
 function item(index: number, outcome: string, fields: object = {}): object {
-  const request = { group: "other", type: Add.type, key: "k", data: { key: "k", by: index } };
+  const request = { service: "other", type: Add.type, key: "k", data: { key: "k", by: index } };
   return { index, ...request, outcome, ...fields };
 }
 
@@ -62,7 +62,7 @@ suite("tickets and asks", () => {
     assert.deepEqual(
       node.outcomes.slice(0, 3).map(({ reply, reply_later }) => [reply, reply_later]),
       [
-        [undefined, { within_ms: 1_000, groups: ["a", "b"] }],
+        [undefined, { within_ms: 1_000, services: ["a", "b"] }],
         [foreign, undefined],
         [undefined, undefined],
       ],
@@ -154,7 +154,7 @@ suite("tickets and asks", () => {
 
   test("the inbox keeps a plain reply as it is, and tells it from tickets", () => {
     const ticket = "t1.AQAAAAIAAAAAAAAAAwAAAAAAAAAEAAUHK2Y";
-    const later = { reply_later: { within_ms: 1, groups: [] } };
+    const later = { reply_later: { within_ms: 1, services: [] } };
     const replied = { reply: null, ticket_replies: [{ ticket, reply: 1 }] };
     for (const replies of [{}, { reply: null }, { reply: { $tidings: {} } }, later, replied])
       assert.deepEqual(fromColumn(toColumn(replies)), replies);
@@ -206,7 +206,7 @@ suite("tickets and asks", () => {
         .onAnswers(Other, () => {}),
     );
     assert.deepEqual(await node.settled(), ["ack", "unstorable", "unstorable"]);
-    const request = { topic: "echo", type: Echo.type, data: "a", group: "echo" };
+    const request = { topic: "echo", type: Echo.type, data: "a", service: "echo" };
     assert.deepEqual(node.outcomes[0].asks, [
       {
         type: Echo.type,
@@ -286,7 +286,7 @@ suite("tickets and asks", () => {
       items: [item(index, "no_reply")],
       next,
     });
-    const late = "/v1/groups/counter/asks/7/answers?from=$&late_from=3&late_to=5";
+    const late = "/v1/services/counter/asks/7/answers?from=$&late_from=3&late_to=5";
     node.intercept = ({ path }) => {
       if (path === late.replace("$", "0")) return [200, page(8, 4)];
       if (path === late.replace("$", "4")) return [200, page(9, null)];

@@ -332,7 +332,7 @@ fn other() -> impl Strategy<Value = Op> {
         3 => Just(Op::Checkpoint),
         3 => (0_usize..6).prop_map(|n_back| Op::Purge { n_back }),
         3 => (age(), prop::sample::select(vec![Duration::ZERO, FOREVER]))
-            .prop_map(|(age, idle_group)| Op::Trim(Retention { age, idle_group, ..Retention::FOREVER })),
+            .prop_map(|(age, idle_service)| Op::Trim(Retention { age, idle_service, ..Retention::FOREVER })),
         1 => (topic_number(), prop::option::of(age()), any::<bool>()).prop_map(|(topic, age, drops)| {
             Op::SetRetention { topic, retention: TopicRetention { age, drops, ..Default::default() } }
         }),

@@ -956,7 +956,7 @@ impl Model {
         let mut starts = BTreeMap::new();
         for group in self.snapshots() {
             let is_idle =
-                group.members.is_empty() && !group.is_paused && retention.idle_group.is_zero();
+                group.members.is_empty() && !group.is_paused && retention.idle_service.is_zero();
             floors.extend(
                 group
                     .subscriptions

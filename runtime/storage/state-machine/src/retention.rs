@@ -181,7 +181,7 @@ impl StateMachine {
     /// paused group, whose events an operator wants to wait.
     fn floors(&self, retention: &Retention, now_ms: u64) -> Floors {
         let mut floors = Floors::new();
-        let wait_ms = millis(retention.idle_group);
+        let wait_ms = millis(retention.idle_service);
         for (&id, group) in &self.groups {
             let is_over = |since_ms: u64| since_ms.saturating_add(wait_ms) <= now_ms;
             // The events of a cell's sender may be meant for the state in another cell.

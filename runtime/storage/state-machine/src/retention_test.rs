@@ -161,7 +161,7 @@ fn unsettled_events_are_deleted_only_by_policy() {
     publish(&mut state, TOPIC, 10);
     ack(&mut state, 3, 2);
     let lost = Effect::Lost { group: GROUP, topic: TOPIC, n_events: 8 };
-    let retention = Retention { idle_group: Duration::ZERO, ..Retention::NONE };
+    let retention = Retention { idle_service: Duration::ZERO, ..Retention::NONE };
     assert!(!trim(&mut state, retention).contains(&lost));
 
     let mut dropping = state.clone();
@@ -171,14 +171,14 @@ fn unsettled_events_are_deleted_only_by_policy() {
     let node = NodeId::new(1);
     let incarnation = Incarnation::new(1);
     command(&mut state, Command::LeaveGroup { group: GROUP, node, incarnation }).unwrap();
-    let patient = Retention { idle_group: Duration::from_millis(1), ..retention };
+    let patient = Retention { idle_service: Duration::from_millis(1), ..retention };
     assert!(!trim(&mut state, patient).contains(&lost));
     assert!(trim(&mut state, retention).contains(&lost));
     assert_eq!((starts(&state)[0], state.groups().next().unwrap().subscriptions[0].lag), (10, 0));
 }
 
 /// Keeps nothing, except for events that have waited for less than 40 s.
-const IMPATIENT: Retention = Retention { idle_group: Duration::from_secs(40), ..Retention::NONE };
+const IMPATIENT: Retention = Retention { idle_service: Duration::from_secs(40), ..Retention::NONE };
 
 fn without_member() -> StateMachine {
     let mut state = StateMachine::new();
@@ -253,7 +253,7 @@ fn every_command_that_gives_up_events_records_the_loss() {
         topic,
         retention: TopicRetention { drops: true, ..Default::default() },
     };
-    let trim = |idle_group| Command::Trim { retention: Retention { idle_group, ..IMPATIENT } };
+    let trim = |idle_service| Command::Trim { retention: Retention { idle_service, ..IMPATIENT } };
     let schedule = Command::Schedule { records: section(TOPIC, true).into() };
     let cases = [
         (vec![trim(FOREVER), seek(11), seek(0)], vec![]),

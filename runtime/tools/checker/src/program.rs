@@ -121,7 +121,7 @@ impl ProgramSummary {
         let dead = groups().filter_map(|(name, group)| self.dead_letters(name, group));
         let stuck = groups().filter_map(|(name, group)| unsettled(name, group));
         let unhandled = self.types.iter().filter_map(|it| self.unhandled_type(it));
-        let idle = groups().filter_map(|(name, group)| self.idle_group(name, group));
+        let idle = groups().filter_map(|(name, group)| self.idle_service(name, group));
         let useless = groups().filter_map(|(name, group)| self.without_success(name, group));
         let sources = self.source_failures.iter().cloned();
         sources
@@ -140,7 +140,7 @@ impl ProgramSummary {
         let mut delays = Vec::new();
         for (name, group) in self.groups.iter().filter(|(_, group)| group.n_unsettled > 0) {
             delays.extend(unsettled(name, group));
-            delays.extend(self.idle_group(name, group));
+            delays.extend(self.idle_service(name, group));
         }
         if !delays.is_empty() {
             delays.extend(self.failed_check());
@@ -272,7 +272,7 @@ impl ProgramSummary {
         Some(ProgramFailure { what: format!("no handler ran for {kind} on topic {topic}"), help })
     }
 
-    fn idle_group(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
+    fn idle_service(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
         (group.n_started == 0 && !group.is_unobserved && !self.allowance(name).idle).then(|| ProgramFailure {
             what: format!("no handler of service {name} ran"),
             help: format!(

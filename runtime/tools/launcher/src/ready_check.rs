@@ -18,7 +18,7 @@ use crate::node_lock::descends_from;
 use crate::process::NodeProcess;
 
 /// The name of the check in `/readyz` that fails if the cluster refuses a group of an instance.
-const GROUPS_CHECK: &str = "groups";
+const GROUPS_CHECK: &str = "services";
 const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RUNNING_MIN: Duration = Duration::from_secs(1);
@@ -182,8 +182,9 @@ async fn joined(credential: &str, process: Started, cluster: &NodeClient) -> Res
 async fn refusal(service: &str, cluster: &NodeClient) -> Option<String> {
     let status = timeout(PROBE_TIMEOUT, cluster.call(ShowStatus::request())).await.ok()?.ok()?;
     let mut problems = status.problems.into_iter();
-    let found = problems
-        .find(|it| it.kind == ProblemKind::CannotStart && it.service.as_deref() == Some(service));
+    let found = problems.find(|it| {
+        it.kind == ProblemKind::CannotStart && it.base_service.as_deref() == Some(service)
+    });
     found?.error
 }
 

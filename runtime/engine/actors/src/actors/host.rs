@@ -67,7 +67,7 @@ impl Actor for HostActor {
         let Some(actor) = self.slot.actor() else { return Ok(()) };
         actor.stop(None);
         if actor.wait(Some(STOP_TIMEOUT)).await.is_err() {
-            warn!(group = %self.context.group, actor = self.spec.name, "actor did not stop in time; killing it");
+            warn!(service = %self.context.group, actor = self.spec.name, "actor did not stop in time; killing it");
             actor.kill();
         }
         Ok(())

@@ -34,9 +34,9 @@ use crate::messages::address::send_reply;
 use crate::process::ProcessHandle;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
 use crate::status::failure::ServiceFailure;
-use crate::status::registry::{ChildState, ChildStatus, ServiceState, ServiceStatus};
+use crate::status::registry::{ChildState, ChildStatus, ServiceStatus, SupervisorState};
 use crate::telemetry::incidents::IncidentKind;
-use crate::telemetry::metrics::GroupLabel;
+use crate::telemetry::metrics::ServiceLabel;
 
 #[derive(Debug)]
 pub(crate) enum Msg {
@@ -215,7 +215,7 @@ impl SupervisorActor {
         }
         if !is_refused || self.process().condition().note_error(format!("{}: {error}", state.name))
         {
-            warn!(group = %state.name, %error, "joining the service failed; retrying");
+            warn!(service = %state.name, %error, "joining the service failed; retrying");
         }
         myself.send_after(if is_refused { REFUSED_RETRY_DELAY } else { JOIN_RETRY_DELAY }, || {
             Msg::Join
@@ -235,7 +235,7 @@ impl SupervisorActor {
             return self.rejoined(myself, state, group).await;
         }
         let n_workers = self.spec.workers;
-        info!(group = %state.name, n_workers, "service started");
+        info!(service = %state.name, n_workers, "service started");
         if let Some(group) = group.filter(|_| self.spec.uses_read_models()) {
             let input = member::Input::UsesReadModels { group };
             self.process().pubsub().tell(Input::Member(input));
@@ -283,7 +283,7 @@ impl SupervisorActor {
         }
         if std::mem::take(&mut state.must_restart) {
             joined.supervision.restart_all(&mut actions);
-            info!(group = %state.name, "service restarted by an operator");
+            info!(service = %state.name, "service restarted by an operator");
             let message = format!("{} was restarted", state.name);
             self.note_incident(state, IncidentKind::ServiceRestarted, message);
         }
@@ -331,7 +331,7 @@ impl SupervisorActor {
         let health = joined.supervision.health(self.spec.first_worker());
         let before = std::mem::replace(&mut joined.health, health);
         if health == Health::Healthy && before != health {
-            info!(group = %state.name, "service has recovered");
+            info!(service = %state.name, "service has recovered");
         }
         let now = self.process().now();
         self.show(state, |status| status.set_health(health, now));
@@ -379,7 +379,7 @@ impl SupervisorActor {
                 let since = self.process().now();
                 let n_restarts = child.n_restarts();
                 if n_restarts > 0 {
-                    let label = GroupLabel { group: state.name.to_string() };
+                    let label = ServiceLabel { svc__: state.name.to_string() };
                     self.process().metrics().child_restarts.get_or_create(&label).inc();
                 }
                 self.show(state, |status| {
@@ -419,20 +419,20 @@ impl SupervisorActor {
         let event_id = culprit.as_ref().map(|delivery| delivery.event.id());
         let attempt = culprit.as_ref().map(|delivery| delivery.attempt);
         if was_requested {
-            debug!(%group, child, is_gone, "child stopped as requested");
+            debug!(service = %group, child, is_gone, "child stopped as requested");
         } else if has_crashed && culprit.is_none() && !is_gone && *health != Health::Healthy {
             // An outage would otherwise flood the log and the incidents. One child speaks for all.
             if matches!(*health, Health::Degraded(first) | Health::Down(first) if first == idx) {
-                warn!(%group, child, reason, "child keeps crashing");
+                warn!(service = %group, child, reason, "child keeps crashing");
             } else {
-                debug!(%group, child, reason, "child crashed");
+                debug!(service = %group, child, reason, "child crashed");
             }
         } else if has_crashed {
-            warn!(%group, child, event_id, attempt, reason, is_gone, "child crashed");
+            warn!(service = %group, child, event_id, attempt, reason, is_gone, "child crashed");
             let message = format!("{group}: {child} crashed: {reason}");
             self.process().note_crash(group.as_str(), message, &key_hashes);
         } else {
-            info!(%group, child, is_gone, "child finished");
+            info!(service = %group, child, is_gone, "child finished");
         }
         self.show_child(state, idx, |status| {
             status.state = if is_gone { ChildState::Stopped } else { ChildState::Restarting };
@@ -470,7 +470,7 @@ impl SupervisorActor {
         let mut reason = String::new();
         self.show(state, |status| {
             reason = status.failure_of(idx).unwrap_or_default();
-            status.set_state(ServiceState::Stopped, now);
+            status.set_state(SupervisorState::Stopped, now);
             status.reason = Some(reason.clone());
         });
         let limit = self.spec.escalate_after.unwrap_or_default();
@@ -491,7 +491,7 @@ impl SupervisorActor {
     async fn shut_down(&self, myself: &ActorRef<Msg>, state: &mut State, port: RpcReplyPort<()>) {
         state.shut_down_ports.push(port);
         let now = self.process().now();
-        self.show(state, |status| status.set_state(ServiceState::Draining, now));
+        self.show(state, |status| status.set_state(SupervisorState::Draining, now));
         let mut actions = Vec::new();
         if let Some(joined) = &mut state.joined {
             joined.supervision.end(&mut actions);

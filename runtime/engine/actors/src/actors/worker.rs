@@ -103,7 +103,7 @@ impl Actor for WorkerActor {
         {
             let group = &self.context.group;
             let allowed = WORKER_STOP_TIMEOUT;
-            warn!(%group, ?allowed, "the stop hook of the service took too long and was cancelled");
+            warn!(service = %group, ?allowed, "the stop hook of the service took too long and was cancelled");
         }
         Ok(())
     }
@@ -128,7 +128,7 @@ impl Actor for WorkerActor {
             }
         }
         drop(cleared);
-        info!(group = %self.context.group, "handler interrupted, because its event is cancelled or given back");
+        info!(service = %self.context.group, "handler interrupted, because its event is cancelled or given back");
         events.finish_interrupted();
         // The handler may be half-changed, as after a timeout. It goes first, because it may hold what its successor needs.
         state.handler = None;

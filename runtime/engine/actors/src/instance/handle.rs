@@ -12,7 +12,7 @@ use tidings_types::limits::SERVICES_SILENT_MAX;
 use crate::instance::metrics::InstanceMetrics;
 use crate::instance::uplink::Uplink;
 use crate::process::ProcessHandle;
-use crate::status::registry::{ServiceState, ServiceStatus};
+use crate::status::registry::{ServiceStatus, SupervisorState};
 
 /// Access to a running instance: all that a [`ProcessHandle`] has, and its probes. It is cheap to clone.
 #[derive(Clone)]
@@ -78,21 +78,21 @@ impl InstanceHandle {
             })
         };
         let starting = first(|service| match service.shown() {
-            (ServiceState::Starting, _) => Some("is starting".to_owned()),
+            (SupervisorState::Starting, _) => Some("is starting".to_owned()),
             _ => None,
         });
         let behind = self.read_models().first_behind();
         let starting = starting.or_else(|| Some(format!("{} is building its read model", behind?)));
         // A refusal lasts until an operator acts, so a launcher need not wait for its end.
         let refused = first(|service| match service.shown() {
-            (ServiceState::Starting, reason) => Some(format!("cannot start: {}", reason?)),
+            (SupervisorState::Starting, reason) => Some(format!("cannot start: {}", reason?)),
             _ => None,
         });
         let stopped = first(|service| match service.shown() {
-            (ServiceState::Restarting, reason) => {
+            (SupervisorState::Restarting, reason) => {
                 Some(format!("keeps restarting: {}", reason.unwrap_or_default()))
             }
-            (ServiceState::Stopped, reason) => {
+            (SupervisorState::Stopped, reason) => {
                 Some(format!("has stopped: {}", reason.unwrap_or_default()))
             }
             _ => None,
@@ -104,7 +104,7 @@ impl InstanceHandle {
             self.condition().is_draining().then(|| "the instance is stopping".to_owned());
         vec![
             leader,
-            check("groups", refused, "no service is refused"),
+            check("services", refused, "no service is refused"),
             check("services", stopped.or(starting), "all services run"),
             check("threads", blocked, "the threads of the services run"),
             check("intake", draining, "the instance takes work"),

@@ -19,7 +19,7 @@ use crate::process::ProcessHandle;
 use crate::service::policy::PolicyLookup;
 use crate::status::blockage::{Blockage, BlockedWorkers};
 use crate::status::registry::ServiceStatus;
-use crate::telemetry::metrics::GroupLabel;
+use crate::telemetry::metrics::ServiceLabel;
 use crate::time::beat;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,13 +88,13 @@ impl BlockedHandlerMonitor {
             let since = now.saturating_sub(duration);
             if earlier.get(&id) != Some(&since) {
                 warn!(
-                    group = group.as_str(),
+                    service = group.as_str(),
                     child = worker,
                     event_id = running.as_ref().map(|running| running.delivery.event.id()),
                     blocked_s = duration.as_secs(),
                     "handler blocks its thread: use async calls or tokio::task::spawn_blocking"
                 );
-                let label = GroupLabel { group: group.to_string() };
+                let label = ServiceLabel { svc__: group.to_string() };
                 process.metrics().handlers_blocked.get_or_create(&label).inc();
             }
             self.reported.insert(id, since);

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use tidings_api::{
-    ChildInfo, RestartPolicy, RestartStrategy, RunningInfo, ServiceInfo, ServiceState, WorkersState,
+    ChildInfo, RestartPolicy, RestartStrategy, RunningInfo, SupervisorInfo, SupervisorState,
+    WorkersState,
 };
 use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
@@ -20,29 +21,29 @@ const LISTED_WORKERS_MAX: usize = 64;
 
 impl ProcessHandle {
     /// The trees of all services of this process.
-    pub fn service_trees(&self) -> Vec<ServiceInfo> {
+    pub fn service_trees(&self) -> Vec<SupervisorInfo> {
         let services = self.registry().all();
         services.iter().map(|(group, service)| self.service_info(group, service)).collect()
     }
 
     /// The tree of the service with this name or group; `None` if it does not run in this process.
-    pub fn service_tree(&self, name: &GroupName) -> Option<ServiceInfo> {
+    pub fn service_tree(&self, name: &GroupName) -> Option<SupervisorInfo> {
         let group = self.registry().find(name, self.id())?;
         let service = self.registry().read(|services| services.get(&group).cloned())?;
         Some(self.service_info(&group, &service))
     }
 
-    fn service_info(&self, group: &GroupName, service: &ServiceStatus) -> ServiceInfo {
+    fn service_info(&self, group: &GroupName, service: &ServiceStatus) -> SupervisorInfo {
         let now = self.now();
         let n_children = service.children.len();
         let n_workers = service.n_workers as usize;
         let (tasks, workers) = service.children.split_at(n_children.saturating_sub(n_workers));
         let listed = tasks.iter().chain(notable_workers(workers, now));
         let children: Vec<_> = listed.map(|child| self.child_info(child, now)).collect();
-        ServiceInfo {
-            group: group.to_string(),
+        SupervisorInfo {
+            svc__: group.to_string(),
             node: self.id().to_string(),
-            state: WorkersState::from(&ServiceState::from(service.state)),
+            state: WorkersState::from(&SupervisorState::from(service.state)),
             since_ms: millis(now.saturating_sub(service.since)),
             workers: service.n_workers,
             reason: service.reason.clone(),

@@ -9,7 +9,7 @@ use tidings_types::seam::millis;
 use crate::delivery::activity::{Activity, RunningCall};
 use crate::process::ProcessHandle;
 use crate::process::service_tree::restart_strategy;
-use crate::status::registry::{ChildState, ServiceState, ServiceStatus};
+use crate::status::registry::{ChildState, ServiceStatus, SupervisorState};
 use crate::status::summary::{CallSummary, SUMMARY_CALLS_MAX, ServiceSummary};
 
 /// The run time below which a call is left out of a summary, because it has ended before anybody reads of it.
@@ -31,9 +31,13 @@ impl ProcessHandle {
         let wall_ms = self.wall_ms();
         let summary = |(group, service): (&GroupName, &ServiceStatus)| {
             let (state, reason) = service.shown();
-            let is_blocked = state == ServiceState::Running && blockage.is_blocked(group);
+            let is_blocked = state == SupervisorState::Running && blockage.is_blocked(group);
             let summary = ServiceSummary {
-                state: if is_blocked { tidings_api::ServiceState::Blocked } else { state.into() },
+                state: if is_blocked {
+                    tidings_api::SupervisorState::Blocked
+                } else {
+                    state.into()
+                },
                 reason: reason.map(str::to_owned),
                 since_ms: wall_ms.saturating_sub(millis(now.saturating_sub(service.since))),
                 workers: service.n_workers,
@@ -63,7 +67,7 @@ impl ProcessHandle {
         }
         let blockage = self.condition().blockage();
         self.registry().read(|services| {
-            let running = services.iter().filter(|(_, it)| it.state == ServiceState::Running);
+            let running = services.iter().filter(|(_, it)| it.state == SupervisorState::Running);
             running
                 .map(|(group, _)| group)
                 .filter(|it| !blockage.is_stalling(it))
@@ -102,7 +106,7 @@ fn calls(service: &ServiceStatus, now: Duration, wall_ms: u64) -> Vec<CallSummar
 }
 
 fn n_running(service: &ServiceStatus) -> u32 {
-    if matches!(service.state, ServiceState::Restarting | ServiceState::Stopped) {
+    if matches!(service.state, SupervisorState::Restarting | SupervisorState::Stopped) {
         return 0;
     }
     let is_running = |state| matches!(state, ChildState::Running | ChildState::Stopping);

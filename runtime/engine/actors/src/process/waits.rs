@@ -13,7 +13,7 @@ use crate::cluster::{Goal, Wait, WaitEnd};
 use crate::error::CommandError;
 use crate::messages::pubsub_client::RETRY_INTERVAL;
 use crate::process::ProcessHandle;
-use crate::status::registry::ServiceState;
+use crate::status::registry::SupervisorState;
 
 /// Why an event is not settled at the end of a wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,7 +127,7 @@ impl ProcessHandle {
     fn is_starting_broadcast(&self, group: &GroupName) -> bool {
         group.owner().is_some()
             && self.registry().read(|services| {
-                services.get(group).is_some_and(|status| status.state == ServiceState::Starting)
+                services.get(group).is_some_and(|status| status.state == SupervisorState::Starting)
             })
     }
 }

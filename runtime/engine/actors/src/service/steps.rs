@@ -25,7 +25,7 @@ use crate::messages::pubsub_client::RETRY_INTERVAL;
 use crate::process::ProcessHandle;
 use crate::service::worker_events::{WorkerEvents, WorkerParts};
 use crate::telemetry::incidents::IncidentKind;
-use crate::telemetry::metrics::GroupLabel;
+use crate::telemetry::metrics::ServiceLabel;
 
 /// The most time that a handler keeps to end its call before its timeout, if no leader replies.
 const TIMEOUT_MARGIN_MAX: Duration = Duration::from_secs(1);
@@ -260,8 +260,13 @@ impl fmt::Debug for StepClient {
 pub fn note_unreached(process: &ProcessHandle, group: &str, event: &str, names: &[String]) {
     // A client over HTTP can send names of any length.
     let steps: Vec<_> = names.iter().take(NAMED_STEPS_MAX).map(|name| cut_message(name)).collect();
-    warn!(group, event, ?steps, "the handler has succeeded without reaching recorded steps");
-    let label = GroupLabel { group: group.to_owned() };
+    warn!(
+        service = group,
+        event,
+        ?steps,
+        "the handler has succeeded without reaching recorded steps"
+    );
+    let label = ServiceLabel { svc__: group.to_owned() };
     process.metrics().steps_unreached.get_or_create(&label).inc();
     // Names can have personal data, which no erasure would find in an incident.
     let count = if names.is_empty() { "any".to_owned() } else { names.len().to_string() };

@@ -26,7 +26,7 @@ pub fn quotes_erased(key_hashes: &[u64], is_erased: &dyn Fn(u64) -> bool) -> boo
 
 /// State of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServiceState {
+pub enum SupervisorState {
     /// The service's group is not committed yet.
     Starting,
     /// The service handles events.
@@ -39,14 +39,14 @@ pub enum ServiceState {
     Stopped,
 }
 
-impl From<ServiceState> for tidings_api::ServiceState {
-    fn from(state: ServiceState) -> Self {
+impl From<SupervisorState> for tidings_api::SupervisorState {
+    fn from(state: SupervisorState) -> Self {
         match state {
-            ServiceState::Starting => Self::Starting,
-            ServiceState::Running => Self::Running,
-            ServiceState::Restarting => Self::Restarting,
-            ServiceState::Draining => Self::Draining,
-            ServiceState::Stopped => Self::Stopped,
+            SupervisorState::Starting => Self::Starting,
+            SupervisorState::Running => Self::Running,
+            SupervisorState::Restarting => Self::Restarting,
+            SupervisorState::Draining => Self::Draining,
+            SupervisorState::Stopped => Self::Stopped,
         }
     }
 }
@@ -94,7 +94,7 @@ pub struct ChildStatus {
 /// A service as shown by the API.
 #[derive(Clone, Debug)]
 pub struct ServiceStatus {
-    pub state: ServiceState,
+    pub state: SupervisorState,
     /// Time of the last change of state, by the node's clock.
     pub since: Duration,
     /// Why it cannot start, keeps restarting a child, or has stopped.
@@ -102,7 +102,7 @@ pub struct ServiceStatus {
     /// The group that its supervisor has joined.
     pub group: Option<GroupId>,
     /// Its workers run, but the cluster does not let it back into its group: the state that operators see, and why.
-    pub exclusion: Option<(ServiceState, String)>,
+    pub exclusion: Option<(SupervisorState, String)>,
     pub n_workers: u32,
     pub n_restarts: u64,
     pub strategy: Strategy,
@@ -118,7 +118,7 @@ pub struct ServiceStatus {
 impl ServiceStatus {
     /// A service that has not joined its group yet.
     pub fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
-        let state = ServiceState::Starting;
+        let state = SupervisorState::Starting;
         let since = now;
         let reason = None;
         Self {
@@ -138,27 +138,29 @@ impl ServiceStatus {
     }
 
     /// The state and its reason, as operators and probes see them.
-    pub fn shown(&self) -> (ServiceState, Option<&str>) {
+    pub fn shown(&self) -> (SupervisorState, Option<&str>) {
         match &self.exclusion {
-            Some((state, reason)) if self.state == ServiceState::Running => (*state, Some(reason)),
+            Some((state, reason)) if self.state == SupervisorState::Running => {
+                (*state, Some(reason))
+            }
             _ => (self.state, self.reason.as_deref()),
         }
     }
 
     /// The service can work: it has a worker that takes events, or needs none.
     pub(crate) fn set_started(&mut self, now: Duration) {
-        if self.state == ServiceState::Starting {
-            self.set_state(ServiceState::Running, now);
+        if self.state == SupervisorState::Starting {
+            self.set_state(SupervisorState::Running, now);
         }
     }
 
     /// Shows the health of the children, unless the service is ending.
     pub(crate) fn set_health(&mut self, health: Health, now: Duration) {
         match (self.state, health) {
-            (ServiceState::Draining | ServiceState::Stopped, _) => return,
-            (_, Health::Down(_)) => self.set_state(ServiceState::Restarting, now),
-            (ServiceState::Restarting, _) => self.set_state(ServiceState::Running, now),
-            (ServiceState::Starting | ServiceState::Running, _) => {}
+            (SupervisorState::Draining | SupervisorState::Stopped, _) => return,
+            (_, Health::Down(_)) => self.set_state(SupervisorState::Restarting, now),
+            (SupervisorState::Restarting, _) => self.set_state(SupervisorState::Running, now),
+            (SupervisorState::Starting | SupervisorState::Running, _) => {}
         }
         self.reason = match health {
             Health::Healthy => None,
@@ -173,7 +175,7 @@ impl ServiceStatus {
         Some(format!("{name}: {}", cut_message(reason)))
     }
 
-    pub fn set_state(&mut self, state: ServiceState, now: Duration) {
+    pub fn set_state(&mut self, state: SupervisorState, now: Duration) {
         if self.state != state {
             self.state = state;
             self.since = now;
@@ -215,7 +217,11 @@ impl ServiceRegistry {
     }
 
     /// Sets [`ServiceStatus::exclusion`] by the id of the group, because a deleted group has no name any more.
-    pub(crate) fn set_exclusion(&self, group: GroupId, exclusion: Option<(ServiceState, String)>) {
+    pub(crate) fn set_exclusion(
+        &self,
+        group: GroupId,
+        exclusion: Option<(SupervisorState, String)>,
+    ) {
         if let Some(status) = self.lock().values_mut().find(|status| status.group == Some(group)) {
             status.exclusion = exclusion;
         }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tidings_api::{
-    BlockedHandlerInfo, ChildInfo, ProgressInfo, RestartStrategy, ServiceState, UndecodableInfo,
+    BlockedHandlerInfo, ChildInfo, ProgressInfo, RestartStrategy, SupervisorState, UndecodableInfo,
 };
 use tidings_types::filter::EventFilters;
 use tidings_types::offset::TopicOffset;
@@ -16,7 +16,7 @@ pub const SUMMARY_CHILDREN_MAX: usize = 64;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceSummary {
-    pub state: ServiceState,
+    pub state: SupervisorState,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
     /// Wall time since which it is in this state.

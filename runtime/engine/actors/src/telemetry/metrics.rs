@@ -17,8 +17,8 @@ use prometheus_client::registry::Registry;
 use tidings_types::id::NodeId;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct GroupLabel {
-    pub group: String,
+pub struct ServiceLabel {
+    pub svc__: String,
 }
 
 /// Label of a stage between publish and commit that holds bytes.
@@ -38,9 +38,9 @@ pub struct Metrics {
     pub(crate) publish_bytes: Gauge,
     /// The part of `in_flight` that is sent to the log writer and not durable yet.
     pub write_bytes: Gauge,
-    pub(crate) child_restarts: Family<GroupLabel, Counter>,
-    pub(crate) handlers_blocked: Family<GroupLabel, Counter>,
-    pub(crate) steps_unreached: Family<GroupLabel, Counter>,
+    pub(crate) child_restarts: Family<ServiceLabel, Counter>,
+    pub(crate) handlers_blocked: Family<ServiceLabel, Counter>,
+    pub(crate) steps_unreached: Family<ServiceLabel, Counter>,
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
 }
 
@@ -107,12 +107,12 @@ impl Metrics {
     /// Creates the counters of a group, because Prometheus does not see the first increase of a
     /// counter that did not exist before it.
     pub(crate) fn add_group(&self, group: String) {
-        drop(self.child_restarts.get_or_create(&GroupLabel { group }));
+        drop(self.child_restarts.get_or_create(&ServiceLabel { svc__: group }));
     }
 
     /// Removes the counters of a group that was removed.
     pub fn remove_group(&self, group: String) {
-        let label = GroupLabel { group };
+        let label = ServiceLabel { svc__: group };
         for counters in [&self.child_restarts, &self.handlers_blocked, &self.steps_unreached] {
             counters.remove(&label);
         }

@@ -173,7 +173,7 @@ impl ServerParts {
         }
         for filter in retired.iter() {
             warn!(
-                %group,
+                service = %group,
                 event_type = filter.kind(),
                 topic = %filter.topic,
                 "the service no longer handles this type; its pending and later events are skipped"

@@ -15,7 +15,7 @@ use tidings_actors::process::Profile;
 use tidings_actors::status::summary::ServiceSummary;
 use tidings_actors::telemetry::spans;
 use tidings_actors::time::clock_agreement::ClockStatus;
-use tidings_api::{BridgeInfo, ServiceInfo};
+use tidings_api::{BridgeInfo, SupervisorInfo};
 use tidings_core::Leader;
 use tidings_link::cluster::{CertificateStatus, LinkInfo};
 use tidings_log::Identity;
@@ -211,13 +211,13 @@ impl Reports {
     }
 
     /// The supervision trees of all services of this process, each with its children in start order.
-    pub fn service_trees(&self) -> Vec<ServiceInfo> {
+    pub fn service_trees(&self) -> Vec<SupervisorInfo> {
         self.node.service_trees()
     }
 
     /// The supervision tree of a service; `None` if this process does not run the service. A broadcast
     /// service is also found without the name of the node.
-    pub fn service_tree(&self, name: &GroupName) -> Option<ServiceInfo> {
+    pub fn service_tree(&self, name: &GroupName) -> Option<SupervisorInfo> {
         self.node.service_tree(name)
     }
 

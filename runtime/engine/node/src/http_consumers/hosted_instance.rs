@@ -13,7 +13,7 @@ use tidings_actors::instance::{heartbeat, role};
 use tidings_actors::lifecycle::wiring::{ProcessActors, ProcessOptions};
 use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_actors::process::{ProcessHandle, Profile, Runtimes};
-use tidings_actors::status::registry::{ServiceState, ServiceStatus};
+use tidings_actors::status::registry::{ServiceStatus, SupervisorState};
 use tidings_actors::time::beat;
 use tidings_actors::time::clock::SystemClock;
 use tidings_state_machine::StateMachine;
@@ -166,7 +166,7 @@ async fn refused(node: &NodeHandle, process: ProcessId) {
 
 /// Tells operators how the instance is, and takes their restarts. It never returns.
 async fn send_reports(instance: &ProcessHandle, client: &ClientIdentity) {
-    let works = |it: &ServiceStatus| it.shown().0 == ServiceState::Running;
+    let works = |it: &ServiceStatus| it.shown().0 == SupervisorState::Running;
     loop {
         let is_ready = instance.registry().read(|services| {
             let has = |name: &GroupName| {

@@ -140,7 +140,7 @@ pub(super) async fn leave_idle(node: &NodeHandle, instance: &ProcessHandle, grou
     if node.profile().timeout_factor.is_none()
         && let Err(error) = node.pubsub().run(leave).await
     {
-        warn!(group = node.catalog().groups.name_of(group), %error, "leaving the service failed");
+        warn!(service = node.catalog().groups.name_of(group), %error, "leaving the service failed");
     }
 }
 

@@ -274,7 +274,7 @@ impl<'a> LeaseTable<'a> {
     pub(super) fn expire(&mut self, now: Duration) {
         let Consumer { group, plan, .. } = &**self.member.consumer;
         for lease in self.leases.values().filter(|lease| lease.expires_at <= now) {
-            warn!(%group, instance = %self.member.instance.id(), n_events = lease.open.len(), "a lease has expired");
+            warn!(service = %group, instance = %self.member.instance.id(), n_events = lease.open.len(), "a lease has expired");
         }
         let has_leader = self.member.instance.member_lease().is_valid(now);
         let outcome = |lease: &OpenLease| match plan.workers {

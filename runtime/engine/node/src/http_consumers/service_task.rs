@@ -14,7 +14,7 @@ use tidings_actors::actors::abort_on_panic::AbortOnPanic;
 use tidings_actors::cluster::GroupPosition;
 use tidings_actors::error::CommandError;
 use tidings_actors::status::read_models::CatchUpRound;
-use tidings_actors::status::registry::{ServiceState, ServiceStatus};
+use tidings_actors::status::registry::{ServiceStatus, SupervisorState};
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_actors::time::beat;
 use tidings_api::{ClientState, CrashRequest};
@@ -283,9 +283,9 @@ impl Service<'_> {
     fn show_health(&self, crash: Option<&CrashRequest>, now: Duration) {
         let Membership { instance, consumer, .. } = self.member;
         let state = match crash {
-            _ if self.stop.is_some() || consumer.only_resumes => ServiceState::Draining,
-            Some(CrashRequest { is_down: true, .. }) => ServiceState::Restarting,
-            _ => ServiceState::Running,
+            _ if self.stop.is_some() || consumer.only_resumes => SupervisorState::Draining,
+            Some(CrashRequest { is_down: true, .. }) => SupervisorState::Restarting,
+            _ => SupervisorState::Running,
         };
         instance.registry().change(&consumer.group, |status| {
             status.set_state(state, now);
@@ -299,9 +299,9 @@ impl Service<'_> {
         let &Membership { instance, consumer, group, .. } = self.member;
         if self.stop.is_none() {
             instance.pubsub().tell(Input::Member(member::Input::ServiceDraining { group }));
-            instance
-                .registry()
-                .change(&consumer.group, |it| it.set_state(ServiceState::Draining, instance.now()));
+            instance.registry().change(&consumer.group, |it| {
+                it.set_state(SupervisorState::Draining, instance.now())
+            });
         }
     }
 
@@ -341,7 +341,7 @@ impl Service<'_> {
         let message = format!("instance {} has crashed or lost its connection", instance.id());
         node.note_incident(IncidentKind::InstanceLost, Some(consumer.group.as_str()), message);
         if let Err(error) = node.pubsub().run(Command::ReportCrash { events }).await {
-            warn!(group = %consumer.group, %error, "reporting the crash of an instance failed");
+            warn!(service = %consumer.group, %error, "reporting the crash of an instance failed");
         }
     }
 
@@ -372,12 +372,12 @@ impl Service<'_> {
         match node.run(Command::HandOver { group, events }).await {
             Ok(_) => {
                 let _guard = AbortOnPanic { actor: "leases" };
-                info!(group = %consumer.group, n_events, "handed running events over");
+                info!(service = %consumer.group, n_events, "handed running events over");
                 self.table.handed_over(now);
                 self.hand_over = HandOver::Done;
             }
             Err(error) => {
-                warn!(group = %consumer.group, %error, "handing running events over failed");
+                warn!(service = %consumer.group, %error, "handing running events over failed");
                 if matches!(error, CommandError::Refused(_)) {
                     self.hand_over = HandOver::Refused;
                 }

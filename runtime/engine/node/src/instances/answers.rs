@@ -14,7 +14,7 @@ use tidings_actors::instance::rpcs::{
     ClusterView, DescribeCluster, InstanceReport, Position, ReportReply, ServedElsewhere,
 };
 use tidings_actors::messages::rpc::RpcRequest;
-use tidings_api::ServiceState;
+use tidings_api::SupervisorState;
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
@@ -171,7 +171,7 @@ fn served_elsewhere(
         let service = report.as_ref().and_then(|report| report.services.get(group.as_str()));
         member != asker
             && (!member.is_instance()
-                || service.is_some_and(|it| it.state == ServiceState::Running))
+                || service.is_some_and(|it| it.state == SupervisorState::Running))
     };
     let groups = names.iter().filter_map(|name| state.group(name));
     let served =

@@ -214,7 +214,7 @@ async fn log_poison_events(node: NodeHandle, poison_events: Vec<PoisonEvent>) {
         let event = reader.event_at(topic, offset).await.ok().flatten();
         let position = event.as_ref().map_or(offset.into(), |it| it.position(offset));
         warn!(
-            group = node.catalog().groups.name_of(group),
+            service = node.catalog().groups.name_of(group),
             topic = reader.topic_text(topic),
             partition = (position.partition != 0).then_some(position.partition),
             offset = position.offset.get(),

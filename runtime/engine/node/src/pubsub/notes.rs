@@ -1,7 +1,7 @@
 //! Applies notes of the core to the node's names, metrics and log lines, and to its observer.
 
 use tidings_actors::telemetry::incidents::IncidentKind;
-use tidings_actors::telemetry::metrics::GroupLabel;
+use tidings_actors::telemetry::metrics::ServiceLabel;
 use tidings_core::Leader;
 use tidings_node_core::{NodeNote, Notice};
 use tidings_state_machine::StateMachine;
@@ -35,7 +35,7 @@ impl NodeRole {
             &NodeNote::Delivery(Notice::Isolating { group, member, topic, offset }) => {
                 let group = self.node.catalog().groups.name_of(group);
                 let event = format!("{}@{}", self.node.catalog().topic_text(topic), offset.get());
-                warn!(group, %member, event, "the event was running in two crashes; it runs alone");
+                warn!(service = group, %member, event, "the event was running in two crashes; it runs alone");
                 let message = format!(
                     "{member} takes no other events until {event} has run there alone, because that event was \
                      running in two crashes"
@@ -120,7 +120,7 @@ impl NodeRole {
                 }
                 &Effect::Paused { group, is_paused } => self.paused_by_operator(group, is_paused),
                 Effect::Settled { group, dead: true, range, .. } => {
-                    let label = GroupLabel { group: self.node.catalog().groups.name_of(*group) };
+                    let label = ServiceLabel { svc__: self.node.catalog().groups.name_of(*group) };
                     self.node
                         .parts
                         .metrics
@@ -129,7 +129,7 @@ impl NodeRole {
                         .inc_by(range.len.into());
                 }
                 Effect::Cancelled { group, events, .. } => {
-                    let label = GroupLabel { group: self.node.catalog().groups.name_of(*group) };
+                    let label = ServiceLabel { svc__: self.node.catalog().groups.name_of(*group) };
                     let counters = &self.node.parts.metrics.cancelled_events;
                     counters.get_or_create(&label).inc_by(events.len() as u64);
                 }
@@ -137,10 +137,10 @@ impl NodeRole {
                     let group = self.node.catalog().groups.name_of(group);
                     let topic = self.node.catalog().topic_text(topic);
                     warn!(
-                        group,
+                        service = group,
                         topic, n_events, "retention deleted events before they were handled"
                     );
-                    let label = GroupLabel { group };
+                    let label = ServiceLabel { svc__: group };
                     self.node.parts.metrics.lost_events.get_or_create(&label).inc_by(n_events);
                 }
                 &Effect::Missed { group, topic, n_events } => {
@@ -149,7 +149,10 @@ impl NodeRole {
                 &Effect::MissedCompacted { group, topic } => {
                     let group = self.node.catalog().groups.name_of(group);
                     let topic = self.node.catalog().topic_text(topic);
-                    warn!(group, topic, "the service skips events that compaction has removed");
+                    warn!(
+                        service = group,
+                        topic, "the service skips events that compaction has removed"
+                    );
                     let message =
                         format!("{group} skips the events of {topic} that compaction has removed");
                     self.node.note_incident(IncidentKind::EventsMissed, Some(&group), message);
@@ -175,7 +178,10 @@ impl NodeRole {
         }
         let group = self.node.catalog().groups.name_of(group);
         let topic = self.node.catalog().topic_text(topic);
-        warn!(group, topic, n_events, "the service starts after events that retention has deleted");
+        warn!(
+            service = group,
+            topic, n_events, "the service starts after events that retention has deleted"
+        );
         let message = format!(
             "{group} starts at offset {n_events} of {topic}: retention has deleted the earlier events"
         );

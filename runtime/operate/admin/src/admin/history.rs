@@ -130,7 +130,7 @@ impl History {
             totals: self.totals(),
             detail_interval_ms: millis(SAMPLE_INTERVAL) * SAMPLES_PER_DETAIL as u64,
             topics: topics.collect(),
-            groups: groups.collect(),
+            svc__s: groups.collect(),
         }
     }
 

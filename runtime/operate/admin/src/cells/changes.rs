@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tidings_actors::messages::rpc::Rpc;
 use tidings_actors::status::bridge::bridge_name;
-use tidings_api::{AuditRecord, GroupInfo, RemovedSchemasInfo, SeekInfo};
+use tidings_api::{AuditRecord, RemovedSchemasInfo, SeekInfo, ServiceInfo};
 use tidings_node::handle::cell_calls::{CELL_CALL_TIMEOUT, CellCall};
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
@@ -88,11 +88,11 @@ impl Cells<'_> {
         scope: CellScope,
         group: &GroupName,
         is_paused: bool,
-    ) -> Result<GroupInfo, FindError> {
+    ) -> Result<ServiceInfo, FindError> {
         let info = self.admin.groups().set_paused(group, is_paused).await?;
         let change = Change::SetPaused { group: group.clone(), is_paused };
         let others = self.change_other_cells(scope.for_group(group), change).await?;
-        Ok(GroupInfo { cells: self.with_own_cell(others), ..info })
+        Ok(ServiceInfo { cells: self.with_own_cell(others), ..info })
     }
 
     /// [Moves](Self::seek_with) a group in the cells where it reads the topic. An offset belongs to its cell, so a seek

@@ -273,7 +273,7 @@ impl Eraser {
             dry_run: self.request.dry_run,
             keys: scope.keys.len() as u64,
             topics: Vec::from_iter(topics),
-            groups: stateful_groups(scope, state).iter().map(|it| it.name.to_string()).collect(),
+            svc__s: stateful_groups(scope, state).iter().map(|it| it.name.to_string()).collect(),
             at_broker,
             cells: Vec::new(),
             unknown_keys,

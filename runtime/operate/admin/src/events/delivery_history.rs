@@ -8,8 +8,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tidings_api::{
-    AttemptInfo, DeliveryHistoryInfo, DeliveryState, DuplicateInfo, EventInfo, GroupDeliveryInfo,
-    RelatedEventInfo, SettledAs, StepInfo, time_text,
+    AttemptInfo, DeliveryHistoryInfo, DeliveryState, DuplicateInfo, EventInfo, RelatedEventInfo,
+    ServiceDeliveryInfo, SettledAs, StepInfo, time_text,
 };
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
@@ -125,8 +125,8 @@ impl Deliveries<'_> {
         self,
         mut found: StoredEvent,
         with_steps: bool,
-    ) -> Result<(StoredEvent, Vec<GroupDeliveryInfo>), FindError> {
-        let mut groups: Vec<GroupDeliveryInfo> = Vec::new();
+    ) -> Result<(StoredEvent, Vec<ServiceDeliveryInfo>), FindError> {
+        let mut groups: Vec<ServiceDeliveryInfo> = Vec::new();
         for delivered in self.reader.delivered_as(&found).await? {
             let has_dead_letter = groups.iter().any(|group| group.state == DeliveryState::Dead);
             groups.extend(self.group_deliveries(&delivered, with_steps).await?);
@@ -145,7 +145,7 @@ impl Deliveries<'_> {
     async fn follow_moves(
         self,
         found: &mut StoredEvent,
-        groups: &mut [GroupDeliveryInfo],
+        groups: &mut [ServiceDeliveryInfo],
         with_steps: bool,
     ) -> Result<(), FindError> {
         let StoredEvent { topic, offset, .. } = *found;
@@ -161,11 +161,11 @@ impl Deliveries<'_> {
         for info in groups {
             if matches!(info.settled_as, Some(SettledAs::DeadLettered | SettledAs::Unknown))
                 && let Some(offset) =
-                    self.find_moved_dead_letter(&info.group, found, offset).await?
+                    self.find_moved_dead_letter(&info.svc__, found, offset).await?
             {
                 let placed = StoredEvent { offset, ..found.clone() };
                 let mut deliveries = self.group_deliveries(&placed, with_steps).await?.into_iter();
-                if let Some(dead) = deliveries.find(|it| it.group == info.group) {
+                if let Some(dead) = deliveries.find(|it| it.svc__ == info.svc__) {
                     *info = dead;
                 }
                 if !mem::replace(&mut has_dead_letter, true) {
@@ -222,7 +222,7 @@ impl Deliveries<'_> {
             published_by: found.event.shown_publisher().map(str::to_owned),
             caused_by,
             note: note(&groups, is_complete),
-            groups,
+            svc__s: groups,
         })
     }
 
@@ -247,7 +247,7 @@ impl Deliveries<'_> {
         self,
         found: &StoredEvent,
         with_steps: bool,
-    ) -> Result<Vec<GroupDeliveryInfo>, FindError> {
+    ) -> Result<Vec<ServiceDeliveryInfo>, FindError> {
         let event = TopicOffset::new(found.topic, found.offset);
         let stored = found.clone();
         let recorded = self.node.read_state(move |state| recorded(state, &stored)).await?;
@@ -292,7 +292,7 @@ impl Deliveries<'_> {
     /// Adds where an unsettled event runs, or why it waits.
     async fn add_activity(
         self,
-        info: &mut GroupDeliveryInfo,
+        info: &mut ServiceDeliveryInfo,
         group: GroupId,
         found: &StoredEvent,
     ) -> Result<(), FindError> {
@@ -323,13 +323,13 @@ impl Deliveries<'_> {
         group: String,
         event_state: &EventState,
         attempts: Vec<AttemptInfo>,
-    ) -> GroupDeliveryInfo {
-        let mut info = GroupDeliveryInfo {
-            service: service_of(&group).0.to_owned(),
-            group,
+    ) -> ServiceDeliveryInfo {
+        let mut info = ServiceDeliveryInfo {
+            base_service: service_of(&group).0.to_owned(),
+            svc__: group,
             state: delivery_state(event_state),
             attempt_history: attempts,
-            ..GroupDeliveryInfo::default()
+            ..ServiceDeliveryInfo::default()
         };
         if let EventState::Waiting { attempts, n_uncounted, next, .. } = event_state {
             let due_ms = next.due_ms().filter(|_| *attempts > 0);
@@ -356,9 +356,9 @@ impl Deliveries<'_> {
     async fn add_consequences(
         self,
         cause: &StoredEvent,
-        groups: &mut [GroupDeliveryInfo],
+        groups: &mut [ServiceDeliveryInfo],
     ) -> Result<bool, FindError> {
-        let is_handled = |group: &GroupDeliveryInfo| {
+        let is_handled = |group: &ServiceDeliveryInfo| {
             group.state == DeliveryState::Settled || group.state == DeliveryState::Dead
         };
         if !groups.iter().any(is_handled) {
@@ -376,7 +376,7 @@ impl Deliveries<'_> {
         let mut n_left = EMITTED_EVENTS_MAX;
         let add = |stored: StoredEvent| {
             let group = Cause::of(&stored.event).filter(|it| it.id == cause.event.id())?.group;
-            let info = groups.iter_mut().find(|info| info.group == group)?;
+            let info = groups.iter_mut().find(|info| info.svc__ == group)?;
             info.emitted.push(self.related(&stored, group));
             n_left -= 1;
             (n_left == 0).then_some(())
@@ -441,7 +441,7 @@ pub(super) fn settled_as(state: &StateMachine, group: GroupId, stored: &StoredEv
 }
 
 /// What a history lacks, and why. It is empty if nothing is missing.
-fn note(groups: &[GroupDeliveryInfo], is_complete: bool) -> String {
+fn note(groups: &[ServiceDeliveryInfo], is_complete: bool) -> String {
     let lacks_attempts = groups.iter().any(|group| {
         let has_run = matches!(group.settled_as, Some(SettledAs::Handled | SettledAs::Skipped));
         (has_run && group.attempt_history.is_empty())

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tidings_api::{DeliveryState, EventResultsInfo, GroupResultInfo, SettledAs};
+use tidings_api::{DeliveryState, EventResultsInfo, ServiceResultInfo, SettledAs};
 use tidings_node::storage::reader::StoredEvent;
 use tidings_state_machine::{EventState, GroupView, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
@@ -57,9 +57,9 @@ impl Deliveries<'_> {
                 };
                 // An event that is no longer retained has no outcome.
                 let how = outcomes.remove(&offset).unwrap_or(SettledAs::Unknown);
-                results.entry(offset).or_default().push(GroupResultInfo {
-                    group: group.name.to_string(),
-                    service: service_of(group.name.as_str()).0.to_owned(),
+                results.entry(offset).or_default().push(ServiceResultInfo {
+                    svc__: group.name.to_string(),
+                    base_service: service_of(group.name.as_str()).0.to_owned(),
                     settled_as: (state == DeliveryState::Settled).then_some(how),
                     state,
                 });
@@ -67,7 +67,7 @@ impl Deliveries<'_> {
         }
         let results = results.into_iter();
         Ok(results
-            .map(|(offset, groups)| EventResultsInfo { offset: offset.get(), groups })
+            .map(|(offset, groups)| EventResultsInfo { offset: offset.get(), svc__s: groups })
             .collect())
     }
 

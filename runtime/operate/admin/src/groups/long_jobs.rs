@@ -17,7 +17,7 @@ const LONG_JOB_MS: u64 = 5_000;
 const QUIET_MAX_MS: u64 = 300_000;
 
 impl Groups<'_> {
-    /// The value of [`GroupInfo::oldest_waiting_ms`](tidings_api::GroupInfo::oldest_waiting_ms).
+    /// The value of [`ServiceInfo::oldest_waiting_ms`](tidings_api::ServiceInfo::oldest_waiting_ms).
     pub(super) async fn oldest_waiting_ms(
         self,
         group: &GroupView,

@@ -1,6 +1,6 @@
 //! The parts of advice that depend on the language of a service.
 
-use tidings_api::{GroupInfo, InstanceInfo, Language, NodeWorkersInfo};
+use tidings_api::{InstanceInfo, Language, NodeWorkersInfo, ServiceInfo};
 
 /// The phrases for one kind of program. All but `scale` name a setting, and follow the word "with".
 #[derive(Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ const HTTP: Advice = Advice {
 
 impl Advice {
     /// The advice that fits all nodes and instances that run a group.
-    pub(super) fn of(group: &GroupInfo, instances: &[InstanceInfo]) -> &'static Self {
+    pub(super) fn of(group: &ServiceInfo, instances: &[InstanceInfo]) -> &'static Self {
         let of_place = |place: &NodeWorkersInfo| {
             if place.version.is_none() {
                 return Some(&RUST_IN_NODE);

@@ -31,7 +31,7 @@ pub(crate) fn refused_service(refused: &RefusedService) -> ProblemInfo {
             .to_owned(),
         error: Some(reason.clone()),
         // Any credential can ask for any service, which must not make that service look ill.
-        service: Some(credential.to_string()),
+        base_service: Some(credential.to_string()),
         command: "tidings credential ls".to_owned(),
         ..problem(Severity::Error, ProblemKind::CannotStart, title)
     }

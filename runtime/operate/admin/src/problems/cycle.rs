@@ -1,11 +1,11 @@
 //! The problem of a group whose emitted events keep coming back to it.
 
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, Severity, shell_quote};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity, shell_quote};
 
 use crate::problems::text::{problem, quoted};
 use crate::recorder::cycles::Cycle;
 
-pub(crate) fn event_cycle(group: &GroupInfo, cycle: &Cycle) -> ProblemInfo {
+pub(crate) fn event_cycle(group: &ServiceInfo, cycle: &Cycle) -> ProblemInfo {
     let name = &group.name;
     let Cycle { id, kind, key, n_rounds } = cycle;
     let key = if key.is_empty() { "no key".to_owned() } else { format!("the key {}", quoted(key)) };
@@ -16,8 +16,8 @@ pub(crate) fn event_cycle(group: &GroupInfo, cycle: &Cycle) -> ProblemInfo {
              holds the cycle until the handler is corrected. Work that repeats with a timer or a delay is not reported.",
             quoted(kind)
         ),
-        service: Some(group.service.clone()),
-        group: Some(name.clone()),
+        base_service: Some(group.base_service.clone()),
+        svc__: Some(name.clone()),
         command: format!("tidings event show {}", shell_quote(id)),
         ..problem(
             Severity::Warning,

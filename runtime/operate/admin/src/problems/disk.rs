@@ -217,8 +217,8 @@ fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
             show_rounded_size(share_bytes),
             holding.remedy()
         ),
-        service: group.map(|name| service_of(name).0.to_owned()),
-        group: group.cloned(),
+        base_service: group.map(|name| service_of(name).0.to_owned()),
+        svc__: group.cloned(),
         command: holding.command(),
         ..problem(
             Severity::Critical,

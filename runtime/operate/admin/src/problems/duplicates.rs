@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, Severity, shell_quote};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity, shell_quote};
 use tidings_types::limits::{
     ALL_REQUESTS_BYTES_MAX, DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_PER_SECOND,
     RECENTLY_SCHEDULED_IDS_MAX, WAITING_IDS_MAX,
@@ -66,15 +66,15 @@ pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
 }
 
 /// The problem of a group that has emitted an id again. `newest` was emitted to `topic`.
-pub(crate) fn emitted(group: &GroupInfo, newest: &EmittedDuplicate, topic: &str) -> ProblemInfo {
+pub(crate) fn emitted(group: &ServiceInfo, newest: &EmittedDuplicate, topic: &str) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
             "It has emitted the id {} to {topic} again, so that event was not stored. If it was a new event, give \
              it another id, or none.",
             quoted(&newest.id)
         ),
-        service: Some(group.service.clone()),
-        group: Some(group.name.clone()),
+        base_service: Some(group.base_service.clone()),
+        svc__: Some(group.name.clone()),
         command: format!("tidings event show {}", shell_quote(&newest.cause)),
         ..problem(
             Severity::Notice,

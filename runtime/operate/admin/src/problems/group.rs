@@ -2,9 +2,9 @@
 
 use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{
-    BacklogInfo, EventTypeInfo, GroupInfo, GroupState, LargeStateInfo, NodeWorkersInfo, PausedBy,
-    ProblemInfo, ProblemKind, Severity, UnhealthyMemberInfo, UnreadableStateInfo, WaitReason,
-    WorkersState, printable, shell_quote,
+    BacklogInfo, EventTypeInfo, LargeStateInfo, NodeWorkersInfo, PausedBy, ProblemInfo,
+    ProblemKind, ServiceInfo, ServiceState, Severity, UnhealthyMemberInfo, UnreadableStateInfo,
+    WaitReason, WorkersState, printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
 use tidings_state_machine::Objection;
@@ -31,7 +31,7 @@ const NAMES_MAX: usize = 3;
 
 /// A group, and the facts about the rest of the system that its problems depend on.
 pub(crate) struct GroupProblems<'a> {
-    pub(crate) group: &'a GroupInfo,
+    pub(crate) group: &'a ServiceInfo,
     pub(crate) backlog: &'a BacklogInfo,
     /// The lag of its whole service.
     pub(crate) lag: u64,
@@ -80,8 +80,8 @@ impl GroupProblems<'_> {
             kind,
             title,
             detail,
-            service: Some(self.group.service.clone()),
-            group: Some(self.group.name.clone()),
+            base_service: Some(self.group.base_service.clone()),
+            svc__: Some(self.group.name.clone()),
             command: format!("tidings service show {}", self.group.name),
             ..ProblemInfo::default()
         }
@@ -96,7 +96,7 @@ impl GroupProblems<'_> {
 
     /// Why the group handles no event at all.
     fn halted(&self) -> Option<ProblemInfo> {
-        let GroupInfo { name, service, state, reason, paused_by, .. } = self.group;
+        let ServiceInfo { name, base_service: service, state, reason, paused_by, .. } = self.group;
         let pending = self.pending();
         let since = self.group.state_since.clone();
         let paused = format!("{service} is paused");
@@ -119,7 +119,7 @@ impl GroupProblems<'_> {
                 ),
                 "service show",
             ),
-            (GroupState::Blocked, _) => return Some(self.blocked()),
+            (ServiceState::Blocked, _) => return Some(self.blocked()),
             _ => (self.not_running()?, "service show"),
         };
         Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
@@ -128,14 +128,14 @@ impl GroupProblems<'_> {
     /// The problem of events that wait for a service that is not running. A single event is enough: a nightly job has
     /// no more.
     fn not_running(&self) -> Option<ProblemInfo> {
-        let GroupInfo { name, node, state, reason, lag, redriven, oldest_unsettled_ms, .. } =
+        let ServiceInfo { name, node, state, reason, lag, redriven, oldest_unsettled_ms, .. } =
             self.group;
         // A service that drains still runs its last events.
-        let n_running = if *state == GroupState::Draining { self.backlog.running } else { 0 };
+        let n_running = if *state == ServiceState::Draining { self.backlog.running } else { 0 };
         let n_waiting = (lag + redriven).saturating_sub(n_running);
         let advice = match state {
-            GroupState::Running => return None,
-            GroupState::NotRunning if *oldest_unsettled_ms > BEHIND_MS || *redriven > 0 => {
+            ServiceState::Running => return None,
+            ServiceState::NotRunning if *oldest_unsettled_ms > BEHIND_MS || *redriven > 0 => {
                 "Start it: it resumes where it stopped.".to_owned()
             }
             _ if n_waiting > 0 && self.waiting_ms() > CHANGING_MS => {
@@ -161,7 +161,7 @@ impl GroupProblems<'_> {
 
     /// The problem that no node of the group can run a handler.
     fn blocked(&self) -> ProblemInfo {
-        let GroupInfo { name, workers_by_node, .. } = self.group;
+        let ServiceInfo { name, workers_by_node, .. } = self.group;
         let places = || workers_by_node.iter().filter(|place| place.state == WorkersState::Blocked);
         let nodes = places().map(|place| place.node.as_str()).collect::<Vec<_>>().join(", ");
         let title = format!("{name} is blocked on {nodes}");
@@ -182,7 +182,7 @@ impl GroupProblems<'_> {
 
     /// The problem of a broadcast service that takes long to catch up, and holds up the other services of its process.
     fn read_model_behind(&self) -> Option<ProblemInfo> {
-        let GroupInfo { service, workers_by_node, last_error, .. } = self.group;
+        let ServiceInfo { base_service: service, workers_by_node, last_error, .. } = self.group;
         let is_late =
             |place: &&NodeWorkersInfo| place.catching_up_ms.is_some_and(|ms| ms > BEHIND_MS);
         let node = &workers_by_node.iter().find(is_late)?.node;
@@ -200,9 +200,9 @@ impl GroupProblems<'_> {
 
     /// The problem of one node while other nodes handle the events.
     fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
-        let GroupInfo { name, service, state, members, .. } = self.group;
+        let ServiceInfo { name, base_service: service, state, members, .. } = self.group;
         let node = &place.node;
-        let handler = place.blocked_by.as_ref().filter(|_| *state != GroupState::Blocked)?;
+        let handler = place.blocked_by.as_ref().filter(|_| *state != ServiceState::Blocked)?;
         let (consequence, command) = if members.contains(node) {
             (
                 "Later events of its key wait until it returns or the event is a dead letter",
@@ -228,7 +228,9 @@ impl GroupProblems<'_> {
     }
 
     pub(super) fn failing(&self) -> Option<ProblemInfo> {
-        let GroupInfo { name, service, lag, redriven, consecutive_failures, .. } = self.group;
+        let ServiceInfo {
+            name, base_service: service, lag, redriven, consecutive_failures, ..
+        } = self.group;
         // Once all failed events are dead letters, nothing is failing any more.
         if lag + redriven == 0 {
             return None;
@@ -292,7 +294,7 @@ impl GroupProblems<'_> {
              its connections; it gets its share again after its first success.",
             kinds.join(", ")
         );
-        let title = format!("{} is failing on {node}", self.group.service);
+        let title = format!("{} is failing on {node}", self.group.base_service);
         Some(ProblemInfo {
             node: Some(node.clone()),
             error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
@@ -314,7 +316,7 @@ impl GroupProblems<'_> {
     }
 
     fn unreadable_state(&self) -> Option<ProblemInfo> {
-        let GroupInfo { name, service, keyed_state, .. } = self.group;
+        let ServiceInfo { name, base_service: service, keyed_state, .. } = self.group;
         let UnreadableStateInfo { keys, key, event, error } =
             keyed_state.as_ref()?.unreadable.as_ref()?;
         let detail = format!(
@@ -332,9 +334,9 @@ impl GroupProblems<'_> {
     }
 
     fn without_handler(&self) -> impl Iterator<Item = ProblemInfo> {
-        let GroupInfo { name, service, state, types, .. } = self.group;
+        let ServiceInfo { name, base_service: service, state, types, .. } = self.group;
         let counts = self.backlog.waiting_for(WaitReason::NoHandler);
-        counts.filter(move |_| *state == GroupState::Running).map(move |waiting| {
+        counts.filter(move |_| *state == ServiceState::Running).map(move |waiting| {
             let kind = printable(waiting.waits_for.kind.as_deref().unwrap_or_default());
             let topic = waiting.waits_for.topic.as_deref().unwrap_or("*");
             let detail = format!(
@@ -359,7 +361,7 @@ impl GroupProblems<'_> {
 
     /// The problem that the patterns of the group match topics that it does not read.
     fn unread_topics(&self) -> Option<ProblemInfo> {
-        let GroupInfo { name, patterns, pattern_scope, members, .. } = self.group;
+        let ServiceInfo { name, patterns, pattern_scope, members, .. } = self.group;
         let scope = pattern_scope.as_ref()?;
         let credentials = scope.credentials.join(", ");
         let cause = if scope.topics_without_room > 0 {
@@ -395,7 +397,7 @@ impl GroupProblems<'_> {
 
     fn dead_letters_full(&self) -> Option<ProblemInfo> {
         let waiting = self.backlog.waiting_for(WaitReason::DeadLetterQuota).next()?;
-        let GroupInfo { name, dead_letters, dead_letter_bytes_max, .. } = self.group;
+        let ServiceInfo { name, dead_letters, dead_letter_bytes_max, .. } = self.group;
         let detail = format!(
             "{name} has used up its quota of {} MiB, or its share of the disk, with {}. {} with a failed event; all other keys go on. \
              Fix the cause, then redrive the dead letters of {name}.",
@@ -403,7 +405,7 @@ impl GroupProblems<'_> {
             count(*dead_letters, "dead letter", "dead letters"),
             count(waiting.keys, "key waits", "keys wait"),
         );
-        let title = format!("{} has no room for dead letters", self.group.service);
+        let title = format!("{} has no room for dead letters", self.group.base_service);
         let command = format!("tidings dead ls {name}");
         Some(ProblemInfo {
             command,
@@ -458,7 +460,7 @@ impl GroupProblems<'_> {
             "{name} has reached {limit}. {keys_wait} with an event that makes its state larger. Nothing is lost, and all \
              other keys go on. {remedy}, or let the service delete or expire states.{answers}",
         );
-        let title = format!("{} has no room for more state", self.group.service);
+        let title = format!("{} has no room for more state", self.group.base_service);
         let error = self.group.unavailable.clone();
         Some(ProblemInfo {
             error,
@@ -467,7 +469,7 @@ impl GroupProblems<'_> {
     }
 
     fn asks_full(&self) -> Option<ProblemInfo> {
-        let GroupInfo { name, service, keyed_state, unavailable, .. } = self.group;
+        let ServiceInfo { name, base_service: service, keyed_state, unavailable, .. } = self.group;
         let state = keyed_state.as_ref();
         let state =
             state.filter(|it| is_nearly_full(it.ask_memory_bytes, it.ask_memory_bytes_max))?;
@@ -491,7 +493,7 @@ impl GroupProblems<'_> {
     }
 
     fn large_state(&self) -> Option<ProblemInfo> {
-        let GroupInfo { name, service, keyed_state, .. } = self.group;
+        let ServiceInfo { name, base_service: service, keyed_state, .. } = self.group;
         let LargeStateInfo { key, bytes, limit } = keyed_state.as_ref()?.large.as_ref()?;
         let detail = format!(
             "The state of the key {} has {} of at most {} KiB. Each change stores all of it again, and an event that takes \
@@ -525,7 +527,9 @@ impl GroupProblems<'_> {
 
     /// One problem for each event type, with the nodes that cannot decode it.
     fn undecodable(&self) -> Vec<ProblemInfo> {
-        let GroupInfo { name, service, workers_by_node: places, dead_letters, .. } = self.group;
+        let ServiceInfo {
+            name, base_service: service, workers_by_node: places, dead_letters, ..
+        } = self.group;
         let places = places.iter().filter(|_| *dead_letters > 0);
         let mut all: Vec<_> =
             places.flat_map(|it| it.undecodable.iter().map(|found| (&*it.node, found))).collect();
@@ -565,7 +569,7 @@ impl GroupProblems<'_> {
              wait until some of these are settled.{}",
             self.largest_keys(None)
         );
-        Some(self.problem(severity, kind, format!("{} {title}", self.group.service), detail))
+        Some(self.problem(severity, kind, format!("{} {title}", self.group.base_service), detail))
     }
 
     /// For how long events have waited. A long job that makes progress does not count, and neither does its key.
@@ -581,10 +585,10 @@ impl GroupProblems<'_> {
     /// Names the bottleneck of a group whose events are late.
     fn behind(&self) -> Option<ProblemInfo> {
         let BacklogInfo { workers, busy_workers, unread, is_full, .. } = *self.backlog;
-        if self.group.state != GroupState::Running || !self.is_behind() {
+        if self.group.state != ServiceState::Running || !self.is_behind() {
             return None;
         }
-        let service = &self.group.service;
+        let service = &self.group.base_service;
         let most = self.backlog.reasons.first();
         let behind = |cause: String| {
             let title = format!("{service} is falling behind");
@@ -595,7 +599,7 @@ impl GroupProblems<'_> {
         let is_scanning = !is_full && unread > most.map_or(0, |most| most.events);
         let BacklogInfo { payload_bytes, payload_bytes_max, .. } = *self.backlog;
         Some(match reason {
-            Some(reason @ (WaitReason::GroupLimit | WaitReason::TenantLimit)) => {
+            Some(reason @ (WaitReason::ServiceLimit | WaitReason::TenantLimit)) => {
                 self.limited(reason)
             }
             // The author has asked for this delay.
@@ -650,12 +654,12 @@ impl GroupProblems<'_> {
     }
 
     fn limited(&self, reason: &WaitReason) -> ProblemInfo {
-        let service = &self.group.service;
+        let service = &self.group.base_service;
         let pending = self.pending();
         let Advice { limit, tenant_limit, .. } = self.advice;
-        let setting = if *reason == WaitReason::GroupLimit { limit } else { tenant_limit };
+        let setting = if *reason == WaitReason::ServiceLimit { limit } else { tenant_limit };
         let advice = format!("More workers do not help; raise the limit with {setting}.");
-        if *reason == WaitReason::GroupLimit {
+        if *reason == WaitReason::ServiceLimit {
             let title = format!("{service} is at the limit that its author set");
             return self.problem(
                 Severity::Warning,
@@ -686,7 +690,7 @@ impl GroupProblems<'_> {
             quoted(&key.key),
             self.largest_keys(Some(&key.waits_for.reason))
         );
-        let title = format!("{} has a blocked key", self.group.service);
+        let title = format!("{} has a blocked key", self.group.base_service);
         let command = format!("tidings service retrying {}", self.group.name);
         Some(ProblemInfo {
             command,

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use tidings_api::{
-    GroupInfo, GroupState, InstanceInfo, InstanceState, NodeInfo, NodeState, ProblemInfo,
-    ProblemKind, Severity,
+    InstanceInfo, InstanceState, NodeInfo, NodeState, ProblemInfo, ProblemKind, ServiceInfo,
+    ServiceState, Severity,
 };
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::service_of;
@@ -19,7 +19,7 @@ const NAMES_MAX: usize = 5;
 pub(super) fn of_instances(
     instances: &[InstanceInfo],
     nodes: &[NodeInfo],
-    groups: &[GroupInfo],
+    groups: &[ServiceInfo],
 ) -> Vec<ProblemInfo> {
     // An operator who revokes a credential expects its instances to go.
     let wanted = instances.iter().filter(|instance| !instance.is_revoked);
@@ -45,7 +45,7 @@ fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
                 names(&ids),
                 INSTANCE_SILENT_MAX.as_secs()
             ),
-            service: Some(credential.to_owned()),
+            base_service: Some(credential.to_owned()),
             command: COMMAND.to_owned(),
             ..problem(
                 Severity::Warning,
@@ -67,7 +67,7 @@ struct TroubledService<'a> {
 }
 
 /// One problem for each service and kind of trouble.
-fn troubled_services(instances: &[&InstanceInfo], groups: &[GroupInfo]) -> Vec<ProblemInfo> {
+fn troubled_services(instances: &[&InstanceInfo], groups: &[ServiceInfo]) -> Vec<ProblemInfo> {
     let mut found = BTreeMap::<_, (&str, Vec<&str>)>::new();
     for instance in instances.iter().filter(|it| it.state != InstanceState::Draining) {
         for it in &instance.services {
@@ -75,7 +75,7 @@ fn troubled_services(instances: &[&InstanceInfo], groups: &[GroupInfo]) -> Vec<P
                 continue;
             };
             let troubled = TroubledService {
-                service: service_of(&it.group).0,
+                service: service_of(&it.svc__).0,
                 trouble,
                 credential: &instance.credential,
             };
@@ -86,11 +86,11 @@ fn troubled_services(instances: &[&InstanceInfo], groups: &[GroupInfo]) -> Vec<P
 }
 
 impl TroubledService<'_> {
-    fn problem(&self, reason: &str, ids: &[&str], groups: &[GroupInfo]) -> ProblemInfo {
+    fn problem(&self, reason: &str, ids: &[&str], groups: &[ServiceInfo]) -> ProblemInfo {
         let &Self { service, trouble, credential } = self;
         let problem = trouble.problem(service, &names(ids), reason);
         let is_running =
-            groups.iter().any(|it| it.service == service && it.state == GroupState::Running);
+            groups.iter().any(|it| it.base_service == service && it.state == ServiceState::Running);
         let (severity, consequence) = if is_running {
             (Severity::Error, "Other workers handle its events.")
         } else {

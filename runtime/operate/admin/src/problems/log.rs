@@ -81,7 +81,7 @@ impl ProblemLog {
 
 /// The part of a problem that stays the same while the problem lasts. Its title may count events.
 fn label(problem: &ProblemInfo) -> ProblemLabel {
-    let subject = problem.service.as_deref().or(problem.node.as_deref()).unwrap_or("cluster");
+    let subject = problem.base_service.as_deref().or(problem.node.as_deref()).unwrap_or("cluster");
     ProblemLabel { kind: problem.kind.to_string(), subject: subject.to_owned() }
 }
 

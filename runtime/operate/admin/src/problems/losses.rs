@@ -27,7 +27,7 @@ pub(crate) fn loss_incident(record: &LossRecord, node: &str) -> IncidentInfo {
         time: time_text(record.first_wall_ms),
         kind: IncidentKind::EventsLost,
         node: node.to_owned(),
-        group: record.loss.group.as_ref().map(ToString::to_string),
+        svc__: record.loss.group.as_ref().map(ToString::to_string),
         message: describe(&record.loss),
     }
 }
@@ -52,8 +52,8 @@ fn of_group(group: Option<&str>, records: &[&LossRecord]) -> ProblemInfo {
     ProblemInfo {
         detail: format!("{} This problem ends an hour after the last loss.", described.join(" ")),
         since: records.iter().map(|record| record.first_wall_ms).min().map(time_text),
-        service: group.map(|group| service_of(group).0.to_owned()),
-        group: group.map(str::to_owned),
+        base_service: group.map(|group| service_of(group).0.to_owned()),
+        svc__: group.map(str::to_owned),
         command,
         ..problem(severity, ProblemKind::EventsLost, title)
     }
@@ -92,7 +92,7 @@ const fn advice(cause: LossCause) -> &'static str {
             "The topic has `--overrun drop`: change that, keep its events for longer, or make the service faster."
         }
         LossCause::IdleGroup => {
-            "The service had not run for `retention.idle_group`: run it more often, or raise that time."
+            "The service had not run for `retention.idle_service`: run it more often, or raise that time."
         }
         LossCause::Seek
         | LossCause::Unsubscribed

@@ -1,12 +1,12 @@
 //! The problem of a replay that repeats emitted events.
 
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, Severity};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity};
 use tidings_types::offset::Offset;
 
 use crate::problems::text::problem;
 
 /// The problem of a group that has replayed events of `topic` whose marks, `below` an offset, were forgotten.
-pub(crate) fn emits_repeated(group: &GroupInfo, topic: &str, below: Offset) -> ProblemInfo {
+pub(crate) fn emits_repeated(group: &ServiceInfo, topic: &str, below: Offset) -> ProblemInfo {
     let name = &group.name;
     ProblemInfo {
         detail: format!(
@@ -15,8 +15,8 @@ pub(crate) fn emits_repeated(group: &GroupInfo, topic: &str, below: Offset) -> P
              events a second time.",
             below.get()
         ),
-        service: Some(group.service.clone()),
-        group: Some(name.clone()),
+        base_service: Some(group.base_service.clone()),
+        svc__: Some(name.clone()),
         command: format!("tidings service show {name}"),
         ..problem(
             Severity::Warning,

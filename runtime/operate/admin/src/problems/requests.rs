@@ -1,6 +1,6 @@
 //! Problems with requests: callers that have too many open ones, and answers to tickets that reach nobody.
 
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind, Severity};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity};
 use tidings_state_machine::CallerLoad;
 use tidings_types::name::service_of;
 
@@ -29,8 +29,8 @@ pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
              requests, and when their tickets are answered or expire.",
             count(*n_open, "request waits", "requests wait"),
         ),
-        service: Some(service_of(group.as_str()).0.to_owned()),
-        group: Some(group.to_string()),
+        base_service: Some(service_of(group.as_str()).0.to_owned()),
+        svc__: Some(group.to_string()),
         command: format!("tidings service show {group}"),
         ..problem(
             Severity::Error,
@@ -41,7 +41,7 @@ pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
 }
 
 /// The problem of a group whose answers to tickets have done nothing.
-pub(crate) fn missed_tickets(group: &GroupInfo, counts: MissedCounts) -> ProblemInfo {
+pub(crate) fn missed_tickets(group: &ServiceInfo, counts: MissedCounts) -> ProblemInfo {
     let name = &group.name;
     let reasons = [
         (
@@ -60,8 +60,8 @@ pub(crate) fn missed_tickets(group: &GroupInfo, counts: MissedCounts) -> Problem
         .collect();
     ProblemInfo {
         detail: format!("{} The other work of these handlers is committed.", sentences.join(" ")),
-        service: Some(group.service.clone()),
-        group: Some(name.clone()),
+        base_service: Some(group.base_service.clone()),
+        svc__: Some(name.clone()),
         command: format!("tidings service show {name}"),
         ..problem(
             Severity::Notice,
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn only_the_reasons_that_have_occurred_are_named() {
         let counts = MissedCounts { n_unknown: 2, ..MissedCounts::default() };
-        let detail = missed_tickets(&GroupInfo::default(), counts).detail;
+        let detail = missed_tickets(&ServiceInfo::default(), counts).detail;
         assert!(detail.starts_with("2 answers found no request"), "{detail}");
         assert!(!detail.contains("deadline") && !detail.contains("no right"), "{detail}");
     }

@@ -1,6 +1,6 @@
 //! Problems with retention: a group that holds back expired events, and a group that has missed deleted events.
 
-use tidings_api::{GroupInfo, IncidentInfo, ProblemInfo, ProblemKind, Severity};
+use tidings_api::{IncidentInfo, ProblemInfo, ProblemKind, ServiceInfo, Severity};
 use tidings_config::quantity::show_rounded_size;
 use tidings_state_machine::HeldBack;
 use tidings_types::limits::SEGMENT_BYTES;
@@ -8,7 +8,7 @@ use tidings_types::limits::SEGMENT_BYTES;
 use crate::problems::text::{count, problem};
 
 /// The problem of a group that holds back retention. `topic` is the name of the topic whose events `group` holds back.
-pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> ProblemInfo {
+pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &ServiceInfo) -> ProblemInfo {
     let name = &group.name;
     let event = format!("{topic}@{}", held.floor);
     let n_events = count(held.n_events, "expired event", "expired events");
@@ -18,8 +18,8 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> Prob
             "{name} has not settled {event}, so {n_events} with {} cannot be deleted. Other topics are not affected.",
             show_rounded_size(held.n_bytes)
         ),
-        service: Some(group.service.clone()),
-        group: Some(name.clone()),
+        base_service: Some(group.base_service.clone()),
+        svc__: Some(name.clone()),
         command: format!("tidings event show {event}"),
         ..problem(
             severity,
@@ -30,7 +30,7 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> Prob
 }
 
 /// The incident of a group that has started after deleted events.
-pub(crate) fn missed(incident: IncidentInfo, group: &GroupInfo) -> ProblemInfo {
+pub(crate) fn missed(incident: IncidentInfo, group: &ServiceInfo) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
             "{}. If it builds its state from all events, that state is incomplete: keep the topic with \
@@ -38,8 +38,8 @@ pub(crate) fn missed(incident: IncidentInfo, group: &GroupInfo) -> ProblemInfo {
             incident.message
         ),
         since: Some(incident.time),
-        service: Some(group.service.clone()),
-        group: Some(group.name.clone()),
+        base_service: Some(group.base_service.clone()),
+        svc__: Some(group.name.clone()),
         command: "tidings topic ls".to_owned(),
         ..problem(
             Severity::Notice,

@@ -60,8 +60,8 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
                 "Its tick is not published, because {cause}. Afterwards, one tick stands for all missed times."
             ),
             since: Some(time_text(schedule.next_ms)),
-            service: group.clone(),
-            group,
+            base_service: group.clone(),
+            svc__: group,
             command: format!("tidings schedule show {name}"),
             ..problem(
                 Severity::Warning,

@@ -1,6 +1,6 @@
 //! The problems that supervisors report: a service cannot start, keeps restarting, or has stopped.
 
-use tidings_api::{ProblemInfo, ProblemKind, ServiceState, Severity};
+use tidings_api::{ProblemInfo, ProblemKind, Severity, SupervisorState};
 
 use crate::problems::text::problem;
 
@@ -18,12 +18,12 @@ pub(super) enum Trouble {
 
 impl Trouble {
     /// The trouble of a service in this state; `None` if the service is being shut down.
-    pub(super) fn of(state: &ServiceState) -> Option<Self> {
+    pub(super) fn of(state: &SupervisorState) -> Option<Self> {
         match state {
-            ServiceState::Starting => Some(Self::CannotStart),
-            ServiceState::Running | ServiceState::Blocked => Some(Self::Degraded),
-            ServiceState::Restarting => Some(Self::Restarting),
-            ServiceState::Stopped => Some(Self::Stopped),
+            SupervisorState::Starting => Some(Self::CannotStart),
+            SupervisorState::Running | SupervisorState::Blocked => Some(Self::Degraded),
+            SupervisorState::Restarting => Some(Self::Restarting),
+            SupervisorState::Stopped => Some(Self::Stopped),
             _ => None,
         }
     }
@@ -54,7 +54,7 @@ impl Trouble {
         ProblemInfo {
             detail: advice.to_owned(),
             error: Some(reason.to_owned()),
-            service: Some(service.to_owned()),
+            base_service: Some(service.to_owned()),
             command: format!("tidings service tree {service}"),
             ..problem(severity, kind, format!("{service} {verb} on {places}"))
         }

@@ -23,8 +23,8 @@ pub(crate) fn steps_full(load: &StepLoad) -> Option<ProblemInfo> {
             n_bytes >> 10,
             share_bytes >> 10,
         ),
-        service: Some(service.to_owned()),
-        group: Some(group.to_string()),
+        base_service: Some(service.to_owned()),
+        svc__: Some(group.to_string()),
         command: format!("tidings service show {group}"),
         ..problem(
             Severity::Error,

@@ -87,7 +87,7 @@ pub(crate) struct AttemptSummary {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct DeliverySummary {
-    /// The cause of the pause, as in [`GroupInfo`](tidings_api::GroupInfo).
+    /// The cause of the pause, as in [`ServiceInfo`](tidings_api::ServiceInfo).
     pub(crate) paused_by: Option<PausedBy>,
     pub(crate) reason: Option<String>,
     /// Wall time of the pause, or of the first failure.

@@ -94,7 +94,7 @@ impl Incident {
             time: time_text(self.at_ms),
             kind: self.kind.into(),
             node: node.to_owned(),
-            group: self.group.clone(),
+            svc__: self.group.clone(),
             message: self.message.clone(),
         }
     }

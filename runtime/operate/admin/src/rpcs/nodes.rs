@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_actors::messages::rpc::RpcRequest;
 use tidings_actors::rpc;
-use tidings_api::{IncidentInfo, ServiceInfo};
+use tidings_api::{IncidentInfo, SupervisorInfo};
 use tidings_node::handle::reports::Scope;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::GroupName;
@@ -28,7 +28,7 @@ rpc!(ListIncidents, "list_incidents", Vec<IncidentInfo>);
 /// Lists the node's supervisors, for one service or for all.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ListSupervisors(pub(crate) Option<GroupName>);
-rpc!(ListSupervisors, "list_supervisors", Vec<ServiceInfo>);
+rpc!(ListSupervisors, "list_supervisors", Vec<SupervisorInfo>);
 
 /// Restarts a service. Returns the node and the instances that restart it.
 #[derive(Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Converts the dispatcher's backlog of a group into the types of the API.
 
 use tidings_api::{
-    BacklogInfo, CircuitBreakerInfo, GroupInfo, UnhealthyMemberInfo, WaitInfo, WaitReason,
+    BacklogInfo, CircuitBreakerInfo, ServiceInfo, UnhealthyMemberInfo, WaitInfo, WaitReason,
     WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo, time_text,
 };
 use tidings_node::storage::reader::EventReader;
@@ -68,7 +68,7 @@ fn breaker_info(breaker: backlog::OpenBreaker) -> CircuitBreakerInfo {
 }
 
 /// The value of [`BacklogInfo::runnable`].
-pub(crate) fn runnable(group: &GroupInfo, backlog: &BacklogInfo) -> u64 {
+pub(crate) fn runnable(group: &ServiceInfo, backlog: &BacklogInfo) -> u64 {
     let n_unsettled = group.lag + group.redriven;
     if group.paused_by.is_some() || n_unsettled == 0 {
         return 0;
@@ -92,7 +92,7 @@ pub(crate) fn wait_info(reason: &backlog::WaitReason) -> WaitInfo {
         Found::EarlierEvent => (WaitReason::EarlierEvent, None),
         Found::FreeWorker => (WaitReason::FreeWorker, None),
         Found::FullBatch => (WaitReason::FullBatch, None),
-        Found::GroupLimit => (WaitReason::GroupLimit, None),
+        Found::ServiceLimit => (WaitReason::ServiceLimit, None),
         Found::TenantLimit => (WaitReason::TenantLimit, None),
         Found::Retry => (WaitReason::Retry, None),
         Found::Operator => (WaitReason::Operator, None),
@@ -115,7 +115,7 @@ mod tests {
     /// An autoscaler must start workers from zero, and must not add workers that would be idle.
     #[test]
     fn only_events_that_a_worker_could_start_are_runnable() {
-        let group = GroupInfo { lag: 1_000, ..GroupInfo::default() };
+        let group = ServiceInfo { lag: 1_000, ..ServiceInfo::default() };
         let waiting = |reason, keys, events| {
             let count = WaitingCountInfo { waits_for: WaitInfo::new(reason, None), keys, events };
             BacklogInfo { reasons: vec![count], ..BacklogInfo::default() }
@@ -126,14 +126,14 @@ mod tests {
             (waiting(WaitReason::FreeWorker, 992, 992), 1_000),
             (waiting(WaitReason::FreeWorker, 30, 992), 38),
             (waiting(WaitReason::EarlierEvent, 2, 998), 2),
-            (waiting(WaitReason::GroupLimit, 996, 996), 4),
+            (waiting(WaitReason::ServiceLimit, 996, 996), 4),
             (waiting(WaitReason::CircuitBreaker, 1_000, 1_000), 1),
             (full, 5),
         ] {
             assert_eq!(runnable(&group, &backlog), expected, "{backlog:?}");
         }
-        let paused = GroupInfo { paused_by: Some(PausedBy::Operator), ..group };
-        for idle in [paused, GroupInfo::default()] {
+        let paused = ServiceInfo { paused_by: Some(PausedBy::Operator), ..group };
+        for idle in [paused, ServiceInfo::default()] {
             assert_eq!(runnable(&idle, &BacklogInfo::default()), 0);
         }
     }

@@ -12,8 +12,8 @@ use tidings_actors::status::summary::{
     CallSummary, SUMMARY_CALLS_MAX, SUMMARY_CHILDREN_MAX, ServiceSummary,
 };
 use tidings_api::{
-    BlockedHandlerInfo, ChildInfo, InstanceInfo, InstanceServiceInfo, InstanceState, ServiceState,
-    UndecodableInfo, printable, time_text,
+    BlockedHandlerInfo, ChildInfo, InstanceInfo, InstanceServiceInfo, InstanceState,
+    SupervisorState, UndecodableInfo, printable, time_text,
 };
 use tidings_node::handle::reports::Scope;
 use tidings_node::instances::links::LinkedInstance;
@@ -116,7 +116,7 @@ impl OpenInstance {
         let may_join = |group: &GroupName| credential.is_none() || permissions.may_join(group);
         // Of another group, an instance may only say that it waits for its permission.
         let is_credible = |group: &GroupName, service: &ServiceSummary| {
-            may_join(group) || service.state == ServiceState::Starting
+            may_join(group) || service.state == SupervisorState::Starting
         };
         let services: Vec<_> = services
             .filter_map(|(group, it)| Some((GroupName::new(group).ok()?, checked_service(it))))
@@ -135,7 +135,7 @@ impl OpenInstance {
             address: link.as_ref().map(|link| link.address.clone()).unwrap_or_default(),
             state: state(link.as_ref().is_some_and(|link| link.is_up), report),
             started_at: (report.started_ms > 0).then(|| time_text(report.started_ms)),
-            groups,
+            joined_services: groups,
             services: services
                 .iter()
                 .map(|(group, service)| service_info(group, service))
@@ -148,8 +148,8 @@ impl OpenInstance {
             allowed.map(|(group, it)| (group.to_string(), it)).collect();
         // A new leader knows the members of a group before it has their reports.
         let member =
-            || ServiceSummary { state: ServiceState::Running, ..ServiceSummary::default() };
-        for group in &info.groups {
+            || ServiceSummary { state: SupervisorState::Running, ..ServiceSummary::default() };
+        for group in &info.joined_services {
             services.entry(group.clone()).or_insert_with(member);
         }
         let publishers = publishers(report, scope, &info.credential, &permissions);
@@ -169,7 +169,7 @@ const fn state(is_linked: bool, report: &InstanceReport) -> InstanceState {
 fn service_info(group: &GroupName, service: &ServiceSummary) -> InstanceServiceInfo {
     let state = service.state.clone();
     let reason = service.reason.clone();
-    InstanceServiceInfo { group: group.to_string(), state, reason }
+    InstanceServiceInfo { svc__: group.to_string(), state, reason }
 }
 
 fn publishers(
@@ -193,7 +193,7 @@ fn publishers(
 
 fn checked_service(service: &ServiceSummary) -> ServiceSummary {
     let state = match &service.state {
-        ServiceState::Other(_) => ServiceState::Starting,
+        SupervisorState::Other(_) => SupervisorState::Starting,
         known => known.clone(),
     };
     let filters = |filters: &EventFilters| filters.iter().take(GROUP_TYPES_MAX).cloned().collect();
@@ -310,12 +310,12 @@ mod tests {
         assert_eq!(reasons, [Some(r"a\nb"), None]);
         assert_eq!(services.keys().collect::<Vec<_>>(), ["billing"]);
         let ServiceSummary { state, workers, blocked_by, .. } = &services["billing"];
-        assert_eq!((state, *workers, blocked_by), (&ServiceState::Starting, COUNT_MAX, &None));
+        assert_eq!((state, *workers, blocked_by), (&SupervisorState::Starting, COUNT_MAX, &None));
         assert_eq!(json!(publishers), json!({"invoices": ["billing"]}));
     }
 
     #[test]
     fn a_member_runs_its_group_before_its_first_report() {
-        assert_eq!(view_of(None).services["billing"].state, ServiceState::Running);
+        assert_eq!(view_of(None).services["billing"].state, SupervisorState::Running);
     }
 }

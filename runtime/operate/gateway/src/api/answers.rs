@@ -1,4 +1,4 @@
-//! The answers of asks: `GET /v1/groups/{group}/asks/{ask}/answers`, and the first pages that come with a lease.
+//! The answers of asks: `GET /v1/services/{group}/asks/{ask}/answers`, and the first pages that come with a lease.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::params::group;
 use crate::problem::Problem;
 
 pub(crate) async fn read(api: Api, call: Call<ReadAnswers>) -> ApiResult<AnswerPage> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let clearance = call.request.identity().clear_group(&name)?;
     let Ok(ask) = call.path.ask.parse() else {
         return Err(Problem::new(error_codes::BAD_PATH, "the ask must be a whole number"));

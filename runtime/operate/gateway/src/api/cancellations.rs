@@ -1,4 +1,4 @@
-//! `POST /v1/groups/{group}/cancellations`: cancel an event, or the unsettled events of a key.
+//! `POST /v1/services/{group}/cancellations`: cancel an event, or the unsettled events of a key.
 
 use tidings_actors::cluster::{
     CancelError, CancelOutcome, CancelRequest, CancelTarget, SparedEvent,
@@ -19,7 +19,7 @@ use crate::params::{field, group};
 use crate::problem::Problem;
 
 pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<CancelledInfo> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let caller = call.request.caller();
     let identity = call.request.identity();
     let audit = call.request.audit().map(Box::new);

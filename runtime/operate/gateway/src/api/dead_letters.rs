@@ -1,4 +1,4 @@
-//! `/v1/dead` and `/v1/groups/{group}/dead`: list, edit, redrive and discard dead letters.
+//! `/v1/dead` and `/v1/services/{group}/dead`: list, edit, redrive and discard dead letters.
 
 use std::borrow::Cow;
 use std::num::NonZeroU32;
@@ -8,7 +8,7 @@ use tidings_admin::{
 };
 use tidings_api::error_codes::{self, ErrorCode};
 use tidings_api::routes::{
-    Discard, EditDeadLetter, ListDeadLetters, ListDeadLettersOfGroup, Redrive, ShowDeadLetter,
+    Discard, EditDeadLetter, ListDeadLetters, ListServiceDeadLetters, Redrive, ShowDeadLetter,
 };
 use tidings_api::{
     DeadLetterConditions, DeadLetterInfo, DeadLetterList, DeadLetterQuery, DiscardInfo, EventRef,
@@ -29,16 +29,16 @@ use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
 pub(crate) async fn list(api: Api, call: Call<ListDeadLetters>) -> ApiResult<DeadLetterList> {
-    let name = call.query.group.clone().map(group).transpose()?;
+    let name = call.query.svc__.clone().map(group).transpose()?;
     list_page(&api, &call.request.identity(), name, call.query).await
 }
 
 pub(crate) async fn list_of(
     api: Api,
-    call: Call<ListDeadLettersOfGroup>,
+    call: Call<ListServiceDeadLetters>,
 ) -> ApiResult<DeadLetterList> {
-    let name = group(call.path.group)?;
-    if call.query.group.is_some() {
+    let name = group(call.path.service)?;
+    if call.query.svc__.is_some() {
         return Err(Problem::new(
             error_codes::BAD_QUERY,
             "`group` is not allowed here: the path names the group",
@@ -112,14 +112,14 @@ fn bounded(page: DeadLetterPage) -> DeadLetterList {
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowDeadLetter>) -> ApiResult<DeadLetterInfo> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let of = topic(call.path.topic)?;
     let at = position(&call.path.offset)?;
     ok_for(&call.request.identity(), api.admin().dead_letters().get(&name, &of, at).await?)
 }
 
 pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<DeadLetterInfo> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let of = topic(call.path.topic)?;
     let at = position(&call.path.offset)?;
     // A group keeps its dead letters when its credential loses their topic.
@@ -150,14 +150,14 @@ pub(crate) fn event_positions(
 
 pub(crate) async fn redrive(api: Api, call: Call<Redrive>) -> ApiResult<RedriveInfo> {
     let (step, dry_run) =
-        run_step(&api, BulkAction::Redrive, call.path.group, call.request).await?;
+        run_step(&api, BulkAction::Redrive, call.path.service, call.request).await?;
     let cursor = step.next.as_ref().map(BulkCursor::to_string);
     ok(&RedriveInfo { redriven: step.n_done, dry_run, cursor })
 }
 
 pub(crate) async fn discard(api: Api, call: Call<Discard>) -> ApiResult<DiscardInfo> {
     let (step, dry_run) =
-        run_step(&api, BulkAction::Discard, call.path.group, call.request).await?;
+        run_step(&api, BulkAction::Discard, call.path.service, call.request).await?;
     let cursor = step.next.as_ref().map(BulkCursor::to_string);
     ok(&DiscardInfo { discarded: step.n_done, dry_run, cursor })
 }

@@ -1,4 +1,4 @@
-//! Reads the entries of a key, for its handlers and for queries: `POST /v1/groups/{group}/state/entries`.
+//! Reads the entries of a key, for its handlers and for queries: `POST /v1/services/{group}/state/entries`.
 
 use tidings_actors::cluster::{EntryQuery, EntryReading, EntrySelection};
 use tidings_api::routes::ReadEntries;
@@ -16,7 +16,7 @@ use crate::params::group;
 use crate::problem::Problem;
 
 pub(crate) async fn read(api: Api, call: Call<ReadEntries>) -> ApiResult<EntryPage> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let clearance = call.request.identity().clear_group(&name)?;
     let (body, _memory) = api.hold_json(call.request, ENTRIES_REQUEST_BYTES_MAX).await?;
     let EntryReading { entries, has_more, n_entries, revision, state } =

@@ -1,4 +1,4 @@
-//! Consumers in any language ask for events and stop: `POST /v1/groups/{group}/lease` and `POST /v1/clients/{client}`.
+//! Consumers in any language ask for events and stop: `POST /v1/services/{group}/lease` and `POST /v1/clients/{client}`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ use crate::params::{demand_json, group};
 use crate::problem::Problem;
 
 pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<LeaseInfo> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let caller = call.request.caller();
     let clearance = call.request.identity().clear_group(&name)?;
     let user_agent = call.request.http.headers().get(USER_AGENT);
@@ -79,7 +79,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let events = events.iter().enumerate();
     let info = LeaseInfo {
         instance: instance.to_string(),
-        group: consumer.group.to_string(),
+        svc__: consumer.group.to_string(),
         now_ms: api.handle().wall_ms(),
         is_catching_up,
         lease: lease.as_ref().map(|lease| lease.id.to_string()),

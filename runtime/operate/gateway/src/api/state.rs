@@ -1,4 +1,4 @@
-//! `/v1/groups/{group}/state`: read, list, set and remove the state of keys, or reset all of it.
+//! `/v1/services/{group}/state`: read, list, set and remove the state of keys, or reset all of it.
 //!
 //! A reader can also wait until a group has settled its event.
 //!
@@ -28,7 +28,7 @@ use crate::payload::value_or_null;
 use crate::problem::Problem;
 
 pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateInfo> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let clearance = call.request.identity().clear_group(&name)?;
     let ReadStateQuery { key, after, cluster, with_asks } = call.query;
     let after = after.as_deref().map(|text| event("after", text)).transpose()?;
@@ -44,7 +44,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateI
 }
 
 pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Empty> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let awaited = event("event", &call.query.event)?;
     let caller = call.request.caller();
     let shares = api.handle().shares();
@@ -64,7 +64,7 @@ fn event(parameter: &str, text: &str) -> Result<AwaitedEvent, Problem> {
 }
 
 pub(crate) async fn set(api: Api, call: Call<SetState>) -> ApiResult<StateEditInfo> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let audit = call.request.audit();
     let NewState { state, state_is_null, version } = api.read_json(call.request).await?;
     let Some(state) = value_or_null("state", state.as_deref(), state_is_null)? else {
@@ -74,7 +74,7 @@ pub(crate) async fn set(api: Api, call: Call<SetState>) -> ApiResult<StateEditIn
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveState>) -> ApiResult<StateEditInfo> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let audit = call.request.audit();
     ok(&api.admin().keyed_states().remove(&name, &call.query.key, audit).await?)
 }
@@ -103,21 +103,21 @@ fn cursor_text(cursor: Option<Bytes>) -> Option<String> {
 }
 
 pub(crate) async fn keys(api: Api, call: Call<ListStates>) -> ApiResult<KeyStatePage> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let clearance = call.request.identity().clear_group(&name)?;
     let (keys, cursor) = api.admin().keyed_states().list(&name, checked(call.query)?).await?;
     ok_cleared(clearance, &KeyStatePage { keys, cell: own_cell(&api), cursor: cursor_text(cursor) })
 }
 
 pub(crate) async fn timers(api: Api, call: Call<ListTimers>) -> ApiResult<TimerPage> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let clearance = call.request.identity().clear_group(&name)?;
     let (timers, cursor) = api.admin().keyed_states().timers(&name, checked(call.query)?).await?;
     ok_cleared(clearance, &TimerPage { timers, cell: own_cell(&api), cursor: cursor_text(cursor) })
 }
 
 pub(crate) async fn reset(api: Api, call: Call<ResetState>) -> ApiResult<ResetInfo> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let request: ResetRequest = api.read_json(call.request).await?;
     ok(&api.admin().seeks().reset_state(&name, request).await?)
 }

@@ -1,4 +1,4 @@
-//! Shows what runs, waits and is done: `GET /v1/groups/{group}/work` and `GET /v1/topics/{topic}/results`.
+//! Shows what runs, waits and is done: `GET /v1/services/{group}/work` and `GET /v1/topics/{topic}/results`.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const WORK_EVENTS_MAX: usize = 500;
 const RESULT_EVENTS_MAX: usize = 200;
 
 pub(crate) async fn list(api: Api, call: Call<ListWork>) -> ApiResult<WorkList> {
-    let name = group(call.path.group)?;
+    let name = group(call.path.service)?;
     let limit = call.query.limit.unwrap_or(WORK_EVENTS_DEFAULT).clamp(1, WORK_EVENTS_MAX);
     let identity = call.request.identity();
     let list = api.admin().work().list(&name, call.query.state, limit).await?;

@@ -13,7 +13,7 @@ const ANSWERS: &str = "tidings.answers.a.v1";
 
 /// A request to the group `stock`.
 fn request(key: &str) -> Value {
-    json!({"group": "stock", "topic": "stock", "type": "a.v1", "key": key, "data": {"sku": key}})
+    json!({"service": "stock", "topic": "stock", "type": "a.v1", "key": key, "data": {"sku": key}})
 }
 
 /// The fields of an ack with one ask, which outlasts every test.
@@ -22,7 +22,7 @@ fn asking(requests: &[Value]) -> Value {
 }
 
 fn answers_path(answers: &Leased<'_>) -> String {
-    format!("/v1/groups/mail/asks/{}/answers", answers.event["data"]["ask"])
+    format!("/v1/services/mail/asks/{}/answers", answers.event["data"]["ask"])
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn all_outcomes_return_as_one_event_and_only_their_group_reads_them() {
 
     let answers = mail.lease();
     assert_eq!([&answers.event["type"], &answers.event["key"]], [ANSWERS, "ann"]);
-    let item = |index: u32, outcome: &str| json!({"index": index, "group": "stock", "type": "a.v1", "key": "a", "data": {"sku": "a"}, "outcome": outcome});
+    let item = |index: u32, outcome: &str| json!({"index": index, "service": "stock", "type": "a.v1", "key": "a", "data": {"sku": "a"}, "outcome": outcome});
     let mut items = [item(0, "replied"), item(1, "no_reply"), item(2, "dead_letter")];
     items[0]["reply"] = Value::Null;
     items[2]["error"] = "sold out".into();
@@ -94,7 +94,7 @@ fn an_answer_after_the_timeout_comes_as_a_late_one() {
     let path = answers_path(&late);
     assert_eq!(node.get(&format!("{path}?late_from=0&late_to=1")).json(), late.event["answers"]);
     assert_eq!(node.get(&format!("{path}?late_from=0")).code(), "T0208");
-    assert_eq!(node.get("/v1/groups/mail/asks/first/answers").code(), "T0209");
+    assert_eq!(node.get("/v1/services/mail/asks/first/answers").code(), "T0209");
 }
 
 /// Most of these requests are queued, and their answers need two pages.
@@ -162,7 +162,7 @@ fn a_wrong_ask_is_refused_and_sends_no_request() {
         (second_with("id", json!("mine")), "T0322", "chosen id"),
         (second_with("deliver_at", json!("1m")), "T0322", "published later"),
         (second_with("data", json!(1)), "T0129", "ask 1 of users@0: request 2"),
-        (second_with("group", Value::Null), "T0203", "request 2"),
+        (second_with("service", Value::Null), "T0203", "request 2"),
         (second_with("grop", json!("stock")), "T0203", "grop"),
         (second_with("headers", json!([["source", "me"]])), "T0120", "set by tidings"),
         (ask_with("type", json!("b.v1")), "T0322", "no handler for the type tidings.answers.b.v1"),

@@ -59,8 +59,8 @@ fn a_change_is_recorded_once_at_any_node_and_a_dry_run_is_not() {
     let bob = Person::new(&nodes[0], "bob", "team", Some(("mail", "users*")));
     let seek = r#"{"topic":"users","to":"end","dry_run":true}"#;
     for node in &nodes {
-        assert_eq!(bob.ask(node, "POST /v1/groups/mail/pause", "{}").status, 200);
-        assert_eq!(bob.ask(node, "POST /v1/groups/mail/seek", seek).status, 200);
+        assert_eq!(bob.ask(node, "POST /v1/services/mail/pause", "{}").status, 200);
+        assert_eq!(bob.ask(node, "POST /v1/services/mail/seek", seek).status, 200);
     }
     for (request, body, status) in [
         ("POST /v1/topics", r#"{"name":"users.eu"}"#, 201),
@@ -120,7 +120,7 @@ fn not_even_an_administrator_can_write_or_shorten_the_audit_topic() {
         ("POST /v1/topics/tidings.audit/events", r#"{"type":"forged","data":1,"deliver_at":"1s"}"#),
         ("PUT /v1/schedules/forge", tick),
         ("PUT /v1/topics/tidings.audit/schemas/forged", "{}"),
-        ("POST /v1/groups/spy/lease", r#"{"topics":["tidings.audit"]}"#),
+        ("POST /v1/services/spy/lease", r#"{"topics":["tidings.audit"]}"#),
         ("PUT /v1/topics/tidings.audit", r#"{"age":"1s"}"#),
         ("PUT /v1/topics/tidings.audit", r#"{"compact":true}"#),
         ("DELETE /v1/topics/tidings.audit", ""),
@@ -158,7 +158,7 @@ fn neither_escapes_nor_deep_json_disguise_a_record() {
     let node = served();
     let ann = Person::new(&node, "ann", "admin", None);
     let deep = format!(r#"{{"role":{}{}}}"#, "[".repeat(126), "]".repeat(126));
-    assert_eq!(ann.ask(&node, "POST /v1/groups/%6dail/pause", &deep).status, 422);
+    assert_eq!(ann.ask(&node, "POST /v1/services/%6dail/pause", &deep).status, 422);
     let found = records(&node, "ann", false);
     assert_eq!(found[0]["target"], "mail");
     assert_eq!(found[0]["arguments"], json!({"role": "(252 bytes)"}));

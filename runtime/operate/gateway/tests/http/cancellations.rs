@@ -8,7 +8,7 @@ use crate::roles::Person;
 use crate::served;
 use crate::socket_client::{Socket, post};
 
-const CANCEL: &str = "/v1/groups/mail/cancellations";
+const CANCEL: &str = "/v1/services/mail/cancellations";
 const FIRST: &str = r#"{"topic":"users","offset":0}"#;
 
 fn lease_request(is_cancellable: bool, wait_ms: u64) -> String {
@@ -46,14 +46,14 @@ fn the_holder_of_a_cancelled_event_gets_a_notice_and_its_key_waits_for_its_repor
     assert_eq!(post_ok(&node, CANCEL, FIRST)["outcome"], "cancelled");
     assert_eq!(node.post(CANCEL, r#"{"topic":"users","offset":9}"#).status, 404);
     let metrics = node.get("/metrics");
-    assert!(metrics.text().contains(r#"tidings_cancelled_events_total{group="mail"} 1"#));
+    assert!(metrics.text().contains(r#"tidings_cancelled_events_total{service="mail"} 1"#));
 }
 
 #[test]
 fn a_publisher_cancels_only_the_events_of_a_cancellable_handler() {
     let node = served();
     post_ok(&node, LEASE, &lease_request(false, 0));
-    post_ok(&node, "/v1/groups/mail/pause", "{}");
+    post_ok(&node, "/v1/services/mail/pause", "{}");
     publish(&node, &["ann", "ann", "bob"]);
     let web = Person::with(&node, "web", json!({"publish": ["users"]}));
     let stranger = Person::with(&node, "stranger", json!({"publish": ["other"]}));

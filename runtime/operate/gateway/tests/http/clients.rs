@@ -214,7 +214,7 @@ fn a_run_keeps_the_order_and_the_state_of_a_key_whatever_its_client_reports() {
         );
         client.report(&lease, [(0, set(seen + 1))]);
     }
-    wait_for(&node, "/v1/groups/mail/state?key=ann", |it| it["state"] == 3);
+    wait_for(&node, "/v1/services/mail/state?key=ann", |it| it["state"] == 3);
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn a_timer_comes_unless_an_earlier_event_cancels_it_and_an_expiry_deletes_the_st
     assert_eq!(lease["events"][0]["data"]["name"], "kept");
     assert_eq!(column(&lease, "state"), json!([{"version": 1, "value": 1}]));
     client.report_all(&lease, &json!({"outcome": "ack", "expire_in_ms": 0}));
-    wait_for(&node, "/v1/groups/mail/state?key=ann", |it| {
+    wait_for(&node, "/v1/services/mail/state?key=ann", |it| {
         assert_eq!(client.ask()["events"], json!([]));
         it["state"].is_null()
     });
@@ -268,12 +268,12 @@ fn answers_follow_another_event_of_their_key_in_the_same_run() {
     client.warm_up();
     publish(&node, &["ann"]);
     let first = client.lease();
-    assert_eq!(node.post("/v1/groups/mail/pause", "{}").status, 200);
+    assert_eq!(node.post("/v1/services/mail/pause", "{}").status, 200);
     publish(&node, &["ann"]);
     let asks = json!([{"type": "b.v1", "timeout_ms": 600_000, "context": 7}]);
     client.report_all(&first, &json!({"outcome": "ack", "asks": asks}));
     wait_for(&node, "/v1/topics/tidings.timers.mail/events", |page| page["next"] == 1);
-    assert_eq!(node.post("/v1/groups/mail/resume", "{}").status, 200);
+    assert_eq!(node.post("/v1/services/mail/resume", "{}").status, 200);
     let lease = client.lease();
     assert_eq!(column(&lease, "type"), json!(["a.v1", "tidings.answers.b.v1"]));
     assert_eq!(lease["events"][1]["answers"], json!({"context": 7, "items": [], "next": null}));
@@ -286,7 +286,7 @@ fn the_state_of_a_newer_version_waits_for_that_version() {
         [1, 2].map(|it| Client::new(&node, &format!("v{it}"), json!({"state_version": it})));
     publish(&node, &["ann", "ann"]);
     new.report_all(&new.lease(), &json!({"outcome": "ack", "state": "new"}));
-    wait_for(&node, "/v1/groups/mail", |group| {
+    wait_for(&node, "/v1/services/mail", |group| {
         assert_eq!(old.ask()["events"], json!([]));
         group.to_string().contains("knows only version 1")
     });
@@ -315,8 +315,8 @@ fn a_plan_chooses_the_start_the_attempts_and_a_reaction_to_dead_letters() {
         &lease,
         &json!({"outcome": "ack", "emit": [{"topic": "alarms", "type": "a", "data": 1}]}),
     );
-    wait_for(&node, "/v1/groups/mail/dead/users/1", |dead| dead["message"] == "no answer");
-    let dead = node.get("/v1/groups/mail/dead/users/1").json();
+    wait_for(&node, "/v1/services/mail/dead/users/1", |dead| dead["message"] == "no answer");
+    let dead = node.get("/v1/services/mail/dead/users/1").json();
     let trace = dead["trace"].as_str().unwrap();
     assert!(
         trace.starts_with("timeout") && trace.ends_with("end") && trace.contains("is left out")
@@ -348,14 +348,15 @@ fn an_event_that_crashes_its_clients_takes_no_other_event_with_it() {
     client.warm_up();
     client.body["lease_ms"] = 1_000.into();
     publish(&node, &["ann", "poison", "bob"]);
-    wait_for(&node, "/v1/groups/mail", |group| {
+    wait_for(&node, "/v1/services/mail", |group| {
         let lease = client.ask();
         if !events(&lease).is_empty() && events(&lease).iter().all(|it| it["key"] != "poison") {
             client.report_all(&lease, &ack());
         }
         group["lag"] == 0
     });
-    let is_dead = |offset| node.get(&format!("/v1/groups/mail/dead/users/{offset}")).status == 200;
+    let is_dead =
+        |offset| node.get(&format!("/v1/services/mail/dead/users/{offset}")).status == 200;
     assert_eq!([12, 13, 14].map(is_dead), [false, true, false]);
 }
 
@@ -386,7 +387,7 @@ mod alone {
                 });
             }
         });
-        wait_for(follower, "/v1/groups", |groups| *groups == json!([]));
+        wait_for(follower, "/v1/services", |groups| *groups == json!([]));
     }
 }
 
@@ -398,7 +399,8 @@ fn the_event_behind_a_cancelled_event_of_its_run_starts_again_without_that_state
     publish(&node, &["ann", "ann", "ann"]);
     let lease = client.lease();
     assert_eq!(column(&lease, "offset"), json!([12, 13, 14]));
-    let cancelled = node.post("/v1/groups/mail/cancellations", r#"{"topic":"users","offset":13}"#);
+    let cancelled =
+        node.post("/v1/services/mail/cancellations", r#"{"topic":"users","offset":13}"#);
     assert_eq!(cancelled.json()["outcome"], "cancelled");
     let set = |state: u64| json!({"outcome": "ack", "state": state});
     client.report(&lease, [(0, set(1)), (1, set(2)), (2, set(3))]);
@@ -407,7 +409,7 @@ fn the_event_behind_a_cancelled_event_of_its_run_starts_again_without_that_state
     let event = &again["events"][0];
     assert_eq!([&event["offset"], &event["attempt"], &event["state"]["value"]], [14, 1, 1]);
     client.report(&again, [(0, set(4))]);
-    wait_for(&node, "/v1/groups/mail/state?key=ann", |it| it["state"] == 4);
+    wait_for(&node, "/v1/services/mail/state?key=ann", |it| it["state"] == 4);
 }
 
 #[test]

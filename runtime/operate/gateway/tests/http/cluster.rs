@@ -47,15 +47,15 @@ fn a_command_changes_the_group_that_it_names() {
         nodes[0].services_runtime.block_on(core.command(create)).unwrap();
     }
     let is_paused = |group: usize| {
-        let shown = nodes[0].get(&format!("/v1/groups/sales.n{group}"));
+        let shown = nodes[0].get(&format!("/v1/services/sales.n{group}"));
         shown.json()["state"] == "paused"
     };
     for (node, group) in nodes.iter().zip(1..) {
-        let unclear = node.post("/v1/groups/sales/pause", "{}");
+        let unclear = node.post("/v1/services/sales/pause", "{}");
         assert_eq!(unclear.code(), "T0301");
         assert!(unclear.text().contains("sales.n1, sales.n2, sales.n3"), "{unclear:?}");
         assert!(!is_paused(group));
-        assert_eq!(node.post(&format!("/v1/groups/sales.n{group}/pause"), "{}").status, 200);
+        assert_eq!(node.post(&format!("/v1/services/sales.n{group}/pause"), "{}").status, 200);
         assert!(is_paused(group));
     }
 }
@@ -64,7 +64,7 @@ fn a_command_changes_the_group_that_it_names() {
 #[test]
 fn any_node_shows_the_tree_of_a_service() {
     let service = crate::obedient(tokio::sync::watch::channel(true).1);
-    let path = format!("/v1/services/{}", service.group);
+    let path = format!("/v1/supervisors/{}", service.group);
     let nodes = Served::start_cluster_with(&[service]);
     for node in &nodes {
         // A node that does not answer in time is left out, so a busy machine needs more tries.
@@ -72,7 +72,7 @@ fn any_node_shows_the_tree_of_a_service() {
         let tree = tree.unwrap_or_else(|| node.get(&path)).json();
         assert_eq!(tree[0]["node"], "n1", "{tree}");
         assert!(tree[0]["children"].is_array(), "{tree}");
-        assert_eq!(node.get("/v1/services/nothing").code(), "T0301");
+        assert_eq!(node.get("/v1/supervisors/nothing").code(), "T0301");
     }
 }
 

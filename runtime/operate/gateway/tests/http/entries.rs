@@ -11,7 +11,7 @@ use crate::roles::Person;
 use crate::served;
 use crate::service::{Service, column, stateful, stateless};
 
-const ENTRIES: &str = "/v1/groups/mail/state/entries";
+const ENTRIES: &str = "/v1/services/mail/state/entries";
 
 /// Reads the map `open` of the key `ann`, unless the fields name others.
 fn read(node: &Served, fields: &Value) -> Answer {
@@ -61,7 +61,7 @@ fn entries_are_read_by_names_and_ranges_with_the_state_of_their_moment() {
     let page = read(&node, &json!({"names": ["b/1"], "with_state": true})).json();
     assert_eq!(page["entries"], json!([{"name": "b/1", "version": 2, "value": null}]));
     assert_eq!(page["state"], json!({"version": 1, "value": 7}));
-    let shown = node.get("/v1/groups/mail/state?key=ann").json();
+    let shown = node.get("/v1/services/mail/state?key=ann").json();
     assert_eq!(column(&shown["maps"], "entries"), json!([4, 1]));
 
     let maps = json!({"open": {"remove": ["a", "x"]}, "other": {"clear": true, "set": {"b": 6}}});
@@ -97,7 +97,7 @@ fn a_handler_reads_only_the_revisions_of_its_run_at_every_node() {
         assert_eq!(read(node, &json!({})).json()["entries"][0]["value"], 2);
         assert_eq!(read(node, &json!({"revision": delivered})).code(), "T0317");
     }
-    assert_eq!(nodes[0].ask("DELETE", "/v1/groups/mail/state?key=ann", "", "").status, 200);
+    assert_eq!(nodes[0].ask("DELETE", "/v1/services/mail/state?key=ann", "", "").status, 200);
     for node in &nodes {
         assert_eq!(read(node, &json!({})).json()["count"], 0);
         assert_eq!(read(node, &json!({"revision": delivered, "changes": 9})).code(), "T0317");
@@ -136,7 +136,7 @@ fn a_page_ends_at_its_size_and_a_too_large_entry_is_a_dead_letter() {
 
     let set = json!({"d": 1, "e": "x".repeat(STATE_BYTES_MAX)});
     commit(&node, &mail, json!({"state": 1, "maps": {"open": {"set": set}}}));
-    let dead = || node.get("/v1/groups/mail/dead/users/1");
+    let dead = || node.get("/v1/services/mail/dead/users/1");
     assert!((0..3_000).any(|_| dead().status == 200 || pause()));
     assert!(
         dead().json()["message"].as_str().unwrap().contains(r#"the entry "e" of the map open"#)

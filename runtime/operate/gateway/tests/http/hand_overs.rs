@@ -114,7 +114,7 @@ fn an_event_whose_state_has_changed_starts_again() {
     lease(&node, &request("a"));
     let node = node.restart();
     let json = "content-type: application/json\r\n";
-    let edited = node.ask("PUT", "/v1/groups/mail/state?key=ann", json, r#"{"state":5}"#);
+    let edited = node.ask("PUT", "/v1/services/mail/state?key=ann", json, r#"{"state":5}"#);
     assert_eq!(edited.status, 200, "{}", edited.text());
     let restarted = lease(&node, &request("a"));
     assert_eq!(event(&restarted), json!([0, 1, false]));
@@ -143,7 +143,7 @@ fn a_client_learns_that_a_held_event_is_cancelled_and_then_frees_its_key() {
     publish(&node, &["ann"]);
     let node = node.restart();
     let place = json!({"topic": "users", "offset": 0});
-    assert_eq!(node.post("/v1/groups/mail/cancellations", &place.to_string()).status, 200);
+    assert_eq!(node.post("/v1/services/mail/cancellations", &place.to_string()).status, 200);
     let ask = |client: &str, field: &str| {
         let mut request = request(client);
         request[field] = json!([place]);

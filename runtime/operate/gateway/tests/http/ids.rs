@@ -56,7 +56,7 @@ fn no_route_ignores_an_unknown_parameter() {
 /// Leases the next event of `jobs`, and emits an event to `topic` with its ack. Returns the leased event.
 fn relay(node: &Served, topic: &str) -> Value {
     let mut lease =
-        node.post("/v1/groups/relay/lease", r#"{"topics":["jobs"],"wait_ms":30000}"#).json();
+        node.post("/v1/services/relay/lease", r#"{"topics":["jobs"],"wait_ms":30000}"#).json();
     let event = lease["events"][0].take();
     let emit = json!([{"topic": topic, "type": "a.v1", "data": 1}]);
     let report = json!({"outcomes": [{"topic": "jobs", "offset": event["offset"], "outcome": "ack", "emit": emit}]});
@@ -109,7 +109,7 @@ fn a_request_for_another_cluster_is_refused() {
     let page = node.get("/v1/topics/jobs/events");
     let own = page.json()["cluster"].as_str().unwrap().to_owned();
     assert!(page.head.contains(&format!("tidings-cluster: {own}")), "{}", page.head);
-    assert_eq!(node.get("/v1/groups/g/state?key=k&after=jobs@0&cluster=lost").code(), "T0146");
+    assert_eq!(node.get("/v1/services/g/state?key=k&after=jobs@0&cluster=lost").code(), "T0146");
     for (cluster, status) in [("lost", 409), (&own, 200)] {
         assert_eq!(
             node.get(&format!("/v1/topics/jobs/events?from=1&cluster={cluster}")).status,

@@ -11,8 +11,8 @@ use tidings_types::name::GroupName;
 use crate::common::{Answer, Served, pause};
 use crate::{EVENTS, served};
 
-pub(crate) const LEASE: &str = "/v1/groups/mail/lease";
-const GROUP: &str = "/v1/groups/mail";
+pub(crate) const LEASE: &str = "/v1/services/mail/lease";
+const GROUP: &str = "/v1/services/mail";
 /// This lease outlasts every test.
 pub(crate) const ONE_EVENT: &str = r#"{"topics":["users"],"wait_ms":30000,"lease_ms":600000}"#;
 
@@ -91,7 +91,7 @@ fn a_key_waits_for_the_outcome_of_its_earlier_event_at_every_node() {
         assert_eq!(nodes[2].post(&lease, &outcome).status, 200);
     }
     wait_for_group(&nodes[0], "lag", &json!(0));
-    let dead = nodes[0].get("/v1/groups/mail/dead/users/1").json();
+    let dead = nodes[0].get("/v1/services/mail/dead/users/1").json();
     assert_eq!([&dead["reason"], &dead["message"]], ["fatal", "no address"]);
     let cause = nodes[0].get(EVENTS).json()["events"][0]["id"].clone();
     let mails = nodes[1].get("/v1/topics/mails/events").json();
@@ -147,7 +147,7 @@ fn a_node_with_clients_follows_a_group_that_is_created_again() {
 #[test]
 fn bad_requests_change_nothing() {
     let service = crate::obedient(tokio::sync::watch::channel(true).1);
-    let of_service = format!("/v1/groups/{}/lease", service.group);
+    let of_service = format!("/v1/services/{}/lease", service.group);
     let node = Served::start_with(vec![service], Router::new(), None);
     node.post("/v1/topics", r#"{"name":"users"}"#);
     for (path, body, code) in [
@@ -164,7 +164,7 @@ fn bad_requests_change_nothing() {
         (LEASE, r#"{"plan":{"handlers":[{"type":"a.v1"}]}}"#, "T0203"),
         (LEASE, r#"{"topics":["users","nothing"]}"#, "T0122"),
         (&of_service, ONE_EVENT, "T0307"),
-        ("/v1/groups/mail.n1/lease", ONE_EVENT, "T0307"),
+        ("/v1/services/mail.n1/lease", ONE_EVENT, "T0307"),
         ("/v1/leases/nothing", "{}", "T0312"),
         ("/v1/leases/1.ab.mail", "{}", "T0312"),
     ] {
@@ -217,7 +217,7 @@ fn a_credential_allows_only_its_groups_and_topics_until_it_is_revoked() {
         assert_eq!(nodes[0].post("/v1/topics", &json!({"name": topic}).to_string()).status, 201);
     }
     publish(&nodes[0], &["ann"]);
-    nodes[0].post("/v1/groups/audit/lease", r#"{"topics":["mails"],"wait_ms":0}"#);
+    nodes[0].post("/v1/services/audit/lease", r#"{"topics":["mails"],"wait_ms":0}"#);
     let consume = json!({"mail": ["users"], "audit": ["users"]});
     let create = json!({"name": "mail", "consume": consume, "publish": ["mails"]}).to_string();
     let secret =
@@ -238,10 +238,10 @@ fn a_credential_allows_only_its_groups_and_topics_until_it_is_revoked() {
         (("POST", EVENTS), event, "may not publish to the topic users"),
         (("POST", &lease), &emit("users"), "may not publish to the topic users"),
         (("POST", LEASE), r#"{"topics":["mails"]}"#, "may not read the topic mails"),
-        (("POST", "/v1/groups/audit/lease"), ONE_EVENT, "may not read the topic mails"),
-        (("POST", "/v1/groups/other/lease"), ONE_EVENT, "may not run the service other"),
+        (("POST", "/v1/services/audit/lease"), ONE_EVENT, "may not read the topic mails"),
+        (("POST", "/v1/services/other/lease"), ONE_EVENT, "may not run the service other"),
         (("POST", "/v1/leases/1.ab.other"), "{}", "may not run the service other"),
-        (("GET", "/v1/groups/other"), "", "a credential with the service other"),
+        (("GET", "/v1/services/other"), "", "a credential with the service other"),
         (("DELETE", GROUP), "", "a team that has the service mail"),
         (("GET", EVENTS), "", "needs the role reader"),
         (("POST", "/v1/credentials"), &create, "needs the role admin"),

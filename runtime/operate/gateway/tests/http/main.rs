@@ -222,7 +222,7 @@ fn bodies_are_bounded() {
 fn routes_answer() {
     let served = served();
     for path in
-        ["/livez", "/readyz", "/metrics", "/v1/status", "/v1/topics", "/v1/groups", "/v1/dead"]
+        ["/livez", "/readyz", "/metrics", "/v1/status", "/v1/topics", "/v1/services", "/v1/dead"]
     {
         assert_eq!(served.get(path).status, 200, "{path}");
     }
@@ -232,17 +232,17 @@ fn routes_answer() {
     assert_eq!(served.get("/v1/problems/T0122").json()["status"], 404);
     for (method, path, status) in [
         ("GET", "/v1/topics/nothing", 404),
-        ("GET", "/v1/groups/nothing", 404),
-        ("GET", "/v1/groups/nothing/dead", 404),
-        ("GET", "/v1/groups/g/dead/users/0", 404),
-        ("GET", "/v1/groups/g/dead/users/x", 400),
-        ("GET", "/v1/dead?group=UP", 400),
+        ("GET", "/v1/services/nothing", 404),
+        ("GET", "/v1/services/nothing/dead", 404),
+        ("GET", "/v1/services/g/dead/users/0", 404),
+        ("GET", "/v1/services/g/dead/users/x", 400),
+        ("GET", "/v1/dead?service=UP", 400),
         ("GET", "/v1/dead?grp=g", 400),
         ("GET", "/v1/dead?since=yesterday", 400),
         ("GET", "/v1/dead?after=users@0", 400),
-        ("GET", "/v1/groups/g/dead?group=g", 400),
-        ("GET", "/v1/groups/g/dead?after=users", 400),
-        ("PUT", "/v1/groups/g/dead/users/0", 415),
+        ("GET", "/v1/services/g/dead?service=g", 400),
+        ("GET", "/v1/services/g/dead?after=users", 400),
+        ("PUT", "/v1/services/g/dead/users/0", 415),
         ("GET", "/v1/events/nothing", 404),
         ("GET", "/v1/problems/T9999", 404),
         ("GET", "/v1/nothing", 404),
@@ -252,10 +252,10 @@ fn routes_answer() {
         ("GET", "/v1/topics/users/events?from=x", 400),
         ("GET", "/v1/topics/users/events?form=1", 400),
         ("POST", "/v1/topics", 415),
-        ("POST", "/v1/groups/g/dead/redrive", 415),
-        ("POST", "/v1/groups/g/pause", 415),
-        ("POST", "/v1/groups/g/resume", 415),
-        ("POST", "/v1/groups/g/seek", 415),
+        ("POST", "/v1/services/g/dead/redrive", 415),
+        ("POST", "/v1/services/g/pause", 415),
+        ("POST", "/v1/services/g/resume", 415),
+        ("POST", "/v1/services/g/seek", 415),
     ] {
         let answer = served.ask(method, path, "", "");
         assert_eq!(answer.status, status, "{method} {path}");
@@ -263,10 +263,10 @@ fn routes_answer() {
     }
     let allowed = served.ask("DELETE", "/v1/topics", "", "");
     assert!(allowed.head.contains("allow: get,head,post"), "{}", allowed.head);
-    let answer = served.post("/v1/groups/g/dead/redrive", "{}");
+    let answer = served.post("/v1/services/g/dead/redrive", "{}");
     assert_eq!((answer.status, &*answer.code()), (422, "T0203"));
-    assert_eq!(served.post("/v1/groups/g/pause", "{}").status, 404);
-    assert_eq!(served.post("/v1/groups/g/pause", r#"{"for":"1h"}"#).status, 422);
+    assert_eq!(served.post("/v1/services/g/pause", "{}").status, 404);
+    assert_eq!(served.post("/v1/services/g/pause", r#"{"for":"1h"}"#).status, 422);
     let metrics = served.get("/metrics");
     let line = "tidings_http_requests_total{route=\"/v1/topics/{topic}\",code=\"404\"} 1";
     assert!(metrics.text().contains(line), "{}", metrics.text());
@@ -427,14 +427,16 @@ fn metrics_when(served: &Served, name: &str, is_there: impl Fn(f64) -> bool) -> 
 /// events succeed, panic, be given up and wait, and request nothing but the metrics.
 #[test]
 fn metrics_have_their_names_and_are_current() {
-    const LAG: &str = r#"tidings_group_lag_events{group="readers"}"#;
-    const OLDEST: &str = r#"tidings_group_oldest_unsettled_seconds{group="readers"}"#;
+    const LAG: &str = r#"tidings_service_lag_events{service="readers"}"#;
+    const OLDEST: &str = r#"tidings_service_oldest_unsettled_seconds{service="readers"}"#;
     let (release, released) = watch::channel(false);
     let served = Served::start_with(vec![obedient(released)], Router::new(), None);
     // Dropped before the node is, so that a failed test ends.
     let release = release;
     for name in ["dead_letters", "lost_events", "child_restarts"] {
-        metrics_when(&served, &format!(r#"tidings_{name}_total{{group="readers"}}"#), |n| n == 0.0);
+        metrics_when(&served, &format!(r#"tidings_{name}_total{{service="readers"}}"#), |n| {
+            n == 0.0
+        });
     }
     for what in ["go on", "panic once", "give up", "wait"] {
         let event = json!({"type": "a.v1", "key": what, "data": what});
@@ -451,16 +453,16 @@ fn metrics_have_their_names_and_are_current() {
     for (name, expected) in [
         (OLDEST, 0.0),
         (r#"tidings_events_published_total{topic="users"}"#, 4.0),
-        (r#"tidings_attempts_total{group="readers",outcome="done"}"#, 3.0),
-        (r#"tidings_attempts_total{group="readers",outcome="failed"}"#, 1.0),
-        (r#"tidings_attempts_total{group="readers",outcome="dead"}"#, 1.0),
-        (r#"tidings_handler_duration_seconds_count{group="readers",outcome="done"}"#, 3.0),
-        (r#"tidings_dead_letters_total{group="readers"}"#, 1.0),
-        (r#"tidings_dead_letters_held{group="readers"}"#, 1.0),
-        (r#"tidings_retrying_events{group="readers"}"#, 0.0),
-        (r#"tidings_group_state{group="readers",state="running"}"#, 1.0),
+        (r#"tidings_attempts_total{service="readers",outcome="done"}"#, 3.0),
+        (r#"tidings_attempts_total{service="readers",outcome="failed"}"#, 1.0),
+        (r#"tidings_attempts_total{service="readers",outcome="dead"}"#, 1.0),
+        (r#"tidings_handler_duration_seconds_count{service="readers",outcome="done"}"#, 3.0),
+        (r#"tidings_dead_letters_total{service="readers"}"#, 1.0),
+        (r#"tidings_dead_letters_held{service="readers"}"#, 1.0),
+        (r#"tidings_retrying_events{service="readers"}"#, 0.0),
+        (r#"tidings_service_state{service="readers",state="running"}"#, 1.0),
         (r#"tidings_http_request_duration_seconds_count{route="/v1/topics/{topic}/events"}"#, 4.0),
-        (r#"tidings_child_restarts_total{group="readers"}"#, 1.0),
+        (r#"tidings_child_restarts_total{service="readers"}"#, 1.0),
         (r#"tidings_in_flight_bytes{stage="publish"}"#, 0.0),
         (r#"tidings_shard_leader{shard="0"}"#, 1.0),
         ("tidings_elections_won_total", 1.0),
@@ -481,7 +483,7 @@ fn metrics_have_their_names_and_are_current() {
 /// stopped.
 #[test]
 fn paused_group_waits() {
-    const DONE: &str = r#"tidings_attempts_total{group="readers",outcome="done"}"#;
+    const DONE: &str = r#"tidings_attempts_total{service="readers",outcome="done"}"#;
     let (_release, released) = watch::channel(true);
     let served = Served::start_with(vec![obedient(released)], Router::new(), None);
     let post = |what: &str| {
@@ -489,15 +491,15 @@ fn paused_group_waits() {
         assert_eq!(served.post(EVENTS, &event.to_string()).status, 201);
     };
     post("one");
-    metrics_when(&served, r#"tidings_group_lag_events{group="readers"}"#, |lag| lag == 0.0);
+    metrics_when(&served, r#"tidings_service_lag_events{service="readers"}"#, |lag| lag == 0.0);
     for _ in 0..2 {
-        let paused = served.post("/v1/groups/readers/pause", "{}").json();
+        let paused = served.post("/v1/services/readers/pause", "{}").json();
         assert_eq!(paused["state"], "paused");
         let why = paused["reason"].as_str().unwrap();
         assert!(why.contains("`tidings service resume readers`"), "{why}");
     }
     (0..5).for_each(|n| post(&format!("later {n}")));
-    let shown = served.get("/v1/groups/readers").json();
+    let shown = served.get("/v1/services/readers").json();
     assert_eq!((&shown["state"], &shown["lag"]), (&json!("paused"), &json!(5)));
     assert_eq!(value(served.get("/metrics").text(), DONE), 1.0);
     for (body, status) in [
@@ -506,11 +508,11 @@ fn paused_group_waits() {
         (r#"{"topic":"users","to":"yesterday"}"#, 422),
         (r#"{"topic":"users"}"#, 422),
     ] {
-        assert_eq!(served.post("/v1/groups/readers/seek", body).status, status, "{body}");
+        assert_eq!(served.post("/v1/services/readers/seek", body).status, status, "{body}");
     }
     for (to, place) in [("0", 0), ("\"start\"", 0), ("\"end\"", 6), ("\"1h\"", 0), ("3", 3)] {
         let body = format!(r#"{{"topic":"users","to":{to},"dry_run":true}}"#);
-        let told = served.post("/v1/groups/readers/seek", &body).json();
+        let told = served.post("/v1/services/readers/seek", &body).json();
         assert_eq!((&told["from"], &told["to"]), (&json!(1), &json!(place)), "{to}: {told}");
         assert_eq!(told["redelivers"], u64::from(place == 0), "{to}: {told}");
     }
@@ -521,11 +523,11 @@ fn paused_group_waits() {
         assert_eq!(served.post(EVENTS, &event.to_string()).status, 201);
     }
     let body = r#"{"topic":"users","to":"2096-10-02T07:06:40.250Z","dry_run":true}"#;
-    let told = served.post("/v1/groups/readers/seek", body).json();
+    let told = served.post("/v1/services/readers/seek", body).json();
     assert_eq!((&told["to"], &told["skips"]), (&json!(11), &json!(10)));
-    let resumed = served.post("/v1/groups/readers/resume", "{}").json();
+    let resumed = served.post("/v1/services/readers/resume", "{}").json();
     assert_eq!(resumed["state"], "running");
-    metrics_when(&served, r#"tidings_group_lag_events{group="readers"}"#, |lag| lag == 0.0);
+    metrics_when(&served, r#"tidings_service_lag_events{service="readers"}"#, |lag| lag == 0.0);
     assert_eq!(value(served.get("/metrics").text(), DONE), 11.0);
 }
 
@@ -538,15 +540,16 @@ fn dead_letters_are_worked_on() {
         let event = json!({"type": "a.v1", "key": key, "data": "give up"});
         assert_eq!(served.post(EVENTS, &event.to_string()).status, 201);
     }
-    metrics_when(&served, r#"tidings_dead_letters_total{group="readers"}"#, |n| n == 2.0);
-    let page = served.get("/v1/groups/readers/dead?limit=1&reason=fatal&since=5m&error=as%20told");
+    metrics_when(&served, r#"tidings_dead_letters_total{service="readers"}"#, |n| n == 2.0);
+    let page =
+        served.get("/v1/services/readers/dead?limit=1&reason=fatal&since=5m&error=as%20told");
     let page = page.json();
     assert_eq!(
         (&page["dead_letters"][0]["event"]["key"], &page["more"]),
         (&json!("ann"), &json!(1))
     );
     assert_eq!(page["next"], "users@0");
-    let next = served.get("/v1/groups/readers/dead?after=users@0&type=a.v1").json();
+    let next = served.get("/v1/services/readers/dead?after=users@0&type=a.v1").json();
     assert_eq!(
         (&next["dead_letters"][0]["event"]["key"], &next["more"]),
         (&json!("bob"), &json!(0))
@@ -559,13 +562,13 @@ fn dead_letters_are_worked_on() {
     let put = |path: &str, body: &str| {
         served.ask("PUT", path, "content-type: application/json\r\n", body)
     };
-    let path = "/v1/groups/readers/dead/users/0";
+    let path = "/v1/services/readers/dead/users/0";
     for (path, body, status) in [
         (path, "{}", 422),
         (path, r#"{"data":1,"data_base64":"AA=="}"#, 422),
         (path, r#"{"data_base64":"?"}"#, 422),
         (path, r#"{"data":"#, 400),
-        ("/v1/groups/readers/dead/users/5", r#"{"data":1}"#, 404),
+        ("/v1/services/readers/dead/users/5", r#"{"data":1}"#, 404),
     ] {
         assert_eq!(put(path, body).status, status, "{path} {body}");
     }
@@ -576,21 +579,21 @@ fn dead_letters_are_worked_on() {
     assert_eq!(edited.json()["attempt_history"][0]["outcome"], "dead");
 
     let which = r#"{"where":{"topic":"users","until":"0s"},"dry_run":true}"#;
-    let dry = served.post("/v1/groups/readers/dead/redrive", which).json();
+    let dry = served.post("/v1/services/readers/dead/redrive", which).json();
     assert_eq!(dry, json!({"redriven": 2, "dry_run": true}));
     let count = |cursor: &Value| {
         let body = json!({"all": true, "dry_run": true, "limit": 1, "cursor": cursor});
-        served.post("/v1/groups/readers/dead/discard", &body.to_string())
+        served.post("/v1/services/readers/dead/discard", &body.to_string())
     };
     let first = count(&Value::Null).json();
     assert_eq!(count(&json!("9-8-7")).code(), "T0146", "the cursor of another cluster");
     assert_eq!(count(&first["cursor"]).json(), json!({"discarded": 1, "dry_run": true}), "{first}");
     assert_eq!((&first["discarded"], count(&json!("users@0")).status), (&json!(1), 422));
     let both = r#"{"all":true}"#;
-    let done = served.post("/v1/groups/readers/dead/redrive", both).json();
+    let done = served.post("/v1/services/readers/dead/redrive", both).json();
     assert_eq!(done, json!({"redriven": 2, "dry_run": false}));
-    metrics_when(&served, r#"tidings_dead_letters_total{group="readers"}"#, |n| n == 3.0);
-    let is_through = || served.get("/v1/groups/readers").json()["redriven"] == 0;
+    metrics_when(&served, r#"tidings_dead_letters_total{service="readers"}"#, |n| n == 3.0);
+    let is_through = || served.get("/v1/services/readers").json()["redriven"] == 0;
     assert!((0..2_000).any(|_| is_through() || pause()), "one waits for ever");
     let left = served.get("/v1/dead").json();
     assert_eq!(left["dead_letters"][0]["event"]["key"], "bob");
@@ -749,12 +752,12 @@ fn unused_groups_and_topics_are_removed() {
     let node = NodeId::new(9);
     let incarnation = Incarnation::new(1);
     command(Command::JoinGroup { group, node, incarnation, n_removals: 0 });
-    for path in ["/v1/topics/users", "/v1/groups/former"] {
+    for path in ["/v1/topics/users", "/v1/services/former"] {
         assert_eq!(delete(path).status, 409, "{path}");
         assert_eq!(delete(&format!("{path}?dry_run=true")).status, 409, "{path}");
     }
     command(Command::LeaveGroup { group, node, incarnation });
-    for path in ["/v1/groups/former", "/v1/topics/users"] {
+    for path in ["/v1/services/former", "/v1/topics/users"] {
         assert_eq!(delete(&format!("{path}?dry_run=true")).status, 200, "{path}");
         assert_eq!(served.get(path).status, 200, "{path}");
         assert_eq!(delete(path).status, 200, "{path}");

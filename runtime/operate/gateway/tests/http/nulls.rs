@@ -11,7 +11,7 @@ use crate::leases::{publish, wait_for_group};
 use crate::service::{Service, column, stateful, stateless};
 use crate::{EVENTS, served};
 
-const STATE: &str = "/v1/groups/mail/state?key=ann";
+const STATE: &str = "/v1/services/mail/state?key=ann";
 
 /// The OpenAPI document, from which the tests learn every request field.
 struct Document(Value);
@@ -120,7 +120,7 @@ fn parsed(schema: &str, body: &Value) -> String {
         "EntriesRequest" => print::<api::EntriesRequest>(json),
         "EraseRequest" => print::<api::EraseRequest>(json),
         "ForgetRequest" => print::<api::ForgetRequest>(json),
-        "GroupLimits" => print::<api::GroupLimits>(json),
+        "ServiceLimits" => print::<api::ServiceLimits>(json),
         "LeaseRequest" => print::<api::LeaseRequest>(json),
         "LostEvents" => print::<api::LostEvents>(json),
         "MoveRequest" => print::<api::MoveRequest>(json),
@@ -274,6 +274,6 @@ fn null_values_round_trip_without_a_null_in_any_request() {
     assert_eq!(answers.event["state"].get("value"), null);
     assert_eq!(answers.event["answers"].get("context"), null);
     answers.report(json!({}));
-    let page = node.post("/v1/groups/mail/state/entries", r#"{"key":"ann","map":"open"}"#);
+    let page = node.post("/v1/services/mail/state/entries", r#"{"key":"ann","map":"open"}"#);
     assert_eq!(page.json()["entries"][0].get("value"), null);
 }

@@ -60,7 +60,7 @@ fn a_mere_publisher_can_neither_weaken_nor_tighten_the_schemas_of_the_owner() {
     );
     for (by, of, schema) in [
         (&owner, "fact.v1", r#"{"type":"integer"}"#),
-        (&owner, "command.v1?group=mail", r#"{"type":"integer"}"#),
+        (&owner, "command.v1?service=mail", r#"{"type":"integer"}"#),
         (&sender, "fact.v1", "true"),
         (&sender, "command.v1", r#"{"type":"string"}"#),
     ] {
@@ -108,15 +108,15 @@ fn a_dead_letter_of_a_withdrawn_topic_can_be_neither_read_nor_edited() {
     let (path, _) = leased(&team.ask(&node, &format!("POST {LEASE}"), lease));
     let dead = report(0, json!({"outcome": "dead_letter", "error": "wrong"}));
     assert_eq!(team.ask(&node, &format!("POST {path}"), &dead).status, 200);
-    let show = || team.ask(&node, "GET /v1/groups/mail/dead/users/0", "");
+    let show = || team.ask(&node, "GET /v1/services/mail/dead/users/0", "");
     assert!((0..3_000).any(|_| show().text().contains(PRIVATE) || pause()));
 
     set_permissions(&node, "team", &reading("user-fees"));
     let shown = show();
     assert!(shown.status == 200 && !shown.text().contains(PRIVATE), "{}", shown.text());
-    let edited = team.ask(&node, "PUT /v1/groups/mail/dead/users/0", r#"{"data":"new"}"#);
+    let edited = team.ask(&node, "PUT /v1/services/mail/dead/users/0", r#"{"data":"new"}"#);
     assert_eq!(edited.status, 403, "{}", edited.text());
-    assert_eq!(node.get("/v1/groups/mail/dead/users/0").json()["event"]["data"], PRIVATE);
+    assert_eq!(node.get("/v1/services/mail/dead/users/0").json()["event"]["data"], PRIVATE);
 }
 
 #[test]

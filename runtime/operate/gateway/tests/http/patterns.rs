@@ -78,8 +78,8 @@ fn a_team_creates_topics_only_under_its_prefix() {
     let statuses = ["orders.eu", "orders.eu", "users", "missing", "tidings.x"]
         .map(|it| team.create(it).status);
     assert_eq!(statuses, [201, 200, 403, 403, 403]);
-    assert_eq!(node.post("/v1/groups/secret/lease", &request("*").to_string()).status, 200);
-    assert_eq!(team.create("orders.eu").json()["groups"], json!([]));
+    assert_eq!(node.post("/v1/services/secret/lease", &request("*").to_string()).status, 200);
+    assert_eq!(team.create("orders.eu").json()["services"], json!([]));
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_pattern_gets_the_later_topics_of_its_credential_at_every_node() {
         let team = Team { node, headers: team.headers.clone() };
         assert_eq!(team.handle(&request), json!([topic, "ann", 1]));
     }
-    let group = nodes[0].get("/v1/groups/mail").json();
+    let group = nodes[0].get("/v1/services/mail").json();
     assert_eq!(
         json!([group["patterns"], group["pattern_scope"]["allowed"]]),
         json!([["*"], ["orders.*"]])
@@ -143,18 +143,18 @@ fn withdraw_canary(handler: &Value, topic: &str, kind: &str, remedy: &Remedy) {
     assert!((0..1_500).any(|_| remedy() == 200 || pause()));
     assert_eq!(team.handle(&old), json!(["users", "ann", 1]));
     wait_for_group(&node, "lag", &json!(0));
-    assert_eq!(node.get("/v1/groups/mail").json()["dead_letters"], 0);
+    assert_eq!(node.get("/v1/services/mail").json()["dead_letters"], 0);
 }
 
 #[test]
 fn the_topic_of_a_withdrawn_canary_waits_until_it_is_given_up() {
-    let remedy = Remedy { method: "DELETE", path: "/v1/groups/mail/topics/orders", body: "" };
+    let remedy = Remedy { method: "DELETE", path: "/v1/services/mail/topics/orders", body: "" };
     withdraw_canary(&json!({"topic": "orders", "type": "a.v1"}), "orders", "a.v1", &remedy);
 }
 
 #[test]
 fn the_pattern_of_a_withdrawn_canary_waits_until_it_is_given_up() {
-    let remedy = Remedy { method: "DELETE", path: "/v1/groups/mail/topics/orders.%2A", body: "" };
+    let remedy = Remedy { method: "DELETE", path: "/v1/services/mail/topics/orders.%2A", body: "" };
     withdraw_canary(&json!({"topic": "orders.*"}), "orders.eu", "a.v1", &remedy);
 }
 
@@ -162,7 +162,7 @@ fn the_pattern_of_a_withdrawn_canary_waits_until_it_is_given_up() {
 fn the_catch_all_of_a_withdrawn_canary_waits_until_it_is_given_up() {
     let remedy = Remedy {
         method: "POST",
-        path: "/v1/groups/mail/forget",
+        path: "/v1/services/mail/forget",
         body: r#"{"topic":"users","type":"*"}"#,
     };
     withdraw_canary(&json!({"topic": "users"}), "users", "b.v1", &remedy);

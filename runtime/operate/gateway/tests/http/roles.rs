@@ -87,8 +87,8 @@ impl Person {
 /// The method and a path of the route.
 pub(crate) fn request_of(route: Route) -> String {
     let value = |segment| match segment {
-        "{group}" if route == ShowService => "readers",
-        "{group}" => "mail",
+        "{service}" if route == ShowSupervisors => "readers",
+        "{service}" => "mail",
         "{topic}" => "users",
         "{offset}" | "{ask}" => "1",
         "{id}" => "e1",
@@ -115,7 +115,7 @@ fn allowed(route: Route) -> &'static str {
         Publish | WaitForReply | Lease | Report | OpenSteps | RecordStep | CreateTopic
         | RegisterSchema | CancelScheduled => "program owner",
         Metrics => "metrics viewer reader owner neighbour",
-        ShowGroup | WaitUntilSettled => "program viewer reader owner neighbour",
+        ShowService | WaitUntilSettled => "program viewer reader owner neighbour",
         ShowState | ListStates | ReadEntries | ReadAnswers => "program reader owner",
         ReadEvents | ListTimers => "reader owner",
         ShowEventAt
@@ -124,16 +124,16 @@ fn allowed(route: Route) -> &'static str {
         | ListScheduled
         | ListTopics
         | ShowTopic
-        | ListGroups
+        | ListServices
         | ListWork
         | ListResults
         | ListRetrying
         | ListDeadLetters
-        | ListDeadLettersOfGroup
+        | ListServiceDeadLetters
         | ShowDeadLetter
         | ListErasures
-        | ListServices
-        | ShowService
+        | ListSupervisors
+        | ShowSupervisors
         | ListInstances
         | ListBridges
         | ListSchedules
@@ -147,11 +147,10 @@ fn allowed(route: Route) -> &'static str {
         | ListCells
         | ShowHistory
         | ListIncidents => "viewer reader owner neighbour",
-        ChangeTopic | RemoveTopic | RemoveSchemas | ChangeGroup | RemoveGroup | PauseGroup
-        | ResumeGroup | Seek | Unsubscribe | ForgetType | Retry | SetState | RemoveState
-        | ResetState | AddDeadLetter | EditDeadLetter | Redrive | Discard | RestartService => {
-            "owner"
-        }
+        ChangeTopic | RemoveTopic | RemoveSchemas | ChangeService | RemoveService
+        | PauseService | ResumeService | Seek | Unsubscribe | ForgetType | Retry | SetState
+        | RemoveState | ResetState | AddDeadLetter | EditDeadLetter | Redrive | Discard
+        | RestartService => "owner",
         ExportState | ExportEvents | ExportRows | ExportEntries | ExportRetractions | Erase
         | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
         | ShowCredential | RevokeCredential | SetPermissions | SetExpiry | RotateCredential
@@ -200,8 +199,8 @@ fn plant_data(node: &Served, admin: &Person) {
     let schedule = json!({"cron": "@yearly", "topic": "users", "type": "b.v1", "data": PRIVATE});
     change("PUT /v1/schedules/program", &schedule);
     wait_for_text(node, "/v1/dead", PRIVATE);
-    change("PUT /v1/groups/mail/dead/users/1", &json!({"data": [PRIVATE]}));
-    wait_for_text(node, "/v1/groups/mail/retrying", PRIVATE);
+    change("PUT /v1/services/mail/dead/users/1", &json!({"data": [PRIVATE]}));
+    wait_for_text(node, "/v1/services/mail/retrying", PRIVATE);
     wait_for_text(node, "/v1/incidents", PANIC);
 }
 
@@ -223,8 +222,8 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
     ];
     let people = people.map(|(name, role, own)| Person::new(node, name, role, own));
     plant_data(node, &people[0]);
-    let with_data = "ReadEvents ShowEventAt ShowEvent ShowChain ListScheduled ListGroups ShowGroup ListWork ListRetrying \
-        ShowState ListStates ReadEntries ListDeadLetters ListDeadLettersOfGroup ShowDeadLetter ListSchedules ShowSchedule Watch";
+    let with_data = "ReadEvents ShowEventAt ShowEvent ShowChain ListScheduled ListServices ShowService ListWork ListRetrying \
+        ShowState ListStates ReadEntries ListDeadLetters ListServiceDeadLetters ShowDeadLetter ListSchedules ShowSchedule Watch";
     let mut wrong = Vec::new();
     for (&route, person) in Route::ALL.iter().flat_map(|it| people.iter().map(move |by| (it, by))) {
         let name = person.name;
@@ -248,7 +247,7 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
         };
         if !(is_status_right
             && is_shown_rightly(PRIVATE, "admin reader owner program", with_data)
-            && is_shown_rightly(PANIC, "admin reader", "ListIncidents ShowService"))
+            && is_shown_rightly(PANIC, "admin reader", "ListIncidents ShowSupervisors"))
         {
             wrong.push(format!("{route:?} as {name}: {status} {text:.2000}"));
         }
@@ -278,14 +277,14 @@ fn hidden_data_cannot_be_reached_by_a_search_or_through_an_own_group() {
     let without_topic = Person::new(&node, "cy", "team", Some(("mail", "orders")));
     for (person, request, status) in [
         (&viewer, "GET /v1/dead?error=S", 403),
-        (&viewer, "GET /v1/groups/mail/dead?error=S", 403),
+        (&viewer, "GET /v1/services/mail/dead?error=S", 403),
         (&viewer, "GET /v1/topics/users/events?text=S", 403),
         (&viewer, "HEAD /v1/topics/users/events", 403),
         (&viewer, "GET /a-route-of-a-service", 403),
         (&owner, "GET /v1/dead?error=S", 403),
-        (&owner, "GET /v1/dead?error=S&group=mail", 200),
+        (&owner, "GET /v1/dead?error=S&service=mail", 200),
         (&owner, "GET /v1/topics/tidings.audit/events", 403),
-        (&without_topic, "POST /v1/groups/mail/dead-letter", 403),
+        (&without_topic, "POST /v1/services/mail/dead-letter", 403),
     ] {
         assert_eq!(person.ask(&node, request, "").status, status, "{request}");
     }
@@ -338,7 +337,7 @@ fn a_request_that_holds_back_its_body_does_not_outlive_its_role() {
         stream
     };
     for (name, request) in
-        [("ann", "POST /v1/credentials"), ("cy", "PUT /v1/groups/mail/state?key=k")]
+        [("ann", "POST /v1/credentials"), ("cy", "PUT /v1/services/mail/state?key=k")]
     {
         let mut stream = begin(name, request);
         let change = format!("PUT /v1/credentials/{name}/permissions");

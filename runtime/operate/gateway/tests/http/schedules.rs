@@ -67,5 +67,5 @@ fn a_wrong_schedule_is_refused_with_its_reason() {
         assert!(answer.status == status && answer.text().contains(reason), "{}", answer.text());
     }
     assert_eq!(node.get("/v1/schedules").json(), json!([]));
-    assert_eq!(node.get("/v1/groups/mail").status, 404);
+    assert_eq!(node.get("/v1/services/mail").status, 404);
 }

@@ -24,7 +24,7 @@ impl<'a> Service<'a> {
     pub(crate) fn start(node: &'a Served, group: &str, plan: &Value) -> Self {
         let body =
             json!({"client": {"id": group}, "plan": plan, "wait_ms": 0, "lease_ms": 600_000});
-        let mut service = Self { node, path: format!("/v1/groups/{group}/lease"), body };
+        let mut service = Self { node, path: format!("/v1/services/{group}/lease"), body };
         assert_eq!(service.request(1)["events"], json!([]));
         service.body["wait_ms"] = 30_000.into();
         service

@@ -138,10 +138,10 @@ fn the_schema_of_a_consumer_ends_with_its_credential_and_creates_no_timer_topic(
     let register = |path: String| node.ask("PUT", &path, &noise.headers, "false").status;
     for group in ["mail", "mail.i1"] {
         let topic = format!("/v1/topics/tidings.timers.{group}");
-        assert_eq!(register(format!("{topic}/schemas/t.v1?group={group}")), 403);
+        assert_eq!(register(format!("{topic}/schemas/t.v1?service={group}")), 403);
         assert_eq!(node.get(&topic).status, 404);
     }
-    assert_eq!(register(format!("{SCHEMA}?group=mail")), 200);
+    assert_eq!(register(format!("{SCHEMA}?service=mail")), 200);
     assert_eq!(node.post(EVENTS, EVENT).code(), "T0129");
     noise.revoke(&node);
     assert_eq!(node.post(EVENTS, EVENT).status, 201);

@@ -98,7 +98,7 @@ fn each_request_has_the_role_of_the_upgrade_also_if_another_node_answers() {
     let mut socket = Socket::open(node, &team.headers);
     socket.send(&get(1, "/v1/credentials"));
     assert_eq!(socket.expect(1, 403)["code"], "T0218");
-    socket.send(&post(2, "/v1/groups/mail/pause", "{}"));
+    socket.send(&post(2, "/v1/services/mail/pause", "{}"));
     socket.expect(2, 200);
     wait_for_line(node, "/v1/topics/tidings.audit/events", r#""by":"bob""#);
 
@@ -106,7 +106,7 @@ fn each_request_has_the_role_of_the_upgrade_also_if_another_node_answers() {
     let viewer = r#"{"consume":{},"publish":[],"role":"viewer"}"#;
     let changed = node.ask("PUT", path, "content-type: application/json\r\n", viewer);
     assert_eq!(changed.status, 200);
-    socket.send(&post(3, "/v1/groups/mail/resume", "{}"));
+    socket.send(&post(3, "/v1/services/mail/resume", "{}"));
     socket.expect(3, 403);
 }
 
@@ -226,7 +226,7 @@ fn a_socket_has_a_limit_of_open_requests() {
     let node = served();
     let mut socket = Socket::open(&node, "");
     let requests = (0..=SOCKET_REQUESTS_MAX)
-        .map(|id| post(id, &format!("/v1/groups/mail{}/lease", id % 8), ONE_EVENT));
+        .map(|id| post(id, &format!("/v1/services/mail{}/lease", id % 8), ONE_EVENT));
     socket.send(&requests.collect::<Vec<_>>().concat());
     assert_eq!(socket.expect(SOCKET_REQUESTS_MAX, 429)["code"], "T0214");
     socket.send(&[frame(TEXT, br#"{"cancel":0}"#), get(2_000, WHOAMI)].concat());
@@ -261,7 +261,7 @@ fn a_lease_that_cannot_be_written_is_given_back_without_costing_an_attempt() {
     socket.send(&[post(1, LEASE, ONE_EVENT)].into_iter().chain(pages).collect::<Vec<_>>().concat());
     wait_for_line(&node, "/metrics", r#"{route="/v1/topics/{topic}/events",code="200"} 6"#);
     publish(&node, &["ann"]);
-    wait_for_line(&node, "/metrics", r#"{route="/v1/groups/{group}/lease",code="200"} 1"#);
+    wait_for_line(&node, "/metrics", r#"{route="/v1/services/{group}/lease",code="200"} 1"#);
     drop(socket);
     assert_eq!(leased(&node.post(LEASE, ONE_EVENT)).1, (0, 1));
 }

@@ -6,7 +6,7 @@ use tidings_types::limits::STEP_RESULT_BYTES_MAX;
 use crate::common::{Answer, Served, pause};
 use crate::leases::{LEASE, ONE_EVENT, ack, leased, publish, report, wait_for_group};
 
-const DEAD_LETTER: &str = "/v1/groups/mail/dead/users/0";
+const DEAD_LETTER: &str = "/v1/services/mail/dead/users/0";
 
 fn open(node: &Served, lease: &str) -> Value {
     node.post(&format!("{lease}/steps/open"), r#"{"topic":"users","offset":0}"#).json()
@@ -29,7 +29,10 @@ fn edit_and_redrive(node: &Served, lease: &str, steps: &str) -> String {
     };
     assert_eq!(edit(json!({"data": 2})), 409);
     assert_eq!(edit(json!({"data": 2, "steps": steps})), 200);
-    assert_eq!(node.post("/v1/groups/mail/dead/redrive", r#"{"all":true}"#).json()["redriven"], 1);
+    assert_eq!(
+        node.post("/v1/services/mail/dead/redrive", r#"{"all":true}"#).json()["redriven"],
+        1
+    );
     leased(&node.post(LEASE, ONE_EVENT)).0
 }
 

@@ -33,7 +33,7 @@ fn the_first_reply_of_a_named_group_reaches_the_caller_at_any_node() {
     let deadline_ms = first.event["asked_ms"].as_u64().unwrap() + 600_000;
     let ticket = format!("{}.{deadline_ms}", first.event["ticket"].as_str().unwrap());
     first.report(json!({
-        "reply_later": {"within_ms": 600_000, "groups": ["orders"]},
+        "reply_later": {"within_ms": 600_000, "services": ["orders"]},
         "emit": [{"topic": "orders", "type": "a.v1", "data": ticket}],
     }));
     let second = orders.lease();
@@ -79,7 +79,7 @@ fn a_wrong_ticket_is_refused_and_changes_nothing() {
     let reply_to =
         |ticket: &str, reply: &str| json!({"ticket_replies": [{"ticket": ticket, "reply": reply}]});
     let later_for =
-        |groups: Vec<String>| json!({"reply_later": {"within_ms": 1, "groups": groups}});
+        |groups: Vec<String>| json!({"reply_later": {"within_ms": 1, "services": groups}});
     let too_many = (0..=TICKET_GROUPS_MAX).map(|number| format!("g{number}")).collect();
     for (fields, code, detail) in [
         (reply_to(&text[..text.len() - 1], ""), "T0321", "is not a ticket"),

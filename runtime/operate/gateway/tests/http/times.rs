@@ -43,7 +43,7 @@ fn publish(served: &Served, mut event: Value) -> Value {
 
 fn try_seek(served: &Served, to: &str) -> Value {
     let seek = json!({"topic": "users", "to": to, "dry_run": true});
-    served.post("/v1/groups/readers/seek", &seek.to_string()).json()
+    served.post("/v1/services/readers/seek", &seek.to_string()).json()
 }
 
 /// Events with old times must not make a seek skip the fresh events before them.
@@ -90,7 +90,7 @@ fn lookup_ignores_the_times_of_publishers() {
 fn waiting_time_counts_from_storing() {
     let served = with_idle_group();
     publish(&served, json!({"time": time_text(now_ms(&served) - 24 * HOUR_MS)}));
-    let waited_ms = served.get("/v1/groups/readers").json()["oldest_unsettled_ms"].as_u64();
+    let waited_ms = served.get("/v1/services/readers").json()["oldest_unsettled_ms"].as_u64();
     assert!(waited_ms.unwrap() < HOUR_MS, "{waited_ms:?}");
 }
 
@@ -105,8 +105,8 @@ fn every_field_takes_the_same_forms() {
         let escaped: String = text.bytes().map(|byte| format!("%{byte:02x}")).collect();
         [
             served.post(EVENTS, &event.to_string()).status,
-            served.post("/v1/groups/readers/seek", &seek.to_string()).status,
-            served.post("/v1/groups/readers/dead/discard", &discard.to_string()).status,
+            served.post("/v1/services/readers/seek", &seek.to_string()).status,
+            served.post("/v1/services/readers/dead/discard", &discard.to_string()).status,
             served.get(&format!("/v1/dead?since={escaped}")).status,
         ]
     };

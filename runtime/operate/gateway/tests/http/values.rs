@@ -102,7 +102,11 @@ fn optional_fields_take_null() {
         ("retry", r#"{"all":true,"events":null}"#),
         ("seek", r#"{"topic":"users","to":"start","dry_run":null}"#),
     ] {
-        assert_eq!(served.post(&format!("/v1/groups/g/{command}"), body).status, 404, "{command}");
+        assert_eq!(
+            served.post(&format!("/v1/services/g/{command}"), body).status,
+            404,
+            "{command}"
+        );
     }
 }
 

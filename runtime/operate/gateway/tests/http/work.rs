@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::common::{Served, pause};
 use crate::leases::{LEASE, ONE_EVENT, ack, leased, publish, report};
 
-const WORK: &str = "/v1/groups/mail/work";
+const WORK: &str = "/v1/services/mail/work";
 
 /// Waits until the part of a response at a JSON pointer has a value, and returns the response.
 #[track_caller]
@@ -39,10 +39,10 @@ fn a_leased_event_runs_and_its_key_waits_for_it() {
     assert_eq!(wait["text"], "users@0, an earlier event of its key, which is running");
     assert_eq!((&wait["topic"], &wait["offset"]), (&json!("users"), &json!(0)));
     let history = node.get("/v1/topics/users/events/0").json();
-    let group = &history["groups"][0];
+    let group = &history["services"][0];
     assert_eq!((&group["state"], &group["progress"]), (&json!("running"), &progress));
     assert_eq!(history["note"], "");
-    let tree = node.get("/v1/services/mail").json();
+    let tree = node.get("/v1/supervisors/mail").json();
     assert_eq!(tree[0]["children"][0]["running"]["offset"], 0, "{tree}");
 
     assert_eq!(node.post(&lease, &ack(0)).status, 200);
@@ -54,7 +54,7 @@ fn a_leased_event_runs_and_its_key_waits_for_it() {
     assert_eq!(done["counts"], json!({"running": 0, "waiting": 0, "failed": 1}));
     assert!(done["items"][0]["duration_ms"].is_u64(), "{done}");
     let results = node.get("/v1/topics/users/results?offsets=0,1").json();
-    let of_mail = |idx: usize, field: &str| results[idx]["groups"][0][field].clone();
+    let of_mail = |idx: usize, field: &str| results[idx]["services"][0][field].clone();
     assert_eq!([of_mail(0, "settled_as"), of_mail(1, "state")], ["handled", "dead"]);
     assert_eq!(node.get("/v1/topics/users/results?offsets=x").status, 400);
 }
@@ -68,10 +68,10 @@ fn a_job_shows_the_start_of_its_step_and_keeps_its_attempt_when_it_is_cancelled(
     let running = json!({"topic": "users", "offset": 0, "for_ms": 90_000, "step": "zip", "step_started_ms": 7});
     let heartbeat = json!({"running": [running]}).to_string();
     assert_eq!(node.post(&lease, &heartbeat).status, 200);
-    wait_for(&node, "/v1/topics/users/events/0", "/groups/0/step_started_ms", &json!(7));
+    wait_for(&node, "/v1/topics/users/events/0", "/services/0/step_started_ms", &json!(7));
 
     let event = r#"{"topic":"users","offset":0}"#;
-    assert_eq!(node.post("/v1/groups/mail/cancellations", event).status, 200);
+    assert_eq!(node.post("/v1/services/mail/cancellations", event).status, 200);
     let is_told = || !node.post(&lease, &heartbeat).json()["cancelled"].is_null();
     assert!((0..6_000).any(|_| is_told() || pause()));
     assert_eq!(node.post(&lease, &report(0, json!({"outcome": "release"}))).status, 200);
@@ -91,7 +91,7 @@ fn a_redriven_event_that_fails_again_shows_its_error() {
     assert_eq!(node.post(&lease, &dead).status, 200);
     wait_for(&node, WORK, "/items/0/state", &json!("dead"));
     let which = r#"{"events":[{"topic":"users","offset":0}]}"#;
-    assert_eq!(node.post("/v1/groups/mail/dead/redrive", which).status, 200);
+    assert_eq!(node.post("/v1/services/mail/dead/redrive", which).status, 200);
 
     let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
     let retry = report(0, json!({"outcome": "retry", "error": "no server", "delay_ms": 3_600_000}));
@@ -99,7 +99,7 @@ fn a_redriven_event_that_fails_again_shows_its_error() {
     wait_for(&node, WORK, "/items/0/error", &json!("no server"));
     wait_for(&node, WORK, "/items/0/waits_for/text", &json!("the end of a retry delay"));
     assert_eq!(node.get(WORK).json()["counts"], json!({"running": 0, "waiting": 0, "failed": 1}));
-    let group = node.get("/v1/groups/mail").json();
+    let group = node.get("/v1/services/mail").json();
     assert_eq!((&group["retrying"], &group["last_error"]), (&json!(1), &json!("no server")));
     let problem = &node.get("/v1/status").json()["problems"][0];
     assert_eq!([&problem["kind"], &problem["error"]], ["retrying", "no server"]);

@@ -54,7 +54,7 @@ fn a_registration_has_warnings_and_a_refusal_has_a_pointer() {
     let unchecked =
         "#/properties/id has a pattern that is not checked, because lookaround can take any time";
     assert_eq!(put("", &schema)["warnings"], json!([unchecked]));
-    let of_consumer = put("?group=billing", &schema)["warnings"].to_string();
+    let of_consumer = put("?service=billing", &schema)["warnings"].to_string();
     assert!(of_consumer.contains("#/additionalProperties forbids unknown fields"), "{of_consumer}");
     let refused = put("", &json!({"items": {"$ref": "other.json"}}));
     assert_eq!(refused["errors"][0]["pointer"], "#/items/$ref");
@@ -111,7 +111,7 @@ fn a_wrong_emit_leaves_the_lease_open_and_a_misspelled_type_is_a_warning() {
     assert_eq!(node.post(EVENTS, &booked(1).to_string()).json().get("warnings"), None);
     let terms =
         r#"{"topics":["users"],"types":["parcel.booked.v1"],"wait_ms":30000,"lease_ms":600000}"#;
-    let lease = node.post("/v1/groups/mail/lease", terms).json();
+    let lease = node.post("/v1/services/mail/lease", terms).json();
     let ack = |emit: &[Value]| {
         let emit: Vec<_> = emit.iter().map(|event| with(event.clone(), "topic", "users")).collect();
         let report =
@@ -158,11 +158,11 @@ fn a_credential_registers_schemas_only_for_its_own_topics_and_groups() {
     let headers = format!("{JSON}authorization: Bearer {secret}\r\n");
     let status = |method, path: &str| node.ask(method, path, &headers, "true").status;
     assert_eq!(status("PUT", "/v1/topics/mails/schemas/sent.v1"), 200);
-    assert_eq!(status("PUT", &format!("{SCHEMA}?group=mail")), 200);
+    assert_eq!(status("PUT", &format!("{SCHEMA}?service=mail")), 200);
     for (method, path) in [
         ("PUT", SCHEMA),
-        ("PUT", &format!("{SCHEMA}?group=audit")),
-        ("PUT", "/v1/topics/private/schemas/a.v1?group=mail"),
+        ("PUT", &format!("{SCHEMA}?service=audit")),
+        ("PUT", "/v1/topics/private/schemas/a.v1?service=mail"),
         ("DELETE", "/v1/topics/mails/schemas/sent.v1"),
         ("GET", "/v1/schemas"),
     ] {

@@ -333,7 +333,7 @@ impl<P: Rebalancing> Feed<P> {
         let n_unfinished = self.n_unfinished(partitions);
         if n_unfinished > 0 {
             warn!(
-                group = %self.group,
+                service = %self.group,
                 ?partitions,
                 n_unfinished,
                 "partitions are handed over with unfinished events, so their next owner repeats later \

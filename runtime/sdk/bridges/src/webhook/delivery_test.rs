@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tidings_actors::service::ServiceSpec;
 use tidings_admin::{Admin, Recorder};
-use tidings_api::{GroupInfo, ProblemInfo, ProblemKind};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo};
 use tidings_config::config::{Secret, WebhookConfig, WebhookStart};
 use tidings_node::testkit::{TestCore, TestDisk, TestNetwork, TestOptions};
 use tidings_types::duplicate::DuplicateCheck;
@@ -151,7 +151,7 @@ impl Node {
     }
 
     /// Waits until the webhook `crm` has settled all events.
-    async fn settled_within(&self, limit: Duration) -> GroupInfo {
+    async fn settled_within(&self, limit: Duration) -> ServiceInfo {
         let began = Instant::now();
         loop {
             let group = self.admin.groups().get(&crm()).await.unwrap();

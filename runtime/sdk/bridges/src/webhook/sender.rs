@@ -158,7 +158,7 @@ impl<R: Receiver> Sender<R> {
         match (answer.status, answer.retry_after) {
             (StatusCode::GONE, _) => {
                 if let Err(error) = self.pause().await {
-                    warn!(group = %self.group, %error, "the webhook cannot be paused yet");
+                    warn!(service = %self.group, %error, "the webhook cannot be paused yet");
                 }
                 events.retry_in(delivery, RETRY_AFTER_MIN, reason)
             }
@@ -199,7 +199,7 @@ impl<R: Receiver> Sender<R> {
         let group = node.read_state(move |state| state.group(&name)).await?;
         let group = group.ok_or("this node does not know its service")?.id;
         node.run(Command::SetPaused { group, is_paused: true }).await?;
-        warn!(group = %self.group, "the webhook is paused, because its receiver is gone");
+        warn!(service = %self.group, "the webhook is paused, because its receiver is gone");
         Ok(())
     }
 
@@ -211,7 +211,7 @@ impl<R: Receiver> Sender<R> {
         status.event_failed(shown, self.node.wall_ms());
         if self.now_ms() >= next_log_ms.load(Ordering::Relaxed) {
             next_log_ms.store(self.now_ms() + LOG_INTERVAL_MS, Ordering::Relaxed);
-            warn!(group = %self.group, reason, "a request of the webhook has failed");
+            warn!(service = %self.group, reason, "a request of the webhook has failed");
         }
     }
 

@@ -19,7 +19,7 @@ struct Crowd {
 }
 
 impl Service for Crowd {
-    const GROUP: &'static str = "shop";
+    const NAME: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(N_WORKERS).on(Self::placed)

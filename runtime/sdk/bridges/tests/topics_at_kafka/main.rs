@@ -42,7 +42,7 @@ struct Shop {
 }
 
 impl Service for Shop {
-    const GROUP: &'static str = "shop";
+    const NAME: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.from_now().on(Self::placed)

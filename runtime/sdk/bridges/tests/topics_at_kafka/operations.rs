@@ -30,7 +30,7 @@ struct Payments<const REPLAYS: bool> {
 }
 
 impl<const REPLAYS: bool> Service for Payments<REPLAYS> {
-    const GROUP: &'static str = "shop";
+    const NAME: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = if REPLAYS { plan.replay_on_start() } else { plan };

@@ -28,7 +28,7 @@ struct Prices {
 }
 
 impl Service for Prices {
-    const GROUP: &'static str = "prices";
+    const NAME: &'static str = "prices";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.replay_on_start().on(Self::changed)
@@ -67,7 +67,7 @@ struct Carts {
 }
 
 impl Service for Carts {
-    const GROUP: &'static str = "shop";
+    const NAME: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)

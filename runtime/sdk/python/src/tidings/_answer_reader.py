@@ -82,7 +82,7 @@ class AnswerReader:
             raise Unstorable(f"cannot decode the request {item.type} of the ask") from error
         outcome = _OUTCOMES.get(item.outcome, "unavailable")
         answer = Answer(
-            request, outcome=outcome, error=item.error or "", service=item.group, index=item.index
+            request, outcome=outcome, error=item.error or "", service=item.service, index=item.index
         )
         if outcome == "replied":
             try:

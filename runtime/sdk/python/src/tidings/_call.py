@@ -54,7 +54,7 @@ class Caller:
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
-        self.threads = HandlerThreads(plan.group, plan.workers)
+        self.threads = HandlerThreads(plan.name, plan.workers)
         self.stragglers = Stragglers()
         # The events whose calls have been running for a while, each with the number of its run.
         self.slow_events: dict[Place, int] = {}
@@ -272,7 +272,7 @@ def failed(
     level = logging.ERROR if is_last else logging.INFO if kind == "skip" else logging.WARNING
     place = f"{delivery.topic}@{delivery.offset}"
     what = "the last failed attempt" if is_last and kind in _COUNTED else kind
-    log.log(level, "%s reports %s for %s: %s", scope.group, what, place, reason, exc_info=crash)
+    log.log(level, "%s reports %s for %s: %s", scope.service, what, place, reason, exc_info=crash)
     trace = trace_of(crash) if crash is not None and is_last else None
     return Outcome(delivery.topic, delivery.offset, kind, reason, trace=trace)
 
@@ -298,7 +298,7 @@ def outcome_of(
 ) -> Outcome:
     error = unwrap(error)
     if isinstance(error, Fenced):
-        log.info("%s gives %s@%d back: %s", scope.group, delivery.topic, delivery.offset, error)
+        log.info("%s gives %s@%d back: %s", scope.service, delivery.topic, delivery.offset, error)
         return released(delivery)
     if scope.on_error:
         scope.on_error(error)

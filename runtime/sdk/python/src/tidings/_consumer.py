@@ -67,8 +67,8 @@ class Consumer:
     def __init__(self, plan: Plan, process: Process, heartbeats: Heartbeats) -> None:
         self.plan = plan
         self.process = process
-        # A broadcast service gets a group of its own when it joins.
-        self.group = plan.group
+        # Each instance of a broadcast service gets its own name when it joins.
+        self.service = plan.name
         self.leases: set[Lease] = set()
         self._heartbeats = heartbeats
         heartbeats.leases_of_services.append(self.leases)
@@ -77,9 +77,9 @@ class Consumer:
         self._caller = Caller(plan)
         self._inbox = None
         if plan.database:
-            emitter = Emitter(plan.group, plan.propagate)
+            emitter = Emitter(plan.name, plan.propagate)
             self._inbox = Inbox(plan.database, emitter, process.schemas, self._caller.stragglers)
-        self._supervisor = Supervisor(plan.group, plan.escalate_after)
+        self._supervisor = Supervisor(plan.name, plan.escalate_after)
         self._plan_json = msgspec.Raw(msgspec.json.encode(plan.to_json()))
         self._cached_request = lru_cache(maxsize=1)(self._encode_request)
         # The events that were cancelled during a hand-over. Their keys wait for their handlers.
@@ -90,7 +90,7 @@ class Consumer:
         self._has_drained = False
         self._is_read_model = bool(plan.options["broadcast"])
         if self._is_read_model:
-            process.read_models.set_behind(plan.group)
+            process.read_models.set_behind(plan.name)
         self._children: list[asyncio.Task[None]] = []
         self._closing: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # Gets the error that must end the process.
@@ -117,7 +117,7 @@ class Consumer:
             await asyncio.wait(reporting, timeout=deadline - monotonic())
         self._has_drained = True
         if handlers := [task for lease in self.leases for task in lease.cancel_handlers()]:
-            log.warning("%s cancels %d handlers in order to stop", self.plan.group, len(handlers))
+            log.warning("%s cancels %d handlers in order to stop", self.plan.name, len(handlers))
             await asyncio.wait(handlers, timeout=CLEAN_UP)
 
     async def close(self) -> None:
@@ -134,7 +134,7 @@ class Consumer:
         self._closing.set_result(None)
         await asyncio.wait([self._task], timeout=PATIENCE)
         if self._task.cancel():
-            log.warning("the resources of %s have not closed in %g s", self.plan.group, PATIENCE)
+            log.warning("the resources of %s have not closed in %g s", self.plan.name, PATIENCE)
 
     async def _hold_resources(self) -> None:
         """One task opens and closes the resources, because many context managers require that."""
@@ -158,7 +158,7 @@ class Consumer:
         reporting = asyncio.create_task(self._report_down())
         try:
             for resource in self.plan.resources:
-                self.obstacle = f"the resource {resource.name} of {self.plan.group} is not open"
+                self.obstacle = f"the resource {resource.name} of {self.plan.name} is not open"
                 await self._supervisor.open(resource, stack)
         finally:
             reporting.cancel()
@@ -192,16 +192,16 @@ class Consumer:
             try:
                 grant = await self._lease(self._request(self._wait_ms(), only_resumed=only_resumed))
                 if grant.instance != self._instance and not self._is_draining:
-                    await self._register_schemas(grant.group)
+                    await self._register_schemas(grant.service)
                     self._instance = grant.instance
-                    self.group = grant.group
-                    log.info("%s has joined as the instance %s", grant.group, grant.instance)
+                    self.service = grant.service
+                    log.info("%s has joined as the instance %s", grant.service, grant.instance)
                 self.obstacle = "it is catching up" if grant.is_catching_up else None
             except Unavailable as error:
                 self._note(error)
             except Refused as error:
                 if error.code and error.status in (400, 422) and self._instance is None:
-                    raise PlanError(f"the plan of {self.plan.group} is refused: {error}") from None
+                    raise PlanError(f"the plan of {self.plan.name} is refused: {error}") from None
                 self._note(error)
                 if not error.code or error.status == 409:
                     # This URL leads to no node, or to a node that runs a Rust service of this name.
@@ -222,9 +222,9 @@ class Consumer:
         """A late answer may have lain unread while this process was suspended or blocked."""
         now = monotonic()
         if grant.is_catching_up or now > asked_at + _CURRENT_FOR:
-            self.process.read_models.set_behind(self.plan.group)
+            self.process.read_models.set_behind(self.plan.name)
         else:
-            self.process.read_models.set_current(self.plan.group, now + _CURRENT_FOR)
+            self.process.read_models.set_current(self.plan.name, now + _CURRENT_FOR)
 
     def _request(self, wait_ms: int, is_down: bool = False, only_resumed: bool = False) -> bytes:
         crash_reason = self._supervisor.crash_reason()
@@ -264,7 +264,7 @@ class Consumer:
 
     async def _lease(self, request: bytes) -> Grant:
         asked_at, wait = monotonic(), _WAIT_MS / 1000
-        path, deadline = f"/v1/groups/{self.plan.group}/lease", asked_at + wait + PATIENCE
+        path, deadline = f"/v1/services/{self.plan.name}/lease", asked_at + wait + PATIENCE
         numbers = self._request_numbers
         grant = await self.process.transport.request(
             "POST", path, request, Grant, deadline=deadline, wait=wait, headers=numbers.next_headers
@@ -303,18 +303,20 @@ class Consumer:
         slow = self._caller.slow_events
         return bool(slow) and any((it.topic, it.offset) in slow for it in grant.events)
 
-    async def _register_schemas(self, group: str) -> None:
+    async def _register_schemas(self, service: str) -> None:
         for handler in self.plan.handlers:
             model = handler.model
             if handler.topic.endswith("*"):
                 continue
             if isinstance(model, type) and issubclass(model, Event):
                 deadline = monotonic() + PATIENCE
-                await self.process.schemas.register_consumer(model, handler.topic, group, deadline)
+                await self.process.schemas.register_consumer(
+                    model, handler.topic, service, deadline
+                )
 
     def _note(self, error: Exception) -> None:
         if self._is_read_model:
-            self.process.read_models.set_behind(self.plan.group)
+            self.process.read_models.set_behind(self.plan.name)
         if self.obstacle != str(error):
-            log.warning("%s gets no events, and keeps trying: %s", self.plan.group, error)
+            log.warning("%s gets no events, and keeps trying: %s", self.plan.name, error)
         self.obstacle = str(error)

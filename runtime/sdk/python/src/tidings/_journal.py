@@ -42,21 +42,21 @@ class Journal:
 
     def declare(self, plan: Plan) -> None:
         if plan.options["broadcast"] and plan.options["from"] == "earliest":
-            self._write(f"replay {plan.group}")
+            self._write(f"replay {plan.name}")
         for handler in [*plan.handlers, *plan.timers.values()]:
-            self._write(f"handler {plan.group} {handler.topic} {handler.event_type or '*'}")
+            self._write(f"handler {plan.name} {handler.topic} {handler.event_type or '*'}")
 
-    def start(self, group: str, worker: int, event: Delivery) -> None:
+    def start(self, service: str, worker: int, event: Delivery) -> None:
         id = "_".join(event.id.split())
-        self._entry("start", group, worker, event, f"{id} {event.attempt} {event.fence}")
+        self._entry("start", service, worker, event, f"{id} {event.attempt} {event.fence}")
 
-    def end(self, group: str, worker: int, event: Delivery, outcome: OutcomeKind) -> None:
-        self._entry("end", group, worker, event, _ENDINGS[outcome])
+    def end(self, service: str, worker: int, event: Delivery, outcome: OutcomeKind) -> None:
+        self._entry("end", service, worker, event, _ENDINGS[outcome])
 
-    def _entry(self, verb: str, group: str, worker: int, event: Delivery, rest: str) -> None:
+    def _entry(self, verb: str, service: str, worker: int, event: Delivery, rest: str) -> None:
         if event.given_up is None:
             now_us = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000
-            self._write(f"{verb} {now_us} {group} {worker} {event.topic} {event.offset} {rest}")
+            self._write(f"{verb} {now_us} {service} {worker} {event.topic} {event.offset} {rest}")
 
     def _write(self, line: str) -> None:
         try:

@@ -64,7 +64,7 @@ class Lease:
         self.inbox = inbox
         self.process = process
         self.scope = Scope(
-            grant.group,
+            grant.service,
             (process.client, process.blocking_client),
             grant.now_ms / 1000 - monotonic(),
             caller.plan.handles_timer,
@@ -213,7 +213,7 @@ class Lease:
         if self._is_lost:
             return
         if self.is_open:
-            log.info("%s keeps its running handlers while their node stops", self.scope.group)
+            log.info("%s keeps its running handlers while their node stops", self.scope.service)
         self.process.drain_seen_at = monotonic()
         self._held_until = max(held_until, self._held_until or held_until)
         self.release_unstarted()
@@ -224,7 +224,7 @@ class Lease:
             await asyncio.wait([self._news], timeout=self._held_until - monotonic())
         if self._unreported() or any(run.running_for(self) for run in self._runs):
             log.warning(
-                "no node has resumed a lease of %s, whose events come again", self.scope.group
+                "no node has resumed a lease of %s, whose events come again", self.scope.service
             )
 
     def call_loop(self) -> None:
@@ -378,7 +378,7 @@ class Lease:
 
     def _log_refusal(self, topic: str, offset: int, reason: str) -> None:
         log.warning(
-            "the ack of %s for %s@%d was refused: %s", self.scope.group, topic, offset, reason
+            "the ack of %s for %s@%d was refused: %s", self.scope.service, topic, offset, reason
         )
 
     def _lose(self, error: Exception) -> None:
@@ -389,10 +389,10 @@ class Lease:
             return self._hand_over(self.reported_at + HOLD)
         # A lease also ends with its last outcome, so a repeat of that report gets 410.
         if status == 410 and len(self.outcomes) == self._n_events:
-            log.debug("a lease of %s had ended before its last report", self.scope.group)
+            log.debug("a lease of %s had ended before its last report", self.scope.service)
         elif self.is_open:
             log.warning(
-                "%s has lost a lease, whose open events come again: %s", self.scope.group, error
+                "%s has lost a lease, whose open events come again: %s", self.scope.service, error
             )
         self._is_lost = True
         self.release_unstarted()

@@ -67,7 +67,7 @@ class Run:
         self._is_interrupted = False
         self._slow_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self.task = asyncio.create_task(self._work(), name=f"tidings {lease.scope.group}")
+        self.task = asyncio.create_task(self._work(), name=f"tidings {lease.scope.service}")
 
     @property
     def is_within_timeout(self) -> bool:
@@ -172,7 +172,7 @@ class Run:
             while call:
                 handler, deliveries = call
                 first = deliveries[0]
-                _tracing.handled.set((scope.group, first))
+                _tracing.handled.set((scope.service, first))
                 for _ in calls:
                     if handler is None:
                         outcomes = [_without_handler(first, scope)]
@@ -224,7 +224,7 @@ class Run:
             self.progress = self.step = None
             if self._journal:
                 for delivery in deliveries:
-                    self._journal.start(self._lease.scope.group, self._number, delivery)
+                    self._journal.start(self._lease.scope.service, self._number, delivery)
             return handler, deliveries
 
     def _fits_batch(self, delivery: Delivery, handler: Handler) -> bool:
@@ -246,7 +246,7 @@ class Run:
                     failed_key = delivery.key
                 if self._journal:
                     self._journal.end(
-                        self._lease.scope.group, self._number, delivery, outcome.outcome
+                        self._lease.scope.service, self._number, delivery, outcome.outcome
                     )
                 lease = self.lease_of(delivery) if self._resumed_by else self._lease
                 lease.outcomes.append(outcome)

@@ -41,9 +41,9 @@ class Schemas(ABC):
         """Registers types for the outbox. If no node answers, that goes on in the background."""
 
     async def register_consumer(
-        self, model: type[Event], topic: str, group: str, deadline: float
+        self, model: type[Event], topic: str, service: str, deadline: float
     ) -> None:
-        await self._put(model, topic, "validation", f"?group={group}", deadline)
+        await self._put(model, topic, "validation", f"?service={service}", deadline)
 
     @abstractmethod
     def cancel(self) -> None:

@@ -73,8 +73,8 @@ def _portable(error: BaseException) -> Exception:
 class HandlerThreads:
     """Runs `def` handlers. A `ThreadPoolExecutor` would wait for a hung handler at the exit."""
 
-    def __init__(self, group: str, n_workers: int) -> None:
-        self._group = group
+    def __init__(self, service: str, n_workers: int) -> None:
+        self._service = service
         self._lock = threading.Lock()
         self._n_threads = 0
         self._n_threads_max = n_workers + _ABANDONED_MAX
@@ -86,7 +86,7 @@ class HandlerThreads:
         job = Job(partial(contextvars.copy_context().run, function, *arguments))
         with self._lock:
             if self._is_closed:
-                raise ServiceError(f"{self._group} has stopped, and so have its threads")
+                raise ServiceError(f"{self._service} has stopped, and so have its threads")
             if self._n_idle:
                 self._n_idle -= 1
             else:
@@ -103,7 +103,7 @@ class HandlerThreads:
     def _start_thread(self) -> None:
         if self._n_threads == self._n_threads_max:
             raise ServiceError(f"handlers that do not return hold all {self._n_threads} threads")
-        threading.Thread(target=self._work, name=f"tidings-{self._group}", daemon=True).start()
+        threading.Thread(target=self._work, name=f"tidings-{self._service}", daemon=True).start()
         self._n_threads += 1
 
     def _work(self) -> None:

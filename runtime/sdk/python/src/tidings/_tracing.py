@@ -21,7 +21,7 @@ if os.getenv("OTEL_PYTHON_TRACER_PROVIDER"):
     with suppress(ImportError):
         import_module(_API)
 
-# The group and the event of the running handler.
+# The service and the event of the running handler.
 handled: ContextVar[tuple[str, Delivery] | None] = ContextVar("tidings.handled", default=None)
 
 
@@ -35,7 +35,7 @@ def is_enabled() -> bool:
     )
 
 
-def span(group: str, event: Delivery) -> AbstractContextManager[object]:
+def span(service: str, event: Delivery) -> AbstractContextManager[object]:
     from opentelemetry import trace
 
     return trace.get_tracer("tidings", VERSION).start_as_current_span(
@@ -46,7 +46,7 @@ def span(group: str, event: Delivery) -> AbstractContextManager[object]:
             "messaging.system": "tidings",
             "messaging.operation.type": "process",
             "messaging.destination.name": event.topic,
-            "messaging.consumer.group.name": group,
+            "messaging.consumer.group.name": service,
             "messaging.message.id": event.id,
             "messaging.tidings.attempt": event.attempt,
         },

@@ -73,7 +73,7 @@ class NewEvent(Struct, omit_defaults=True):
 
 
 class AskedRequest(NewEvent, kw_only=True):
-    group: str
+    service: str
 
 
 class NewAsk(Struct, omit_defaults=True):
@@ -97,7 +97,7 @@ class EndedAsk(Struct):
 class AnswerItem(Struct, gc=False):
     index: int
     outcome: str
-    group: str = ""
+    service: str = ""
     type: str = ""
     data: Raw = ABSENT
     reply: Raw = ABSENT
@@ -112,7 +112,7 @@ class AnswersPage(Response):
 
 class ReplyLater(Struct):
     within_ms: int
-    groups: list[str] = []
+    services: list[str] = []
 
 
 class TicketReply(Struct):
@@ -237,7 +237,7 @@ class Delivery(StoredEvent, kw_only=True, gc=False):
 
 class Grant(Response):
     instance: str
-    group: str
+    service: str
     now_ms: int
     events: list[Delivery]
     lease: str | None = None

@@ -311,12 +311,12 @@ class AsyncClient:
         stored, and will be handled. Raises `Refused` if the service does not read the event, and
         `AskedByHandler` in a handler. For a broadcast service, use `Service.wait_for`.
         """
-        await self._wait_for_group(partial(name_of_service, service), event, timeout)
+        await self._wait_for_service(partial(name_of_service, service), event, timeout)
 
-    async def _wait_for_group(
+    async def _wait_for_service(
         self, current_name: Callable[[], str], event: EventRef, timeout: Duration | None
     ) -> None:
-        """A broadcast service can get another group while it is waited for."""
+        """A broadcast service's name can change during the wait."""
         _refuse_in_handler(current_name())
         query = urlencode({"event": f"{event.topic}@{event.offset}"})
         deadline = time.monotonic() + (self._timeout if timeout is None else seconds(timeout))
@@ -641,7 +641,7 @@ def _decode_state(service: str | ServiceRef, version: int | None, stored: msgspe
 
 
 def _path_of(service: str) -> str:
-    return f"/v1/groups/{quote(service, safe='')}"
+    return f"/v1/services/{quote(service, safe='')}"
 
 
 @lru_cache(maxsize=1024)

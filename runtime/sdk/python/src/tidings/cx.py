@@ -83,7 +83,7 @@ _first_step_lock = threading.Lock()
 class Scope:
     """The part of the context that all events of a lease share."""
 
-    group: str
+    service: str
     clients: tuple[AsyncClient, Client] | None
     # The time of the cluster minus the monotonic clock, in seconds.
     clock_offset: float
@@ -196,7 +196,7 @@ class Cx(Generic[State, Db]):
     @property
     def service(self) -> str:
         """The name of the service. For a broadcast service, it has a suffix for this instance."""
-        return self._scope.group
+        return self._scope.service
 
     @property
     def client(self) -> AsyncClient:
@@ -426,7 +426,7 @@ class Cx(Generic[State, Db]):
         delivery, within_ms = self._delivery, millis(within)
         text = f"{delivery.ticket}.{delivery.asked_ms + within_ms}" if delivery.ticket else VOID
         # All tickets of a call name one request, so they share the list of their services.
-        names = next((later.groups for later in self._tickets.values()), [])
+        names = next((later.services for later in self._tickets.values()), [])
         names[:] = _services_of_ticket(names, services)
         self._tickets[text] = ReplyLater(within_ms, names)
         return typed_ticket(reply_type_of(type(request)), text)

@@ -92,7 +92,7 @@ class Instance:
         drain_timeout: Duration | None = None,
         **settings: Unpack[Settings],
     ) -> None:
-        self._names = [service._plan.group for service in services]
+        self._names = [service._plan.name for service in services]
         if not services or len(set(self._names)) < len(services):
             raise PlanError(f"an instance needs services with different names, not {self._names}")
         self._services = services
@@ -108,7 +108,7 @@ class Instance:
         register_hooks()
         for service in self._services:
             if service._consumer:
-                raise ServiceError(f"{service._plan.group} is running already in this process")
+                raise ServiceError(f"{service._plan.name} is running already in this process")
         async with AsyncExitStack() as stack:
             self._process = process = await self._open_process(stack)
             heartbeats = Heartbeats(process.transport.nodes, self._owns_process)
@@ -142,7 +142,7 @@ class Instance:
             self._raise_failure()
             if monotonic() > deadline:
                 reasons = (
-                    f"{consumer.plan.group} is not ready: {consumer.obstacle or 'it is stopping'}"
+                    f"{consumer.plan.name} is not ready: {consumer.obstacle or 'it is stopping'}"
                     for consumer in self._consumers
                     if not consumer.is_ready
                 )
@@ -171,7 +171,7 @@ class Instance:
             "version": self._version,
             "host": socket.gethostname(),
             "pid": os.getpid(),
-            "groups": self._names,
+            "services": self._names,
             "drain_timeout_ms": millis(min(self._drain_timeout, _TOLD_DRAIN_MAX)),
         }
         client = await stack.enter_async_context(AsyncClient(**self._settings))
@@ -281,7 +281,7 @@ def lifespan(
     process gets SIGTERM. The default of `program` is the first service, and not the server's name.
     """
     if services:
-        settings.setdefault("program", services[0]._plan.group)
+        settings.setdefault("program", services[0]._plan.name)
 
     @asynccontextmanager
     async def run_services(_app: object) -> AsyncIterator[None]:

@@ -161,7 +161,7 @@ class Handler:
 class Plan:
     """Everything that a service has declared. The node checks `options` and the policies."""
 
-    group: str
+    name: str
     workers: int
     state_type: StateType | None
     database: Postgres | None
@@ -184,25 +184,25 @@ class Plan:
         for other in self.handlers:
             if (other.topic, other.event_type) == (handler.topic, handler.event_type):
                 events = f"{handler.event_type or 'all events'} in {handler.topic}"
-                raise PlanError(f"{self.group} has two handlers for {events}")
+                raise PlanError(f"{self.name} has two handlers for {events}")
         self.handlers.append(handler)
 
     def add_timer(self, name: str | None, handler: Handler) -> None:
         """Raises `PlanError` if the handler does not fit the service or its other timers."""
         if self.state_type is None:
-            raise PlanError(f"{self.group} needs `state=` to have timers")
+            raise PlanError(f"{self.name} needs `state=` to have timers")
         if name in self.timers:
-            raise PlanError(f"{self.group} has two handlers for the timer {name!r}")
+            raise PlanError(f"{self.name} has two handlers for the timer {name!r}")
         if any(other.policy() != handler.policy() for other in self.timers.values()):
-            raise PlanError(f"the timers of {self.group} can differ only in their timeouts")
+            raise PlanError(f"the timers of {self.name} can differ only in their timeouts")
         self.timers[name] = handler
 
     def add_answers(self, handlers: dict[str, Handler]) -> None:
         """Adds one function, with its handler for each type of requests. Raises `PlanError`."""
         if self.state_type is None:
-            raise PlanError(f"{self.group} needs `state=` to ask, since answers return to a key")
+            raise PlanError(f"{self.name} needs `state=` to ask, since answers return to a key")
         if taken := handlers.keys() & self.answered_types.keys():
-            raise PlanError(f"{self.group} has two handlers for the answers to {min(taken)}")
+            raise PlanError(f"{self.name} has two handlers for the answers to {min(taken)}")
         self.answers |= {handler.event_type: handler for handler in handlers.values()}
         self.answered_types |= dict.fromkeys(handlers, frozenset(handlers))
 
@@ -223,13 +223,13 @@ class Plan:
     def to_json(self) -> dict[str, object]:
         """The plan in a request for a lease. Raises `PlanError` if it is incomplete."""
         if not self.handlers:
-            raise PlanError(f"{self.group} has no handler of events")
+            raise PlanError(f"{self.name} has no handler of events")
         # To the node, all timers are one type with one handler.
         handlers = self.handlers + list(self.timers.values())[:1] + list(self.answers.values())
         if unhandled := self.reactions.keys() - {handler.model for handler in handlers}:
             name = name_of_model(unhandled.pop())
             raise PlanError(
-                f"{self.group} reacts to dead letters of {name}, but has no handler for it"
+                f"{self.name} reacts to dead letters of {name}, but has no handler for it"
             )
         return self.options | {
             "workers": self.workers,

@@ -376,9 +376,9 @@ class Service(Generic[State]):
 
         A broadcast service waits for its copy in this process, so a route can read its own write.
         """
-        await self.client._wait_for_group(self._current_group, event, timeout)
+        await self.client._wait_for_service(self._current_service, event, timeout)
 
-    def _current_group(self) -> str:
+    def _current_service(self) -> str:
         return self._consumer.group if self._consumer else self.name
 
     @overload

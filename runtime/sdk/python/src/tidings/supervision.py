@@ -52,9 +52,9 @@ class Resource(Generic[Value]):
 class Supervisor:
     """Restarts the resources and tasks of one service. It raises `ServiceError` to escalate."""
 
-    def __init__(self, group: str, escalate_after: float) -> None:
+    def __init__(self, service: str, escalate_after: float) -> None:
         self.is_stopping = False
-        self._group = group
+        self._service = service
         self._escalate_after = escalate_after
         # For each name, the last error and the time from which it counts as overcome.
         self._crashes: dict[str, tuple[str, float]] = {}
@@ -82,7 +82,7 @@ class Supervisor:
         stable_after: float = _STABLE_AFTER,
     ) -> None:
         """Runs `start` as often as `restart` says."""
-        title, back_off, first_crash = f"the {name} of {self._group}", _BACK_OFF_FIRST, None
+        title, back_off, first_crash = f"the {name} of {self._service}", _BACK_OFF_FIRST, None
         while True:
             began = monotonic()
             crash = await _crash_of(start)

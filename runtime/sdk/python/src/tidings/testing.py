@@ -240,7 +240,7 @@ class TestNode(AsyncClient):
 
     async def dead_letters(self, service: str | ServiceRef) -> list[DeadLetter]:
         """All dead letters of a service."""
-        path = f"/v1/groups/{name_of_service(service)}/dead"
+        path = f"/v1/services/{name_of_service(service)}/dead"
         pages = [await self._get(path, _DeadLetterPage)]
         while after := pages[-1].next:
             pages.append(await self._get(f"{path}?after={after}", _DeadLetterPage))

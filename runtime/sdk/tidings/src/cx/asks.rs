@@ -8,7 +8,7 @@ use super::{Cx, StateCx};
 use crate::publish::Request;
 
 impl StateCx {
-    /// Asks the service with this [group](crate::service::Service::GROUP) if, and only if, this handler call succeeds.
+    /// Asks the service with this [service](crate::service::Service::NAME) if, and only if, this handler call succeeds.
     /// No worker waits: the answer returns to this key as an event, for the handler that takes
     /// [`Answers`](crate::answers::Answers) of `R`. Other events of the key are handled meanwhile.
     ///
@@ -26,14 +26,14 @@ impl StateCx {
     /// ```
     ///
     /// Each request is [emitted](Cx::emit) like any event. After `timeout`, which is at most 90 days, the missing
-    /// answers count as timeouts. If the group does not read the topic of the request, the attempt fails.
+    /// answers count as timeouts. If the service does not read the topic of the request, the attempt fails.
     ///
     /// The handled event becomes a dead letter in the cases of `emit`, and in these:
     /// - No handler in the plan takes the answers to all types of the ask, or one call makes more than 1,000 asks.
     /// - A request [has an id](crate::event::Event::with_id).
     /// - A broker stores the topic of a request.
-    pub fn ask<R: Request>(&mut self, group: &str, request: R, timeout: Duration) -> Ask<'_> {
-        self.ask_all(group, [request], timeout)
+    pub fn ask<R: Request>(&mut self, svc__: &str, request: R, timeout: Duration) -> Ask<'_> {
+        self.ask_all(svc__, [request], timeout)
     }
 
     /// As [`ask`](Self::ask), with many requests whose answers return as one event. Without requests, that event comes
@@ -43,13 +43,13 @@ impl StateCx {
     /// 128 KiB, its further requests enter their topics after the commit, and so after its other events.
     pub fn ask_all<R: Request>(
         &mut self,
-        group: &str,
+        svc__: &str,
         requests: impl IntoIterator<Item = R>,
         timeout: Duration,
     ) -> Ask<'_> {
         let cx = &mut self.cx;
         cx.emitted.begin_ask::<R>(timeout, &cx.metadata, &cx.context);
-        Ask { cx }.and_all(group, requests)
+        Ask { cx }.and_all(svc__, requests)
     }
 }
 
@@ -61,14 +61,14 @@ pub struct Ask<'a> {
 
 impl Ask<'_> {
     /// Adds a request, which may have another type and go to another service.
-    pub fn and<R: Request>(self, group: &str, request: R) -> Self {
-        self.and_all(group, [request])
+    pub fn and<R: Request>(self, svc__: &str, request: R) -> Self {
+        self.and_all(svc__, [request])
     }
 
     /// Adds many requests.
-    pub fn and_all<R: Request>(self, group: &str, requests: impl IntoIterator<Item = R>) -> Self {
+    pub fn and_all<R: Request>(self, svc__: &str, requests: impl IntoIterator<Item = R>) -> Self {
         let Cx { context, metadata, emitted, .. } = &mut *self.cx;
-        emitted.push_requests(group, requests, metadata, context);
+        emitted.push_requests(svc__, requests, metadata, context);
         self
     }
 

@@ -23,8 +23,8 @@ impl Cx {
         key: K,
     ) -> impl Future<Output = Result<Cancelled, CancelError>> + Send + use<'a, K> {
         let key = key.to_string();
-        let is_own =
-            service == self.context.group() && key.as_bytes() == self.metadata.delivery.event.key();
+        let is_own = service == self.context.service()
+            && key.as_bytes() == self.metadata.delivery.event.key();
         // The earlier events of the key are handled, but may not even be reported. Opening the steps commits them.
         let log = (is_own && !self.emitted.is_for_dead_letter).then(|| self.step_log.clone());
         let cancelling = self.cancel_target(service, Ok(key_target(key)));

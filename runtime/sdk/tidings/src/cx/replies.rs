@@ -15,21 +15,21 @@ impl Cx {
     /// stays open until a handler [answers](Self::reply_to) it.
     ///
     /// The request expires `within` after it was sent, and at the latest after 90 days. So each attempt gets an equal
-    /// ticket. If nobody has asked this group, or in a reaction to a dead letter, the ticket is [void](Ticket::is_void).
+    /// ticket. If nobody has asked this service, or in a reaction to a dead letter, the ticket is [void](Ticket::is_void).
     pub fn ticket<T>(&mut self, within: Duration) -> Ticket<T> {
         self.ticket_for(std::iter::empty::<&str>(), within)
     }
 
-    /// As [`ticket`](Self::ticket), for a request that the services with these [groups](crate::service::Service::GROUP)
+    /// As [`ticket`](Self::ticket), for a request that the services with these [services](crate::service::Service::NAME)
     /// may answer too. See [the example](crate::reply).
     ///
     /// The handled event becomes a dead letter if a name is invalid, or if there are more than eight names.
     pub fn ticket_for<T>(
         &mut self,
-        groups: impl IntoIterator<Item: AsRef<str>>,
+        svc__s: impl IntoIterator<Item: AsRef<str>>,
         within: Duration,
     ) -> Ticket<T> {
-        Ticket::new(self.emitted.ticket(groups, within, &self.metadata, &self.context))
+        Ticket::new(self.emitted.ticket(svc__s, within, &self.metadata, &self.context))
     }
 
     /// Answers the request of a ticket if, and only if, this handler call succeeds. The reply is committed together

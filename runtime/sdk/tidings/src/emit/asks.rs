@@ -154,7 +154,7 @@ impl Emitted {
 
 fn asking_call<'a>(cause: &'a Metadata, context: &'a ServiceContext) -> AskingCall<'a> {
     AskingCall {
-        group: context.group(),
+        group: context.service(),
         cause: &cause.delivery,
         propagated: context.propagated(),
         now_ms: context.publisher().wall_ms(),

@@ -25,7 +25,7 @@ impl Emitted {
         request: &Metadata,
         context: &ServiceContext,
     ) {
-        if self.is_for_dead_letter || !wants_reply(&request.delivery, context.group()) {
+        if self.is_for_dead_letter || !wants_reply(&request.delivery, context.service()) {
             return;
         }
         let position = TopicOffset::new(request.delivery.topic, request.delivery.offset);
@@ -57,10 +57,10 @@ impl Emitted {
         if n_groups > TICKET_GROUPS_MAX {
             self.refuse(BadReply::TooManyGroups { n_groups }.to_string());
         }
-        if self.is_for_dead_letter || !wants_reply(&request.delivery, context.group()) {
+        if self.is_for_dead_letter || !wants_reply(&request.delivery, context.service()) {
             return None;
         }
-        ticket_within(within, &request.delivery, context.group(), self.cell(context))
+        ticket_within(within, &request.delivery, context.service(), self.cell(context))
     }
 
     /// Answers a ticket in the handler of `cause`. `encode` runs only if the reply is sent.
@@ -94,7 +94,7 @@ impl Emitted {
         context: &ServiceContext,
     ) -> Result<Reply, String> {
         let cell = self.cell(context);
-        let own = ticket_within(Duration::ZERO, &request.delivery, context.group(), cell);
+        let own = ticket_within(Duration::ZERO, &request.delivery, context.service(), cell);
         let is_own = |ticket: &Ticket| {
             ticket.deadline_ms.is_some()
                 && own

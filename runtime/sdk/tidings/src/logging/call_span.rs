@@ -25,7 +25,7 @@ thread_local! {
 }
 
 pub(crate) struct CallFields {
-    pub(crate) group: Arc<str>,
+    pub(crate) svc__: Arc<str>,
     pub(crate) first: records::Event,
     pub(crate) attempt: u32,
     pub(crate) n_events: usize,
@@ -37,7 +37,7 @@ impl CallFields {
         error_span!(
             target: "tidings::event",
             "event",
-            group = &*self.group,
+            svc__ = &*self.svc__,
             event_id = self.first.id(),
             key = &*String::from_utf8_lossy(self.first.key()),
             attempt = self.attempt,
@@ -213,7 +213,7 @@ mod tests {
         });
         let section = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
         let first = Records::parse(section).unwrap().events().next().unwrap().unwrap();
-        CallSpan::new(CallFields { group: "g".into(), first, attempt: 1, n_events: 1 })
+        CallSpan::new(CallFields { svc__: "g".into(), first, attempt: 1, n_events: 1 })
     }
 
     /// Each call notices its span in another way. All of this is one test, because a process has one subscriber.
@@ -240,11 +240,11 @@ mod tests {
         info!("after a panic");
 
         let expected = [
-            r#"event{group="g" event_id="b" key="k" attempt=1}:own: nested"#,
-            r#"event{group="g" event_id="a" key="k" attempt=1}: second poll"#,
+            r#"event{service="g" event_id="b" key="k" attempt=1}:own: nested"#,
+            r#"event{service="g" event_id="a" key="k" attempt=1}: second poll"#,
             "between polls",
-            r#"event{group="g" event_id="a" key="k" attempt=1}: third poll"#,
-            r#"event{group="g" event_id="c" key="k" attempt=1}: spawned"#,
+            r#"event{service="g" event_id="a" key="k" attempt=1}: third poll"#,
+            r#"event{service="g" event_id="c" key="k" attempt=1}: spawned"#,
             "after a panic",
         ];
         assert_eq!(fs::read_to_string(file).unwrap().lines().collect::<Vec<_>>(), expected);

@@ -153,7 +153,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
 
     async fn read(&self, selection: EntrySelection) -> Result<StoredPage, Failure> {
         let query = EntryQuery {
-            group: GroupName::new(self.context.group()).expect("the group has started"),
+            group: GroupName::new(self.context.service()).expect("the group has started"),
             key: self.key.clone(),
             map: self.map.name.to_owned(),
             selection,

@@ -4,7 +4,7 @@
 //! parts are named as in an ack over HTTP:
 //!
 //! ```text
-//!   {"$tidings": {"reply": JSON, "reply_later": {"within_ms": N, "groups": […]}, "ticket_replies": [{"ticket": "…", "reply": JSON}]}}
+//!   {"$tidings": {"reply": JSON, "reply_later": {"within_ms": N, "services": […]}, "ticket_replies": [{"ticket": "…", "reply": JSON}]}}
 //! ```
 
 use std::time::Duration;
@@ -41,7 +41,7 @@ struct StoredReplies {
 struct Deferral {
     within_ms: u64,
     #[serde(default)]
-    groups: Vec<String>,
+    svc__s: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -78,10 +78,10 @@ pub(super) fn encode(replies: &[Reply], asked_ms: u64) -> serde_json::Result<Opt
             Reply::Now { json, .. } => {
                 stored.reply = Some(RawValue::from_string(json.to_string())?)
             }
-            Reply::Later { ticket, groups } => {
+            Reply::Later { ticket, groups: svc__s } => {
                 let within_ms = ticket.deadline_ms.unwrap_or_default().saturating_sub(asked_ms);
-                let groups = groups.iter().map(ToString::to_string).collect();
-                stored.reply_later = Some(Deferral { within_ms, groups });
+                let svc__s = svc__s.iter().map(ToString::to_string).collect();
+                stored.reply_later = Some(Deferral { within_ms, svc__s });
             }
             Reply::ToTicket { ticket, json } => {
                 let reply = RawValue::from_string(json.to_string())?;
@@ -106,8 +106,8 @@ pub(crate) fn replay(
     if let Some(json) = stored.reply {
         emitted.reply(|| Returned::Now(Ok(json.get().into())), event, context);
     }
-    if let Some(Deferral { within_ms, groups }) = stored.reply_later {
-        let ticket = emitted.ticket(groups, Duration::from_millis(within_ms), event, context);
+    if let Some(Deferral { within_ms, svc__s }) = stored.reply_later {
+        let ticket = emitted.ticket(svc__s, Duration::from_millis(within_ms), event, context);
         emitted.reply(|| Returned::Later(ticket), event, context);
     }
     for TicketReply { ticket, reply } in stored.ticket_replies {
@@ -150,9 +150,12 @@ mod tests {
     #[test]
     fn a_deferral_and_the_replies_to_tickets_survive_the_column() {
         let ticket = Ticket { position: position(), identity: 3, cell: 0, deadline_ms: Some(70) };
-        let later = Reply::Later { ticket, groups: vec![GroupName::new("orders").unwrap()] };
+        let later = Reply::Later { ticket, svc__s: vec![GroupName::new("orders").unwrap()] };
         let column = encode(&[later], 10).unwrap().unwrap();
-        assert_eq!(column, r#"{"$tidings":{"reply_later":{"within_ms":60,"groups":["orders"]}}}"#);
+        assert_eq!(
+            column,
+            r#"{"$tidings":{"reply_later":{"within_ms":60,"services":["orders"]}}}"#
+        );
 
         let answer = Reply::ToTicket { ticket, json: "[1]".into() };
         let column = encode(&[now("null"), answer], 10).unwrap().unwrap();

@@ -22,7 +22,7 @@ use crate::codec::{DecodeError, Json};
 use crate::event::{Event, EventId, WithHeaders, WithId};
 use crate::outgoing::Outgoing;
 
-/// How long a service that starts for the first time gets to create its group.
+/// How long a service that starts for the first time gets to create its service.
 const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
 const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause before a request that has found no room is sent again. Callers over HTTP are told the same.
@@ -50,7 +50,7 @@ const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// ```
 ///
 /// The reply is committed together with the ack, so to refuse a request, return a value that says so. It is encoded
-/// only if somebody has asked the group of the handler. The event then becomes a dead letter if the reply cannot be
+/// only if somebody has asked the service of the handler. The event then becomes a dead letter if the reply cannot be
 /// encoded as JSON, or exceeds 64 KiB. A handler can also [reply later](crate::reply).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no reply type",
@@ -68,45 +68,45 @@ impl<R: Request> Request for WithHeaders<R> {}
 pub enum AskError {
     /// A handler has called `ask` or `wait_for_reply`. Nothing was published.
     #[error(
-        "a handler cannot ask {group}: two services that wait for each other would stop; use `cx.ask`, whose answer returns as an event"
+        "a handler cannot ask {svc__}: two services that wait for each other would stop; use `cx.ask`, whose answer returns as an event"
     )]
     AskedByHandler {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
     },
-    /// The group does not exist, or does not read the topic. Nothing was published.
-    #[error("no service {group} reads the topic {topic}; nothing was stored")]
+    /// The service does not exist, or does not read the topic. Nothing was published.
+    #[error("no service {svc__} reads the topic {topic}; nothing was stored")]
     NotSubscribed {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Topic of the event.
         topic: &'static str,
     },
     /// Another broker stores the topic, and cannot commit a reply with an ack. Nothing was published.
-    #[error("{group} cannot reply, because a broker stores the topic {topic}; nothing was stored")]
+    #[error("{svc__} cannot reply, because a broker stores the topic {topic}; nothing was stored")]
     AtBroker {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Topic of the event.
         topic: &'static str,
     },
     /// Until the timeout, the open requests of this credential have filled its share of the cluster's memory for
     /// requests. Nothing was published, and a later try can succeed.
-    #[error("{group} cannot be asked: {}", Refused::TooManyOpenRequests)]
+    #[error("{svc__} cannot be asked: {}", Refused::TooManyOpenRequests)]
     TooManyOpenRequests {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
     },
     /// The event could not be published. [`PublishError::retry`] tells whether it may have been stored.
     #[error(transparent)]
     Publish(#[from] PublishError),
     /// The event will still be handled. [`Publisher::wait_for_reply`] waits longer.
     #[error(
-        "the event {id} is stored at offset {offset}, but {group} has not answered within {timeout:?}"
+        "the event {id} is stored at offset {offset}, but {svc__} has not answered within {timeout:?}"
     )]
     Timeout {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Id of the stored event.
         id: EventId,
         /// Offset of the stored event.
@@ -114,56 +114,56 @@ pub enum AskError {
         /// The time that the caller has allowed.
         timeout: Duration,
     },
-    /// The handler only watches the request, or has skipped the event, or the group has no handler for its type.
-    #[error("{group} has settled the event {id} without a reply")]
+    /// The handler only watches the request, or has skipped the event, or the service has no handler for its type.
+    #[error("{svc__} has settled the event {id} without a reply")]
     NoReply {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Id of the stored event.
         id: EventId,
     },
     /// The event has become a dead letter.
-    #[error("{group} has given up the event {id}: {message}")]
+    #[error("{svc__} has given up the event {id}: {message}")]
     DeadLetter {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Id of the stored event.
         id: EventId,
         /// The last error of its handler.
         message: String,
     },
     /// The handler has taken a [ticket](crate::reply::Ticket), and nobody has answered it before its deadline.
-    #[error("{group} has put off the reply to the event {id}, and its ticket has expired")]
+    #[error("{svc__} has put off the reply to the event {id}, and its ticket has expired")]
     Expired {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Id of the stored event.
         id: EventId,
     },
     /// The event was cancelled before the service had settled it.
-    #[error("the event {id} was cancelled in {group}")]
+    #[error("the event {id} was cancelled in {svc__}")]
     Cancelled {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Id of the stored event.
         id: EventId,
     },
     /// The cluster has no answer for this caller, and will not get one.
     #[error(
-        "the event {id} is stored, but its answer is no longer kept, {group} has left the topic, or the first \
+        "the event {id} is stored, but its answer is no longer kept, {svc__} has left the topic, or the first \
          event with this id was no request of this caller to that service"
     )]
     Unavailable {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Id of the stored event.
         id: EventId,
     },
     /// The handler has succeeded, but its reply is no [`Event::Reply`].
-    #[error("the reply of {group} to the event {id}: {source}")]
+    #[error("the reply of {svc__} to the event {id}: {source}")]
     Undecodable {
-        /// The group that was asked.
-        group: String,
+        /// The service that was asked.
+        svc__: String,
         /// Id of the stored event.
         id: EventId,
         /// Error of the codec.
@@ -173,21 +173,21 @@ pub enum AskError {
 
 /// A reply before it is decoded.
 struct RawReply {
-    group: String,
+    svc__: String,
     id: EventId,
     json: Arc<str>,
 }
 
 impl RawReply {
     fn decode<T: DeserializeOwned>(self) -> Result<T, AskError> {
-        let Self { group, id, json } = self;
-        Json::decode(json.as_bytes()).map_err(|source| AskError::Undecodable { group, id, source })
+        let Self { svc__, id, json } = self;
+        Json::decode(json.as_bytes()).map_err(|source| AskError::Undecodable { svc__, id, source })
     }
 }
 
 impl Publisher {
     /// Publishes an event, and returns the [reply](Request) of the service with this
-    /// [`GROUP`](crate::service::Service::GROUP). The reply is committed with the ack, the state and the emitted
+    /// [`NAME`](crate::service::Service::NAME). The reply is committed with the ack, the state and the emitted
     /// events of its handler.
     ///
     /// ```no_run
@@ -211,22 +211,22 @@ impl Publisher {
     /// See [`AskError`]. After [`AskError::Timeout`], the event is stored and will still be handled.
     pub async fn ask<R: Request>(
         &self,
-        group: &str,
+        svc__: &str,
         request: &R,
         timeout: Duration,
     ) -> Result<R::Reply, AskError> {
-        self.ask_erased(group, request, timeout).await?.decode()
+        self.ask_erased(svc__, request, timeout).await?.decode()
     }
 
     async fn ask_erased(
         &self,
-        group: &str,
+        svc__: &str,
         request: &dyn Outgoing,
         timeout: Duration,
     ) -> Result<RawReply, AskError> {
         let mut time_left = timeout;
         loop {
-            match self.ask_once(group, request, time_left).await {
+            match self.ask_once(svc__, request, time_left).await {
                 Err(AskError::TooManyOpenRequests { .. }) if time_left > ROOM_CHECK_INTERVAL => {}
                 asked => return asked,
             }
@@ -237,22 +237,22 @@ impl Publisher {
 
     async fn ask_once(
         &self,
-        group: &str,
+        svc__: &str,
         request: &dyn Outgoing,
         timeout: Duration,
     ) -> Result<RawReply, AskError> {
         let event_type = request.event_type();
-        let group = group.to_owned();
+        let svc__ = svc__.to_owned();
         if self.is_used_by_handler() {
-            return Err(AskError::AskedByHandler { group });
+            return Err(AskError::AskedByHandler { svc__ });
         }
         let topic = topic_name(event_type.topic, event_type.name)?;
         if self.handle.topic_store().is_some_and(|store| store.address_of(&topic).is_some()) {
-            return Err(AskError::AtBroker { group, topic: event_type.topic });
+            return Err(AskError::AtBroker { svc__, topic: event_type.topic });
         }
         let topic_id = self.topic_of(&event_type).await?;
-        let Some(asked) = self.find_reader(&group, &topic).await? else {
-            return Err(AskError::NotSubscribed { group, topic: event_type.topic });
+        let Some(asked) = self.find_reader(&svc__, &topic).await? else {
+            return Err(AskError::NotSubscribed { svc__, topic: event_type.topic });
         };
 
         let caller = self.handle.own_credential();
@@ -267,11 +267,11 @@ impl Publisher {
         let stored = self.node.publish(topic_id, &event, DuplicateCheck::Id).await;
         encoded.put_back();
         if matches!(stored, Err(NodeError::Refused(Refused::TooManyOpenRequests))) {
-            return Err(AskError::TooManyOpenRequests { group });
+            return Err(AskError::TooManyOpenRequests { svc__ });
         }
         let offset = stored.map_err(|error| self.explained(error))?.position.offset;
         let request = StoredRequest { group: asked, topic, offset, id: id.as_str() };
-        self.reply_to(request, group, id.clone(), timeout).await
+        self.reply_to(request, svc__, id.clone(), timeout).await
     }
 
     /// Waits for the reply to a stored request of the type `R`, and publishes nothing. `id` and `offset` come from
@@ -298,41 +298,41 @@ impl Publisher {
     /// kept, or if another event has this offset.
     pub async fn wait_for_reply<R: Request>(
         &self,
-        group: &str,
+        svc__: &str,
         id: &str,
         offset: Offset,
         timeout: Duration,
     ) -> Result<R::Reply, AskError> {
         if self.is_used_by_handler() {
-            return Err(AskError::AskedByHandler { group: group.to_owned() });
+            return Err(AskError::AskedByHandler { svc__: svc__.to_owned() });
         }
         let topic = topic_name(R::TOPIC, R::TYPE)?;
-        let Ok(service) = GroupName::new(group) else {
-            return Err(AskError::NotSubscribed { group: group.to_owned(), topic: R::TOPIC });
+        let Ok(name) = GroupName::new(svc__) else {
+            return Err(AskError::NotSubscribed { svc__: svc__.to_owned(), topic: R::TOPIC });
         };
-        let request = StoredRequest { group: self.handle.group_of(&service), topic, offset, id };
-        self.reply_to(request, group.to_owned(), EventId::chosen(id), timeout).await?.decode()
+        let request = StoredRequest { group: self.handle.group_of(&name), topic, offset, id };
+        self.reply_to(request, svc__.to_owned(), EventId::chosen(id), timeout).await?.decode()
     }
 
-    /// Waits for the reply to a stored request, and decodes it. `group` and `id` are for the errors.
+    /// Waits for the reply to a stored request, and decodes it. `svc__` and `id` are for the errors.
     async fn reply_to(
         &self,
         request: StoredRequest<'_>,
-        group: String,
+        svc__: String,
         id: EventId,
         timeout: Duration,
     ) -> Result<RawReply, AskError> {
         let offset = request.offset;
         match self.handle.wait_for_answer(request, self.handle.own_credential(), timeout).await {
-            Some(Answer::Replied(json)) => Ok(RawReply { group, id, json }),
-            Some(Answer::NoReply) => Err(AskError::NoReply { group, id }),
+            Some(Answer::Replied(json)) => Ok(RawReply { svc__, id, json }),
+            Some(Answer::NoReply) => Err(AskError::NoReply { svc__, id }),
             Some(Answer::DeadLetter(message)) => {
-                Err(AskError::DeadLetter { group, id, message: message.to_string() })
+                Err(AskError::DeadLetter { svc__, id, message: message.to_string() })
             }
-            Some(Answer::Expired) => Err(AskError::Expired { group, id }),
-            Some(Answer::Cancelled) => Err(AskError::Cancelled { group, id }),
-            Some(Answer::Unavailable) => Err(AskError::Unavailable { group, id }),
-            None => Err(AskError::Timeout { group, id, offset, timeout }),
+            Some(Answer::Expired) => Err(AskError::Expired { svc__, id }),
+            Some(Answer::Cancelled) => Err(AskError::Cancelled { svc__, id }),
+            Some(Answer::Unavailable) => Err(AskError::Unavailable { svc__, id }),
+            None => Err(AskError::Timeout { svc__, id, offset, timeout }),
         }
     }
 
@@ -349,7 +349,7 @@ impl Publisher {
         Ok(self.wall_ms())
     }
 
-    /// The group of a service, if it reads the topic.
+    /// The service of a service, if it reads the topic.
     async fn find_reader(
         &self,
         service: &str,

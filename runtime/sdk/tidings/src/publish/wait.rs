@@ -31,10 +31,10 @@ impl From<&Published> for Position<'static> {
 #[non_exhaustive]
 pub enum WaitError {
     /// The service is behind, or it is retrying the event.
-    #[error("{group} has not handled {topic}@{offset} within {timeout:?}")]
+    #[error("{svc__} has not handled {topic}@{offset} within {timeout:?}")]
     Timeout {
-        /// The group of the service.
-        group: String,
+        /// The service of the service.
+        svc__: String,
         /// Topic of the event.
         topic: String,
         /// Offset of the event.
@@ -42,11 +42,11 @@ pub enum WaitError {
         /// The time that the caller has allowed.
         timeout: Duration,
     },
-    /// No group of this name reads the topic from the log of this cluster.
-    #[error("no service {group} reads the topic {topic} from the log of this cluster")]
+    /// No service of this name reads the topic from the log of this cluster.
+    #[error("no service {svc__} reads the topic {topic} from the log of this cluster")]
     NotSubscribed {
-        /// The group of the service.
-        group: String,
+        /// The service of the service.
+        svc__: String,
         /// Topic of the event.
         topic: String,
     },
@@ -59,7 +59,7 @@ impl Publisher {
         self.handle.cluster_id()
     }
 
-    /// Waits until the service with this [`GROUP`](crate::service::Service::GROUP) has settled an event:
+    /// Waits until the service with this [`NAME`](crate::service::Service::NAME) has settled an event:
     /// it has handled or skipped the event, or made it a dead letter. Among cells, it waits for the cell that owns the key.
     ///
     /// For a [broadcast](crate::plan::Plan::broadcast) service, it waits for the service in this
@@ -80,24 +80,24 @@ impl Publisher {
     ///
     /// # Errors
     /// After `timeout`: [`WaitError::Timeout`] if the event is not settled, or
-    /// [`WaitError::NotSubscribed`] if the group does not read the topic or another broker stores it.
+    /// [`WaitError::NotSubscribed`] if the service does not read the topic or another broker stores it.
     pub async fn wait_for(
         &self,
-        group: &str,
+        svc__: &str,
         event: impl Into<Position<'_>>,
         timeout: Duration,
     ) -> Result<(), WaitError> {
         let Position { topic, offset } = event.into();
         let not_subscribed =
-            || WaitError::NotSubscribed { group: group.into(), topic: topic.into() };
-        let (Ok(group_name), Ok(topic_name)) = (GroupName::new(group), TopicName::new(topic))
+            || WaitError::NotSubscribed { svc__: svc__.into(), topic: topic.into() };
+        let (Ok(group_name), Ok(topic_name)) = (GroupName::new(svc__), TopicName::new(topic))
         else {
             return Err(not_subscribed());
         };
         let settled = self.handle.wait_until_settled(&group_name, topic_name, offset, timeout);
         settled.await.map_err(|error| match error {
             NotSettled::Timeout => {
-                WaitError::Timeout { group: group.into(), topic: topic.into(), offset, timeout }
+                WaitError::Timeout { svc__: svc__.into(), topic: topic.into(), offset, timeout }
             }
             NotSettled::NotSubscribed => not_subscribed(),
         })

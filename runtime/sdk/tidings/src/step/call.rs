@@ -105,7 +105,7 @@ impl<T: Serialize + DeserializeOwned + Send> PlannedStep<'_, T> {
                 let running = steps.start(&name, started_ms, earlier).map_err(refuse)?;
                 let probe = context.step_probe();
                 if let Some(probe) = probe {
-                    probe.called(context.group(), event, &name);
+                    probe.called(context.service(), event, &name);
                 }
                 let called = call(step_key(&earlier.key_prefix, &name));
                 let returned = IN_STEP.scope((), called).await;
@@ -132,7 +132,7 @@ impl<T: Serialize + DeserializeOwned + Send> PlannedStep<'_, T> {
                 };
                 let record = running.record(record).await.map_err(refuse)?;
                 if let Some(probe) = probe {
-                    probe.recorded(context.group(), event, &record);
+                    probe.recorded(context.service(), event, &record);
                 }
                 record
             }

@@ -3,14 +3,14 @@
 use std::fmt;
 use std::time::Duration;
 
-use tidings_api::GroupInfo;
+use tidings_api::ServiceInfo;
 
 use crate::event::Event;
 use crate::publish::{Published, Publisher, Request};
 use crate::service::Service;
 use crate::state::Stateful;
 
-/// How long a test waits for a group to settle, by the clock of its node. By default, an event becomes a dead letter
+/// How long a test waits for a service to settle, by the clock of its node. By default, an event becomes a dead letter
 /// much earlier.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The events that a test reads at once.
@@ -37,13 +37,13 @@ impl Caller {
         self.publisher.state::<S>(key).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    pub(super) async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {
-        let asked = self.publisher.ask(group, &request, self.timeout).await;
+    pub(super) async fn ask<R: Request>(&self, svc__: &str, request: R) -> R::Reply {
+        let asked = self.publisher.ask(svc__, &request, self.timeout).await;
         asked.unwrap_or_else(|error| panic!("{error}"))
     }
 }
 
-/// Whether each event of a group is handled or a dead letter.
-pub(super) const fn is_settled(group: &GroupInfo) -> bool {
-    group.lag == 0 && group.redriven == 0
+/// Whether each event of a service is handled or a dead letter.
+pub(super) const fn is_settled(svc__: &ServiceInfo) -> bool {
+    svc__.lag == 0 && svc__.redriven == 0
 }

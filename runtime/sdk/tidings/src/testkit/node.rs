@@ -19,7 +19,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tidings_admin::error::FindError;
 use tidings_admin::{Admin, NodeInternals, Recorder};
-use tidings_api::{DeadLetterInfo, GroupInfo};
+use tidings_api::{DeadLetterInfo, ServiceInfo};
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::testkit::{TestCore, TestDisk, TestNetwork, TestOptions};
@@ -42,7 +42,7 @@ use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, is_settled};
 pub use cluster::TestCluster;
 pub use instance::{TestCredential, TestInstance};
 
-/// The time after which a group that does not exist is taken to have a wrong name.
+/// The time after which a service that does not exist is taken to have a wrong name.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ const POLL_MAX: Duration = Duration::from_secs(1);
 /// # struct UserSignedUp { user_id: Uuid }
 /// # struct Welcome { n_failures: u32 }
 /// # impl Service for Welcome {
-/// #     const GROUP: &'static str = "welcome";
+/// #     const NAME: &'static str = "welcome";
 /// #     fn plan(plan: Plan<Self>) -> Plan<Self> {
 /// #         plan.workers(1).on(Self::user_signed_up)
 /// #     }
@@ -198,26 +198,26 @@ impl TestNode {
         self.caller.publish(event).await
     }
 
-    /// Waits, in virtual time, until the group has settled all events: each is handled or a dead
+    /// Waits, in virtual time, until the service has settled all events: each is handled or a dead
     /// letter.
     ///
     /// It does not wait for timers, for events that are published later, or for the answers to asks and tickets. Let their time come with
     /// `tokio::time::sleep(10.mins()).await`, which takes no real time.
     ///
     /// # Panics
-    /// If the group does not exist after a minute, or events are unsettled after an hour. The message shows the state of the group.
-    pub async fn wait_until_settled(&self, group: &str) {
+    /// If the service does not exist after a minute, or events are unsettled after an hour. The message shows the state of the service.
+    pub async fn wait_until_settled(&self, svc__: &str) {
         let mut waited = Duration::ZERO;
         let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
         loop {
-            let found = self.group(group).await;
+            let found = self.group(svc__).await;
             if found.as_ref().is_some_and(is_settled) {
                 return;
             }
             if found.is_none() && waited >= JOIN_TIMEOUT {
-                self.assert_group_exists(group).await;
+                self.assert_group_exists(svc__).await;
             }
-            assert!(waited < SETTLE_TIMEOUT, "service {group} is not settled: {found:?}");
+            assert!(waited < SETTLE_TIMEOUT, "service {svc__} is not settled: {found:?}");
             let poll = backoff.next_delay();
             sleep(poll).await;
             waited += poll;
@@ -233,13 +233,13 @@ impl TestNode {
         self.caller.state::<S>(key).await
     }
 
-    /// Publishes a request, and waits in virtual time for the reply of `group`.
+    /// Publishes a request, and waits in virtual time for the reply of `svc__`.
     ///
     /// # Panics
     /// After any error of [`Publisher::ask`], with a timeout of an hour. The message also has the problems that
     /// `tidings status` would show. To test an error, call that method.
-    pub async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {
-        let error = match self.publisher().ask(group, &request, self.caller.timeout).await {
+    pub async fn ask<R: Request>(&self, svc__: &str, request: R) -> R::Reply {
+        let error = match self.publisher().ask(svc__, &request, self.caller.timeout).await {
             Ok(reply) => return reply,
             Err(error) => error,
         };
@@ -254,27 +254,27 @@ impl TestNode {
         panic!("{}", lines.join("\n"))
     }
 
-    /// Panics if there is no group with this name. A node that cannot catch up does not know the groups, and passes.
-    async fn assert_group_exists(&self, group: &str) {
+    /// Panics if there is no service with this name. A node that cannot catch up does not know the services, and passes.
+    async fn assert_group_exists(&self, svc__: &str) {
         let names = self
             .core
             .handle
             .read_state(|state| state.group_names().map(ToString::to_string).collect::<Vec<_>>());
         if let (Ok(()), Ok(names)) = (self.core.handle.catch_up().await, names.await) {
             assert!(
-                names.iter().any(|name| name == group),
-                "there is no service {group}; the services are {names:?}"
+                names.iter().any(|name| name == svc__),
+                "there is no service {svc__}; the services are {names:?}"
             );
         }
     }
 
-    async fn group(&self, group: &str) -> Option<GroupInfo> {
+    async fn group(&self, svc__: &str) -> Option<ServiceInfo> {
         self.core.handle.catch_up().await.ok()?;
-        let name = GroupName::new(group).expect("services have valid group names");
+        let name = GroupName::new(svc__).expect("services have valid service names");
         match self.admin.groups().get(&name).await {
             Ok(found) => Some(found),
             Err(FindError::NotFound { .. }) => None,
-            Err(error) => panic!("service {group}: {error}"),
+            Err(error) => panic!("service {svc__}: {error}"),
         }
     }
 
@@ -322,7 +322,7 @@ impl TestNode {
         self.steps.n_calls(name)
     }
 
-    /// The dead letters of all groups, each with the stack trace of its last attempt.
+    /// The dead letters of all services, each with the stack trace of its last attempt.
     ///
     /// # Panics
     /// If the node does not reply.

@@ -14,7 +14,7 @@ use tidings_actors::instance::{self, InstanceOptions, RunningInstance};
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::time::skipping_clock::SkippingClock;
 use tidings_api::routes::{
-    AdvanceTime, CreateCredential, ListDeadLetters, ReadEvents, SetPermissions, ShowGroup,
+    AdvanceTime, CreateCredential, ListDeadLetters, ReadEvents, SetPermissions, ShowService,
 };
 use tidings_api::{
     AdvanceRequest, DeadLetterInfo, DeadLetterQuery, NewCredential, NewPermissions, PageQuery,
@@ -39,7 +39,7 @@ use crate::testkit::child_node::ChildNode;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(25);
 /// How often a test checks whether its services are ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The time that is skipped between two checks of a group that has not settled.
+/// The time that is skipped between two checks of a service that has not settled.
 const SETTLE_STEP: Duration = Duration::from_secs(1);
 
 /// A real node in a child process, and an instance with the services of a test.
@@ -56,7 +56,7 @@ const SETTLE_STEP: Duration = Duration::from_secs(1);
 /// # struct UserSignedUp { user_id: Uuid }
 /// # struct Welcome;
 /// # impl Service for Welcome {
-/// #     const GROUP: &'static str = "welcome";
+/// #     const NAME: &'static str = "welcome";
 /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan }
 /// # }
 /// # async fn example() {
@@ -197,21 +197,21 @@ impl TestServer {
         self.node.send(AdvanceTime::request(&request)).await;
     }
 
-    /// Waits until the group has settled all events: each is handled or a dead letter. It skips the time of
+    /// Waits until the service has settled all events: each is handled or a dead letter. It skips the time of
     /// back-offs, but does not wait for timers or for events that are published later.
     ///
     /// # Panics
-    /// If the group does not exist, or events are unsettled after an hour has been skipped; and as
+    /// If the service does not exist, or events are unsettled after an hour has been skipped; and as
     /// [`advance`](Self::advance).
-    pub async fn wait_until_settled(&self, group: &str) {
+    pub async fn wait_until_settled(&self, svc__: &str) {
         let mut skipped = Duration::ZERO;
         self.advance(Duration::ZERO).await;
         loop {
-            let found = self.node.send(ShowGroup::request(group)).await;
+            let found = self.node.send(ShowService::request(svc__)).await;
             if is_settled(&found) {
                 return;
             }
-            assert!(skipped < SETTLE_TIMEOUT, "service {group} is not settled: {found:?}");
+            assert!(skipped < SETTLE_TIMEOUT, "service {svc__} is not settled: {found:?}");
             self.advance(SETTLE_STEP).await;
             skipped += SETTLE_STEP;
         }
@@ -226,12 +226,12 @@ impl TestServer {
         self.caller.state::<S>(key).await
     }
 
-    /// Publishes a request, and waits in real time for the reply of `group`.
+    /// Publishes a request, and waits in real time for the reply of `svc__`.
     ///
     /// # Panics
     /// After any error of [`Publisher::ask`], with a timeout of 25 s. To test an error, call that method.
-    pub async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {
-        self.caller.ask(group, request).await
+    pub async fn ask<R: Request>(&self, svc__: &str, request: R) -> R::Reply {
+        self.caller.ask(svc__, request).await
     }
 
     /// All stored events of a type, in order. Includes events that services emitted.
@@ -271,7 +271,7 @@ impl TestServer {
         self.steps.n_calls(name)
     }
 
-    /// The dead letters of all groups, each with the stack trace of its last attempt.
+    /// The dead letters of all services, each with the stack trace of its last attempt.
     ///
     /// # Panics
     /// If there are more than 1,000.

@@ -35,7 +35,7 @@ struct Weigh;
 struct Stock;
 
 impl Service for Stock {
-    const GROUP: &'static str = "stock";
+    const NAME: &'static str = "stock";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::reserve).on(Self::count)
@@ -104,7 +104,7 @@ struct Context {
 struct Orders;
 
 impl Service for Orders {
-    const GROUP: &'static str = "orders";
+    const NAME: &'static str = "orders";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.millis()..=1.millis()).attempts(2);
@@ -457,7 +457,7 @@ async fn an_instance_asks_and_reads_its_answers_although_the_leader_crashes() {
 struct OlderOrders;
 
 impl Service for OlderOrders {
-    const GROUP: &'static str = "orders";
+    const NAME: &'static str = "orders";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let once = Retry::exponential(1.millis()..=1.millis()).attempts(1);

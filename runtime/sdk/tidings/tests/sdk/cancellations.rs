@@ -58,7 +58,7 @@ struct Jobs {
 }
 
 impl Service for Jobs {
-    const GROUP: &'static str = JOBS;
+    const NAME: &'static str = JOBS;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1)

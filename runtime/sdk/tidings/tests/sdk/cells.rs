@@ -55,7 +55,7 @@ struct Approval {
 struct Jobs;
 
 impl Service for Jobs {
-    const GROUP: &'static str = JOBS;
+    const NAME: &'static str = JOBS;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::job.cancellable().timeout(2.hours())).on(Self::approve)

@@ -12,7 +12,7 @@ struct Click {
 struct Counter;
 
 impl Service for Counter {
-    const GROUP: &'static str = "counter";
+    const NAME: &'static str = "counter";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::click)

@@ -69,7 +69,7 @@ impl Actor for Clerk {
 struct Office;
 
 impl Service for Office {
-    const GROUP: &'static str = "office";
+    const NAME: &'static str = "office";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.secs()..=1.secs()).attempts(1);

@@ -29,7 +29,7 @@ impl Journal {
 struct Shipping(Journal);
 
 impl Service for Shipping {
-    const GROUP: &'static str = "shipping";
+    const NAME: &'static str = "shipping";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(2).on(Self::order_placed)
@@ -220,7 +220,7 @@ async fn an_id_is_stored_once_through_any_process() {
 struct Announcer;
 
 impl Service for Announcer {
-    const GROUP: &'static str = "announcer";
+    const NAME: &'static str = "announcer";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::order_placed)

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tidings::api::{DeadLetterReason, GroupState, ProblemKind};
+use tidings::api::{DeadLetterReason, ProblemKind, ServiceState};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -85,7 +85,7 @@ const ATTEMPTS: u32 = 5;
 const PATIENT: u32 = u32::MAX;
 
 impl Service for Drinker {
-    const GROUP: &'static str = "drinkers";
+    const NAME: &'static str = "drinkers";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.secs()..=10.secs()).attempts(ATTEMPTS);
@@ -177,7 +177,7 @@ struct Clumsy {
 }
 
 impl Service for Clumsy {
-    const GROUP: &'static str = "clumsy";
+    const NAME: &'static str = "clumsy";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=1.secs()).attempts(3);
@@ -255,7 +255,7 @@ struct Broken {
 }
 
 impl Service for Broken {
-    const GROUP: &'static str = "broken";
+    const NAME: &'static str = "broken";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::dose)
@@ -287,7 +287,7 @@ async fn crash_looping_service_harms_no_other() {
     sleep(Duration::from_secs(600)).await;
     let groups = node.admin().groups().list().await.unwrap();
     let group = groups.iter().find(|group| group.name == "broken").unwrap();
-    assert_eq!((group.lag, &group.state), (100, &GroupState::Restarting));
+    assert_eq!((group.lag, &group.state), (100, &ServiceState::Restarting));
     assert!(group.reason.as_ref().unwrap().contains("meant to happen"), "{group:?}");
     let n_starts = n_made.load(Ordering::Relaxed);
     assert!((60..=70).contains(&n_starts), "created {n_starts} times");
@@ -312,7 +312,7 @@ struct Fixed {
 }
 
 impl Service for Fixed {
-    const GROUP: &'static str = "broken";
+    const NAME: &'static str = "broken";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::dose)

@@ -35,7 +35,7 @@ struct Listener {
 }
 
 impl Service for Listener {
-    const GROUP: &'static str = "listener";
+    const NAME: &'static str = "listener";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(2).on(Self::greeting)
@@ -162,7 +162,7 @@ struct Counter {
 }
 
 impl Service for Counter {
-    const GROUP: &'static str = "counter";
+    const NAME: &'static str = "counter";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(4).on(Self::number)
@@ -380,7 +380,7 @@ struct Stubborn {
 }
 
 impl Service for Stubborn {
-    const GROUP: &'static str = "stubborn";
+    const NAME: &'static str = "stubborn";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(8).on(Self::greeting)
@@ -481,7 +481,7 @@ async fn invalid_plans_are_refused() {
     struct Idle;
 
     impl Service for Idle {
-        const GROUP: &'static str = "Idle";
+        const NAME: &'static str = "Idle";
 
         fn plan(plan: Plan<Self>) -> Plan<Self> {
             plan
@@ -491,7 +491,7 @@ async fn invalid_plans_are_refused() {
     struct Busy;
 
     impl Service for Busy {
-        const GROUP: &'static str = "busy";
+        const NAME: &'static str = "busy";
 
         fn plan(plan: Plan<Self>) -> Plan<Self> {
             plan.on(Self::greeting).on(Self::greeting)

@@ -33,7 +33,7 @@ impl Job {
 struct Plain;
 
 impl Service for Plain {
-    const GROUP: &'static str = "plain";
+    const NAME: &'static str = "plain";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::job)
@@ -49,7 +49,7 @@ impl Plain {
 struct Keyed;
 
 impl Service for Keyed {
-    const GROUP: &'static str = "keyed";
+    const NAME: &'static str = "keyed";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::job)

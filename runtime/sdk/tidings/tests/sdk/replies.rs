@@ -55,7 +55,7 @@ async fn draw(publisher: &Publisher, script: Script, id: &str) -> Result<u64, As
 struct Tickets;
 
 impl Service for Tickets {
-    const GROUP: &'static str = "tickets";
+    const NAME: &'static str = "tickets";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::drawn).on(Self::printed)
@@ -96,7 +96,7 @@ impl Tickets {
 struct Calls(u64);
 
 impl Service for Calls {
-    const GROUP: &'static str = "calls";
+    const NAME: &'static str = "calls";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::drawn)
@@ -114,7 +114,7 @@ impl Calls {
 struct Echo;
 
 impl Service for Echo {
-    const GROUP: &'static str = "echo";
+    const NAME: &'static str = "echo";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).batch(3, 1.secs()).on(Self::drawn)
@@ -210,7 +210,7 @@ async fn a_request_is_one_event_however_long_its_caller_waits() {
 struct Impatient(Arc<OnceLock<Publisher>>);
 
 impl Service for Impatient {
-    const GROUP: &'static str = "tickets";
+    const NAME: &'static str = "tickets";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::drawn)
@@ -272,7 +272,7 @@ struct ClosedAsRequest;
 struct Board;
 
 impl Service for Board {
-    const GROUP: &'static str = "board";
+    const NAME: &'static str = "board";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::drawn.without_reply().timeout(1.secs()));

@@ -88,7 +88,7 @@ impl Journal {
 struct Jobs<V>(Journal, PhantomData<V>);
 
 impl<V: Version> Service for Jobs<V> {
-    const GROUP: &'static str = GROUP;
+    const NAME: &'static str = GROUP;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         V::plan(plan.workers(1))

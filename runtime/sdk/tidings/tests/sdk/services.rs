@@ -63,7 +63,7 @@ struct Obedient {
 }
 
 impl Service for Obedient {
-    const GROUP: &'static str = "obedient";
+    const NAME: &'static str = "obedient";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=30.secs()).attempts(5);
@@ -75,7 +75,10 @@ impl Obedient {
     async fn asked(&mut self, asked: Asked, cx: &mut Cx) -> Handled {
         see(&self.seen, format!("{} {} {}", asked.who, asked.what, cx.attempt()));
         assert_eq!(cx.key(), asked.who.as_bytes());
-        assert_eq!((cx.topic(), cx.event_type(), cx.group()), ("jobs", "job.asked.v1", "obedient"));
+        assert_eq!(
+            (cx.topic(), cx.event_type(), cx.service()),
+            ("jobs", "job.asked.v1", "obedient")
+        );
         assert!(!cx.event_id().is_empty());
         cx.emit(Done { who: asked.who, attempt: cx.attempt() });
         match asked.what.as_str() {
@@ -115,7 +118,7 @@ async fn obedient() -> (TestNode, Seen) {
 struct Failing;
 
 impl Service for Failing {
-    const GROUP: &'static str = "failing";
+    const NAME: &'static str = "failing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::asked.retry(Retry::exponential(1.millis()..=1.millis()).attempts(2)))
@@ -252,7 +255,7 @@ struct Sink {
 }
 
 impl Service for Sink {
-    const GROUP: &'static str = "sink";
+    const NAME: &'static str = "sink";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // A short delay, so that events that failed together are retried together.
@@ -311,7 +314,7 @@ async fn one_event_of_a_batch_fails_alone() {
 struct Describer(Seen);
 
 impl Service for Describer {
-    const GROUP: &'static str = "describer";
+    const NAME: &'static str = "describer";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::asked).on(Self::done)
@@ -403,7 +406,7 @@ struct Ledger {
 }
 
 impl Service for Ledger {
-    const GROUP: &'static str = "ledger";
+    const NAME: &'static str = "ledger";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::asked).on(Self::answered)
@@ -499,7 +502,7 @@ async fn publishing_returns_the_position_or_the_reason() {
 struct Late;
 
 impl Service for Late {
-    const GROUP: &'static str = "late";
+    const NAME: &'static str = "late";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::asked)

@@ -73,7 +73,7 @@ fn lines(lines: &[&str]) -> Option<Vec<String>> {
 struct Accounts;
 
 impl Service for Accounts {
-    const GROUP: &'static str = "accounts";
+    const NAME: &'static str = "accounts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::told).on(Self::timer)
@@ -134,12 +134,12 @@ async fn state_after<S: Service + Stateful>(
     event: impl Event,
 ) -> Option<S::State> {
     let published = publisher.publish(&event).await.expect("the event is stored");
-    publisher.wait_for(S::GROUP, &published, 1.hours()).await.expect("the event is settled");
+    publisher.wait_for(S::NAME, &published, 1.hours()).await.expect("the event is settled");
     publisher.state::<S>(event.key()).await.expect("the state can be read")
 }
 
 fn group() -> GroupName {
-    GroupName::new(Accounts::GROUP).expect("the name is valid")
+    GroupName::new(Accounts::NAME).expect("the name is valid")
 }
 
 async fn totals(node: &TestNode) -> StateTotals {

@@ -61,7 +61,7 @@ struct Shop {
 }
 
 impl Service for Shop {
-    const GROUP: &'static str = "shop";
+    const NAME: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.secs()..=1.secs()).attempts(2);

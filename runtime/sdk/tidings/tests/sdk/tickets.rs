@@ -55,7 +55,7 @@ struct Paid {
 struct Carts;
 
 impl Service for Carts {
-    const GROUP: &'static str = "carts";
+    const NAME: &'static str = "carts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::checkout)
@@ -81,7 +81,7 @@ impl Carts {
 struct Payments;
 
 impl Service for Payments {
-    const GROUP: &'static str = "payments";
+    const NAME: &'static str = "payments";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.millis()..=1.millis()).attempts(2);
@@ -246,7 +246,7 @@ async fn an_open_ticket_survives_a_crash() {
 struct Bulk;
 
 impl Service for Bulk {
-    const GROUP: &'static str = "carts";
+    const NAME: &'static str = "carts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::checkout).on(Self::placed)

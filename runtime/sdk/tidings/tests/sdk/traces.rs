@@ -21,7 +21,7 @@ struct NotSent(u32, #[source] std::num::ParseIntError);
 struct Mailer<const REACTS: bool>;
 
 impl<const REACTS: bool> Service for Mailer<REACTS> {
-    const GROUP: &'static str = "mailer";
+    const NAME: &'static str = "mailer";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::send.retry(Retry::exponential(1.secs()..=1.secs()).attempts(2)));

@@ -183,7 +183,7 @@ struct Batched {
 struct Sensor;
 
 impl Service for Sensor {
-    const GROUP: &'static str = "sensor";
+    const NAME: &'static str = "sensor";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::single).on(Self::batched)

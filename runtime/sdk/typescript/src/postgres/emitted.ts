@@ -24,12 +24,12 @@ export interface InboxKey {
 }
 
 /** A reaction to a dead letter has its own row, so that a redrive is still handled. */
-export function inboxKey(group: string, event: LeasedEvent): InboxKey {
-  const consumer_group = event.given_up ? `${group}/dead-letter` : group;
+export function inboxKey(service: string, event: LeasedEvent): InboxKey {
+  const consumer_group = event.given_up ? `${service}/dead-letter` : service;
   return { consumer_group, topic: event.topic, source: header(event, "source"), id: event.id };
 }
 
-/** A text that is equal for equal keys of one group. */
+/** A text that is equal for equal keys of one service. */
 export function identity({ topic, source, id }: InboxKey): string {
   return `${topic} ${id} ${source}`;
 }
@@ -49,7 +49,7 @@ export function complete(
     const delayMs = millis(event.deliver_at ?? 0);
     return {
       ...event,
-      id: event.id ?? deriveId(inboxKey(plan.group, cause), event, count),
+      id: event.id ?? deriveId(inboxKey(plan.name, cause), event, count),
       headers: headersOf(event, cause, plan, delayMs),
       ...(event.deliver_at && { deliver_at: new Date(now.getTime() + delayMs).toISOString() }),
     };
@@ -59,10 +59,10 @@ export function complete(
 function headersOf(event: NewEvent, cause: LeasedEvent, plan: Plan, delayMs: number) {
   const headers: [string, string][] = [
     ["causationid", cause.id],
-    ["source", plan.group],
+    ["source", plan.name],
   ];
   if (delayMs < INTENDED_DELAY_MS && header(cause, "causationid"))
-    headers.push(["causationrounds", rounds(plan.group, event, cause)]);
+    headers.push(["causationrounds", rounds(plan.name, event, cause)]);
   const propagated = [...ALWAYS_PROPAGATED, ...(plan.options.propagate ?? [])];
   const hasOwn = event.headers?.some(([name]) => OF_KEY.includes(name));
   if (event.key && event.key === cause.key && !hasOwn) propagated.push(...OF_KEY);
@@ -80,9 +80,9 @@ function headersOf(event: NewEvent, cause: LeasedEvent, plan: Plan, delayMs: num
 }
 
 /** Counts how often the chain of events has passed each step, which reveals a cycle. */
-function rounds(group: string, event: NewEvent, cause: LeasedEvent): string {
+function rounds(service: string, event: NewEvent, cause: LeasedEvent): string {
   const steps: string[] = header(cause, "causationrounds").match(/[\da-f]{8}:\d{1,9}/g) ?? [];
-  const own = `${hash(group, event.type).toString("hex", 0, 4)}:`;
+  const own = `${hash(service, event.type).toString("hex", 0, 4)}:`;
   const before = steps.find((step) => step.startsWith(own));
   const count = Number(before?.slice(own.length) ?? 0) + 1;
   return [own + count, ...steps.filter((step) => step !== before)].slice(0, STEPS_MAX).join(",");

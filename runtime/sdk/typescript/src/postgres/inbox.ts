@@ -101,7 +101,7 @@ export class InboxCall implements Work {
   }
 
   #keyOf(event: LeasedEvent): InboxKey {
-    return inboxKey(this.host.group, event);
+    return inboxKey(this.host.service, event);
   }
 
   #record(outcomes: Outcomes): void {
@@ -171,7 +171,7 @@ export class InboxCall implements Work {
         handled.set(event, key);
       } else if (event.given_up) {
         // The last attempt may have committed after all, and then there is nothing to undo.
-        const own = { ...key, consumer_group: this.host.group };
+        const own = { ...key, consumer_group: this.host.service };
         if (await transaction.isHandled(own)) handled.set(event, own);
       }
     }

@@ -27,7 +27,7 @@ export interface TestAnswersOptions {
 
 /** A unit test has all its data in memory. */
 export const NO_STORE: ReadHost = {
-  group: "test",
+  service: "test",
   read: () => Promise.reject(new Error("a test context has no store")),
 };
 
@@ -65,7 +65,7 @@ export function testTicket<Reply>({ deadline }: { deadline?: Date } = {}): Ticke
 }
 
 function itemOf(types: RequestType[], answer: TestAnswer<RequestType>, index: number): AnswerItem {
-  const { service: group = "test", request, outcome = "replied" } = answer;
+  const { service = "test", request, outcome = "replied" } = answer;
   const type = answer.type ?? (types.length === 1 ? types[0] : undefined);
   if (!type) {
     throw new TypeError(
@@ -73,7 +73,7 @@ function itemOf(types: RequestType[], answer: TestAnswer<RequestType>, index: nu
     );
   }
   const { key = "", data = null } = encodeEvent(type, request, {});
-  const item: AnswerItem = { index, group, type: type.type, key, data, outcome };
+  const item: AnswerItem = { index, service, type: type.type, key, data, outcome };
   if ("reply" in answer) item.reply = encodeInput(type.reply, answer.reply, "reply");
   if (answer.outcome === "dead_letter") item.error = answer.error ?? "the handler has failed";
   return item;

@@ -92,8 +92,8 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
     return (this.effects.asks ?? []).map(({ timeout_ms, context, requests }) => ({
       timeoutMs: timeout_ms,
       context,
-      requests: requests.map(({ group, type, key, data = null }) => ({
-        service: group,
+      requests: requests.map(({ service, type, key, data = null }) => ({
+        service,
         type,
         key,
         data,
@@ -101,10 +101,10 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
     }));
   }
   get tickets() {
-    return Array.from(this.deferrals ?? [], ([ticket, { within_ms, groups }]) => ({
+    return Array.from(this.deferrals ?? [], ([ticket, { within_ms, services }]) => ({
       ticket,
       withinMs: within_ms,
-      services: groups,
+      services,
     }));
   }
   get steps() {
@@ -147,7 +147,7 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
 ): TestCx<State, Resources, Db> {
   const { now = new Date(), signal = new AbortController().signal } = options;
   const host: Host = {
-    group: options.service ?? "test",
+    service: options.service ?? "test",
     resources: options.resources ?? {},
     get client() {
       if (options.client) return options.client;
@@ -162,7 +162,7 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     warn: (text) => host.logger.warn({}, text),
   };
   const call = {
-    stepLog: new MemoryStepLog(host.group, options.steps ?? {}),
+    stepLog: new MemoryStepLog(host.service, options.steps ?? {}),
     isBatch: false,
     get cancellation() {
       return signal.aborted ? signal.reason : undefined;

@@ -168,11 +168,10 @@ export class TestNode extends Client implements AsyncDisposable {
   /** The first 1,000 dead letters of one service, or of all. */
   async deadLetters(service?: string | AnyService): Promise<DeadLetter[]> {
     await this.settle();
-    const group = typeof service === "object" ? service.name : service;
-    const path = "/v1/dead?limit=1000" + (group ? route`&group=${group}` : "");
-    type Stored = Omit<DeadLetter, "service"> & { group: string };
-    const { dead_letters } = await this.#get<{ dead_letters: Stored[] }>(path);
-    return dead_letters.map(({ group, ...rest }) => ({ service: group, ...rest }));
+    const serviceName = typeof service === "object" ? service.name : service;
+    const path = "/v1/dead?limit=1000" + (serviceName ? route`&service=${serviceName}` : "");
+    const { dead_letters } = await this.#get<{ dead_letters: DeadLetter[] }>(path);
+    return dead_letters;
   }
 
   /** The steps whose calls have started so far, in that order. Call {@link settle} first to wait for the handlers. */

@@ -1,7 +1,7 @@
 //! `tidings bridge`: list, show, pause, resume and set up bridges to other brokers, outboxes and webhooks.
 
 use clap::{Args, Subcommand};
-use tidings::api::routes::{ListBridges, PauseGroup, ResumeGroup};
+use tidings::api::routes::{ListBridges, PauseService, ResumeService};
 use tidings::api::{BridgeDirection, BridgeInfo, BridgeState, PauseRequest};
 use tidings_actors::status::bridge::bridge_group;
 use tidings_client::NodeClient;
@@ -54,14 +54,14 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Pause(Name { bridge }) => {
             let client = context.client()?;
             client
-                .call(PauseGroup::request(&bridge_group(&bridge), &PauseRequest::default()))
+                .call(PauseService::request(&bridge_group(&bridge), &PauseRequest::default()))
                 .await?;
             print(&client, output, &bridge).await?;
         }
         Command::Resume(Name { bridge }) => {
             let client = context.client()?;
             client
-                .call(ResumeGroup::request(&bridge_group(&bridge), &PauseRequest::default()))
+                .call(ResumeService::request(&bridge_group(&bridge), &PauseRequest::default()))
                 .await?;
             print(&client, output, &bridge).await?;
         }

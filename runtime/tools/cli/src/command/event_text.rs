@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::value::RawValue;
-use tidings::api::{EventInfo, GroupDeliveryInfo, ProgressInfo, SettledAs, printable};
+use tidings::api::{EventInfo, ProgressInfo, ServiceDeliveryInfo, SettledAs, printable};
 use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
 
@@ -64,8 +64,9 @@ pub(crate) fn activity(progress: Option<&ProgressInfo>, step: Option<&str>) -> V
 }
 
 /// The state of an event in one group.
-pub(crate) fn status_line(history: &GroupDeliveryInfo) -> String {
-    let GroupDeliveryInfo { group, instance, attempt, duration_ms, cancelled_at, .. } = history;
+pub(crate) fn status_line(history: &ServiceDeliveryInfo) -> String {
+    let ServiceDeliveryInfo { svc__: group, instance, attempt, duration_ms, cancelled_at, .. } =
+        history;
     if let (Some(instance), Some(attempt), Some(ms)) = (instance, attempt, duration_ms) {
         let time = duration(Duration::from_millis(*ms));
         let mut parts =
@@ -92,7 +93,7 @@ pub(crate) fn status_line(history: &GroupDeliveryInfo) -> String {
     format!("{group}: {}{failed}{uncounted}{next}{waits}", word_for(history))
 }
 
-fn word_for(history: &GroupDeliveryInfo) -> &str {
+fn word_for(history: &ServiceDeliveryInfo) -> &str {
     match &history.settled_as {
         None => history.state.as_str(),
         Some(SettledAs::Other(word)) => word,
@@ -116,26 +117,26 @@ mod tests {
     use super::*;
 
     fn line(state: &str, settled_as: Option<SettledAs>, failed_attempts: u32) -> String {
-        status_line(&GroupDeliveryInfo {
+        status_line(&ServiceDeliveryInfo {
             group: "mail".to_owned(),
             service: "mail".to_owned(),
             state: state.into(),
             settled_as,
             failed_attempts,
-            ..GroupDeliveryInfo::default()
+            ..ServiceDeliveryInfo::default()
         })
     }
 
     #[test]
     fn a_running_event_says_where_it_runs_and_how_far_it_is() {
-        let running = GroupDeliveryInfo {
+        let running = ServiceDeliveryInfo {
             group: "mail".to_owned(),
             instance: Some("i1".to_owned()),
             attempt: Some(2),
             duration_ms: Some(61_250),
             progress: Some(ProgressInfo { done: Some(7.into()), ..ProgressInfo::default() }),
             step: Some("a\nb".to_owned()),
-            ..GroupDeliveryInfo::default()
+            ..ServiceDeliveryInfo::default()
         };
         let expected = r"mail: running on i1 for 1m 1s, attempt 2; 7 done; in step a\nb";
         assert_eq!(status_line(&running), expected);
@@ -144,12 +145,12 @@ mod tests {
     #[test]
     fn the_next_attempt_is_named_once() {
         let line = |reason| {
-            status_line(&GroupDeliveryInfo {
+            status_line(&ServiceDeliveryInfo {
                 group: "mail".to_owned(),
                 state: "retrying".into(),
                 next_attempt_at: Some("noon".to_owned()),
                 waits_for: Some(WaitInfo::new(reason, None)),
-                ..GroupDeliveryInfo::default()
+                ..ServiceDeliveryInfo::default()
             })
         };
         assert_eq!(

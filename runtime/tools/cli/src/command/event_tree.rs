@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tidings::api::{
     AttemptOutcome, ChainAnswersInfo, ChainEventInfo, ChainInfo, ChainRequestInfo,
-    GroupDeliveryInfo, SettledAs, printable,
+    ServiceDeliveryInfo, SettledAs, printable,
 };
 use tidings_command::output::count_noun;
 use tidings_types::offset::EventPosition;
@@ -32,21 +32,21 @@ fn event_lines(
         let later = chain.events.iter().enumerate().skip(idx + 1);
         later.filter_map(|it| Some((it.1.cause.as_ref().filter(|cause| cause.index == idx)?, it)))
     };
-    let (passive, active): (Vec<_>, Vec<_>) = event.groups.iter().partition(|group| {
-        passive_word(group).is_some() && emitted().all(|(cause, _)| cause.group != group.group)
+    let (passive, active): (Vec<_>, Vec<_>) = event.svc__s.iter().partition(|group| {
+        passive_word(group).is_some() && emitted().all(|(cause, _)| cause.svc__ != group.svc__)
     });
-    let mut groups: Vec<_> = active.iter().map(|it| (&it.group, group_line(it))).collect();
+    let mut groups: Vec<_> = active.iter().map(|it| (&it.svc__, group_line(it))).collect();
     for (cause, _) in emitted() {
-        if groups.iter().all(|(name, _)| **name != cause.group) {
-            groups.push((&cause.group, format!("{}: not subscribed now", printable(&cause.group))));
+        if groups.iter().all(|(name, _)| **name != cause.svc__) {
+            groups.push((&cause.svc__, format!("{}: not subscribed now", printable(&cause.svc__))));
         }
     }
     // A group without consequences stays next to its event, however long the rest of the chain is.
-    groups.sort_by_key(|(name, _)| emitted().any(|(cause, _)| cause.group == **name));
+    groups.sort_by_key(|(name, _)| emitted().any(|(cause, _)| cause.svc__ == **name));
     let branches = groups.into_iter().map(|(name, line)| {
-        let of_group = emitted().filter(|(cause, _)| cause.group == *name);
+        let of_group = emitted().filter(|(cause, _)| cause.svc__ == *name);
         let events = of_group.map(|(_, (idx, event))| event_lines(chain, idx, event, marked));
-        let timers = event.pending_timers.iter().filter(|timer| timer.group == *name);
+        let timers = event.pending_timers.iter().filter(|timer| timer.svc__ == *name);
         let timers =
             timers.map(|it| vec![format!("timer {}  fires at {}", printable(&it.name), it.due_at)]);
         tree(line, events.chain(timers).collect())
@@ -57,7 +57,7 @@ fn event_lines(
 }
 
 /// The word for how the group has settled the event, if that had no effect.
-fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
+fn passive_word(group: &ServiceDeliveryInfo) -> Option<&'static str> {
     match group.settled_as.as_ref()? {
         SettledAs::Skipped => Some("skipped"),
         SettledAs::Ignored => Some("ignored"),
@@ -72,10 +72,10 @@ fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
 }
 
 /// One line for the groups on which an event had no effect, such as `ignored by basket, mail; skipped by payment`.
-fn passive_line(groups: &[&GroupDeliveryInfo]) -> String {
+fn passive_line(groups: &[&ServiceDeliveryInfo]) -> String {
     let mut by_word = BTreeMap::<_, Vec<_>>::new();
     for group in groups {
-        by_word.entry(passive_word(group).unwrap_or_default()).or_default().push(&*group.group);
+        by_word.entry(passive_word(group).unwrap_or_default()).or_default().push(&*group.svc__);
     }
     let parts = by_word.iter().map(|(word, names)| format!("{word} by {}", names.join(", ")));
     parts.collect::<Vec<_>>().join("; ")
@@ -101,7 +101,7 @@ fn event_line(event: &ChainEventInfo) -> String {
     }
 }
 
-fn request_text(ChainRequestInfo { group, ticket_expires_at }: &ChainRequestInfo) -> String {
+fn request_text(ChainRequestInfo { svc__: group, ticket_expires_at }: &ChainRequestInfo) -> String {
     let ticket = ticket_expires_at.as_ref().map(|at| format!(", whose ticket is open until {at}"));
     format!("  asks {}{}", printable(group), ticket.unwrap_or_default())
 }
@@ -118,7 +118,7 @@ fn answers_text(answers: &ChainAnswersInfo) -> String {
     }
 }
 
-fn group_line(group: &GroupDeliveryInfo) -> String {
+fn group_line(group: &ServiceDeliveryInfo) -> String {
     // An earlier attempt says nothing about these states.
     if group.instance.is_some() || group.cancelled_at.is_some() {
         return status_line(group);
@@ -157,12 +157,12 @@ mod tests {
     use super::*;
 
     fn event(topic: &str, cause: Value, groups: Value) -> Value {
-        json!({"topic": topic, "offset": 0, "id": "e", "type": "a.v1", "stored_at": "noon", "cause": cause, "groups": groups})
+        json!({"topic": topic, "offset": 0, "id": "e", "type": "a.v1", "stored_at": "noon", "cause": cause, "services": groups})
     }
 
     fn group(name: &str, state: &str, attempts: Value) -> Value {
         let settled_as = (state == "settled").then_some("handled");
-        json!({"group": name, "service": name, "state": state, "settled_as": settled_as, "failed_attempts": 0, "uncounted_attempts": 0, "emitted": [], "attempt_history": attempts})
+        json!({"service": name, "base_service": name, "state": state, "settled_as": settled_as, "failed_attempts": 0, "uncounted_attempts": 0, "emitted": [], "attempt_history": attempts})
     }
 
     #[test]
@@ -175,8 +175,9 @@ mod tests {
         let groups = [("a", "skipped"), ("saga", "handled"), ("b", "ignored"), ("c", "skipped")];
         let mut placed = event("orders", json!(null), json!(groups.map(settled)));
         placed["published_by"] = json!("web");
-        placed["pending_timers"] = json!([{"group": "saga", "name": "unpaid", "due_at": "night"}]);
-        let cause = json!({"index": 0, "group": "saga", "after_ms": 2_000});
+        placed["pending_timers"] =
+            json!([{"service": "saga", "name": "unpaid", "due_at": "night"}]);
+        let cause = json!({"index": 0, "service": "saga", "after_ms": 2_000});
         let mut fired = event("tidings.timers.saga", cause, json!([]));
         fired["timer"] = json!("grace");
         let info = serde_json::from_value(json!({"events": [placed, fired], "gaps": []})).unwrap();
@@ -192,9 +193,9 @@ mod tests {
 
     #[test]
     fn requests_and_answers_stand_below_the_group_that_asks() {
-        let cause = json!({"index": 0, "group": "orders", "after_ms": 5});
+        let cause = json!({"index": 0, "service": "orders", "after_ms": 5});
         let mut request = event("stock", cause.clone(), json!([]));
-        request["request"] = json!({"group": "stock", "ticket_expires_at": "night"});
+        request["request"] = json!({"service": "stock", "ticket_expires_at": "night"});
         let answers = |late: u32| {
             let mut answers = event("tidings.timers.orders", cause.clone(), json!([]));
             answers["answers"] =
@@ -220,7 +221,7 @@ mod tests {
         let attempt = |outcome, message: Value| json!([{"at": "", "attempt": 2, "node": "i7", "worker": 0, "duration_us": 1_500, "outcome": outcome, "message": message}]);
         let done = attempt("done", json!(null));
         let dead = attempt("dead", json!("no\nluck"));
-        let cause = |group| json!({"index": 0, "group": group, "after_ms": 10});
+        let cause = |group| json!({"index": 0, "service": group, "after_ms": 10});
         let events = [
             event(
                 "users",

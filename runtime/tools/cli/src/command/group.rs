@@ -2,12 +2,12 @@
 
 use clap::Subcommand;
 use tidings::api::routes::{
-    AddDeadLetter, ListGroups, ListRetrying, PauseGroup, RemoveGroup, ResumeGroup, Retry,
-    ShowGroup, Unsubscribe,
+    AddDeadLetter, ListRetrying, ListServices, PauseService, RemoveService, ResumeService, Retry,
+    ShowService, Unsubscribe,
 };
 use tidings::api::{
-    DeadLetterRequest, DryRunQuery, EventRef, GroupInfo, PauseRequest, RemoveGroupQuery,
-    RetryRequest, RetryingEventInfo, RetryingList, SubscriptionInfo,
+    DeadLetterRequest, DryRunQuery, EventRef, PauseRequest, RemoveServiceQuery, RetryRequest,
+    RetryingEventInfo, RetryingList, ServiceInfo, SubscriptionInfo,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -120,7 +120,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let output = &context.output;
     match command {
         Command::Ls => {
-            let groups = client.call(ListGroups::request()).await?;
+            let groups = client.call(ListServices::request()).await?;
             output.list(&groups, &HEADER, cells)?;
             match groups.iter().find(|group| group.dead_letters > 0) {
                 Some(group) => output.next(&[&format!("tidings dead ls {}", group.name)]),
@@ -131,7 +131,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
         }
         Command::Show { group } => {
-            let group = client.call(ShowGroup::request(&group)).await?;
+            let group = client.call(ShowService::request(&group)).await?;
             output.one(&group, show)?;
             if group.paused_events > 0 {
                 output.next(&[
@@ -150,14 +150,14 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
         Command::Pause(PauseArgs { group, this_cell }) => {
             let paused =
-                client.call(PauseGroup::request(&group, &PauseRequest { this_cell })).await?;
+                client.call(PauseService::request(&group, &PauseRequest { this_cell })).await?;
             output.one(&paused, show)?;
             tell_cells(output, &paused.cells);
             output.next(&[&format!("tidings service resume {group}")]);
         }
         Command::Resume(PauseArgs { group, this_cell }) => {
             let resumed =
-                client.call(ResumeGroup::request(&group, &PauseRequest { this_cell })).await?;
+                client.call(ResumeService::request(&group, &PauseRequest { this_cell })).await?;
             output.one(&resumed, show)?;
             tell_cells(output, &resumed.cells);
             output.next(&[&format!("tidings service show {group}")]);
@@ -194,7 +194,7 @@ async fn remove(
     dry_run: bool,
 ) -> Result<(), CliError> {
     let group = client
-        .call(RemoveGroup::request(group, &RemoveGroupQuery { delete_state, dry_run }))
+        .call(RemoveService::request(group, &RemoveServiceQuery { delete_state, dry_run }))
         .await?;
     output.one(&group, |group| {
         let lag = count_noun(group.lag, "unsettled event");
@@ -261,7 +261,7 @@ async fn list_retrying(client: &NodeClient, output: &Output, group: &str) -> Res
     Ok(())
 }
 
-fn show(group: &GroupInfo) -> String {
+fn show(group: &ServiceInfo) -> String {
     let mut text = table(&HEADER, [cells(group)].into_iter());
     if let Some(reason) = &group.reason {
         text.push_str(&format!("\n{}: {reason}", group.state));
@@ -290,7 +290,7 @@ fn show(group: &GroupInfo) -> String {
     [vec![text], group_text::details(group)].concat().join("\n\n")
 }
 
-fn cells(group: &GroupInfo) -> Vec<String> {
+fn cells(group: &ServiceInfo) -> Vec<String> {
     // A pattern stands for its topics, of which there can be a thousand.
     let patterns: Vec<TopicPattern> = group.patterns.iter().flat_map(|it| it.parse()).collect();
     let names = group.subscriptions.iter().map(|subscription| subscription.topic.as_str());

@@ -1,8 +1,8 @@
 //! `tidings service set`: changes the limits of a group.
 
 use clap::ArgGroup;
-use tidings::api::GroupLimits;
-use tidings::api::routes::ChangeGroup;
+use tidings::api::ServiceLimits;
+use tidings::api::routes::ChangeService;
 use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
@@ -28,8 +28,8 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
     let Args { group, state_bytes, dead_letter_bytes } = args;
-    let limits = GroupLimits { state_bytes, dead_letter_bytes };
-    let group = client.call(ChangeGroup::request(&group, &limits)).await?;
+    let limits = ServiceLimits { state_bytes, dead_letter_bytes };
+    let group = client.call(ChangeService::request(&group, &limits)).await?;
     output.one(&group, |group| {
         let state =
             group.keyed_state.as_ref().map(|it| format!("state up to {}, and ", state_limit(it)));

@@ -1,7 +1,7 @@
 //! Formats the state, the backlog and the event types of a group for people.
 
 use tidings::api::{
-    BacklogInfo, EventTypeInfo, GroupInfo, KeyedStateInfo, LargeStateInfo, UnreadableStateInfo,
+    BacklogInfo, EventTypeInfo, KeyedStateInfo, LargeStateInfo, ServiceInfo, UnreadableStateInfo,
     printable,
 };
 use tidings_command::output::{count, count_noun, table};
@@ -9,7 +9,7 @@ use tidings_config::quantity::show_size;
 
 /// Paragraphs on the patterns, the keyed state, the waiting events, the workers of each node and instance, and the event
 /// types. Empty paragraphs are left out.
-pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
+pub(crate) fn details(group: &ServiceInfo) -> Vec<String> {
     let mut paragraphs: Vec<_> =
         patterns(group).into_iter().chain(group.keyed_state.iter().map(keyed_state)).collect();
     if group.open_tickets > 0 {
@@ -47,7 +47,7 @@ pub(crate) fn state_limit(state: &KeyedStateInfo) -> String {
     state.bytes_max.map_or_else(|| "its share of the disk".to_owned(), show_size)
 }
 
-fn patterns(group: &GroupInfo) -> Option<String> {
+fn patterns(group: &ServiceInfo) -> Option<String> {
     let scope = group.pattern_scope.as_ref()?;
     let mut text = format!("patterns: {}", group.patterns.join(", "));
     if !scope.credentials.is_empty() {

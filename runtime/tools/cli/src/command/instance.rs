@@ -43,7 +43,17 @@ pub(crate) fn instances_table(instances: &[InstanceInfo]) -> String {
 }
 
 fn cells(instance: &InstanceInfo, n_error_chars_max: usize) -> Vec<String> {
-    let InstanceInfo { id, state, credential, program, version, host, pid, groups, .. } = instance;
+    let InstanceInfo {
+        id,
+        state,
+        credential,
+        program,
+        version,
+        host,
+        pid,
+        joined_services: groups,
+        ..
+    } = instance;
     let mut error = instance.last_error.clone().unwrap_or_default();
     if let Some((end, _)) = error.char_indices().nth(n_error_chars_max) {
         error.replace_range(end.., "…");

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
-use tidings::api::routes::{Publish, ShowGroup, ShowSchemas};
+use tidings::api::routes::{Publish, ShowSchemas, ShowService};
 use tidings::api::{EventBody, EventResult, PublishQuery, PublishedInfo, Text};
 use tidings_client::{ClientError, NDJSON, NodeClient, Problem};
 use tidings_command::context::Context;
@@ -130,7 +130,7 @@ async fn service_needing_key(client: &NodeClient, args: &Args) -> Option<String>
         return None;
     }
     for service in topic.consumers {
-        let Ok(group) = client.call(ShowGroup::request(&service)).await else { continue };
+        let Ok(group) = client.call(ShowService::request(&service)).await else { continue };
         let has_handler =
             group.types.iter().any(|info| info.topic == args.topic && info.kind == kind);
         if has_handler && group.keyed_state.is_some() {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use tidings::api::routes::{ListServices, RestartService, ShowService};
+use tidings::api::routes::{ListSupervisors, RestartService, ShowSupervisors};
 use tidings::api::{
-    ChildInfo, ChildState, Empty, RestartInfo, RestartPolicy, ServiceInfo, WorkersState, printable,
+    ChildInfo, ChildState, Empty, RestartInfo, RestartPolicy, SupervisorInfo, WorkersState,
+    printable,
 };
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -54,9 +55,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 async fn show_tree(context: &Context, group: Option<String>) -> Result<(), CliError> {
     let server = context.client()?;
     let output = &context.output;
-    let services: Vec<ServiceInfo> = match group {
-        Some(group) => server.call(ShowService::request(&group)).await?,
-        None => server.call(ListServices::request()).await?,
+    let services: Vec<SupervisorInfo> = match group {
+        Some(group) => server.call(ShowSupervisors::request(&group)).await?,
+        None => server.call(ListSupervisors::request()).await?,
     };
     output.one(&services, |services| tree(services))?;
     match services.iter().find(|service| service.reason.is_some()) {
@@ -79,7 +80,7 @@ async fn restart(context: &Context, group: &str) -> Result<(), CliError> {
 }
 
 /// Draws the supervisors, which are ordered by service, as one tree.
-fn tree(supervisors: &[ServiceInfo]) -> String {
+fn tree(supervisors: &[SupervisorInfo]) -> String {
     let mut services = Vec::new();
     for of_service in supervisors.chunk_by(|a, b| service_name(a) == service_name(b)) {
         let name = of_service.first().map_or("", service_name);
@@ -92,12 +93,12 @@ fn tree(supervisors: &[ServiceInfo]) -> String {
     branch("cluster".to_owned(), services).join("\n")
 }
 
-fn service_name(supervisor: &ServiceInfo) -> &str {
-    service_of(&supervisor.group).0
+fn service_name(supervisor: &SupervisorInfo) -> &str {
+    service_of(&supervisor.svc__).0
 }
 
-fn of_supervisor(supervisor: &ServiceInfo) -> Vec<String> {
-    let ServiceInfo { node, state, strategy, restarts, reason, busy, .. } = supervisor;
+fn of_supervisor(supervisor: &SupervisorInfo) -> Vec<String> {
+    let SupervisorInfo { node, state, strategy, restarts, reason, busy, .. } = supervisor;
     let mut head = format!("supervisor on {node}   {state}");
     if *state == WorkersState::Unreachable {
         return vec![head];
@@ -211,7 +212,7 @@ mod tests {
             ..child("worker 0")
         };
         let poller = ChildInfo { restart: RestartPolicy::Transient, ..child("task poll") };
-        let service = ServiceInfo {
+        let service = SupervisorInfo {
             group: "mail".to_owned(),
             node: "n2".to_owned(),
             state: WorkersState::Running,
@@ -219,9 +220,9 @@ mod tests {
             strategy: RestartStrategy::RestForOne,
             restarts: 1,
             children: vec![poller, busy, child("worker 1")],
-            ..ServiceInfo::default()
+            ..SupervisorInfo::default()
         };
-        let large = ServiceInfo {
+        let large = SupervisorInfo {
             node: "i1".to_owned(),
             children: Vec::new(),
             restarts: 2,
@@ -229,11 +230,11 @@ mod tests {
             omitted: 100,
             ..service.clone()
         };
-        let down = ServiceInfo {
+        let down = SupervisorInfo {
             group: "users".to_owned(),
             node: "n3".to_owned(),
             state: WorkersState::Unreachable,
-            ..ServiceInfo::default()
+            ..SupervisorInfo::default()
         };
         let expected = [
             "cluster",

@@ -198,7 +198,7 @@ impl SharedMeter {
 struct OrderReader<const NUMBER: u8>(SharedMeter);
 
 impl<const NUMBER: u8> Service for OrderReader<NUMBER> {
-    const GROUP: &'static str = if NUMBER == 1 { "read-first" } else { "read-second" };
+    const NAME: &'static str = if NUMBER == 1 { "read-first" } else { "read-second" };
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)
@@ -215,7 +215,7 @@ impl<const NUMBER: u8> OrderReader<NUMBER> {
 struct Counter;
 
 impl Service for Counter {
-    const GROUP: &'static str = "count";
+    const NAME: &'static str = "count";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)
@@ -238,7 +238,7 @@ impl Counter {
 struct CountReader(SharedMeter);
 
 impl Service for CountReader {
-    const GROUP: &'static str = "read-counts";
+    const NAME: &'static str = "read-counts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::counted)

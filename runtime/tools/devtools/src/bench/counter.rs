@@ -18,7 +18,7 @@ const READS_MAX: usize = 500;
 struct Counter(Sink);
 
 impl Service for Counter {
-    const GROUP: &'static str = COUNTER_GROUP;
+    const NAME: &'static str = COUNTER_GROUP;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(sink::handlers().workers as usize).on(Self::sample)

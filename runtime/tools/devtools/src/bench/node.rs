@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tidings::Node;
-use tidings::api::GroupInfo;
+use tidings::api::ServiceInfo;
 use tidings::node::Running;
 use tidings_admin::NodeInternals;
 use tidings_command::context::parse_n_nodes;
@@ -110,7 +110,7 @@ impl BenchNode {
     }
 
     async fn wait_for_members(&self, handlers: &Handlers) {
-        let is_complete = |group: GroupInfo| {
+        let is_complete = |group: ServiceInfo| {
             let n_running: u64 = group.workers_by_node.iter().map(|it| u64::from(it.running)).sum();
             group.members.len() as u64 == self.n_members()
                 && n_running == self.n_members() * handlers.workers

@@ -192,7 +192,7 @@ async fn sleep(time: Duration) -> Duration {
 
 impl Service for Sink {
     /// [`add`] gives each group a name of its own.
-    const GROUP: &'static str = "bench";
+    const NAME: &'static str = "bench";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let handlers = handlers();

@@ -169,7 +169,7 @@ async fn ask<S: Service, R: Request>(
     publisher: &Publisher,
     request: R,
 ) -> Result<R::Reply, CliError> {
-    publisher.ask(S::GROUP, &request, REPLY_TIMEOUT).await.map_err(to_failure)
+    publisher.ask(S::NAME, &request, REPLY_TIMEOUT).await.map_err(to_failure)
 }
 
 fn to_failure(error: impl Error) -> CliError {
@@ -254,7 +254,7 @@ struct Entry {
 struct Keeper;
 
 impl Service for Keeper {
-    const GROUP: &'static str = "bench-keeper";
+    const NAME: &'static str = "bench-keeper";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::fill).on(Self::change).on(Self::count)
@@ -293,7 +293,7 @@ impl Keeper {
 struct Asker;
 
 impl Service for Asker {
-    const GROUP: &'static str = "bench-asker";
+    const NAME: &'static str = "bench-asker";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::gather).on(Self::counted)
@@ -312,7 +312,7 @@ impl Asker {
         cx: &mut StateCx,
     ) -> Handled<Ticket<u64>> {
         let requests = (gather.first..gather.end).map(|key| Count { key });
-        cx.ask_all(Keeper::GROUP, requests, REPLY_TIMEOUT);
+        cx.ask_all(Keeper::NAME, requests, REPLY_TIMEOUT);
         *ticket = cx.ticket(REPLY_TIMEOUT);
         Ok(*ticket)
     }

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use tidings::api::routes::{ListGroups, ShowGroup};
-use tidings::api::{GroupInfo, Request};
+use tidings::api::routes::{ListServices, ShowService};
+use tidings::api::{Request, ServiceInfo};
 use tidings::axum::http::Method;
 use tidings_client::NodeClient;
 use tidings_command::error::CliError;
@@ -91,10 +91,10 @@ struct Mail {
 
 impl Backlog {
     pub(crate) async fn of_notifications(client: &NodeClient) -> Result<Self, CliError> {
-        Ok(Self::of(&client.call(ShowGroup::request("notifications")).await?))
+        Ok(Self::of(&client.call(ShowService::request("notifications")).await?))
     }
 
-    const fn of(group: &GroupInfo) -> Self {
+    const fn of(group: &ServiceInfo) -> Self {
         Self { n_waiting: group.lag + group.redriven, n_dead: group.dead_letters }
     }
 }
@@ -141,8 +141,8 @@ impl Results {
         let mut observed = Observed { n_counted: u64::MAX, ..Observed::default() };
         // Backlogs come before results, so an event that is handled meanwhile never seems lost.
         for client in &self.clients {
-            for group in client.call(ListGroups::request()).await? {
-                let n_held = match group.service.as_str() {
+            for group in client.call(ListServices::request()).await? {
+                let n_held = match group.base_service.as_str() {
                     "notifications" => &mut observed.n_held_by_notifications,
                     "analytics" => &mut observed.n_held_by_analytics,
                     _ => continue,

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tidings::api::PauseRequest;
-use tidings::api::routes::ResumeGroup;
+use tidings::api::routes::ResumeService;
 use tidings_client::Connection;
 use tokio::time::sleep;
 
@@ -30,7 +30,7 @@ pub(super) async fn close_when_stalled(journal: &Journal) -> Infallible {
         let ports: Vec<_> = journal.addresses().borrow().iter().filter_map(|it| it.port).collect();
         for port in ports {
             // If this keeps failing, the run reports the events that stay unsettled.
-            let resume = ResumeGroup::request(FAILING_GROUP, &PauseRequest::default());
+            let resume = ResumeService::request(FAILING_GROUP, &PauseRequest::default());
             let _ = Connection::local(port).call(resume).await;
         }
     }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tidings::api::routes::{
-    ListDeadLettersOfGroup, ListGroups, ListNodes, ReadEvents, ShowStatus, ShowTopic,
+    ListNodes, ListServiceDeadLetters, ListServices, ReadEvents, ShowStatus, ShowTopic,
 };
 use tidings::api::{
-    DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, EventInfo, GroupInfo,
-    Membership, NodeRole, PageQuery, Request, StatusInfo,
+    DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, EventInfo, Membership,
+    NodeRole, PageQuery, Request, ServiceInfo, StatusInfo,
 };
 use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_checker::history::HistoryEvent;
@@ -66,9 +66,9 @@ impl Inspector {
     }
 
     /// Records the ack floors on the run's topics, and returns the groups of all services.
-    pub(super) async fn groups(&mut self) -> Result<Vec<GroupInfo>, NoAnswer> {
+    pub(super) async fn groups(&mut self) -> Result<Vec<ServiceInfo>, NoAnswer> {
         let incarnation = self.journal.address(self.node).incarnation;
-        let mut groups = self.call(ListGroups::request()).await?;
+        let mut groups = self.call(ListServices::request()).await?;
         // The other bridges copy events that a broker stores.
         groups.retain(|group| {
             !group.name.starts_with("bridge.") || self.journal.is_of_webhook(&group.name)
@@ -131,7 +131,7 @@ impl Inspector {
         &mut self,
         timeout: Duration,
         show: impl Fn(u64),
-    ) -> Result<Vec<GroupInfo>, NoAnswer> {
+    ) -> Result<Vec<ServiceInfo>, NoAnswer> {
         let mut progress_at = Instant::now();
         let mut n_before = u64::MAX;
         let mut n_finished = 0;
@@ -150,7 +150,7 @@ impl Inspector {
                 n_finished = self.journal.n_finished();
                 progress_at = Instant::now();
             }
-            let keeps_up = |group: &GroupInfo| {
+            let keeps_up = |group: &ServiceInfo| {
                 let oldest = Duration::from_millis(group.oldest_unsettled_ms);
                 group.retrying == 0 && progress_at.elapsed() > oldest + FOLLOW_UP
             };
@@ -224,7 +224,7 @@ impl Inspector {
             let after = listed.last().map(|it| format!("{}@{}", it.topic, it.event.offset));
             let query = DeadLetterQuery { after, ..DeadLetterQuery::default() };
             let DeadLetterList { dead_letters, next, .. } =
-                self.call(ListDeadLettersOfGroup::request(group, &query)).await?;
+                self.call(ListServiceDeadLetters::request(group, &query)).await?;
             let is_last = next.is_none() || dead_letters.is_empty();
             listed.extend(dead_letters);
             if is_last {
@@ -234,7 +234,10 @@ impl Inspector {
     }
 
     /// Counts a dead letter against its service.
-    fn count_dead(&self, DeadLetterInfo { group, reason, message, event, .. }: &DeadLetterInfo) {
+    fn count_dead(
+        &self,
+        DeadLetterInfo { svc__: group, reason, message, event, .. }: &DeadLetterInfo,
+    ) {
         // The run has killed three processes during a slow handler. A process that crashes by
         // itself fails the run anyway.
         if *reason == DeadLetterReason::ProcessCrashed {
@@ -256,7 +259,7 @@ impl Inspector {
         Ok(self.client.call(request).await?)
     }
 
-    fn tell_backlog(&self, info: &GroupInfo) {
+    fn tell_backlog(&self, info: &ServiceInfo) {
         for subscription in &info.subscriptions {
             let place = self.journal.subscription(&info.name, &subscription.topic);
             if let Some((Subscription { group, topic }, end)) = place.zip(subscription.end) {
@@ -325,7 +328,7 @@ struct Backlog {
 
 impl Backlog {
     /// Whether an ack floor has passed one of these events since the last call.
-    fn has_shrunk(&mut self, groups: &[GroupInfo]) -> bool {
+    fn has_shrunk(&mut self, groups: &[ServiceInfo]) -> bool {
         let mut has_shrunk = false;
         for group in groups {
             for subscription in &group.subscriptions {

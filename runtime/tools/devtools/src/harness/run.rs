@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use tidings::api::routes::CreateTopic;
-use tidings::api::{GroupInfo, NewTopic};
+use tidings::api::{NewTopic, ServiceInfo};
 use tidings_checker::history::{HistoryEvent, RunInfo};
 use tidings_checker::program::{Allowance, FinalCheck, ProgramFailure, ProgramSummary};
 use tidings_client::Connection;
@@ -286,8 +286,8 @@ pub(super) async fn begin(
     groups.retain(|group| !group.subscriptions.is_empty());
     wait_for_handlers(&nemesis.journal, &groups).await?;
     let services = nemesis.journal.summary().groups;
-    let is_recorded = |group: &GroupInfo| {
-        services.get(&group.service).is_some_and(|it| !it.replays && !it.is_unobserved)
+    let is_recorded = |group: &ServiceInfo| {
+        services.get(&group.base_service).is_some_and(|it| !it.replays && !it.is_unobserved)
     };
     groups.retain(is_recorded);
     let subscriptions = groups.iter().flat_map(|group| {
@@ -302,9 +302,9 @@ pub(super) async fn begin(
 
 /// A program names its handlers before it starts, but another thread reads its journal. Only a client of the HTTP
 /// API may have no journal, and a webhook has none.
-async fn wait_for_handlers(journal: &Journal, groups: &[GroupInfo]) -> Result<(), NoAnswer> {
+async fn wait_for_handlers(journal: &Journal, groups: &[ServiceInfo]) -> Result<(), NoAnswer> {
     let began = Instant::now();
-    for GroupInfo { service, subscriptions, .. } in groups {
+    for ServiceInfo { base_service: service, subscriptions, .. } in groups {
         while journal.summary().groups.get(service).is_none_or(|it| it.handlers.is_empty()) {
             let is_silent_client =
                 journal.is_of_client(service) && began.elapsed() > JOURNAL_TIMEOUT;
@@ -438,8 +438,8 @@ async fn read_everything(
     }
 }
 
-fn note_stuck(journal: &Journal, group: GroupInfo) {
-    let GroupInfo { name, lag, state, reason, last_error, .. } = group;
+fn note_stuck(journal: &Journal, group: ServiceInfo) {
+    let ServiceInfo { name, lag, state, reason, last_error, .. } = group;
     let words: Vec<_> =
         [Some(state.to_string()), reason, last_error].into_iter().flatten().collect();
     journal.update_group(&name, |summary| {

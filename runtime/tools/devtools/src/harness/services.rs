@@ -22,10 +22,10 @@ use crate::harness::payload::is_whole;
 use crate::harness::workload::{KIND, TOPIC, number_of};
 
 /// The groups of the services.
-pub const GROUPS: [&str; 3] = [Plain::GROUP, Flaky::GROUP, Slow::GROUP];
+pub const GROUPS: [&str; 3] = [Plain::NAME, Flaky::NAME, Slow::NAME];
 
 /// The group that fails only while its database does.
-pub(super) const DEPENDENT_GROUP: &str = Plain::GROUP;
+pub(super) const DEPENDENT_GROUP: &str = Plain::NAME;
 /// The number of events per crash. While the database is down, one event in this many crashes its worker, which then
 /// has to connect again.
 const CRASH_EVERY: u64 = 8;
@@ -85,7 +85,7 @@ fn retry() -> Retry {
 }
 
 impl Service for Plain {
-    const GROUP: &'static str = "verify-plain";
+    const NAME: &'static str = "verify-plain";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // These attempts are used up long before a fault of the database ends.
@@ -95,7 +95,7 @@ impl Service for Plain {
 }
 
 impl Service for Flaky {
-    const GROUP: &'static str = "verify-flaky";
+    const NAME: &'static str = "verify-flaky";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(4).on(Self::probe.retry(retry()))
@@ -103,7 +103,7 @@ impl Service for Flaky {
 }
 
 impl Service for Slow {
-    const GROUP: &'static str = "verify-slow";
+    const NAME: &'static str = "verify-slow";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(N_SLOW_WORKERS.load(Ordering::Relaxed)).on(Self::probe.retry(retry()))

@@ -24,7 +24,7 @@ use crate::messages::report_sender::ReportSender;
 use crate::messages::to_pubsub::CommandPort;
 use crate::messages::transport::Transport;
 use crate::process::ProcessHandle;
-use crate::status::registry::ServiceState;
+use crate::status::registry::SupervisorState;
 use crate::telemetry::metrics::Metrics;
 use crate::time::agreed_clock::AgreedClock;
 use crate::time::timer::Timer;
@@ -237,11 +237,11 @@ impl Driver {
             Note::RemovedFromGroup(group) => {
                 groups.count_removal(group);
                 process.read_models().fall_behind(process.now());
-                warn!(group = groups.name_of(group), "removed from the service; rejoining");
+                warn!(service = groups.name_of(group), "removed from the service; rejoining");
             }
             Note::Rejoined(group) => process.registry().set_exclusion(group, None),
             Note::RejoinForbidden(group, forbidden) => {
-                let exclusion = (ServiceState::Starting, forbidden.to_string());
+                let exclusion = (SupervisorState::Starting, forbidden.to_string());
                 process.registry().set_exclusion(group, Some(exclusion));
                 if process.condition().note_error(forbidden.to_string()) {
                     warn!(%forbidden, "cannot join the service again; retrying");
@@ -254,9 +254,9 @@ impl Driver {
             }
             Note::GroupDeleted(group) => {
                 let reason = "the service was deleted; restart it to create it again";
-                let exclusion = (ServiceState::Stopped, reason.to_owned());
+                let exclusion = (SupervisorState::Stopped, reason.to_owned());
                 process.registry().set_exclusion(group, Some(exclusion));
-                warn!(group = groups.name_of(group), "{reason}");
+                warn!(service = groups.name_of(group), "{reason}");
             }
         }
     }

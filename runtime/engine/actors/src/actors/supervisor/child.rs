@@ -224,7 +224,7 @@ fn crash_result(
     }
     let trace = panic.and_then(HandlerPanic::trace);
     error!(
-        group = %parts.publisher.group_name(parts.slot.group),
+        service = %parts.publisher.group_name(parts.slot.group),
         event_id = delivery.event.id(),
         event_type = delivery.event.kind(),
         attempt = delivery.attempt,

@@ -75,7 +75,7 @@ impl Scheduler {
                 WaitReason::CircuitBreaker { event_type: self.breaker_names.name(it).to_owned() }
             }
             Queue::Tenant(_) => WaitReason::TenantLimit,
-            _ if self.is_at_limit() => WaitReason::GroupLimit,
+            _ if self.is_at_limit() => WaitReason::ServiceLimit,
             _ if self.is_out_of_memory() => WaitReason::Read,
             _ if self.filling.is_waiting => WaitReason::FullBatch,
             // While other events are ready, a deferred event would not start sooner with its payload.

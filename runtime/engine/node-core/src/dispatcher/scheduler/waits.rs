@@ -57,7 +57,7 @@ impl Scheduler {
         if self.is_full() {
             WaitCause::ReadingLimit
         } else if self.is_at_limit() {
-            WaitCause::Backlog(WaitReason::GroupLimit)
+            WaitCause::Backlog(WaitReason::ServiceLimit)
         } else {
             WaitCause::Backlog(WaitReason::FreeWorker)
         }

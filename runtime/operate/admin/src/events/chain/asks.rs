@@ -26,7 +26,7 @@ impl Chains<'_> {
         let position = TopicOffset::new(stored.topic, stored.offset);
         let deadline_ms =
             self.node.read_state(move |state| state.ticket_deadline_ms(position)).await?;
-        Ok(Some(ChainRequestInfo { group, ticket_expires_at: deadline_ms.map(time_text) }))
+        Ok(Some(ChainRequestInfo { svc__: group, ticket_expires_at: deadline_ms.map(time_text) }))
     }
 
     /// The answers for which an event stands. Only the leader appends to timer topics, so nobody can forge them.

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_api::{GroupDeliveryInfo, PendingTimerInfo, time_text};
+use tidings_api::{PendingTimerInfo, ServiceDeliveryInfo, time_text};
 use tidings_node::storage::reader::StoredEvent;
 use tidings_types::derived_id::{timer_id, timer_token};
 use tidings_types::event::ID_BYTES;
@@ -65,10 +65,10 @@ impl Chains<'_> {
     pub(super) async fn pending_timers(
         self,
         StoredEvent { topic, event, .. }: &StoredEvent,
-        groups: &[GroupDeliveryInfo],
+        groups: &[ServiceDeliveryInfo],
         chain: &[StoredEvent],
     ) -> Result<Vec<PendingTimerInfo>, FindError> {
-        let names: Vec<_> = groups.iter().filter_map(|it| GroupName::new(&it.group).ok()).collect();
+        let names: Vec<_> = groups.iter().filter_map(|it| GroupName::new(&it.svc__).ok()).collect();
         let stateful = self.node.read_state(move |state| {
             let groups = names.iter().filter_map(|name| state.group(name));
             groups.filter(|group| group.state.is_some()).collect::<Vec<_>>()
@@ -88,7 +88,7 @@ impl Chains<'_> {
                 if timer.token == token && timer.name != RowTimer::EXPIRY && !has_fired {
                     let group = group.name.to_string();
                     let due_at = time_text(timer.due_ms);
-                    pending.push(PendingTimerInfo { group, name: timer.name, due_at });
+                    pending.push(PendingTimerInfo { svc__: group, name: timer.name, due_at });
                 }
             }
         }

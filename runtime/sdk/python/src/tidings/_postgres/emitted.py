@@ -31,15 +31,15 @@ class InboxKey(NamedTuple):
     id: str
 
     @classmethod
-    def of(cls, group: str, event: Delivery) -> Self:
+    def of(cls, service: str, event: Delivery) -> Self:
         """A reaction to a dead letter has its own row, so that a redrive is still handled."""
-        consumer = f"{group}/dead-letter" if event.given_up else group
+        consumer = f"{service}/dead-letter" if event.given_up else service
         return cls(consumer, event.topic, _header(event, "source"), event.id)
 
 
 class Emitter:
-    def __init__(self, group: str, propagated: Iterable[str]) -> None:
-        self._group = group
+    def __init__(self, service: str, propagated: Iterable[str]) -> None:
+        self._service = service
         self._propagated = {name.lower() for name in (*_ALWAYS_PROPAGATED, *propagated)}
 
     def complete(
@@ -47,7 +47,7 @@ class Emitter:
     ) -> list[NewEvent]:
         """Raises `ValueError` for a reserved header."""
         events = [msgspec.json.decode(event, type=NewEvent) for event in emitted]
-        key, counts = InboxKey.of(self._group, cause), Counter[tuple[str, str]]()
+        key, counts = InboxKey.of(self._service, cause), Counter[tuple[str, str]]()
         for event in events:
             counts[event.topic, event.type] += 1
             event.id = event.id or _derive_id(key, event, counts[event.topic, event.type])
@@ -63,7 +63,7 @@ class Emitter:
         taken = {name.lower() for name, _ in own}
         if reserved := taken & _RESERVED:
             raise ValueError(f"the header {min(reserved)} is set by tidings")
-        headers = [("causationid", cause.id), ("source", self._group)]
+        headers = [("causationid", cause.id), ("source", self._service)]
         if delay < _INTENDED_DELAY and _header(cause, "causationid"):
             headers.append(("causationrounds", self._rounds(event, cause)))
         headers += own
@@ -78,7 +78,7 @@ class Emitter:
     def _rounds(self, event: NewEvent, cause: Delivery) -> str:
         """Counts how often the chain of events has passed each step, which reveals a cycle."""
         steps = dict(re.findall(r"([0-9a-f]{8}):([0-9]{1,9})", _header(cause, "causationrounds")))
-        own = _hash(self._group, event.type)[:4].hex()
+        own = _hash(self._service, event.type)[:4].hex()
         newest_first = [(own, int(steps.pop(own, 0)) + 1), *steps.items()]
         return ",".join(f"{step}:{count}" for step, count in newest_first[:_STEPS_MAX])
 

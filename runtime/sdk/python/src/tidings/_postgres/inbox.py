@@ -63,7 +63,7 @@ class InboxCall:
         for delivery in deliveries:
             # The rest of a batch is released from the second copy of an event on.
             if (
-                self._events.setdefault(InboxKey.of(scope.group, delivery), delivery)
+                self._events.setdefault(InboxKey.of(scope.service, delivery), delivery)
                 is not delivery
             ):
                 break
@@ -216,7 +216,7 @@ class InboxCall:
         for key, event in events.items():
             # The last attempt may have committed after all. Then there is nothing to undo, but its
             # replies to tickets are still due.
-            handled = key._replace(consumer_group=self._scope.group)
+            handled = key._replace(consumer_group=self._scope.service)
             if event.given_up and await transaction.is_handled(handled):
                 known[key] = handled
         columns = await transaction.read(known.values()) if known else {}

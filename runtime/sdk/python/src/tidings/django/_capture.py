@@ -212,15 +212,15 @@ class CapturedEvents:
         plan, caller = service._plan, Caller(service._plan)
         handler = caller.handler_of(delivery)
         if handler is None:
-            raise ServiceError(f"{plan.group} has no handler for {delivery.type}")
+            raise ServiceError(f"{plan.name} has no handler for {delivery.type}")
         clients: Any = (self._async_client, self._client)
         scope = Scope(
-            plan.group, clients, time() - monotonic(), plan.handles_timer, None, set(), db, _reraise
+            plan.name, clients, time() - monotonic(), plan.handles_timer, None, set(), db, _reraise
         )
         row = None
         if plan.state_type:
             empty = Row(delivery.key, StoredState(plan.state_type.version))
-            row = self._rows[plan.group].setdefault(delivery.key, empty)
+            row = self._rows[plan.name].setdefault(delivery.key, empty)
         token = _django.current_thread.set(_ThreadOfTest())
         try:
             [outcome] = await caller.call(handler, [delivery], scope, row, host)
@@ -229,7 +229,7 @@ class CapturedEvents:
         if outcome.outcome == "release":
             raise _Released
         if outcome.outcome not in ("ack", "skip"):
-            raise ServiceError(f"{plan.group} reports {outcome.outcome}: {outcome.error}")
+            raise ServiceError(f"{plan.name} reports {outcome.outcome}: {outcome.error}")
         if row and plan.state_type:
             row.apply(outcome, plan.state_type.version)
         return outcome

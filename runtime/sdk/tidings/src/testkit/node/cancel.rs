@@ -30,9 +30,15 @@ impl TestNode {
     }
 
     async fn cancel_as_operator(&self, service: &str, target: CancelTarget) -> Cancelled {
-        let group = GroupName::new(service).unwrap_or_else(|error| panic!("{service}: {error}"));
-        let request =
-            CancelRequest { group, target, except: None, by: None, is_operator: true, audit: None };
+        let svc__ = GroupName::new(service).unwrap_or_else(|error| panic!("{service}: {error}"));
+        let request = CancelRequest {
+            group: svc__,
+            target,
+            except: None,
+            by: None,
+            is_operator: true,
+            audit: None,
+        };
         self.handle().cancel(request).await.unwrap_or_else(|error| panic!("{error}"))
     }
 }

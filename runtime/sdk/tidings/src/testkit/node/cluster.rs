@@ -34,7 +34,7 @@ use crate::testkit::node::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 /// # struct UserSignedUp { user_id: Uuid }
 /// # struct Welcome;
 /// # impl Service for Welcome {
-/// #     const GROUP: &'static str = "welcome";
+/// #     const NAME: &'static str = "welcome";
 /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::user_signed_up) }
 /// # }
 /// # impl Welcome {
@@ -144,8 +144,8 @@ impl TestCluster {
     ///
     /// # Panics
     /// If events are unsettled after an hour.
-    pub async fn wait_until_settled(&self, group: &str) {
-        self.any().wait_until_settled(group).await;
+    pub async fn wait_until_settled(&self, svc__: &str) {
+        self.any().wait_until_settled(svc__).await;
     }
 
     /// As [`TestNode::state`], at any connected node.
@@ -160,8 +160,8 @@ impl TestCluster {
     ///
     /// # Panics
     /// If the request gets no reply within an hour.
-    pub async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {
-        self.any().ask(group, request).await
+    pub async fn ask<R: Request>(&self, svc__: &str, request: R) -> R::Reply {
+        self.any().ask(svc__, request).await
     }
 
     /// As [`TestNode::published`], at any connected node.
@@ -311,7 +311,7 @@ impl TestCluster {
         changed.unwrap_or_else(|error| panic!("credential {name}: {error}"));
     }
 
-    /// Starts a service instance. `services` comes from [`TestNode::builder`]. They join their groups in the
+    /// Starts a service instance. `services` comes from [`TestNode::builder`]. They join their services in the
     /// background.
     ///
     /// ```
@@ -322,7 +322,7 @@ impl TestCluster {
     /// # struct UserSignedUp { user_id: Uuid }
     /// # struct Welcome;
     /// # impl Service for Welcome {
-    /// #     const GROUP: &'static str = "welcome";
+    /// #     const NAME: &'static str = "welcome";
     /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::user_signed_up) }
     /// # }
     /// # impl Welcome {

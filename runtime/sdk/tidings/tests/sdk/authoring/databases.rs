@@ -12,7 +12,7 @@ struct Impatient {
 }
 
 impl Service for Impatient {
-    const GROUP: &'static str = "impatient";
+    const NAME: &'static str = "impatient";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let once = Retry::exponential(1.millis()..=1.millis()).attempts(1);
@@ -50,7 +50,7 @@ async fn an_outage_is_a_problem_and_outlasts_attempts_and_wait_limit() {
 struct Planned<const CASE: u8>(Postgres);
 
 impl<const CASE: u8> Service for Planned<CASE> {
-    const GROUP: &'static str = "planned";
+    const NAME: &'static str = "planned";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on_dead_letter(Self::given_up);

@@ -12,7 +12,7 @@ struct Invoiced {
 struct Billing(Notes);
 
 impl Service for Billing {
-    const GROUP: &'static str = "billing";
+    const NAME: &'static str = "billing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed).on(Self::invoiced).propagate("tenant")

@@ -15,7 +15,7 @@ struct Viewed;
 struct Shop;
 
 impl Service for Shop {
-    const GROUP: &'static str = "hooked";
+    const NAME: &'static str = "hooked";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::placed).on(Self::viewed).on_dead_letter(Self::view_failed);
@@ -77,7 +77,7 @@ async fn the_hook_sees_each_call_and_log_lines_name_their_event() {
     node.wait_until_settled("hooked").await;
     let line = |attempt, text| {
         format!(
-            r#"WARN event{{group="hooked" event_id="{id}" key="ann" attempt={attempt}}}: {text}"#
+            r#"WARN event{{service="hooked" event_id="{id}" key="ann" attempt={attempt}}}: {text}"#
         )
     };
     let expected = [

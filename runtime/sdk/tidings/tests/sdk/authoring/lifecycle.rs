@@ -11,7 +11,7 @@ struct Store {
 }
 
 impl Service for Store {
-    const GROUP: &'static str = "store";
+    const NAME: &'static str = "store";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(4).on(Self::placed)

@@ -9,7 +9,7 @@ struct MailDue;
 struct Mailer(Notes);
 
 impl Service for Mailer {
-    const GROUP: &'static str = "mailer";
+    const NAME: &'static str = "mailer";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)

@@ -52,7 +52,7 @@ struct Taxed;
 struct Ledger<const IS_BATCHED: bool>(Notes);
 
 impl<const IS_BATCHED: bool> Service for Ledger<IS_BATCHED> {
-    const GROUP: &'static str = if IS_BATCHED { "batched" } else { "ledger" };
+    const NAME: &'static str = if IS_BATCHED { "batched" } else { "ledger" };
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         if IS_BATCHED {

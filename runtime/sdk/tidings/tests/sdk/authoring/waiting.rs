@@ -14,7 +14,7 @@ struct Directory {
 }
 
 impl Service for Directory {
-    const GROUP: &'static str = "directory";
+    const NAME: &'static str = "directory";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.broadcast().workers(1).on(Self::placed)

@@ -20,7 +20,7 @@ const PATIENTS: usize = 24;
 struct Patient(Journal);
 
 impl Service for Patient {
-    const GROUP: &'static str = "patients";
+    const NAME: &'static str = "patients";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::dose)

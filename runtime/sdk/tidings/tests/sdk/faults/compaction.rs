@@ -10,7 +10,7 @@ use super::*;
 struct Lister;
 
 impl Service for Lister {
-    const GROUP: &'static str = "lister";
+    const NAME: &'static str = "lister";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::dose)

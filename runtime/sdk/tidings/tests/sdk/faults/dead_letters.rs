@@ -21,7 +21,7 @@ struct Strict {
 }
 
 impl Service for Strict {
-    const GROUP: &'static str = "strict";
+    const NAME: &'static str = "strict";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(2).on(Self::dose)

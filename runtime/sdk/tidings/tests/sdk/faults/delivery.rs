@@ -99,7 +99,7 @@ trait Version: Sized + Send + 'static {
 }
 
 impl<P: Version> Service for Jobs<P> {
-    const GROUP: &'static str = GROUP;
+    const NAME: &'static str = GROUP;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         P::plan(plan)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings::api::{GroupInfo, SettledAs};
+use tidings::api::{ServiceInfo, SettledAs};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -24,7 +24,7 @@ const HANDLER_TIME: Duration = Duration::from_millis(200);
 struct Billing;
 
 impl Service for Billing {
-    const GROUP: &'static str = "billing";
+    const NAME: &'static str = "billing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::booked)
@@ -42,7 +42,7 @@ impl Billing {
     }
 }
 
-async fn billing(node: &TestNode) -> GroupInfo {
+async fn billing(node: &TestNode) -> ServiceInfo {
     node.admin().groups().list().await.expect("the node runs").swap_remove(0)
 }
 
@@ -98,7 +98,7 @@ async fn ignored_events_count_neither_as_handled_nor_in_handler_times() {
     }
     let metrics = cluster.node(cluster.leader().await).admin().gauges().metrics();
     let ignored: Vec<_> = metrics.lines().filter(|line| line.contains("\"ignored\"")).collect();
-    assert_eq!(ignored, [r#"tidings_attempts_total{group="billing",outcome="ignored"} 250"#]);
+    assert_eq!(ignored, [r#"tidings_attempts_total{service="billing",outcome="ignored"} 250"#]);
     assert!(!metrics.contains("\"skipped\""), "{metrics}");
 }
 

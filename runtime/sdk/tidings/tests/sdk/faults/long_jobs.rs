@@ -14,7 +14,7 @@ use super::{Dose, dose};
 struct Drip;
 
 impl Service for Drip {
-    const GROUP: &'static str = "drip";
+    const NAME: &'static str = "drip";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(2).on(Self::dose.timeout(10.mins()))
@@ -85,7 +85,7 @@ async fn a_job_without_progress_holds_up_its_key_as_a_problem() {
 struct Infusion;
 
 impl Service for Infusion {
-    const GROUP: &'static str = "infusion";
+    const NAME: &'static str = "infusion";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::doses.timeout(10.mins()))

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tidings::api::GroupState;
+use tidings::api::ServiceState;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -22,7 +22,7 @@ struct Careful {
 static IS_FIXED: AtomicBool = AtomicBool::new(false);
 
 impl Service for Careful {
-    const GROUP: &'static str = "careful";
+    const NAME: &'static str = "careful";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.secs()..=1.secs()).attempts(3);
@@ -50,7 +50,7 @@ struct Picky {
 }
 
 impl Service for Picky {
-    const GROUP: &'static str = "picky";
+    const NAME: &'static str = "picky";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(2).on(Self::dose)
@@ -158,7 +158,7 @@ async fn seek_moves_the_group_position() {
     let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
     assert_eq!(
         node.admin().groups().get(&name).await.unwrap().state,
-        GroupState::Paused,
+        ServiceState::Paused,
         "still paused"
     );
     node.admin().groups().resume(&name).await.unwrap();
@@ -176,7 +176,7 @@ async fn seek_moves_the_group_position() {
 struct Slow;
 
 impl Service for Slow {
-    const GROUP: &'static str = "slow";
+    const NAME: &'static str = "slow";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::dose.timeout(5.mins()))
@@ -203,7 +203,7 @@ async fn seek_waits_for_running_handlers() {
     let refused = node.admin().seeks().seek(&name, &doses, SeekTo::Start, false).await;
     assert!(matches!(refused, Err(SeekError::HandlersRunning { .. })), "{refused:?}");
     assert!(refused.unwrap_err().to_string().contains("`tidings service pause slow`"));
-    assert_eq!(node.admin().groups().get(&name).await.unwrap().state, GroupState::Running);
+    assert_eq!(node.admin().groups().get(&name).await.unwrap().state, ServiceState::Running);
     node.wait_until_settled("slow").await;
     node.publish(dose("ann", 5)).await;
     sleep(1.secs()).await;
@@ -221,7 +221,7 @@ async fn seek_waits_for_running_handlers() {
     assert!(tokio::time::timeout(1.secs(), seek).await.is_err(), "the caller gives up");
     sleep(4.secs()).await;
     let shown = node.admin().groups().get(&name).await.unwrap();
-    assert_eq!((shown.state, shown.reason, shown.lag), (GroupState::Running, None, 2));
+    assert_eq!((shown.state, shown.reason, shown.lag), (ServiceState::Running, None, 2));
     node.wait_until_settled("slow").await;
 }
 
@@ -233,7 +233,7 @@ struct Dependent {
 static IS_DOWN: AtomicBool = AtomicBool::new(true);
 
 impl Service for Dependent {
-    const GROUP: &'static str = "dependent";
+    const NAME: &'static str = "dependent";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(4).on(Self::dose)
@@ -326,7 +326,7 @@ mod slow {
         IS_DOWN.store(false, Ordering::Relaxed);
         node.wait_until_settled("dependent").await;
         assert!(node.dead_letters().await.is_empty());
-        assert_eq!(node.admin().groups().get(&name).await.unwrap().state, GroupState::Running);
+        assert_eq!(node.admin().groups().get(&name).await.unwrap().state, ServiceState::Running);
         for n in 0..100 {
             let who = format!("u{n}");
             let of_key = journal.all().into_iter().filter(|seen| seen.0 == who).map(|seen| seen.1);
@@ -348,13 +348,13 @@ mod slow {
         let name = group("picky");
         node.publish(dose("ann", 0)).await;
         node.wait_until_settled("picky").await;
-        assert_eq!(node.admin().groups().pause(&name).await.unwrap().state, GroupState::Paused);
+        assert_eq!(node.admin().groups().pause(&name).await.unwrap().state, ServiceState::Paused);
         node.publish(dose("ann", 2)).await;
         let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
         node.publish(dose("ann", 4)).await;
         sleep(30.mins()).await;
         let shown = node.admin().groups().get(&name).await.unwrap();
-        assert_eq!((shown.state, shown.lag, journal.all().len()), (GroupState::Paused, 2, 1));
+        assert_eq!((shown.state, shown.lag, journal.all().len()), (ServiceState::Paused, 2, 1));
         node.admin().groups().resume(&name).await.unwrap();
         node.wait_until_settled("picky").await;
         let numbers: Vec<_> = journal.all().into_iter().map(|seen| seen.1).collect();

@@ -4,7 +4,7 @@ use std::fs::{create_dir_all, write};
 use std::future::pending;
 use std::path::Path;
 
-use tidings::api::GroupState;
+use tidings::api::ServiceState;
 use tidings::prelude::*;
 use tidings::projection::Error;
 use tidings::redb::{Database, ReadableTable, TableDefinition};
@@ -32,7 +32,7 @@ struct Counter {
 }
 
 impl Service for Counter {
-    const GROUP: &'static str = "counter";
+    const NAME: &'static str = "counter";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.broadcast().workers(1).on(Self::dose.timeout(10.mins()))
@@ -131,7 +131,7 @@ async fn damaged_projection_keeps_its_events_waiting() {
     sleep(1.mins()).await;
     let group = GroupName::new("counter").expect("the name is valid");
     let group = node.admin().groups().get(&group).await.unwrap();
-    assert_eq!((group.state, group.lag, group.dead_letters), (GroupState::Restarting, 1, 0));
+    assert_eq!((group.state, group.lag, group.dead_letters), (ServiceState::Restarting, 1, 0));
     let reason = group.reason.unwrap();
     assert!(reason.contains("counter.redb is damaged: "), "{reason}");
 }

@@ -18,7 +18,7 @@ struct Refunded {
 struct Pharmacy;
 
 impl Service for Pharmacy {
-    const GROUP: &'static str = "pharmacy";
+    const NAME: &'static str = "pharmacy";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.secs()..=1.secs()).attempts(3);

@@ -45,7 +45,7 @@ impl Shop {
 struct Prices(Shop);
 
 impl Service for Prices {
-    const GROUP: &'static str = "prices";
+    const NAME: &'static str = "prices";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.replay_on_start().on(Self::changed)
@@ -66,7 +66,7 @@ impl Prices {
 struct Carts(Shop);
 
 impl Service for Carts {
-    const GROUP: &'static str = "carts";
+    const NAME: &'static str = "carts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)

@@ -16,7 +16,7 @@ struct Patient {
 }
 
 impl Service for Patient {
-    const GROUP: &'static str = "patients";
+    const NAME: &'static str = "patients";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::dose)

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tidings::api::{ChildInfo, ChildState, ServiceInfo, WorkersState};
+use tidings::api::{ChildInfo, ChildState, SupervisorInfo, WorkersState};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::{Dose, Journal, dose};
 
-fn tree(node: &TestNode, group: &str) -> ServiceInfo {
+fn tree(node: &TestNode, group: &str) -> SupervisorInfo {
     let services = node.admin().services().list();
     services
         .into_iter()
@@ -24,8 +24,8 @@ fn tree(node: &TestNode, group: &str) -> ServiceInfo {
 async fn tree_when(
     node: &TestNode,
     group: &str,
-    matches: impl Fn(&ServiceInfo) -> bool,
-) -> ServiceInfo {
+    matches: impl Fn(&SupervisorInfo) -> bool,
+) -> SupervisorInfo {
     for _ in 0..100_000 {
         let tree = tree(node, group);
         if matches(&tree) {
@@ -36,7 +36,7 @@ async fn tree_when(
     panic!("no supervision tree matches: {:?}", tree(node, group));
 }
 
-fn child<'a>(tree: &'a ServiceInfo, name: &str) -> &'a ChildInfo {
+fn child<'a>(tree: &'a SupervisorInfo, name: &str) -> &'a ChildInfo {
     tree.children.iter().find(|child| child.name == name).expect("the child is in the tree")
 }
 
@@ -49,7 +49,7 @@ static DISCONNECT: Notify = Notify::const_new();
 static N_CONNECTED: AtomicU32 = AtomicU32::new(0);
 
 impl Service for Connected {
-    const GROUP: &'static str = "connected";
+    const NAME: &'static str = "connected";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(2).on(Self::dose).strategy(Strategy::RestForOne).task(
@@ -109,7 +109,7 @@ async fn crashed_task_restarts_the_workers_after_it_without_failed_attempts() {
 struct Ending;
 
 impl Service for Ending {
-    const GROUP: &'static str = "ending";
+    const NAME: &'static str = "ending";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::dose).task("once", Restart::Transient, |_| async { Ok(()) }).task(
@@ -131,7 +131,7 @@ impl Ending {
 #[tokio::test(start_paused = true)]
 async fn finished_tasks_are_restarted_only_if_their_type_requires_it() {
     let node = TestNode::start(|| Ending).await;
-    let are_gone = |tree: &ServiceInfo| {
+    let are_gone = |tree: &SupervisorInfo| {
         ["task once", "task never"]
             .iter()
             .all(|name| child(tree, name).state == ChildState::Stopped)
@@ -148,7 +148,7 @@ async fn finished_tasks_are_restarted_only_if_their_type_requires_it() {
 struct Hopeless;
 
 impl Service for Hopeless {
-    const GROUP: &'static str = "hopeless";
+    const NAME: &'static str = "hopeless";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1)
@@ -189,7 +189,7 @@ struct Patient;
 static CONTINUE: Notify = Notify::const_new();
 
 impl Service for Patient {
-    const GROUP: &'static str = "patient";
+    const NAME: &'static str = "patient";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::dose)
@@ -208,7 +208,7 @@ impl Patient {
 async fn tree_shows_the_running_event_of_a_worker() {
     let node = TestNode::start(|| Patient).await;
     node.publish(dose("ann", 1)).await;
-    let is_old = |tree: &ServiceInfo| {
+    let is_old = |tree: &SupervisorInfo| {
         let running = &child(tree, "worker 0").running;
         running.as_ref().is_some_and(|running| running.running_ms >= 2_000)
     };

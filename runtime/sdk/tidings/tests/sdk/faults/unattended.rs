@@ -22,7 +22,7 @@ struct Stuck {
 }
 
 impl Service for Stuck {
-    const GROUP: &'static str = "stuck";
+    const NAME: &'static str = "stuck";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(2).on(Self::dose.on_max_attempts(PauseKey))
@@ -77,7 +77,7 @@ struct Cache {
 }
 
 impl Service for Cache {
-    const GROUP: &'static str = "cache";
+    const NAME: &'static str = "cache";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).replay_on_start().on(Self::dose)

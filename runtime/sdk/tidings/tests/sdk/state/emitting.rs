@@ -29,7 +29,7 @@ fn ping(mode: &str) -> Ping {
 struct Player;
 
 impl Service for Player {
-    const GROUP: &'static str = "player";
+    const NAME: &'static str = "player";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::ping).on(Self::timer)
@@ -117,7 +117,7 @@ struct Serve {
 struct Echo<const SERVES: bool>;
 
 impl<const SERVES: bool> Service for Echo<SERVES> {
-    const GROUP: &'static str = "echo";
+    const NAME: &'static str = "echo";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::ping);
@@ -186,7 +186,7 @@ async fn a_reset_emits_only_for_the_events_of_a_new_handler() {
 struct ServingPlayer;
 
 impl Service for ServingPlayer {
-    const GROUP: &'static str = "player";
+    const NAME: &'static str = "player";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::ping).on(Self::serve)
@@ -227,7 +227,7 @@ async fn an_emitted_duplicate_is_a_problem_and_is_in_the_history_of_its_cause() 
 struct Wall;
 
 impl Service for Wall {
-    const GROUP: &'static str = "wall";
+    const NAME: &'static str = "wall";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::pong)

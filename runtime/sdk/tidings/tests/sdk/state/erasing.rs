@@ -111,9 +111,9 @@ async fn an_empty_list_of_places_is_refused() {
     fill(&node, "ann").await;
     for (body, field) in [
         (r#"{"keys": ["ann"], "topics": []}"#, "topics"),
-        (r#"{"keys": ["ann"], "groups": []}"#, "groups"),
-        (r#"{"keys": ["ann"], "topics": [], "groups": ["accounts"]}"#, "topics"),
-        (r#"{"keys": ["ann"], "topics": ["commands"], "groups": []}"#, "groups"),
+        (r#"{"keys": ["ann"], "services": []}"#, "services"),
+        (r#"{"keys": ["ann"], "topics": [], "services": ["accounts"]}"#, "topics"),
+        (r#"{"keys": ["ann"], "topics": ["commands"], "services": []}"#, "services"),
     ] {
         let refused = erase(node.admin(), serde_json::from_str(body).unwrap()).await;
         assert_eq!(refused.unwrap_err(), EraseError::EmptyList { field: field.to_owned() });

@@ -23,7 +23,7 @@ fn packed(seller: &str, number: u64, n_bytes: usize) -> Packed {
 struct Parcels;
 
 impl Service for Parcels {
-    const GROUP: &'static str = "parcels";
+    const NAME: &'static str = "parcels";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::packed)

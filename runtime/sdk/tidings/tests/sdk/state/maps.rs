@@ -91,7 +91,7 @@ const fn names_backwards(range: Range<u64>, limit: usize) -> Step {
 struct Sellers;
 
 impl Service for Sellers {
-    const GROUP: &'static str = "accounts";
+    const NAME: &'static str = "accounts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::told)
@@ -171,7 +171,7 @@ async fn run(publisher: &Publisher, events: &[Told]) -> Vec<String> {
     let n_before = notes().await.len();
     let published = publisher.publish_all(events).await.expect("the events are stored");
     let last = published.last().expect("there is an event");
-    publisher.wait_for(Sellers::GROUP, last, 1.hours()).await.expect("the events are settled");
+    publisher.wait_for(Sellers::NAME, last, 1.hours()).await.expect("the events are settled");
     notes().await.into_iter().skip(n_before).collect()
 }
 

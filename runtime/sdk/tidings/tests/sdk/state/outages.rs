@@ -25,7 +25,7 @@ impl Stateful for Clocks {
 }
 
 impl Service for Clocks {
-    const GROUP: &'static str = "clocks";
+    const NAME: &'static str = "clocks";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.millis()..=300.millis()).attempts(5);

@@ -35,7 +35,7 @@ fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<usize, D::Error> {
 struct Tallies;
 
 impl Service for Tallies {
-    const GROUP: &'static str = "accounts";
+    const NAME: &'static str = "accounts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::told)

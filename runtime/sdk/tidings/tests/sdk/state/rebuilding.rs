@@ -32,7 +32,7 @@ struct Statement {
 struct Bank;
 
 impl Service for Bank {
-    const GROUP: &'static str = "bank";
+    const NAME: &'static str = "bank";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::debit).on(Self::credit).on(Self::timer)
@@ -65,7 +65,7 @@ impl Bank {
 }
 
 fn bank() -> GroupName {
-    GroupName::new(Bank::GROUP).expect("the name is valid")
+    GroupName::new(Bank::NAME).expect("the name is valid")
 }
 
 async fn transfer(node: &TestNode, cents: i64) {

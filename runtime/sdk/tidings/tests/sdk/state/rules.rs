@@ -162,7 +162,7 @@ async fn group_is_stateful_from_its_start_or_never() {
 struct Planned<const PLAN: u8>;
 
 impl<const PLAN: u8> Service for Planned<PLAN> {
-    const GROUP: &'static str = "planned";
+    const NAME: &'static str = "planned";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         match PLAN {

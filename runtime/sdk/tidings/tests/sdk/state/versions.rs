@@ -19,7 +19,7 @@ struct Count {
 }
 
 impl Service for Counting {
-    const GROUP: &'static str = Accounts::GROUP;
+    const NAME: &'static str = Accounts::NAME;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::told)
@@ -125,7 +125,7 @@ enum Cart {
 struct Carts;
 
 impl Service for Carts {
-    const GROUP: &'static str = "carts";
+    const NAME: &'static str = "carts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::told)
@@ -163,7 +163,7 @@ fn default_upgrade_adds_fields_and_loses_none() {
     }
 
     impl Service for Renamed {
-        const GROUP: &'static str = "renamed";
+        const NAME: &'static str = "renamed";
 
         fn plan(plan: Plan<Self>) -> Plan<Self> {
             plan
@@ -202,7 +202,7 @@ fn new_label() -> u64 {
 struct Parcels;
 
 impl Service for Parcels {
-    const GROUP: &'static str = Accounts::GROUP;
+    const NAME: &'static str = Accounts::NAME;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::read)

@@ -125,7 +125,7 @@ struct Alarm {
 struct Reacting;
 
 impl Service for Reacting {
-    const GROUP: &'static str = "reacting";
+    const NAME: &'static str = "reacting";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed).on_dead_letter(Self::given_up)

@@ -20,7 +20,7 @@ struct Tab {
 }
 
 impl Service for Tab {
-    const GROUP: &'static str = "tab";
+    const NAME: &'static str = "tab";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1).on(Self::placed)

@@ -10,7 +10,7 @@ async fn orders_add_up() {
     for cents in [950, 50] {
         node.publish(OrderPlaced { customer: "ada".to_owned(), cents }).await;
     }
-    node.wait_until_settled(Totals::GROUP).await;
+    node.wait_until_settled(Totals::NAME).await;
 
     let totals = node.published::<TotalChanged>().await;
     assert_eq!(totals.iter().map(|total| total.cents).collect::<Vec<_>>(), [950, 1000]);

@@ -27,7 +27,7 @@ struct Total {
 struct Totals;
 
 impl Service for Totals {
-    const GROUP: &'static str = "my-service";
+    const NAME: &'static str = "my-service";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)

@@ -10,7 +10,7 @@ async fn orders_add_up() {
     for cents in [950, 50] {
         node.publish(OrderPlaced { customer: "ada".to_owned(), cents }).await;
     }
-    node.wait_until_settled(Totals::GROUP).await;
+    node.wait_until_settled(Totals::NAME).await;
 
     let totals = node.published::<TotalChanged>().await;
     assert_eq!(totals.iter().map(|total| total.cents).collect::<Vec<_>>(), [950, 1000]);
@@ -26,7 +26,7 @@ async fn each_order_counts_once_when_the_leader_is_killed() {
             cluster.crash(leader).await;
         }
     }
-    cluster.wait_until_settled(Totals::GROUP).await;
+    cluster.wait_until_settled(Totals::NAME).await;
 
     let total = cluster.state::<Totals>("ada").await.expect("ada has ordered");
     assert_eq!(total.cents, 1_000);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tidings::Event;
 use tidings::api::PageQuery;
-use tidings::api::routes::{ReadEvents, ShowGroup, ShowTopic};
+use tidings::api::routes::{ReadEvents, ShowService, ShowTopic};
 use tidings_client::{Connection, JSON};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -91,7 +91,7 @@ impl Auditor {
     ) -> Result<Option<u64>, NoAnswer> {
         self.read_log(port).await?;
         let n_events = self.books.log.len();
-        let group = self.at(port).call(ShowGroup::request(GROUP)).await?;
+        let group = self.at(port).call(ShowService::request(GROUP)).await?;
         self.books.n_dead_letters = group.dead_letters;
         if group.lag > 0 && !is_last_try {
             return Ok(Some(group.lag));

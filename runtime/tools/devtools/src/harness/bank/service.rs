@@ -52,7 +52,7 @@ struct Bank {
 }
 
 impl Service for Bank {
-    const GROUP: &'static str = GROUP;
+    const NAME: &'static str = GROUP;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(20.millis()..=200.millis());

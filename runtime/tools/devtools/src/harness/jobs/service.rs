@@ -40,7 +40,7 @@ struct Jobs {
 }
 
 impl Service for Jobs {
-    const GROUP: &'static str = GROUP;
+    const NAME: &'static str = GROUP;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(20.millis()..=200.millis());

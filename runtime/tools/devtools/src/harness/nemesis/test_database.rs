@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tidings::api::routes::ShowGroup;
-use tidings::api::{GroupInfo, WorkersState};
+use tidings::api::routes::ShowService;
+use tidings::api::{ServiceInfo, WorkersState};
 use tidings_checker::history::Impact;
 use tidings_client::Connection;
 use tokio::time::Instant;
@@ -91,8 +91,8 @@ impl Nemesis {
         self.journal.summary().groups.get(DEPENDENT_GROUP).map_or(0, |group| group.n_succeeded)
     }
 
-    async fn dependent_group(&self) -> Option<GroupInfo> {
+    async fn dependent_group(&self) -> Option<ServiceInfo> {
         let port = self.journal.address(*self.members().first()?).port?;
-        Connection::local(port).call(ShowGroup::request(DEPENDENT_GROUP)).await.ok()
+        Connection::local(port).call(ShowService::request(DEPENDENT_GROUP)).await.ok()
     }
 }

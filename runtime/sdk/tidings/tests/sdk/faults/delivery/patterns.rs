@@ -85,7 +85,7 @@ async fn a_narrowed_credential_goes_on_with_its_other_topics_and_loses_no_positi
 struct Counter;
 
 impl Service for Counter {
-    const GROUP: &'static str = GROUP;
+    const NAME: &'static str = GROUP;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on_any("*", Self::count)

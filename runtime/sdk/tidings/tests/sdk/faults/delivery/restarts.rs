@@ -159,12 +159,12 @@ async fn a_removed_group_leaves_no_metrics() {
     cluster.isolate(member);
     sleep(5.secs()).await;
     let node = cluster.node(leader);
-    assert!(node.admin().gauges().metrics().contains(r#"tidings_attempts_total{group="jobs""#));
+    assert!(node.admin().gauges().metrics().contains(r#"tidings_attempts_total{service="jobs""#));
 
     node.handle().run(Command::RemoveGroup { group: GroupId::new(1) }).await.unwrap();
     sleep(10.secs()).await;
     let metrics = node.admin().gauges().metrics();
-    assert!(!metrics.contains("{group="), "{metrics}");
+    assert!(!metrics.contains("{service="), "{metrics}");
 }
 
 mod slow {
