@@ -42,6 +42,8 @@ pub mod dispatcher;
 
 mod failure_detector;
 
+mod jobs;
+
 mod process;
 
 pub use input::{NodeInput, StateEdit};

@@ -17,59 +17,27 @@
 //!   because the leader's snapshot has it. So nothing that was decided in one term is proposed in
 //!   another.
 
-mod answerer;
-
 mod asks;
-
 mod commands;
-
 mod connected_peers;
-
 mod delivery;
-
 mod instance_monitor;
-
 mod instances;
-
+mod jobs;
 mod next_work;
-
 mod own_process;
-
 mod peers;
-
-mod publish_rates;
-
-mod replica;
-
-mod requests;
-
-mod rest;
-
-mod scheduled;
-
-mod screened_batches;
-
-mod step_calls;
-mod steps;
-
-mod releaser;
-
-mod ticker;
-
-mod sweeper;
-
-mod throttling;
-
-mod upgrade;
-
-#[cfg(test)]
-mod answerer_test;
-
 #[cfg(test)]
 mod process_test;
-
-#[cfg(test)]
-mod releaser_test;
+mod publish_rates;
+mod replica;
+mod requests;
+mod rest;
+mod screened_batches;
+mod step_calls;
+mod steps;
+mod throttling;
+mod upgrade;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -92,18 +60,15 @@ use crate::backlog::Backlog;
 use crate::dispatcher::{Dispatcher, GroupCounts};
 use crate::failure_detector::FailureDetector;
 use crate::input::{NodeInput, StateEdit};
+use crate::jobs::{JobId, JobRunner};
 use crate::output::NodeOutput;
-use crate::process::answerer::Answerer;
 use crate::process::connected_peers::ConnectedPeers;
 use crate::process::instance_monitor::InstanceMonitor;
 use crate::process::publish_rates::PublishRates;
-use crate::process::releaser::Releaser;
 use crate::process::requests::Requests;
 use crate::process::rest::Rest;
 use crate::process::screened_batches::ScreenedBatches;
 use crate::process::step_calls::{StepCall, StepCalls};
-use crate::process::sweeper::Sweeper;
-use crate::process::ticker::Ticker;
 use crate::screening::{Screened, screen};
 use crate::task::{Done, EventRead, ReadResult, StoreResult};
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
@@ -139,7 +104,7 @@ pub struct NodeProcess<R> {
     publish_rates: PublishRates,
     cluster: ClusterChanges,
     instances: Instances,
-    schedules: Schedules,
+    jobs: JobRunner,
     delivery: Delivery,
     rest: Rest,
     steps: StepCalls,
@@ -159,15 +124,6 @@ struct ClusterChanges {
 struct Instances {
     monitor: InstanceMonitor,
     screened_batches: ScreenedBatches,
-}
-
-/// The parts that append events when their time has come, and that discard the asks of settled events.
-#[derive(Debug, Default)]
-struct Schedules {
-    releaser: Releaser,
-    ticker: Ticker,
-    answerer: Answerer,
-    sweeper: Sweeper,
 }
 
 /// The parts that deliver events to the members of groups, and their pending work.
@@ -250,7 +206,7 @@ impl<R> NodeProcess<R> {
             publish_rates: PublishRates::default(),
             cluster: ClusterChanges::default(),
             instances: Instances::default(),
-            schedules: Schedules::default(),
+            jobs: JobRunner::default(),
             delivery,
             rest: Rest::Busy,
             steps: StepCalls::default(),
@@ -350,8 +306,9 @@ impl<R> NodeProcess<R> {
                 Done::Replica(input, _) => self.step_replica(now, input, out),
                 Done::StoreRead(result) => self.end_read(Work::StoreRead(result)),
                 Done::EventsRead(read, result) => self.end_read(Work::EventsRead(read, result)),
-                Done::ScheduledRead(found) => self.scheduled_read(now, found, out),
-                Done::AsksRead(found) => self.asks_read(now, found),
+                Done::JobRead(read) => {
+                    self.call_jobs(now, out, |jobs, cx, out| jobs.end_read(read, cx, out));
+                }
             },
             NodeInput::HoldDelivery { group, is_on_hold } => {
                 self.delivery.work.push_back(Work::HoldDelivery { group, is_on_hold });
@@ -393,13 +350,15 @@ impl<R> NodeProcess<R> {
             self.leave_former_groups(now);
             self.check_instances(now);
             self.advance_publish_rates(now);
-            self.run_ticker(now, out);
+            if !self.process.is_stopping() {
+                self.run_job(now, JobId::Ticker, out);
+            }
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.raise_version(now);
-            self.delivery.work.extend(
-                self.delivery.dispatcher.waiting_for_room().next().map(|_| Work::OfferStateRoom),
-            );
+            if self.delivery.dispatcher.waiting_for_room().next().is_some() {
+                self.delivery.work.push_back(Work::OfferStateRoom);
+            }
             self.plan_rest(now);
         } else if self.replica.wake_at().is_some_and(|at| at <= now.mono) {
             self.step_replica(now, ReplicaInput::Wake, out);
@@ -424,27 +383,23 @@ impl<R> NodeProcess<R> {
 
     /// When a schedule, a scheduled event, a ticket or the check of the instances is due.
     fn next_deadline(&self, now: StepTime) -> Duration {
-        let schedules = &self.schedules;
-        let until = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(now.wall_ms));
-        let idle_times = [
-            schedules.ticker.idle_time(now, self.replica.state(), &self.delivery.dispatcher),
-            schedules.releaser.next_ms().map(until),
-            schedules.answerer.idle_time(now),
-        ];
-        let deadlines = idle_times.into_iter().flatten().map(|it| now.mono.saturating_add(it));
-        deadlines.fold(self.instances.monitor.check_at(), Duration::min)
+        let check_at = self.instances.monitor.check_at();
+        match self.jobs.next_work(&self.delivery.job_context(now, &self.replica)) {
+            Some(after) => check_at.min(now.mono.saturating_add(after)),
+            None => check_at,
+        }
     }
 
     /// Repeats until the producer and the replica have no more messages for each other. The answerer
-    /// takes part in each round, and then the sweeper and the releaser have their turns.
+    /// takes part in each round, and then the sweeper and the releaser run.
     fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
         for _ in 0..ROUNDS_MAX {
             self.call_process(now, out, |process, out| process.send_batches(now, out));
             // Before the proposals leave, so that answers share their entry.
-            self.run_answerer(now);
+            self.run_job(now, JobId::Answerer, out);
             if self.proposals.is_empty() {
-                self.run_sweeper(now, out);
-                return self.run_releaser(now, out);
+                self.run_job(now, JobId::Sweeper, out);
+                return self.run_job(now, JobId::Releaser, out);
             }
             let proposals = mem::take(&mut self.proposals);
             self.step_replica(now, ReplicaInput::Propose(proposals), out);

@@ -67,10 +67,14 @@ pub(crate) enum Done {
     Replica(replica::Input, Option<Written>),
     EventsRead(EventRead, ReadResult),
     StoreRead(StoreResult),
-    /// The result of a read of scheduled events. `None`: the read has failed.
-    ScheduledRead(Option<Found>),
-    /// The result of a read of complete asks. `None`: the read has failed.
-    AsksRead(Option<FoundAsks>),
+    JobRead(JobRead),
+}
+
+/// The result of a background job's read; `None` if the read failed.
+#[derive(Debug)]
+pub(crate) enum JobRead {
+    Scheduled(Option<Found>),
+    Asks(Option<FoundAsks>),
 }
 
 impl TaskResult {
@@ -88,8 +92,7 @@ impl TaskResult {
                 )
             ) | Done::EventsRead(_, ReadResult::Failed(_))
                 | Done::StoreRead(StoreResult { rows: Err(_), .. })
-                | Done::ScheduledRead(None)
-                | Done::AsksRead(None)
+                | Done::JobRead(JobRead::Scheduled(None) | JobRead::Asks(None))
         )
     }
 
@@ -109,10 +112,7 @@ impl TaskResult {
     pub const fn written(&self) -> Option<&Written> {
         match &self.0 {
             Done::Replica(_, written) => written.as_ref(),
-            Done::EventsRead(..)
-            | Done::StoreRead(_)
-            | Done::ScheduledRead(_)
-            | Done::AsksRead(_) => None,
+            Done::EventsRead(..) | Done::StoreRead(_) | Done::JobRead(_) => None,
         }
     }
 }
@@ -143,7 +143,7 @@ impl Task {
                 {
                     error!(%error, "cannot read scheduled events; trying again");
                 }
-                Done::ScheduledRead(found.ok())
+                Done::JobRead(JobRead::Scheduled(found.ok()))
             }
             Self::ReadAsks(read) => {
                 let found = read.run(store);
@@ -152,7 +152,7 @@ impl Task {
                 {
                     error!(%error, "cannot read the asks that are complete; trying again");
                 }
-                Done::AsksRead(found.ok())
+                Done::JobRead(JobRead::Asks(found.ok()))
             }
         })
     }

@@ -122,10 +122,10 @@ impl<R> NodeProcess<R> {
     ) {
         match requester {
             Requester::Caller(reply) => out.push(Output::Reply { reply, result }.into()),
-            Requester::Releaser => self.scheduled_removed(now, result, out),
-            Requester::Sweeper => self.schedules.sweeper.replied(now.mono, &result),
-            Requester::Ticker => self.schedules.ticker.replied(),
-            Requester::Answerer(job) => self.schedules.answerer.replied(now.mono, job, &result),
+            Requester::Job(work) => {
+                let failure = result.err();
+                self.call_jobs(now, out, |jobs, cx, out| jobs.end_proposal(work, failure, cx, out));
+            }
             Requester::Step { caller, group, n_bytes } => {
                 self.steps.release(group, n_bytes);
                 self.reply(now, caller, result, out);

@@ -28,22 +28,9 @@ impl<R> NodeProcess<R> {
             || replica.is_gathering()
             || !self.delivery.work.is_empty()
             || self.delivery.n_reads > 0
-            || self.process.is_publishing()
-            || !self.schedules.sweeper.is_idle()
-            || !self.schedules.releaser.is_idle();
-        let scheduled_ms =
-            self.schedules.releaser.next_ms().map(|at_ms| at_ms.saturating_sub(now.wall_ms));
-        let of_ticker =
-            self.schedules.ticker.idle_time(now, replica.state(), &self.delivery.dispatcher);
-        let of_log = if is_busy {
-            Some(0)
-        } else {
-            let of_answerer = self.schedules.answerer.idle_time(now);
-            scheduled_ms
-                .into_iter()
-                .chain(of_ticker.into_iter().chain(of_answerer).map(millis))
-                .min()
-        };
+            || self.process.is_publishing();
+        let cx = self.delivery.job_context(now, replica);
+        let of_log = if is_busy { Some(0) } else { self.jobs.next_work(&cx).map(millis) };
 
         let cluster_ms = replica.cluster_ms(now);
         let clocks = Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms };

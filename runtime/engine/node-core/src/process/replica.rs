@@ -113,8 +113,7 @@ impl<R> NodeProcess<R> {
             self.process.batch_replied(now, result.clone());
         }
         if self.leads() {
-            self.schedules.releaser.apply_effects(&effects);
-            self.schedules.sweeper.apply_effects(&effects, self.replica.state());
+            self.jobs.apply_effects(&effects, self.replica.state());
         }
         self.delivery.work.push_back(Work::Effects(effects, 0));
     }
@@ -168,10 +167,9 @@ impl<R> NodeProcess<R> {
         // The member keeps its state when the leader changes.
         self.delivery.work.retain(|work| matches!(work, Work::MemberTurn));
         self.instances.screened_batches = ScreenedBatches::default();
-        self.schedules.releaser.reset(self.replica.state());
-        self.schedules.ticker.reset();
+        self.requests.forget_jobs();
+        self.jobs.restart(self.replica.state());
         self.forget_openings();
-        self.schedules.sweeper.reset(self.replica.state());
         if !is_leader {
             self.delivery.dispatcher.stop_leading();
             self.delivery.detector.iter_mut().for_each(FailureDetector::stop_leading);

@@ -4,21 +4,15 @@ use std::collections::BTreeMap;
 
 use tidings_types::id::{GroupId, NodeId, Token};
 
-use crate::process::answerer::Job;
+use crate::jobs::job::JobWork;
 
 /// The receiver of the reply to a request.
 #[derive(Debug)]
 pub(crate) enum Requester<R> {
     /// A caller in this node, with a request that only the leader accepts.
     Caller(R),
-    /// This node, to remove scheduled events.
-    Releaser,
-    /// This node, to append a tick or to change a cron schedule.
-    Ticker,
-    /// This node, for tickets and asks.
-    Answerer(Job),
-    /// This node, to discard complete asks.
-    Sweeper,
+    /// A background job of this node.
+    Job(JobWork),
     /// A process, which gave the request this token. It can be the process of this node.
     Request(NodeId, Token),
     /// A process, which gave the batch this token.
@@ -67,16 +61,16 @@ impl<R> Requests<R> {
         std::mem::take(&mut self.in_flight).into_values().collect()
     }
 
+    /// Drops the proposals of background jobs whose term has ended.
+    pub(crate) fn forget_jobs(&mut self) {
+        self.in_flight.retain(|_, requester| !matches!(requester, Requester::Job(_)));
+    }
+
     /// Drops the requests of a process that is no longer connected.
     pub(crate) fn forget_peer(&mut self, peer: NodeId) {
         self.in_flight.retain(|_, requester| match requester {
             Requester::Request(of, _) | Requester::Batch(of, _) => *of != peer,
-            Requester::Caller(_)
-            | Requester::Releaser
-            | Requester::Ticker
-            | Requester::Sweeper
-            | Requester::Step { .. }
-            | Requester::Answerer(_) => true,
+            Requester::Caller(_) | Requester::Job(_) | Requester::Step { .. } => true,
         });
     }
 }

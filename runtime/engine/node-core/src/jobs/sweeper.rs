@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use tidings_core::CommandResult;
+use tidings_core::CommandFailure;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
@@ -22,6 +22,8 @@ use tidings_types::limits::TICK;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::store::{StoreWrite, Table};
 
+use crate::jobs::job::{Job, JobContext, JobOutput, JobWork};
+use crate::task::Task;
 use crate::task::complete_asks::{AskRead, FoundAsks, READ_ROWS_MAX};
 
 /// The time between two sweeps of a group. Many asks share a sweep, and the conflicting command of an erasure gets its turn.
@@ -59,16 +61,12 @@ struct Sweep {
 
 impl Sweeper {
     /// Starts a term, in which nothing is known about the events that were settled before.
-    pub(crate) fn reset(&mut self, state: &StateMachine) {
-        self.groups.clear();
+    pub(super) fn new(state: &StateMachine) -> Self {
+        let mut sweeper = Self::default();
         for group in state.groups_with_complete_asks() {
-            self.groups.entry(group).or_default().add(ALL_OFFSETS);
+            sweeper.groups.entry(group).or_default().add(ALL_OFFSETS);
         }
-    }
-
-    /// Whether no read and no command is under way.
-    pub(crate) const fn is_idle(&self) -> bool {
-        self.running.is_none()
+        sweeper
     }
 
     /// Takes the effects of entries that the state has applied.
@@ -93,11 +91,8 @@ impl Sweeper {
         }
     }
 
-    /// The read for the group that has waited longest. It needs a call of [`Self::found`].
-    pub(crate) fn start(&mut self, now: Duration, state: &StateMachine) -> Option<AskRead> {
-        if self.running.is_some() {
-            return None;
-        }
+    /// The read for the group that has waited longest.
+    fn next_read(&mut self, now: Duration, state: &StateMachine) -> Option<AskRead> {
         self.groups.retain(|&group, due| {
             now < due.paused_until
                 || (!due.ranges.is_empty() && state.topic_of_complete_asks(group).is_some())
@@ -113,46 +108,50 @@ impl Sweeper {
         Some(AskRead { group, topic, offsets, has_dead_letters })
     }
 
-    /// Takes the result of the read, which is `None` if it has failed. A command needs a call of [`Self::replied`].
-    pub(crate) fn found(
-        &mut self,
-        now: Duration,
-        found: Option<FoundAsks>,
-        state: &StateMachine,
-    ) -> Option<Command> {
-        let Some(FoundAsks { mut asks, unread }) = found else {
-            self.end(now, false);
-            return None;
-        };
-        let &Sweep { group, topic, read_at, .. } = self.running.as_ref()?;
+    /// Proposes to discard the unneeded asks among those that a read has found.
+    pub(super) fn propose(&mut self, cx: &JobContext<'_>, found: FoundAsks, out: &mut JobOutput) {
+        let FoundAsks { mut asks, unread } = found;
+        let Some(Sweep { group, topic, read_at, .. }) = self.running else { return };
         let due = self.groups.entry(group).or_default();
         unread.into_iter().for_each(|offsets| due.add(offsets));
         // An event that is due again may have become a dead letter during the read. A later sweep decides about it.
         let is_unneeded = |&offset: &Offset| {
             !due.contains(offset)
-                && matches!(state.event_state(group, topic, offset), EventState::Settled)
+                && matches!(cx.state.event_state(group, topic, offset), EventState::Settled)
         };
         asks.retain(|ask| ask.events.iter().all(is_unneeded));
         if asks.is_empty() {
-            self.end(now, true);
-            return None;
+            return self.finish(cx, JobWork::Sweep, None, out);
         }
         let discards = asks.into_iter().map(AskDiscard::Whole).collect();
-        Some(Command::DiscardAsks { group, read_at, discards })
+        let command = Command::DiscardAsks { group, read_at, discards };
+        out.proposals.push((JobWork::Sweep, command.into()));
+    }
+}
+
+impl Job for Sweeper {
+    /// Nobody waits for a sweep, so the next clock tick is soon enough.
+    fn due(&self, _: &JobContext<'_>) -> Option<Duration> {
+        None
     }
 
-    /// Takes the result of the command.
-    pub(crate) fn replied(&mut self, now: Duration, result: &CommandResult) {
-        self.end(now, result.is_ok());
+    fn start(&mut self, cx: &JobContext<'_>, out: &mut JobOutput) {
+        out.read = self.next_read(cx.now.mono, cx.state).map(Task::ReadAsks);
     }
 
-    fn end(&mut self, now: Duration, has_succeeded: bool) {
+    fn finish(
+        &mut self,
+        cx: &JobContext<'_>,
+        _: JobWork,
+        failure: Option<CommandFailure>,
+        _: &mut JobOutput,
+    ) {
         let Some(Sweep { group, offsets, .. }) = self.running.take() else { return };
         let due = self.groups.entry(group).or_default();
-        if has_succeeded {
-            due.paused_until = now + PAUSE;
+        if failure.is_none() {
+            due.paused_until = cx.now.mono + PAUSE;
         } else {
-            due.paused_until = now + RETRY_PAUSE;
+            due.paused_until = cx.now.mono + RETRY_PAUSE;
             offsets.into_iter().for_each(|offsets| due.add(offsets));
         }
     }

@@ -13,6 +13,7 @@ use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, To
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{
     CANCELLED_STEP_EVENTS, ENTRY_BYTES_MAX, SCHEDULED_STEP_BYTES, SCHEDULED_STEP_EVENTS,
 };
@@ -21,16 +22,21 @@ use tidings_types::offset::{EntryId, Term};
 use tidings_types::seam::StepTime;
 use tidings_types::store::{KeyRange, Table};
 
-use crate::process::releaser::{Releaser, Replies};
+use crate::dispatcher::Dispatcher;
+use crate::jobs::job::{JobContext, JobOutput};
+use crate::jobs::{JobId, JobRunner};
 use crate::task::scheduled::{Found, ScheduledId};
+use crate::task::{JobRead, Task};
 
 const A: TopicId = TopicId::new(1);
 const B: TopicId = TopicId::new(2);
 
+type Replies = Vec<(Token, CommandResult)>;
+
 struct Leader {
     state: StateMachine,
     store: Store,
-    releaser: Releaser,
+    jobs: JobRunner,
     wall_ms: u64,
     /// The ids of the events in all topics, in log order.
     appended: Vec<String>,
@@ -38,14 +44,14 @@ struct Leader {
 
 impl Leader {
     fn new() -> Self {
-        let (state, releaser, appended) = Default::default();
+        let (state, jobs, appended) = Default::default();
         let cluster = ClusterId::new([1; 16]);
         let node = NodeId::new(1);
         let identity = Identity { cluster, node, incarnation: Incarnation::default() };
         let opened =
             tidings_log::open(Arc::new(MemoryDisk::new()), LogOptions::small(64 << 10), identity);
         let store = Store::open(opened.unwrap().log.reader()).unwrap();
-        let mut leader = Self { state, store, releaser, wall_ms: 0, appended };
+        let mut leader = Self { state, store, jobs, wall_ms: 0, appended };
         for name in ["a", "b"] {
             leader
                 .apply(Command::CreateTopic { name: TopicName::new(name).unwrap(), creator: None })
@@ -66,7 +72,7 @@ impl Leader {
             _ => None,
         });
         self.store.apply(EntryId { index, term: Term::new(1) }, writes);
-        self.releaser.apply_effects(&effects);
+        self.jobs.apply_effects(&effects, &self.state);
         for effect in &effects {
             let Effect::Accepted(accepted) = effect else { continue };
             for event in accepted.records.events().flatten() {
@@ -91,24 +97,46 @@ impl Leader {
     }
 
     fn cancel(&mut self, token: u64, id: &str) {
-        assert_eq!(self.releaser.cancel(Token::new(token), of_a(id), self.state.applied()), None);
+        assert_eq!(
+            self.jobs.releaser().cancel(Token::new(token), of_a(id), self.state.applied()),
+            None
+        );
     }
 
-    fn now(&self) -> Duration {
-        Duration::from_millis(self.wall_ms)
+    fn call<T>(
+        &mut self,
+        call: impl FnOnce(&mut JobRunner, &JobContext<'_>, &mut JobOutput) -> T,
+    ) -> (T, JobOutput) {
+        let now = StepTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms };
+        let cx = JobContext {
+            now,
+            state: &self.state,
+            dispatcher: &Dispatcher::new(Token::new(1)),
+            append_bytes_max: usize::MAX,
+        };
+        let mut out = JobOutput::default();
+        (call(&mut self.jobs, &cx, &mut out), out)
     }
 
     /// `None` if the releaser wants no read.
     fn read(&mut self) -> Option<Found> {
-        let now = StepTime { mono: self.now(), wall_ms: self.wall_ms };
-        let read = self.releaser.start(now, &self.state, || SCHEDULED_STEP_BYTES)?;
+        let (_, out) = self.call(|jobs, cx, out| jobs.run(JobId::Releaser, cx, out));
+        let Task::ReadScheduled(read) = out.read? else { panic!("another read") };
         Some(read.run(&self.store).unwrap())
     }
 
+    fn end_read(&mut self, found: Option<Found>) -> JobOutput {
+        self.call(|jobs, cx, out| jobs.end_read(JobRead::Scheduled(found), cx, out)).1
+    }
+
     fn remove(&mut self, found: Found) -> Replies {
-        let Some(command) = self.releaser.found(self.wall_ms, found) else { return Vec::new() };
-        let result = self.apply(command);
-        self.releaser.replied(self.now(), result, &self.state)
+        let Some((work, request)) = self.end_read(Some(found)).proposals.pop() else {
+            return Vec::new();
+        };
+        assert!(self.read().is_none(), "a read would miss the proposal in flight");
+        let LeaderRequest::Propose(command) = request else { panic!("no command") };
+        let failure = self.apply(command).err();
+        self.call(|jobs, cx, out| jobs.end_proposal(work, failure, cx, out)).1.replies
     }
 
     fn step(&mut self) -> Replies {
@@ -154,8 +182,7 @@ fn overdue_events_keep_their_order_across_topics() {
         leader.schedule(topic, id, at_ms);
     }
     leader.schedule(B, "6", 41);
-    leader.releaser = Releaser::default();
-    leader.releaser.reset(&leader.state);
+    leader.jobs.restart(&leader.state);
     leader.run_at(40);
     assert_eq!(leader.appended, ["1", "2", "3", "4", "5"]);
     leader.run_at(41);
@@ -167,15 +194,15 @@ fn overdue_events_keep_their_order_across_topics() {
 #[test]
 fn store_is_not_read_until_an_event_is_due() {
     let mut leader = Leader::new();
-    leader.releaser.reset(&leader.state);
+    leader.jobs.restart(&leader.state);
     assert!(leader.read().is_none());
     leader.schedule(A, "e", 1_000);
     assert!(leader.read().is_none());
-    leader.releaser.reset(&leader.state);
+    leader.jobs.restart(&leader.state);
     leader.step();
     leader.wall_ms = 999;
     assert!(leader.read().is_none());
-    assert_eq!(leader.releaser.next_ms(), Some(1_000));
+    assert_eq!(leader.call(|jobs, cx, _| jobs.next_work(cx)).0, Some(Duration::from_millis(1)));
 }
 
 #[test]
@@ -272,7 +299,7 @@ fn cancellation_takes_all_events_of_its_id_and_none_of_another_topic() {
 fn cancellation_waits_for_the_entries_that_were_committed_before() {
     let mut leader = Leader::new();
     let commit = leader.state.applied().next();
-    assert_eq!(leader.releaser.cancel(Token::new(7), of_a("e"), commit), None);
+    assert_eq!(leader.jobs.releaser().cancel(Token::new(7), of_a("e"), commit), None);
     assert_eq!(leader.run_at(0), []);
     leader.schedule(A, "e", 9);
     assert_eq!(leader.run_at(0), [cancelled(7, 1)]);
@@ -301,9 +328,9 @@ fn read_of_an_earlier_term_is_ignored() {
     leader.schedule(A, "e", 0);
     leader.cancel(7, "e");
     let found = leader.read().unwrap();
-    leader.releaser.reset(&leader.state);
+    leader.jobs.restart(&leader.state);
     assert!(leader.read().is_none(), "two reads would run at once");
-    assert!(leader.releaser.found(0, found).is_none());
+    assert!(leader.end_read(Some(found)).proposals.is_empty());
     assert_eq!(leader.run_at(0), []);
     assert_eq!(leader.appended, ["e"]);
 }
@@ -314,7 +341,7 @@ fn failed_read_fails_cancellations_and_is_repeated_after_a_pause() {
     leader.schedule(A, "e", 0);
     leader.cancel(7, "other");
     leader.read().unwrap();
-    let replies = leader.releaser.read_failed(leader.now(), &leader.state);
+    let replies = leader.end_read(None).replies;
     assert_eq!(replies, [(Token::new(7), Err(CommandFailure::NotProposed))]);
     assert!(leader.read().is_none());
     leader.run_at(1_000);

@@ -20,12 +20,11 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::single_event;
-use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::ScheduleName;
-use tidings_types::seam::StepTime;
 use tracing::{error, info};
 
 use crate::dispatcher::Dispatcher;
+use crate::jobs::job::{Job, JobContext, JobOutput, JobWork};
 
 /// The maximum number of ticks in one round, so that a midnight does not hold up the heartbeats.
 const ROUND_TICKS_MAX: usize = 64;
@@ -39,8 +38,6 @@ const CLOCK_SKEW_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Ticker {
-    /// The commands without a result. The next round waits for them.
-    n_pending: usize,
     review_at: Duration,
     /// The schedules that no running member declares, and since when.
     undeclared: BTreeMap<ScheduleName, Duration>,
@@ -48,54 +45,31 @@ pub(crate) struct Ticker {
     unreadable: BTreeSet<u64>,
 }
 
-impl Ticker {
-    /// Forgets the observations of an earlier term.
-    pub(crate) fn reset(&mut self) {
-        *self = Self { n_pending: self.n_pending, ..Self::default() };
-    }
-
-    /// The requests of the next round. Each needs a call of [`Self::replied`].
-    pub(crate) fn start(
-        &mut self,
-        now: StepTime,
-        state: &StateMachine,
-        dispatcher: &Dispatcher,
-    ) -> Vec<LeaderRequest> {
-        if self.n_pending > 0 {
-            return Vec::new();
-        }
-        let ticks = self.due_ticks(now.wall_ms, state);
-        let mut requests: Vec<_> = ticks.into_iter().map(LeaderRequest::from).collect();
-        if now.mono >= self.review_at {
-            self.review_at = now.mono + REVIEW_INTERVAL;
-            requests.extend(changed(state, dispatcher).map(LeaderRequest::from));
-            let removals = self.removals(now.mono, state, dispatcher);
-            requests.extend(removals.into_iter().map(LeaderRequest::from));
-        }
-        self.n_pending = requests.len();
-        requests
-    }
-
-    /// Notes that a command has its result. If it has failed, the state is unchanged, and a later round repeats it.
-    pub(crate) const fn replied(&mut self) {
-        self.n_pending -= 1;
-    }
-
-    /// The time until a round has something to do.
-    pub(crate) fn idle_time(
-        &self,
-        now: StepTime,
-        state: &StateMachine,
-        dispatcher: &Dispatcher,
-    ) -> Option<Duration> {
+impl Job for Ticker {
+    fn due(&self, cx: &JobContext<'_>) -> Option<Duration> {
+        let JobContext { now, state, dispatcher, .. } = *cx;
         let able = state.cron_schedules().values().filter(|it| self.can_tick(it, state));
-        let ticks = able.map(|it| Duration::from_millis(it.next_ms.saturating_sub(now.wall_ms)));
         let differs = changed(state, dispatcher).next().is_some()
             || undeclared(state, dispatcher).next().is_some();
         let review = differs.then(|| self.review_at.saturating_sub(now.mono));
-        ticks.chain(review).chain((self.n_pending > 0).then_some(Duration::ZERO)).min()
+        able.map(|it| cx.until(it.next_ms)).chain(review).min()
     }
 
+    fn start(&mut self, cx: &JobContext<'_>, out: &mut JobOutput) {
+        let JobContext { now, state, dispatcher, .. } = *cx;
+        if cx.append_bytes_max == 0 {
+            return;
+        }
+        self.propose_ticks(now.wall_ms, state, out);
+        if now.mono >= self.review_at {
+            self.review_at = now.mono + REVIEW_INTERVAL;
+            out.proposals.extend(changed(state, dispatcher).map(|it| (JobWork::Cron, it.into())));
+            self.propose_removals(cx, out);
+        }
+    }
+}
+
+impl Ticker {
     fn can_tick(&self, schedule: &CronSchedule, state: &StateMachine) -> bool {
         !state.awaits_last_tick(schedule)
             && state.makes_ticks(&schedule.definition)
@@ -106,40 +80,33 @@ impl Ticker {
             && !self.unreadable.contains(&schedule.revision)
     }
 
-    fn due_ticks(&mut self, wall_ms: u64, state: &StateMachine) -> Vec<Command> {
+    fn propose_ticks(&mut self, wall_ms: u64, state: &StateMachine, out: &mut JobOutput) {
         let schedules = state.cron_schedules().iter();
         let mut due: Vec<_> =
             schedules.filter(|(_, it)| it.next_ms <= wall_ms && self.can_tick(it, state)).collect();
         due.sort_by_key(|(_, schedule)| schedule.next_ms);
-        let mut commands = Vec::new();
         for (name, schedule) in due.into_iter().take(ROUND_TICKS_MAX) {
             match due_tick(name, schedule, wall_ms) {
-                Ok(tick) => commands.push(tick.into()),
+                Ok(tick) => out.proposals.push((JobWork::Cron, Command::from(tick).into())),
                 Err(error) => {
                     error!(%error, "a schedule cannot tick while this node leads");
                     self.unreadable.insert(schedule.revision);
                 }
             }
         }
-        commands
     }
 
-    fn removals(
-        &mut self,
-        now: Duration,
-        state: &StateMachine,
-        dispatcher: &Dispatcher,
-    ) -> Vec<Command> {
+    fn propose_removals(&mut self, cx: &JobContext<'_>, out: &mut JobOutput) {
+        let now = cx.now.mono;
         let since = |name: &ScheduleName| self.undeclared.get(name).copied().unwrap_or(now);
         self.undeclared =
-            undeclared(state, dispatcher).map(|name| (name.clone(), since(name))).collect();
-        let mut commands = Vec::new();
+            undeclared(cx.state, cx.dispatcher).map(|name| (name.clone(), since(name))).collect();
         for (name, _) in self.undeclared.iter().filter(|&(_, &since)| since + UNDECLARED_MAX <= now)
         {
             info!(schedule = %name, "removing a schedule that its service no longer declares");
-            commands.push(ScheduleChange::Remove { name: name.clone() }.into());
+            let command = Command::from(ScheduleChange::Remove { name: name.clone() });
+            out.proposals.push((JobWork::Cron, command.into()));
         }
-        commands
     }
 }
 

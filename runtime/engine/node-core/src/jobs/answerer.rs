@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tidings_core::CommandResult;
+use tidings_core::CommandFailure;
 use tidings_state_machine::{AskView, QueuedView, StateMachine};
 use tidings_types::ask::{AnswersRef, EndedAsk};
 use tidings_types::attachment::Attachment;
@@ -18,11 +18,11 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::emitted_asks::queued_headers;
 use tidings_types::layout::headers::{AskPlace, ReplyAddress};
 use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, TICK};
+use tidings_types::limits::TICK;
 use tidings_types::offset::LogIndex;
-use tidings_types::seam::StepTime;
 
 use crate::held_keys::HeldKeys;
+use crate::jobs::job::{Job, JobContext, JobOutput, JobWork};
 
 /// The size up to which one round appends events with answers, and one command appends requests. The log is one queue,
 /// so every publisher waits for them.
@@ -32,19 +32,6 @@ const DELIVERING_MAX: usize = 2_048;
 /// The most asks whose requests are proposed at a time.
 const SENDING_MAX: usize = 4;
 
-/// The content of a proposed command.
-#[derive(Debug)]
-pub(crate) enum Job {
-    Expire,
-    /// The events of these asks.
-    Deliver(Vec<u64>),
-    /// Queued requests of this ask.
-    Send(u64),
-}
-
-/// The commands of one round. Each needs a call of [`Answerer::replied`].
-pub(crate) type Round = Vec<(Job, Command)>;
-
 #[derive(Debug, Default)]
 pub(crate) struct Answerer {
     /// The entry after which the last round has run; `None` if a command has ended since.
@@ -53,8 +40,6 @@ pub(crate) struct Answerer {
     next_ms: Option<u64>,
     /// When to look again at work that had to wait.
     retry_at: Option<Duration>,
-    /// The time before which nothing is proposed.
-    paused_until: Duration,
     /// The time before which no queue is looked at, because all of them had to wait.
     send_at: Duration,
     is_expiring: bool,
@@ -69,67 +54,66 @@ struct Delivery {
     records: RecordsBuilder,
 }
 
-impl Answerer {
-    /// The commands that are due. `has_space` says whether the log takes new events; it is called only if requests
-    /// are queued.
-    pub(crate) fn start(
-        &mut self,
-        now: StepTime,
-        state: &StateMachine,
-        held: &HeldKeys,
-        has_space: impl FnOnce() -> bool,
-    ) -> Round {
-        let mut round = Round::new();
-        let is_due =
-            self.seen != Some(state.applied()) || self.idle_time(now) == Some(Duration::ZERO);
-        if !is_due || now.mono < self.paused_until {
-            return round;
+impl Job for Answerer {
+    fn due(&self, cx: &JobContext<'_>) -> Option<Duration> {
+        let deadline = self.next_ms.map(|at_ms| cx.until(at_ms));
+        let retry = self.retry_at.map(|at| at.saturating_sub(cx.now.mono));
+        deadline.into_iter().chain(retry).min()
+    }
+
+    fn start(&mut self, cx: &JobContext<'_>, out: &mut JobOutput) {
+        let JobContext { now, state, .. } = *cx;
+        if self.seen == Some(state.applied()) && self.due(cx) != Some(Duration::ZERO) {
+            return;
         }
         self.seen = Some(state.applied());
         self.next_ms = state.next_deadline_ms(now.wall_ms);
         self.retry_at = None;
         if !self.is_expiring && state.has_expired_tickets(now.wall_ms) {
             self.is_expiring = true;
-            round.push((Job::Expire, Command::ExpireTickets { wall_ms: now.wall_ms }));
+            let command = Command::ExpireTickets { wall_ms: now.wall_ms };
+            out.proposals.push((JobWork::ExpireTickets, command.into()));
         }
-        self.deliver(now, state, held, &mut round);
+        self.deliver(cx, out);
         if state.asks_with_queue().next().is_some() {
-            if now.mono >= self.send_at
-                && (!has_space() || !self.send(now, state, held, &mut round))
-            {
+            if now.mono >= self.send_at && (cx.append_bytes_max == 0 || !self.send(cx, out)) {
                 self.send_at = now.mono + TICK;
             }
             if now.mono < self.send_at {
                 self.retry_at = Some(self.send_at);
             }
         }
-        round
     }
 
-    /// Takes the result of a command. If it has failed, the state is unchanged, and a later round repeats its work.
-    pub(crate) fn replied(&mut self, now: Duration, job: Job, result: &CommandResult) {
-        match job {
-            Job::Expire => self.is_expiring = false,
-            Job::Deliver(asks) => asks.iter().for_each(|ask| _ = self.delivering.remove(ask)),
-            Job::Send(ask) => _ = self.sending.remove(&ask),
+    fn finish(
+        &mut self,
+        cx: &JobContext<'_>,
+        work: JobWork,
+        failure: Option<CommandFailure>,
+        _: &mut JobOutput,
+    ) {
+        match work {
+            JobWork::ExpireTickets => self.is_expiring = false,
+            JobWork::DeliverAnswers(asks) => {
+                for ask in asks {
+                    self.delivering.remove(&ask);
+                }
+            }
+            JobWork::SendRequests(ask) => _ = self.sending.remove(&ask),
+            JobWork::Release | JobWork::Sweep | JobWork::Cron => unreachable!("another job's work"),
         }
         self.seen = None;
-        if result.is_err() {
-            self.paused_until = now + PUBLISH_REFUSED_PAUSE;
-            self.retry_at = Some(self.paused_until);
+        if failure.is_some() {
+            self.retry_at = Some(cx.now.mono);
         }
     }
+}
 
-    /// The time until a round has something to do, unless an entry brings other work.
-    pub(crate) fn idle_time(&self, now: StepTime) -> Option<Duration> {
-        let deadline = self.next_ms.map(|at| Duration::from_millis(at.saturating_sub(now.wall_ms)));
-        let retry = self.retry_at.map(|at| at.saturating_sub(now.mono));
-        let next = deadline.into_iter().chain(retry).min()?;
-        Some(next.max(self.paused_until.saturating_sub(now.mono)))
-    }
-
+impl Answerer {
     /// Adds one command for each group with due asks.
-    fn deliver(&mut self, now: StepTime, state: &StateMachine, held: &HeldKeys, round: &mut Round) {
+    fn deliver(&mut self, cx: &JobContext<'_>, out: &mut JobOutput) {
+        let JobContext { now, state, .. } = *cx;
+        let held = cx.dispatcher.held_keys();
         let mut deliveries = BTreeMap::new();
         let mut n_bytes = 0;
         for ask in state.due_asks(now.wall_ms) {
@@ -153,33 +137,26 @@ impl Answerer {
             }
         }
         for (group, Delivery { topic, answers, records }) in deliveries {
-            let job = Job::Deliver(answers.iter().map(|it| it.ask).collect());
-            round.push((
-                job,
-                Command::DeliverAnswers { group, answers, records: finish(topic, records) },
-            ));
+            let work = JobWork::DeliverAnswers(answers.iter().map(|it| it.ask).collect());
+            let records = finish(topic, records);
+            out.proposals.push((work, Command::DeliverAnswers { group, answers, records }.into()));
         }
     }
 
     /// Adds a command for each of the oldest asks whose next request need not wait. `false`: requests wait, and no
     /// others are on their way.
-    fn send(
-        &mut self,
-        now: StepTime,
-        state: &StateMachine,
-        held: &HeldKeys,
-        round: &mut Round,
-    ) -> bool {
-        for ask in state.asks_with_queue() {
+    fn send(&mut self, cx: &JobContext<'_>, out: &mut JobOutput) -> bool {
+        let held = cx.dispatcher.held_keys();
+        for ask in cx.state.asks_with_queue() {
             if self.sending.len() >= SENDING_MAX {
                 break;
             }
             if !self.sending.contains(&ask.ask)
                 && !held.contains_in(ask.topic, ask.key_hash)
-                && let Some(command) = next_requests(&ask, now.wall_ms, state, held)
+                && let Some(command) = next_requests(&ask, cx.now.wall_ms, cx.state, held)
             {
                 self.sending.insert(ask.ask);
-                round.push((Job::Send(ask.ask), command));
+                out.proposals.push((JobWork::SendRequests(ask.ask), command.into()));
             }
         }
         !self.sending.is_empty()

@@ -14,7 +14,7 @@ use tidings_types::ask::{AnswerItem, AnswersQuery, EndedAsk};
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, TopicId, TypeHash};
+use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, Token, TopicId, TypeHash};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::{
@@ -27,6 +27,7 @@ use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, S
 use tidings_types::layout::records::{Event, single_event};
 use tidings_types::layout::reply::{Reply, ticket_of};
 use tidings_types::layout::transaction::Transaction;
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, STORE_PAGE_ITEMS_MAX, TICK};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EntryId, GroupEpoch, Offset, Term, TopicOffset};
@@ -35,9 +36,12 @@ use tidings_types::store::{KeyRange, Table};
 use tidings_types::ticket::Ticket;
 
 use crate::asks::read_answers;
-use crate::held_keys::HeldKeys;
-use crate::process::answerer::{Answerer, Round};
-use crate::process::sweeper::Sweeper;
+use crate::dispatcher::{Clocks, Dispatcher};
+use crate::jobs::job::{JobContext, JobOutput, JobWork};
+use crate::jobs::{JobId, JobRunner};
+use crate::task::{JobRead, Task};
+
+type Round = Vec<(JobWork, LeaderRequest)>;
 
 const ORDERS: GroupId = GroupId::new(1);
 const STOCK: GroupId = GroupId::new(2);
@@ -55,9 +59,8 @@ struct Appended {
 struct Leader {
     state: StateMachine,
     store: Store,
-    answerer: Answerer,
-    sweeper: Sweeper,
-    held: HeldKeys,
+    jobs: JobRunner,
+    dispatcher: Dispatcher,
     wall_ms: u64,
     appended: Appended,
 }
@@ -72,9 +75,8 @@ impl Leader {
         let mut leader = Self {
             state: StateMachine::new(),
             store: Store::open(opened.unwrap().log.reader()).unwrap(),
-            answerer: Answerer::default(),
-            sweeper: Sweeper::default(),
-            held: HeldKeys::default(),
+            jobs: JobRunner::default(),
+            dispatcher: Dispatcher::new(Token::new(1)),
             wall_ms: 0,
             appended: Appended::default(),
         };
@@ -104,7 +106,7 @@ impl Leader {
             _ => None,
         });
         self.store.apply(EntryId { index, term: Term::new(1) }, writes);
-        self.sweeper.apply_effects(&effects, &self.state);
+        self.jobs.apply_effects(&effects, &self.state);
         for effect in &effects {
             let Effect::Accepted(accepted) = effect else { continue };
             match accepted.records.topic {
@@ -168,21 +170,30 @@ impl Leader {
         self.apply(SectionKind::Acks, &acks.encode());
     }
 
-    fn now(&self) -> StepTime {
-        StepTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms }
+    fn call<T>(
+        &mut self,
+        call: impl FnOnce(&mut JobRunner, &JobContext<'_>, &mut JobOutput) -> T,
+    ) -> (T, JobOutput) {
+        let now = StepTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms };
+        let cx = JobContext {
+            now,
+            state: &self.state,
+            dispatcher: &self.dispatcher,
+            append_bytes_max: usize::MAX,
+        };
+        let mut out = JobOutput::default();
+        (call(&mut self.jobs, &cx, &mut out), out)
     }
 
     fn start(&mut self) -> Round {
-        let now = self.now();
-        self.answerer.start(now, &self.state, &self.held, || true)
+        self.call(|jobs, cx, out| jobs.run(JobId::Answerer, cx, out)).1.proposals
     }
 
     fn commit(&mut self, round: Round) {
-        for (job, command) in round {
-            let effect = self.apply(SectionKind::Command, &command.encode()).pop();
-            let Some(Effect::CommandApplied { reply, .. }) = effect else { panic!("no reply") };
-            let now = self.now();
-            self.answerer.replied(now.mono, job, &Ok(reply.unwrap()));
+        for (work, request) in round {
+            let LeaderRequest::Propose(command) = request else { panic!("no command") };
+            self.run(command);
+            self.call(|jobs, cx, out| jobs.end_proposal(work, None, cx, out));
         }
     }
 
@@ -210,14 +221,12 @@ impl Leader {
     /// Runs the next sweep, and calls `meanwhile` after its read. `false`: nothing is due.
     fn sweep_with(&mut self, meanwhile: impl FnOnce(&mut Self)) -> bool {
         self.wall_ms += millis(TICK);
-        let now = self.now().mono;
-        let Some(read) = self.sweeper.start(now, &self.state) else { return false };
-        let found = read.run(&self.store).unwrap();
+        let (_, out) = self.call(|jobs, cx, out| jobs.run(JobId::Sweeper, cx, out));
+        let Some(Task::ReadAsks(read)) = out.read else { return false };
+        let found = JobRead::Asks(Some(read.run(&self.store).unwrap()));
         meanwhile(self);
-        if let Some(command) = self.sweeper.found(now, Some(found), &self.state) {
-            let reply = self.run(command);
-            self.sweeper.replied(now, &Ok(reply));
-        }
+        let ((), out) = self.call(|jobs, cx, out| jobs.end_read(found, cx, out));
+        self.commit(out.proposals);
         true
     }
 
@@ -324,12 +333,12 @@ fn the_deadline_ends_an_ask_and_later_answers_follow_once() {
     leader.run_at(0);
     leader.ack(STOCK, REQUESTS, 0, 1);
     assert_eq!(leader.run_at(DEADLINE_MS - 1), 0);
-    assert_eq!(leader.answerer.idle_time(leader.now()), Some(Duration::from_millis(1)));
+    assert_eq!(leader.call(|jobs, cx, _| jobs.next_work(cx)).0, Some(Duration::from_millis(1)));
     leader.run_at(DEADLINE_MS);
     leader.ack(STOCK, REQUESTS, 2, 1);
     leader.ack(STOCK, REQUESTS, 1, 1);
     // A new leader knows only the replicated state.
-    leader.answerer = Answerer::default();
+    leader.jobs.restart(&leader.state);
     leader.run_at(DEADLINE_MS);
     assert_eq!(leader.appended.answers.len(), 2);
     assert!(leader.ended(0).timed_out);
@@ -367,8 +376,8 @@ fn a_ticket_expires_at_its_deadline() {
 fn held_keys_get_neither_requests_nor_answers() {
     let mut leader = Leader::new();
     let [asked, asker] = ["sku-1", "a"].map(scope);
-    leader.held.set(&asked, true);
-    leader.held.set(&asker, true);
+    leader.dispatcher.hold_keys(Clocks::default(), &asked, true);
+    leader.dispatcher.hold_keys(Clocks::default(), &asker, true);
     leader.ask("a", 0);
     leader.ask("b", 3);
     leader.run_at(0);
@@ -382,7 +391,7 @@ fn held_keys_get_neither_requests_nor_answers() {
     };
     leader.apply(SectionKind::Command, &erase.encode());
     leader.run_at(0);
-    leader.held = HeldKeys::default();
+    leader.dispatcher.stop_leading();
     leader.run_at(millis(TICK));
     assert_eq!([leader.appended.requests.len(), leader.appended.answers.len()], [2, 1]);
     leader.run_at(DEADLINE_MS);
@@ -394,8 +403,9 @@ fn held_keys_get_neither_requests_nor_answers() {
 fn a_refused_command_is_repeated_after_a_pause() {
     let mut leader = Leader::new();
     leader.ask("order", 0);
-    let (job, _) = leader.start().pop().unwrap();
-    leader.answerer.replied(Duration::ZERO, job, &Err(CommandFailure::NotProposed));
+    let (work, _) = leader.start().pop().unwrap();
+    leader
+        .call(|jobs, cx, out| jobs.end_proposal(work, Some(CommandFailure::NotProposed), cx, out));
     assert_eq!([leader.run_at(0), leader.run_at(millis(PUBLISH_REFUSED_PAUSE))], [0, 1]);
 }
 
@@ -406,9 +416,9 @@ fn an_ask_does_not_end_while_an_asked_key_is_held() {
     leader.ask("order", 1);
     leader.run_at(0);
     leader.ack(STOCK, REQUESTS, 0, 1);
-    leader.held.set(&scope("sku-0"), true);
+    leader.dispatcher.hold_keys(Clocks::default(), &scope("sku-0"), true);
     assert_eq!(leader.run_at(0), 0);
-    leader.held = HeldKeys::default();
+    leader.dispatcher.stop_leading();
     assert_eq!(leader.run_at(millis(TICK)), 1);
 }
 
@@ -423,8 +433,7 @@ fn asks_go_behind_a_stuck_event_and_after_a_failover_and_a_seek() {
     assert_eq!([0, 1, 100].map(|idx| leader.items(idx).is_some()), [true, false, true]);
 
     leader.ack(ORDERS, TIMERS, 150, 50);
-    leader.sweeper = Sweeper::default();
-    leader.sweeper.reset(&leader.state);
+    leader.jobs.restart(&leader.state);
     assert_eq!(leader.sweep(), 50);
 
     let dead_letters = DeadLetterCount::default();
@@ -471,7 +480,7 @@ fn an_event_that_becomes_a_dead_letter_during_a_sweep_keeps_its_ask() {
     let mut leader = Leader::new();
     leader.ask("order", 0);
     leader.run_at(0);
-    leader.sweeper.reset(&leader.state);
+    leader.jobs.restart(&leader.state);
     assert!(leader.sweep_with(|leader| drop(leader.give_up(0))));
     assert_eq!(leader.sweep(), 1);
 }
