@@ -175,10 +175,9 @@ impl Member {
     /// Whether a stopping service has settled all of its events, and can get no more: the leader has
     /// replied to a ping that followed the news.
     pub fn is_drained(&self, group: GroupId) -> bool {
-        let knows_leader = |since: &Duration| self.lease_start.is_some_and(|sent| sent > *since);
-        self.groups.get(&group).is_none_or(|service| {
-            service.batches.is_empty() && service.drains_since.as_ref().is_some_and(knows_leader)
-        })
+        let Some(service) = self.groups.get(&group) else { return true };
+        let Some(since) = service.drains_since else { return false };
+        service.batches.is_empty() && self.lease_start.is_some_and(|sent| sent > since)
     }
 
     /// The batches that are at a worker or wait for a worker.
@@ -334,15 +333,13 @@ impl Member {
     }
 
     fn resume(&self) -> Vec<Resume> {
-        let describe = |(&group, service): (&GroupId, &Service)| {
-            Some(MemberService {
-                group,
-                is_draining: service.drains_since.is_some(),
-                declaration: service.declaration.clone()?,
-                n_workers: service.n_workers(),
-            })
-        };
-        let services = self.groups.iter().filter_map(describe).collect();
+        let mut services = Vec::new();
+        for (&group, service) in &self.groups {
+            let Some(declaration) = service.declaration.clone() else { continue };
+            let is_draining = service.drains_since.is_some();
+            let n_workers = service.n_workers();
+            services.push(MemberService { group, is_draining, declaration, n_workers });
+        }
         let newest_batch = self.newest_batch;
         let mut parts = ResumeParts::new(Resume { services, newest_batch, ..Resume::default() });
         for (&group, service) in &self.groups {
@@ -353,15 +350,18 @@ impl Member {
     }
 
     fn ping_if_due(&mut self, now: Duration) {
-        let Some(timeout_factor) = self.timeout_factor.filter(|_| self.session.is_some()) else {
+        let Some(timeout_factor) = self.timeout_factor else { return };
+        if self.session.is_none() {
             return;
-        };
-        let rests = |it: &Service| it.batches.is_empty() && it.drains_since.is_none();
-        let answered = self.lease_start.filter(|_| self.groups.values().all(rests));
-        let interval =
-            if self.may_be_dormant() { DORMANT_PING_INTERVAL } else { IDLE_PING_INTERVAL };
-        let rests_until = answered.map(|sent| sent + interval * timeout_factor);
-        let due = self.next_ping_at.max(rests_until.unwrap_or_default());
+        }
+        let mut due = self.next_ping_at;
+        if let Some(sent) = self.lease_start
+            && self.groups.values().all(|it| it.batches.is_empty() && it.drains_since.is_none())
+        {
+            let interval =
+                if self.may_be_dormant() { DORMANT_PING_INTERVAL } else { IDLE_PING_INTERVAL };
+            due = due.max(sent + interval * timeout_factor);
+        }
         if due <= now { self.ping(now) } else { self.wake_before(due) }
     }
 
@@ -371,7 +371,9 @@ impl Member {
     }
 
     fn put_off_dormancy(&mut self, now: Duration) {
-        self.dormant_from = self.dormant_from.map(|_| now + DORMANT_AFTER);
+        if let Some(from) = &mut self.dormant_from {
+            *from = now + DORMANT_AFTER;
+        }
     }
 
     /// Makes a dormant member ping again, at once.
@@ -527,7 +529,9 @@ impl Member {
             self.send_workers(group);
         }
         // The batch has reached the worker after its end.
-        batch.into_iter().for_each(|batch| self.return_rest(now, group, batch, out));
+        if let Some(batch) = batch {
+            self.return_rest(now, group, batch, out);
+        }
     }
 
     /// Takes a batch that has arrived from the leader.
@@ -645,7 +649,7 @@ impl Member {
         held.report(&report);
         let is_void = held.is_void;
         let is_last = report.is_last;
-        if let Some(worker) = held.worker.filter(|_| is_last) {
+        if is_last && let Some(worker) = held.worker {
             service.pool.release(worker);
             service.void_workers.remove(&worker);
         }
@@ -663,7 +667,9 @@ impl Member {
 
     fn start_timer(&mut self, now: Duration, group: GroupId, batch: BatchId) {
         let at = now + RETURN_AFTER;
-        self.held(group, batch).into_iter().for_each(|held| held.return_at = Some(at));
+        if let Some(held) = self.held(group, batch) {
+            held.return_at = Some(at);
+        }
         if self.timers.is_empty() {
             self.wake_before(at);
         }

@@ -181,7 +181,7 @@ impl<R> Process<R> {
 
     /// When [`Input::Wake`] is needed, by the monotonic clock.
     pub fn wake_at(&self) -> Duration {
-        let send_at = self.sender.send_at().filter(|_| !self.is_stopping);
+        let send_at = if self.is_stopping { None } else { self.sender.send_at() };
         let others = [self.producer.wake_at(), send_at].into_iter().flatten();
         let delay = if self.needs_ticks() { Duration::ZERO } else { NEEDLESS_TICK_DELAY };
         others.fold(self.wake_at.min(self.tick_at + delay), Duration::min)

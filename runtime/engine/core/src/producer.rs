@@ -258,10 +258,10 @@ impl<R: Rng> Producer<R> {
     /// Does everything that is due, or that the last change has made possible.
     pub(crate) fn advance(&mut self, now: Duration) {
         self.resend_if_due(now);
-        let is_old = |batch: &ProducerBatch| {
-            batch.is_possibly_stored && now >= batch.deadline + GIVE_UP_AFTER
-        };
-        self.is_renewing |= self.in_flight.iter().any(is_old);
+        self.is_renewing |= self
+            .in_flight
+            .iter()
+            .any(|batch| batch.is_possibly_stored && now >= batch.deadline + GIVE_UP_AFTER);
         self.release_numbers();
         self.renew();
         self.fail_overdue(now);
@@ -292,10 +292,11 @@ impl<R: Rng> Producer<R> {
 
     fn apply_reply(&mut self, reply: BatchReply) {
         let BatchReply { producer, sequence, result, duplicates } = reply;
-        let mut numbers = self.in_flight.iter().map(|batch| batch.number);
-        let idx = numbers.position(|number| number == Some(sequence));
-        let Some(idx) = idx.filter(|_| producer == self.producer) else {
-            return; // A repeated reply, or a reply to another producer.
+        if producer != self.producer {
+            return;
+        }
+        let Some(idx) = self.in_flight.iter().position(|it| it.number == Some(sequence)) else {
+            return; // A repeated reply.
         };
         let expected = match &result {
             Err(Refused::SequenceGap { expected, .. }) => Some(*expected),

@@ -454,14 +454,13 @@ impl Dispatcher {
         let member_idx =
             found.members.find(member).filter(|&it| found.members.get(it).declaration.is_some());
         let ids = member_idx.into_iter().flat_map(|idx| found.scheduler.batches().unreported(idx));
-        let describe = |id| {
+        let mut suspects = Vec::new();
+        for id in ids {
             let tracked = found.scheduler.get(id);
-            let topic = tracked.topic;
-            let offset = tracked.offset;
-            let n_crashes = tracked.n_crashes();
-            PoisonEvent { group, topic, offset, n_crashes }
-        };
-        ids.map(describe).collect()
+            let TopicOffset { topic, offset } = tracked.address();
+            suspects.push(PoisonEvent { group, topic, offset, n_crashes: tracked.n_crashes() });
+        }
+        suspects
     }
 
     /// Whether a member has got events of a group that it has not reported.

@@ -237,9 +237,9 @@ impl NodeRole {
     fn halt(&self, damage: &Damage) {
         // The replica has logged the damage. The process exits, so the reason is also written to disk
         // for the next start.
-        let marked =
-            damage.is_loss().then(|| mark(&*self.node.parts.storage.disk, &damage.to_string()));
-        if let Some(Err(error)) = marked {
+        if damage.is_loss()
+            && let Err(error) = mark(&*self.node.parts.storage.disk, &damage.to_string())
+        {
             error!(%error, "could not mark the directory as damaged");
         }
         self.node.condition().set_draining();

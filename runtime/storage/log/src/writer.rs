@@ -161,7 +161,7 @@ impl Writer {
         }
         let rolled = if is_roll { self.roll()? } else { None };
         self.writer.flush()?;
-        if let Some(cut) = self.identity.tail_cut.as_mut().filter(|_| is_tail_recovered) {
+        if is_tail_recovered && let Some(cut) = &mut self.identity.tail_cut {
             cut.is_pending = false;
             // A failure does not stop the log, because a wipe or a later checkpoint removes these files too.
             if let Err(error) = checkpoint::remove_kept(&*self.shared.disk) {
@@ -494,12 +494,15 @@ impl Writer {
         // At most half a segment, so that a batch rarely needs two more segments.
         let n_bytes_max = WRITE_BYTES_MAX.min(self.writer.segment().size as usize / 2);
         let mut n_bytes = 0;
-        let is_within_limit = |job: &&WriteJob| {
+        let mut n_jobs = 0;
+        for job in &*jobs {
             let is_first = n_bytes == 0;
             n_bytes += job.n_bytes();
-            is_first || n_bytes <= n_bytes_max
-        };
-        let mut n_jobs = jobs.iter().take_while(is_within_limit).count();
+            if !is_first && n_bytes > n_bytes_max {
+                break;
+            }
+            n_jobs += 1;
+        }
         if !self.writer.has_space_for(n_bytes as u64) {
             n_jobs = n_jobs.min(self.n_jobs_with_space(jobs));
         }
@@ -507,7 +510,7 @@ impl Writer {
         if self.needs_segment {
             self.shared.gauge.set_urgent(true);
         }
-        (n_jobs > 0).then(|| jobs.drain(..n_jobs).collect())
+        if n_jobs == 0 { None } else { Some(jobs.drain(..n_jobs).collect()) }
     }
 
     /// How many jobs fit into the open and the prepared segments.
@@ -516,17 +519,16 @@ impl Writer {
         let prepared = self.prepared.iter().map(|(segment, _)| segment);
         let mut later = prepared.map(|next| next.end().since(next.first_frame()) - head);
         let mut n_left = self.writer.space_left();
-        let has_space = |job: &&WriteJob| {
-            job.frames().all(|n_bytes| {
+        for (n_jobs, job) in jobs.iter().enumerate() {
+            for n_bytes in job.frames() {
                 // A frame is not split: the rest of a segment stays unused.
                 while n_left < n_bytes as u64 {
-                    let Some(next) = later.next() else { return false };
+                    let Some(next) = later.next() else { return n_jobs };
                     n_left = next;
                 }
                 n_left -= n_bytes as u64;
-                true
-            })
-        };
-        jobs.iter().take_while(has_space).count()
+            }
+        }
+        jobs.len()
     }
 }

@@ -236,7 +236,9 @@ impl SupervisorActor {
         }
         let n_workers = self.spec.workers;
         info!(group = %state.name, n_workers, "service started");
-        if let Some(group) = group.filter(|_| self.spec.uses_read_models()) {
+        if let Some(group) = group
+            && self.spec.uses_read_models()
+        {
             let input = member::Input::UsesReadModels { group };
             self.process().pubsub().tell(Input::Member(input));
         }
@@ -338,9 +340,10 @@ impl SupervisorActor {
         // `before` does not tell whether this is a change: a service begins as healthy in each new group.
         let is_down = matches!(health, Health::Down(_));
         self.process().read_models().set_down(&state.name, is_down, now);
-        let Some(source) = self.spec.source.as_ref().filter(|_| !self.spec.is_broadcast) else {
+        let Some(source) = &self.spec.source else { return };
+        if self.spec.is_broadcast {
             return;
-        };
+        }
         match (before, health) {
             (_, Health::Down(_)) => source.stop(),
             (Health::Down(_), _) => self.join(myself, state),

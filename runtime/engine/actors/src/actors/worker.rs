@@ -208,7 +208,9 @@ struct Polling<'a>(&'a WorkerInbox);
 impl Drop for Polling<'_> {
     fn drop(&mut self) {
         self.0.poll_ended();
-        if let Some(panic) = handler_panic::poll_ended().filter(|_| thread::panicking()) {
+        if let Some(panic) = handler_panic::poll_ended()
+            && thread::panicking()
+        {
             self.0.set_panic(*panic);
         }
     }

@@ -258,13 +258,14 @@ impl Uplink {
         let links = self.lock();
         let unreached = links.nodes.iter().filter(|node| !links.versions.contains_key(node));
         let unreached: Vec<_> = unreached.map(ToString::to_string).collect();
-        (uptime >= UNREACHED_AFTER && !unreached.is_empty() && links.problems.is_empty()).then(|| {
-            format!(
-                "no address in TIDINGS_CONNECT has led to {}; this instance cannot work while one of these \
-                 nodes leads, so the addresses must reach all nodes",
-                unreached.join(", ")
-            )
-        })
+        if uptime < UNREACHED_AFTER || unreached.is_empty() || !links.problems.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "no address in TIDINGS_CONNECT has led to {}; this instance cannot work while one of these \
+             nodes leads, so the addresses must reach all nodes",
+            unreached.join(", ")
+        ))
     }
 
     /// Says goodbye on all links, and dials no more. [`Self::run`] then ends.
@@ -333,10 +334,9 @@ impl Uplink {
     fn addresses_to_dial(&self, redials_linked: bool) -> Vec<SocketAddr> {
         let mut links = self.lock();
         let mut addresses: BTreeSet<_> = links.addresses.values().flatten().copied().collect();
-        let is_current = |at: &String| {
+        links.problems.retain(|at, _| {
             self.names.contains(at) || at.parse().is_ok_and(|at| addresses.contains(&at))
-        };
-        links.problems.retain(|at, _| is_current(at));
+        });
         // One name can have an address of each family for the same machine.
         let n_ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
         let is_balanced = n_ipv4.max(addresses.len() - n_ipv4) < links.nodes.len();

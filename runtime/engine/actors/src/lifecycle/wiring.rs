@@ -286,11 +286,13 @@ impl ProcessActors {
         let is_idle = matches!(tokio::time::timeout(wait, idle).await, Ok(Ok(())));
         let for_stop_hooks = wait.saturating_sub(began.elapsed()).min(WORKER_STOP_TIMEOUT);
         let deadline = Instant::now() + for_stop_hooks + SUPERVISOR_TIMEOUT;
-        let shut_down = |supervisor: &ActorRef<supervisor::Msg>| {
+        let mut endings = Vec::new();
+        for supervisor in &self.supervisors {
             let (reply, ended) = oneshot::channel();
-            supervisor.cast(supervisor::Msg::ShutDown(reply.into())).ok().map(|()| ended)
-        };
-        let endings: Vec<_> = self.supervisors.iter().filter_map(shut_down).collect();
+            if supervisor.cast(supervisor::Msg::ShutDown(reply.into())).is_ok() {
+                endings.push(ended);
+            }
+        }
         for ended in endings {
             // A worker whose handler does not return is killed in `stop`.
             let _ = tokio::time::timeout_at(deadline, ended).await;

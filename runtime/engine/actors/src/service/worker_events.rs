@@ -67,7 +67,9 @@ impl WorkerParts {
 
     /// Sends the last report of the batch if the batch has ended. Returns whether it has.
     fn report(&self, batches: &mut WorkerBatches, now: Duration) -> bool {
-        batches.take_report(now).into_iter().for_each(|it| self.reports.send(self.worker, it));
+        if let Some(report) = batches.take_report(now) {
+            self.reports.send(self.worker, report);
+        }
         batches.is_idle()
     }
 
@@ -322,7 +324,9 @@ impl WorkerEvents {
         results.iter().for_each(|result| self.spans.end(result));
         let now = self.parts.clock.now();
         self.has_ended = self.parts.inbox.with_batches(|batches| {
-            results.into_iter().for_each(|result| self.parts.finish(batches, result, now));
+            for result in results {
+                self.parts.finish(batches, result, now);
+            }
             assert!(batches.running().is_none(), "each started event needs a result");
             self.parts.report(batches, now)
         });

@@ -94,8 +94,10 @@ impl BreakerNames {
 }
 
 fn timer_name(event: &Event) -> Option<String> {
-    let payload = (event.kind() == TIMER_TYPE).then(|| event.payload())?;
-    let FiredTimer { name, .. } = serde_json::from_slice(payload).ok()?;
+    if event.kind() != TIMER_TYPE {
+        return None;
+    }
+    let FiredTimer { name, .. } = serde_json::from_slice(event.payload()).ok()?;
     (name.len() <= TIMER_NAME_BYTES_MAX).then_some(name)
 }
 

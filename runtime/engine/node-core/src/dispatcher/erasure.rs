@@ -26,7 +26,9 @@ impl Dispatcher {
             let mut busy = Vec::new();
             for (&id, group) in &mut this.groups {
                 group.scheduler.held_keys.clone_from(&this.held_keys);
-                busy.extend((group.scheduler.usage().n_events > 0).then_some(id));
+                if group.scheduler.usage().n_events > 0 {
+                    busy.push(id);
+                }
             }
             for group in busy {
                 this.with_group(group, |group, step| {

@@ -158,7 +158,7 @@ impl EventTypes {
     /// The filter whose handler these events wait for, unless a member may get them.
     pub(super) fn missing_handler(&self, restriction: Restriction) -> Option<&EventFilter> {
         let is_missing = restriction.generation == self.generation && restriction.versions == 0;
-        self.remembered.get(usize::from(restriction.first)).filter(|_| is_missing)
+        if is_missing { self.remembered.get(usize::from(restriction.first)) } else { None }
     }
 
     /// Whether a handler runs for an event. Limits apply only to such events.

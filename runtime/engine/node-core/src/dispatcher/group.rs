@@ -6,7 +6,7 @@
 //!                    └──── not started ────┘             event forgotten ◀── settle ────┘
 //! ```
 //!
-//! Each part in the picture keeps its own rules. This file has the step that runs them in order,
+//! Each part in the picture keeps its own rules. This file has the method that runs them in order,
 //! [`GroupDispatcher::advance`]. The modules below it have the other work that needs several parts.
 //!
 //! A group dispatcher lives for one term of leadership and starts with a snapshot of its group. It
@@ -127,49 +127,43 @@ impl GroupDispatcher {
     pub(super) fn advance(&mut self, step: &mut StepContext<'_>) -> Option<u64> {
         self.is_dirty = false;
         self.expire_hand_overs(step);
-        let is_served = self.members.can_deliver(step.sessions) && !self.awaits_cell;
-        let may_deliver = is_served && !self.is_paused && !self.is_on_hold && !self.is_throttled;
         self.scheduler.set_workers(self.members.workers().sum());
         self.scheduler.set_candidates(self.members.candidates(step.sessions));
         let poison_wait_ms = self.poison_events_wait_until_ms(step);
         self.scheduler.hold_poison_events(poison_wait_ms.is_some());
-        let may_read = self.gaps.is_empty();
+
         // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
-        let must_scan = may_read && !self.commits.is_empty() && self.scheduler.n_unread() > 0;
-        while must_scan && self.scan_reported(step) {}
+        let must_scan =
+            self.may_read() && !self.commits.is_empty() && self.scheduler.n_unread() > 0;
+        if must_scan {
+            self.scan_reported(step);
+        }
         let rest = self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, step);
         for (id, mut result) in rest.failures {
             self.apply_result(id, &mut result, step);
         }
-        // Delivering makes room for new events, and new events give more to deliver.
-        loop {
-            let has_scanned = is_served && may_read && self.scan_events(may_deliver, step);
-            if is_served {
-                self.resume_hand_overs(may_read, step);
-                self.scheduler.open_gates();
-            }
-            self.give_poison_events_their_turn(may_deliver, step);
-            self.isolate(may_deliver, step);
-            let has_delivered = may_deliver && self.deliver(step);
-            // A key that was found at a closed gate may have given up a turn that another key
-            // needs.
-            if !(has_scanned || has_delivered || (is_served && self.scheduler.open_gates())) {
-                break;
+
+        if self.members.can_deliver(step.sessions) && !self.awaits_cell {
+            self.serve_members(step);
+        } else {
+            // Nothing starts, but other groups may be waiting for the processes that this group holds.
+            self.give_poison_events_their_turn(false, step);
+            self.isolate(false, step);
+            if must_scan {
+                self.scan.request_reads(step);
             }
         }
-        if (is_served && may_read) || must_scan {
-            self.scan.request_reads(step);
-        }
-        if is_served && may_read {
-            self.scheduler.request_loads(step);
-        }
+
         if self.scheduler.can_read_rows(step) {
             let entries = self.commits.start_measuring();
             self.scheduler.request_rows(rest.unread, entries, step);
         }
-        if let Some(timers) = self.timers.as_mut().filter(|_| !self.awaits_cell) {
+        if !self.awaits_cell
+            && let Some(timers) = &mut self.timers
+        {
             timers.advance(step);
         }
+
         self.outcome_queue.propose(&mut self.scheduler, step);
         self.gaps.propose(SkipCause::Gap, step);
         self.scan.filtered.propose(SkipCause::OtherCell, step);
@@ -181,6 +175,33 @@ impl GroupDispatcher {
         }
         self.check_invariants();
         self.next_wake_ms(poison_wait_ms, step)
+    }
+
+    /// Scans and delivers until neither makes progress, and then requests the next events.
+    fn serve_members(&mut self, step: &mut StepContext<'_>) {
+        let may_deliver = !self.is_paused && !self.is_on_hold && !self.is_throttled;
+        // Delivering makes room for new events, and new events give more to deliver.
+        loop {
+            let has_scanned = self.may_read() && self.scan_events(may_deliver, step);
+            self.resume_hand_overs(self.may_read(), step);
+            self.scheduler.open_gates();
+            self.give_poison_events_their_turn(may_deliver, step);
+            self.isolate(may_deliver, step);
+            let has_delivered = may_deliver && self.deliver(step);
+            // A key that was found at a closed gate may have given up a place that another key needs.
+            if !has_scanned && !has_delivered && !self.scheduler.open_gates() {
+                break;
+            }
+        }
+        if self.may_read() {
+            self.scan.request_reads(step);
+            self.scheduler.request_loads(step);
+        }
+    }
+
+    /// Reading waits until the gaps that earlier reads have found are acked.
+    fn may_read(&self) -> bool {
+        self.gaps.is_empty()
     }
 
     /// Checks the counts of all parts. It visits no event, so it can run in each step.
@@ -212,12 +233,12 @@ impl GroupDispatcher {
         n_scanned > 0
     }
 
-    /// Scans the next event on the way to the events that resuming members have reported. Returns whether there
-    /// was one.
-    fn scan_reported(&mut self, step: &mut StepContext<'_>) -> bool {
-        let is_needed = self.scheduler.n_unread() > 0 && !self.scheduler.is_full();
-        let scanned = is_needed.then(|| self.scan.next(step)).flatten();
-        scanned.map(|scanned| self.scheduler.add_scanned(scanned)).is_some()
+    /// Scans up to the events that resuming members have reported.
+    fn scan_reported(&mut self, step: &mut StepContext<'_>) {
+        while self.scheduler.n_unread() > 0 && !self.scheduler.is_full() {
+            let Some(event) = self.scan.next(step) else { return };
+            self.scheduler.add_scanned(event);
+        }
     }
 
     fn next_wake_ms(&mut self, poison_wait_ms: Option<u64>, step: &StepContext<'_>) -> Option<u64> {
@@ -226,7 +247,7 @@ impl GroupDispatcher {
         let waits = self.members.declarations().map(|(_, declaration)| declaration.batching.wait);
         let times = (self.scheduler.end_deliveries(waits))
             .chain(self.scheduler.gate_wakes_ms())
-            .chain(poison_wait_ms.filter(|_| self.scheduler.has_waiting_poison_events()))
+            .chain(if self.scheduler.has_waiting_poison_events() { poison_wait_ms } else { None })
             .chain(isolation_wakes_ms.into_iter().flatten())
             .chain(self.scheduler.read_wakes_ms())
             .chain(self.scan.wakes_ms())
@@ -241,10 +262,13 @@ impl GroupDispatcher {
         self.wait_end_ms = times.filter(|&time| time > now_ms).min();
         let timer_ms = self.timers.as_ref().and_then(|timers| timers.wake_ms(step));
         let next_ms = timer_ms.filter(|&it| it > now_ms).into_iter().chain(self.wait_end_ms).min();
-        let requested_ms = self.requested_wake_ms.filter(|&requested_ms| requested_ms > now_ms);
-        let wake_ms = next_ms
-            .filter(|&next_ms| requested_ms.is_none_or(|requested_ms| next_ms < requested_ms));
-        self.requested_wake_ms = wake_ms.or(requested_ms);
-        wake_ms
+        if let Some(requested_ms) = self.requested_wake_ms
+            && requested_ms > now_ms
+            && next_ms.is_none_or(|next_ms| requested_ms <= next_ms)
+        {
+            return None;
+        }
+        self.requested_wake_ms = next_ms;
+        next_ms
     }
 }

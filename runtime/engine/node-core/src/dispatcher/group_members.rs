@@ -169,8 +169,8 @@ impl GroupMembers {
 
     /// Sets the declaration of a member's service that has started, or `None` if it is draining.
     pub(super) fn declare(&mut self, member_idx: MemberIdx, declaration: Option<Declaration>) {
-        let is_fit = |it: &Declaration| !self.needs_state || it.is_stateful();
-        self.get_mut(member_idx).declaration = declaration.filter(is_fit);
+        self.get_mut(member_idx).declaration =
+            declaration.filter(|it| !self.needs_state || it.is_stateful());
     }
 
     /// Forgets a topic that the group no longer reads.
@@ -182,10 +182,8 @@ impl GroupMembers {
 
     /// Requires every member to resume before anything is delivered.
     pub(super) fn await_resumes(&mut self) {
-        let listed = |member: &GroupMember| {
-            member.member_incarnation.map(|incarnation| (member.node, incarnation))
-        };
-        self.not_resumed = self.members.iter().filter_map(listed).collect();
+        self.not_resumed =
+            self.members.iter().filter_map(|it| Some((it.node, it.member_incarnation?))).collect();
     }
 
     pub(super) fn find(&self, node: NodeId) -> Option<MemberIdx> {
@@ -231,15 +229,16 @@ impl GroupMembers {
     /// Notes which nodes are absent from the group. Returns when the latest of them went away. A node that
     /// was removed from the cluster does not count, and neither does an instance: it has no vote.
     pub(super) fn note_absences(&mut self, step: &StepContext<'_>) -> Option<u64> {
-        let note = |member: &mut GroupMember| {
+        let mut latest_ms = None;
+        for member in &mut self.members {
             let since_ms = member.absent_since_ms.unwrap_or(step.now_ms);
             let is_absent = !member.node.is_instance()
                 && !member.is_member(step.sessions)
                 && !step.removed_nodes.contains(&member.node);
             member.absent_since_ms = is_absent.then_some(since_ms);
-            member.absent_since_ms
-        };
-        self.members.iter_mut().filter_map(note).max()
+            latest_ms = latest_ms.max(member.absent_since_ms);
+        }
+        latest_ms
     }
 
     /// The declarations of the members whose service runs.
@@ -250,10 +249,9 @@ impl GroupMembers {
 
     /// The domain of each member. A domain can occur several times.
     pub(super) fn crash_domains(&self) -> impl Iterator<Item = CrashDomain> {
-        let process = |it: &GroupMember| {
-            Some(ProcessId { node: it.node, incarnation: it.member_incarnation? })
-        };
-        self.members.iter().filter_map(process).map(CrashDomain::of)
+        self.members.iter().filter_map(|it| {
+            Some(CrashDomain::of(ProcessId { node: it.node, incarnation: it.member_incarnation? }))
+        })
     }
 
     /// The number of workers of each member whose service runs.
@@ -274,7 +272,8 @@ impl GroupMembers {
     }
 
     pub(super) fn unhealthy(&self, scheduler: &Scheduler, now_ms: u64) -> Vec<UnhealthyMember> {
-        let describe = |(member_idx, member): (MemberIdx, &GroupMember)| {
+        let mut unhealthy = Vec::new();
+        for (member_idx, member) in self.iter().filter(|(_, it)| it.declaration.is_some()) {
             let (ejections, span_ms) = match member.member_incarnation {
                 Some(_) => (scheduler.ejections(member_idx), FLAPPING_MS),
                 // The process may have ended.
@@ -282,19 +281,21 @@ impl GroupMembers {
             };
             let n_removals = member.process.n_removals_within(span_ms, now_ms);
             let n_removals = if n_removals >= FLAPPING_REMOVALS { n_removals } else { 0 };
-            UnhealthyMember { node: member.node, ejections, n_removals }
-        };
-        let running = self.iter().filter(|(_, member)| member.declaration.is_some());
-        running.map(describe).filter(|it| it.n_removals > 0 || !it.ejections.is_empty()).collect()
+            if n_removals > 0 || !ejections.is_empty() {
+                unhealthy.push(UnhealthyMember { node: member.node, ejections, n_removals });
+            }
+        }
+        unhealthy
     }
 
     pub(super) fn loads(&self, batches: &InFlightBatches) -> Vec<MemberLoad> {
-        let load = |(member_idx, _)| {
+        let mut loads = Vec::new();
+        for (member_idx, _) in self.declarations() {
             let &GroupMember { node, n_workers, .. } = self.get(member_idx);
             let n_busy = batches.running(member_idx).n_batches.min(n_workers);
-            MemberLoad { node, n_workers: n_workers as u32, n_busy: n_busy as u32 }
-        };
-        self.declarations().map(load).collect()
+            loads.push(MemberLoad { node, n_workers: n_workers as u32, n_busy: n_busy as u32 });
+        }
+        loads
     }
 
     /// Takes the service with which a node has resumed. Returns whether its process is a member.
@@ -327,7 +328,8 @@ impl GroupMembers {
         step: &StepContext<'_>,
     ) -> Option<MemberIdx> {
         let sessions = &*step.sessions;
-        let rank = |(member_idx, member): (MemberIdx, &GroupMember)| {
+        let mut best = None;
+        for (member_idx, member) in self.iter() {
             let GroupMember { n_workers, speed, .. } = *member;
             let window = n_workers + if may_prefetch { speed.n_prefetched(n_workers) } else { 0 };
             let n_batches = batches.running(member_idx).n_batches;
@@ -336,10 +338,16 @@ impl GroupMembers {
                 && sessions.get(&member.node).is_some_and(|session| session.has_room())
                 && !step.reserved.contains(member.node)
                 && !skipped.contains(&member_idx);
+            if !is_free {
+                continue;
+            }
             let had_turn = member_idx <= self.last_chosen;
-            is_free.then(|| (1_000 * n_batches / n_workers, had_turn, member_idx))
-        };
-        self.iter().filter_map(rank).min().map(|(.., member_idx)| member_idx)
+            let rank = (1_000 * n_batches / n_workers, had_turn, member_idx);
+            if best.is_none_or(|best| rank < best) {
+                best = Some(rank);
+            }
+        }
+        best.map(|(.., member_idx)| member_idx)
     }
 
     /// A member that is hosted for this client, and can take an event. A client can have several members, and ask only

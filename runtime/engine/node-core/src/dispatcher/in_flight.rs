@@ -158,11 +158,8 @@ impl InFlightBatches {
 
     /// The batches in which such an event has no outcome yet.
     pub(super) fn with_unreported(&self, is_it: impl Fn(TrackedId) -> bool) -> Vec<MemberBatch> {
-        let has_it = |sent: &&SentBatch| {
-            sent.events.iter().skip(sent.n_reported).flatten().any(|&id| is_it(id))
-        };
         let sent = self.batches.iter().map(|(_, batch)| &batch.sent);
-        sent.filter(has_it)
+        sent.filter(|sent| sent.events.iter().skip(sent.n_reported).flatten().any(|&id| is_it(id)))
             .map(|sent| MemberBatch { member: sent.member, batch: sent.id })
             .collect()
     }
@@ -215,9 +212,9 @@ impl InFlightBatches {
         let is_next =
             pairs.all(|(id, outcome)| id.is_none_or(|id| events.get(id).offset == outcome.offset));
         let n_kept = sent.events.len().checked_sub(report.n_returned as usize);
-        let is_consistent = |&n_kept: &usize| end <= n_kept && report.is_last == (end == n_kept);
-        let Some(n_kept) = n_kept.filter(is_consistent).filter(|_| is_next) else {
-            return Err(BadMessage::ReportMismatch { batch: report.batch });
+        let n_kept = match n_kept {
+            Some(n_kept) if is_next && end <= n_kept && report.is_last == (end == n_kept) => n_kept,
+            _ => return Err(BadMessage::ReportMismatch { batch: report.batch }),
         };
         sent.n_reported = end;
         let returned = sent.events.drain(n_kept..).flatten().collect();

@@ -30,7 +30,7 @@ const DOUBLINGS_MAX: u32 = 6;
 impl GroupDispatcher {
     /// Ends, begins or continues the isolation of this group.
     pub(super) fn isolate(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
-        let waiting = self.scheduler.awaiting_isolation().filter(|_| may_deliver);
+        let waiting = if may_deliver { self.scheduler.awaiting_isolation() } else { None };
         if self.isolation.is_some_and(|isolation| !self.is_needed(isolation, waiting)) {
             self.isolation = None;
             step.reserved.release(step.group);

@@ -418,9 +418,10 @@ fn edit_verdict(hash: u64, edit: &StateEdit, scheduler: &Scheduler) -> Verdict {
     let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
     let write =
         Row::parse(old.clone()).and_then(|row| RowWrite::new(old, edit.apply(row).encode()));
-    let Some(write) = write.ok().filter(|_| (1..=KEY_BYTES_MAX).contains(&key.len())) else {
+    let Ok(write) = write else { return Verdict::RefuseEdit };
+    if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
         return Verdict::RefuseEdit;
-    };
+    }
     let transaction =
         KeyTransaction { key, events: Vec::new(), write: Some(write), emitted: Vec::new() };
     Verdict::Propose(transaction, Proposed::Edit { had_row: !old.is_empty() })

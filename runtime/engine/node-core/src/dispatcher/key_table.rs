@@ -84,7 +84,10 @@ impl Key {
     pub(super) fn class(&self) -> PriorityClass {
         let own = PriorityClass::ALL.into_iter().find(|&class| *self.n_in_classes.get(class) > 0);
         let own = own.unwrap_or_default();
-        self.lifted_to.filter(|_| self.has_permit).map_or(own, |class| class.min(own))
+        match self.lifted_to {
+            Some(class) if self.has_permit => class.min(own),
+            _ => own,
+        }
     }
 
     pub(super) const fn first(&self) -> Option<TrackedId> {
@@ -196,15 +199,16 @@ impl KeyTable {
 
     /// Removes a key that has no events, and returns its hash. It must not be in a queue.
     pub(super) fn remove_if_unused(&mut self, key: KeyId) -> Option<u64> {
-        (self.key(key).n_tracked == 0).then(|| {
-            let removed = self.keys.remove(key.0 as usize);
-            self.ids.remove(&removed.hash);
-            self.large.remove(&key);
-            if self.ids.is_empty() && self.ids.capacity() > ENTRIES_KEPT {
-                self.ids = HashMap::new();
-            }
-            removed.hash
-        })
+        if self.key(key).n_tracked > 0 {
+            return None;
+        }
+        let removed = self.keys.remove(key.0 as usize);
+        self.ids.remove(&removed.hash);
+        self.large.remove(&key);
+        if self.ids.is_empty() && self.ids.capacity() > ENTRIES_KEPT {
+            self.ids = HashMap::new();
+        }
+        Some(removed.hash)
     }
 
     /// Adds an event that was just read at the end of its key's queue, as a deferred event. An event
@@ -344,8 +348,12 @@ impl KeyTable {
         let before = std::mem::replace(&mut found.place, place);
         let n_events = found.n_queued();
         if before != place {
-            before.into_iter().for_each(|before| self.queues.remove(before, key, n_events));
-            place.into_iter().for_each(|place| self.queues.insert(place, key, n_events));
+            if let Some(before) = before {
+                self.queues.remove(before, key, n_events);
+            }
+            if let Some(place) = place {
+                self.queues.insert(place, key, n_events);
+            }
         }
     }
 

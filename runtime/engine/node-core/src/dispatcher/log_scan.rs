@@ -205,8 +205,12 @@ impl LogScan {
         self.fetched_bytes = self.fetched_bytes + subscription.fetched_bytes() - bytes_before;
         let after = subscription.log_place();
         if before != after {
-            before.into_iter().for_each(|before| _ = self.fetched.remove(&(before, topic)));
-            self.fetched.extend(after.map(|after| (after, topic)));
+            if let Some(before) = before {
+                self.fetched.remove(&(before, topic));
+            }
+            if let Some(after) = after {
+                self.fetched.insert((after, topic));
+            }
             self.update_behind(topic);
         }
         Some(result)
@@ -488,7 +492,10 @@ impl SubscriptionReader {
     /// The history of an event that is neither scanned nor settled, to read or change it. `None` for
     /// all other events.
     fn history_ahead(&mut self, offset: Offset) -> Option<&mut EventHistory> {
-        self.is_ahead(offset).then(|| &mut **self.histories.entry(offset).or_default())
+        if !self.is_ahead(offset) {
+            return None;
+        }
+        Some(&mut **self.histories.entry(offset).or_default())
     }
 
     fn is_ahead(&self, offset: Offset) -> bool {

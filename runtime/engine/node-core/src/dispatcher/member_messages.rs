@@ -160,12 +160,13 @@ impl Dispatcher {
         let unfinished = unfinished.filter(|(id, it)| id.is_instance() && !it.parts.is_empty());
         let sizes = unfinished.map(|(&id, it)| (it.n_bytes, id, it.session));
         let n_bytes: usize = sizes.clone().map(|(n_bytes, ..)| n_bytes).sum();
-        match sizes.max().filter(|_| n_bytes > INSTANCE_RESUMES_BYTES_MAX) {
-            Some((_, largest, _)) if largest == sender => {
+        if n_bytes > INSTANCE_RESUMES_BYTES_MAX
+            && let Some((_, largest, session)) = sizes.max()
+        {
+            if largest == sender {
                 return Err(BadMessage::ResumeTooManyBytes);
             }
-            Some((_, largest, session)) => self.disconnect(largest, session),
-            None => {}
+            self.disconnect(largest, session);
         }
         Ok(())
     }

@@ -154,9 +154,9 @@ impl GroupDispatcher {
         let mut stale = Positions::default();
         let mut is_recalled = false;
         let mut cancelled = Vec::new();
-        let is_taken = |event: &&ResumeEvent| self.scheduler.is_key_in_flight(event.key_hash);
+        let keys = resumed.events.iter().map(|event| event.key_hash);
         let taken_keys: BTreeSet<_> =
-            resumed.events.iter().filter(is_taken).map(|event| event.key_hash).collect();
+            keys.filter(|&it| self.scheduler.is_key_in_flight(it)).collect();
         let is_retry = resumed.events.first().is_some_and(|event| event.attempt > 1);
         let mut failed_keys = FailedKeys::default();
         for mut event in resumed.events {
@@ -225,14 +225,14 @@ impl GroupDispatcher {
         }
         let session = step.sessions.get(&self.members.get(member).node).expect("it has resumed");
         let is_before_seek = self.first_batch.is_some_and(|first| batch < session.batch_id(first));
-        let apply = |(id, mut outcome): (TrackedId, Outcome)| {
+        let mut outcomes = Vec::new();
+        for (id, mut outcome) in results {
             if is_before_seek && !outcome.result.is_success() {
                 outcome.result = DeliveryResult::NotStarted;
             }
             self.take_outcome(id, MemberBatch { member, batch }, &mut outcome, step);
-            outcome
-        };
-        let outcomes = results.into_iter().map(apply).collect();
+            outcomes.push(outcome);
+        }
         self.notify_outcomes(member, resumed.worker, outcomes, step);
     }
 

@@ -220,11 +220,9 @@ impl Scheduler {
             self.bucket.change_rate(limit.rate, self.step.mono_ms);
         }
         self.limit = limit;
-        let strictest = |first: TenantLimit, other: TenantLimit| TenantLimit {
-            limit: first.limit.strictest(other.limit),
-            ..first
-        };
-        let tenant_limit = declarations.filter_map(|it| it.tenant_limit).reduce(strictest);
+        let tenant_limit = declarations.filter_map(|it| it.tenant_limit).reduce(|first, other| {
+            TenantLimit { limit: first.limit.strictest(other.limit), ..first }
+        });
         if self.tenants.set_limit(tenant_limit, self.step.mono_ms) {
             self.hand_overs.forget_tenants();
             changed = self.table.all_keys();
@@ -241,15 +239,16 @@ impl Scheduler {
                 }
             }
         }
-        changed.into_iter().for_each(|key| self.place(key));
+        for key in changed {
+            self.place(key);
+        }
         self.declare_priorities(members);
     }
 
     /// Adds the next event of the log.
     pub(super) fn add_scanned(&mut self, scanned: ScannedEvent) {
         let ScannedEvent { at, event, history } = scanned;
-        let is_unread = |id: &TrackedId| self.get(*id).order.is_none();
-        let reported = self.index.find_inserted(at).filter(is_unread);
+        let reported = self.index.find_inserted(at).filter(|&id| self.get(id).order.is_none());
         self.unread.n_events -= usize::from(reported.is_some());
         let id = reported.unwrap_or_else(|| {
             let id = self.table.track(at, event.key_hash, history);
@@ -275,7 +274,8 @@ impl Scheduler {
         let key = self.get(id).key;
         let overtaken = self.table.key(key).first();
         self.table.insert_redriven(id, &event);
-        if let Some(overtaken) = overtaken.filter(|_| self.table.key(key).first() == Some(id))
+        if let Some(overtaken) = overtaken
+            && self.table.key(key).first() == Some(id)
             && self.get(overtaken).stage() == Stage::Waiting
         {
             self.end_turns(overtaken);
@@ -495,7 +495,9 @@ impl Scheduler {
         let key = self.table.key_mut(key);
         if key.tenant.is_none() {
             key.tenant = self.tenants.of(event.key());
-            if let Some(tenant) = key.tenant.filter(|_| key.n_in_flight() > 0) {
+            if let Some(tenant) = key.tenant
+                && key.n_in_flight() > 0
+            {
                 self.tenants.key_started(tenant);
             }
         }
@@ -523,7 +525,9 @@ impl Scheduler {
             // A dead letter keeps its turn until it is committed.
             let keeps_turn = stage == Stage::DeadLettering && self.given_up.contains(&id);
             self.end_turns(id);
-            self.given_up.extend(keeps_turn.then_some(id));
+            if keeps_turn {
+                self.given_up.push(id);
+            }
         }
     }
 

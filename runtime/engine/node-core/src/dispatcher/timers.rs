@@ -75,7 +75,8 @@ impl Timers {
     /// Reads the timers that are due, unless other timers are on their way.
     pub(super) fn advance(&mut self, step: &mut StepContext<'_>) {
         let is_free = !self.is_firing && self.reader.is_free(step);
-        if self.next_ms.take_if(|next_ms| is_free && *next_ms <= step.wall_ms).is_some() {
+        if is_free && self.next_ms.is_some_and(|next_ms| next_ms <= step.wall_ms) {
+            self.next_ms = None;
             let ownership = self.ownership.clone();
             self.reader.read(StoreQuery::Timers { until_ms: step.wall_ms, ownership }, step);
         }

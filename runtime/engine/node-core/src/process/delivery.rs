@@ -28,11 +28,9 @@ impl<R> NodeProcess<R> {
         match work {
             Work::Effects(effects, first) => self.deliver_effects(now, effects, first),
             Work::ProposalApplied(token) => {
-                self.delivery
-                    .dispatcher
-                    .proposer(token)
-                    .into_iter()
-                    .for_each(|it| self.update_state_room(it));
+                if let Some(group) = self.delivery.dispatcher.proposer(token) {
+                    self.update_state_room(group);
+                }
                 self.dispatch(now, |dispatcher, now| dispatcher.proposal_applied(now, token));
             }
             Work::ProposalLost(token) => {

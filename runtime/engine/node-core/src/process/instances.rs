@@ -158,7 +158,9 @@ impl<R> NodeProcess<R> {
     /// Notes that a silent member is about to be removed. If it is hosted, the other instances of its host have to ping
     /// for themselves. Otherwise an event could wait for the timeout of each of them in turn.
     pub(super) fn suspect_host_of(&mut self, member: NodeId) {
-        if let Some(host) = self.host_of(member).filter(|_| self.is_heard(member)) {
+        if let Some(host) = self.host_of(member)
+            && self.is_heard(member)
+        {
             self.instances.monitor.note_stuck(host.node);
         }
     }

@@ -73,7 +73,7 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     let mut events = caller.parse(api.handle(), body.bytes.len(), parser).await?;
     caller.check_emitters(api.handle(), &events).await?;
     let is_one = matches!(format, PublishFormat::One | PublishFormat::CloudEvent);
-    let only = events.first_mut().filter(|_| is_one);
+    let only = if is_one { events.first_mut() } else { None };
     let wait = ReplyWait::prepare(&api, &caller, &name, call.query, only).await?;
     // CloudEvents allows an empty batch.
     if events.is_empty() {
@@ -237,11 +237,14 @@ async fn schedule(
 ) -> Result<Vec<EventResult>, PublishError> {
     let answer = timeout(ANSWER_TIMEOUT, publisher.schedule(topic, events, checks)).await;
     let mut duplicates = answer.unwrap_or(Err(PublishError::Unknown))?.into_iter().peekable();
-    let result = |(idx, event): (u32, &NewEvent<'_>)| match duplicates.next_if(|it| it.idx == idx) {
-        Some(duplicate) => scheduled_result(duplicate.original, true),
-        None => scheduled_result(event.time_ms, false),
-    };
-    Ok((0..).zip(events).map(result).collect())
+    let mut results = Vec::new();
+    for (idx, event) in (0..).zip(events) {
+        results.push(match duplicates.next_if(|it| it.idx == idx) {
+            Some(duplicate) => scheduled_result(duplicate.original, true),
+            None => scheduled_result(event.time_ms, false),
+        });
+    }
+    Ok(results)
 }
 
 /// Checks the size of each event, to name the line of the first bad event, and of the whole batch.

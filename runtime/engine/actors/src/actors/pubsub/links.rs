@@ -61,10 +61,14 @@ impl NodeLinks {
 
     /// Decodes the message of a node. If it is invalid, the link is closed.
     pub fn decode(&self, from: NodeId, body: &Bytes) -> Option<PeerMessage> {
-        let close = |error| {
-            self.transport.close_invalid(from, &format!("invalid message from the peer: {error}"))
-        };
-        decode_shared(body).map_err(close).ok()
+        match decode_shared(body) {
+            Ok(message) => Some(message),
+            Err(error) => {
+                let reason = format!("invalid message from the peer: {error}");
+                self.transport.close_invalid(from, &reason);
+                None
+            }
+        }
     }
 
     pub(crate) fn ask_all_for_time(&self, now: Duration) {

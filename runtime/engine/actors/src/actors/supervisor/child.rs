@@ -186,11 +186,10 @@ impl Child {
         };
         let WorkerRole { group, parts, .. } = &**role;
         let panic = parts.inbox.take_panic();
-        let fail = |delivery: &_, class| {
+        let returned = parts.inbox.worker_ended(now, |delivery, class| {
             let result = crash_result(parts, delivery, class, reason, panic.as_ref());
             parts.recorded_result(delivery, result)
-        };
-        let returned = parts.inbox.worker_ended(now, fail);
+        });
         if let Some(report) = returned.report {
             parts.reports.send(parts.worker, report);
         }

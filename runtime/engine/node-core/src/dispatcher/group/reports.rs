@@ -61,7 +61,9 @@ impl GroupDispatcher {
                 self.take_outcome(id, batch, outcome, step);
             }
         }
-        returned.into_iter().for_each(|id| self.scheduler.requeue(id));
+        for id in returned {
+            self.scheduler.requeue(id);
+        }
         self.notify_outcomes(member_idx, worker, report.outcomes, step);
         Ok(())
     }
@@ -90,11 +92,12 @@ impl GroupDispatcher {
         outcome: &mut Outcome,
         step: &StepContext<'_>,
     ) {
-        let must_wait = |result: &DeliveryResult| {
-            result.is_success()
-                || (*result != DeliveryResult::NotStarted && !self.scheduler.are_next(once(id)))
-        };
-        if !self.is_stateful() || self.scheduler.get(id).is_settled || !must_wait(&outcome.result) {
+        let must_wait = self.is_stateful()
+            && !self.scheduler.get(id).is_settled
+            && (outcome.result.is_success()
+                || (outcome.result != DeliveryResult::NotStarted
+                    && !self.scheduler.are_next(once(id))));
+        if !must_wait {
             outcome.change = None;
             return self.apply_result(id, &mut outcome.result, step);
         }

@@ -44,15 +44,15 @@ impl Scheduler {
     /// Describes circuit breakers for operators. A type that fails in several topics is listed once.
     fn describe_breakers<'a>(&self, outages: impl Iterator<Item = Outage<'a>>) -> Vec<OpenBreaker> {
         let mut names = BTreeSet::new();
-        let describe = |Outage { breaker, last_error, since_ms }: Outage<'_>| OpenBreaker {
-            event_type: self.breaker_names.name(breaker).to_owned(),
-            last_error: last_error.to_owned(),
-            since_ms,
-        };
-        outages
-            .filter(|it| names.insert(self.breaker_names.name(it.breaker)))
-            .map(describe)
-            .collect()
+        let mut open = Vec::new();
+        for Outage { breaker, last_error, since_ms } in outages {
+            let name = self.breaker_names.name(breaker);
+            if names.insert(name) {
+                let last_error = last_error.to_owned();
+                open.push(OpenBreaker { event_type: name.to_owned(), last_error, since_ms });
+            }
+        }
+        open
     }
 
     pub(super) fn all_queues(&self) -> impl Iterator<Item = (Queue, &QueuedKeys)> {

@@ -112,8 +112,10 @@ impl Scheduler {
         id: TrackedId,
         declaration: &Declaration,
     ) -> bool {
-        let event = self.payload(id).filter(|_| !declaration.batched.is_empty());
-        event.is_some_and(|it| {
+        if declaration.batched.is_empty() {
+            return false;
+        }
+        self.payload(id).is_some_and(|it| {
             declaration.is_batched(self.types.shown(self.get(id).topic), it.kind())
         })
     }
@@ -243,8 +245,10 @@ impl Scheduler {
             filling.since_ms
         });
         self.filling.is_waiting &= is_any_ready;
-        let rate = self.limit.rate.filter(|_| is_any_ready);
-        let token_ms = rate.and_then(|rate| self.bucket.more_than_ms(0, rate));
+        let token_ms = match self.limit.rate {
+            Some(rate) if is_any_ready => self.bucket.more_than_ms(0, rate),
+            _ => None,
+        };
         let token_ms = token_ms.map(|at_ms| self.cluster_ms(at_ms));
         let ends_ms = move |wait: Duration| {
             starts_ms
@@ -348,9 +352,8 @@ impl Scheduler {
         self.take_event(first, batch);
         // An event that has failed will probably fail again, and then its followers would return.
         let tracked = self.get(first);
-        let mut next = tracked
-            .next
-            .filter(|_| !is_alone && !tracked.has_failed() && !tracked.must_run_alone());
+        let goes_alone = is_alone || tracked.has_failed() || tracked.must_run_alone();
+        let mut next = if goes_alone { None } else { tracked.next };
         while let Some(id) = next
             && self.fits(id, batch)
             && self.may_follow(id, member, has_permit)
@@ -381,14 +384,18 @@ impl Scheduler {
         let tracked = self.get(id);
         let restriction =
             self.payload(id).and_then(|event| self.types.restriction(tracked.topic, event));
-        let tenant = self.table.key(tracked.key).tenant.filter(|_| self.is_limited(id));
+        if let Some(tenant) = self.table.key(tracked.key).tenant
+            && self.is_limited(id)
+            && !(has_permit && self.tenants.has_token(tenant, self.step.mono_ms))
+        {
+            return false;
+        }
         tracked.stage() == Stage::Waiting
             && !tracked.has_failed()
             // Another key with the same hash has another row.
             && (self.rows.is_none() || (self.row_of(id).is_some() && !tracked.must_run_alone()))
             && restriction.is_none_or(|it| self.types.is_accepted_by(it, member))
             && self.may_stay(id, member)
-            && tenant.is_none_or(|it| has_permit && self.tenants.has_token(it, self.step.mono_ms))
     }
 
     fn take_event(&mut self, id: TrackedId, batch: &mut OpenBatch) {

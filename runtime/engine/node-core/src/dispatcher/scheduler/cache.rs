@@ -115,24 +115,29 @@ impl Scheduler {
         let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
         let reads_ahead = n_unblocked < READ_AHEAD_EVENTS
             && self.events().cached().n_bytes < self.step.budget.cache_bytes() / 2;
-        let needs_events = || {
-            (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_room()))
-                && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
-        };
-        let hides_events_behind_due = || {
+        if self.is_full() {
+            return false;
+        }
+        if reads_ahead || (may_deliver && self.priorities.are_declared()) {
+            return true;
+        }
+        // Fast handlers reach the next events sooner than the scan and a second read would.
+        if !may_deliver || self.step.now_ms < self.cache.flows_until_ms {
+            return false;
+        }
+        // With tenants, any unread event may be next.
+        if self.tenants.separator().is_some() {
+            return true;
+        }
+        if self.cache.may_scan_for_due {
             let n_due = self.table.n_in_class(PriorityClass::Due);
-            n_due > 0 && n_unblocked < READ_AHEAD_EVENTS + n_due
-        };
-        // Fast handlers reach the next events sooner than the scan and a second read would. With tenants, any
-        // unread event may have the next turn.
-        let reads_past = || {
-            self.cache.flows_until_ms <= self.step.now_ms
-                && (self.tenants.separator().is_some()
-                    || (self.cache.may_scan_for_due && (seeks_due || hides_events_behind_due()))
-                    || needs_events())
-        };
-        !self.is_full()
-            && (reads_ahead || (may_deliver && (self.priorities.are_declared() || reads_past())))
+            let hides_events_behind_due = n_due > 0 && n_unblocked < READ_AHEAD_EVENTS + n_due;
+            if seeks_due || hides_events_behind_due {
+                return true;
+            }
+        }
+        (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_room()))
+            && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
     }
 
     /// Counts delivered events, to know how fast the cache empties.
@@ -327,8 +332,9 @@ impl Scheduler {
             for (offset, event) in block.events() {
                 let at = TopicOffset::new(from.topic, offset);
                 is_found |= at == from;
-                let is_read = |id: &TrackedId| self.get(*id).order.is_some();
-                if let Some(id) = self.find(at).filter(is_read) {
+                if let Some(id) = self.find(at)
+                    && self.get(id).order.is_some()
+                {
                     self.offer_payload(id, &event, at == from);
                 }
             }

@@ -60,9 +60,14 @@ impl Scheduler {
             self.return_permit(key);
             self.table.key_mut(key).turn = None;
         }
-        if let Some(Place { queue, .. }) = place.filter(|_| is_blocked && before != place) {
+        if is_blocked
+            && before != place
+            && let Some(Place { queue, .. }) = place
+        {
             self.evict_if_crowded(key);
-            self.rows.iter_mut().for_each(|rows| rows.release(self.table.key(key).hash));
+            if let Some(rows) = &mut self.rows {
+                rows.release(self.table.key(key).hash);
+            }
             match (queue, self.table.key(key).first()) {
                 (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
                 (Queue::PoisonEvent, _) if !self.poison_events.are_held => {}
@@ -75,14 +80,20 @@ impl Scheduler {
 
     /// The first gate that is closed. The key takes the turns and the permit that it needs on its way.
     fn find_place(&mut self, key: KeyId) -> Option<Place> {
-        let id = self.table.key(key).first().filter(|_| self.table.key(key).n_in_flight() == 0)?;
+        let id = self.table.key(key).first()?;
+        if self.table.key(key).n_in_flight() > 0 {
+            return None;
+        }
         let hash = self.table.key(key).hash;
         if self.held_keys.contains(hash) || self.rows.as_ref().is_some_and(|it| it.is_locked(hash))
         {
             return None;
         }
         let tracked = self.get(id);
-        let order = tracked.order.filter(|_| tracked.stage() == Stage::Waiting)?.get();
+        if tracked.stage() != Stage::Waiting {
+            return None;
+        }
+        let order = tracked.order?.get();
         if self.rows.as_ref().is_some_and(|rows| rows.needs_room(hash, order)) {
             return at(Queue::StateLimit, order);
         }
@@ -93,7 +104,9 @@ impl Scheduler {
         }
         let needs_tenant =
             self.tenants.separator().is_some() && self.table.key(key).tenant.is_none();
-        if let Some(event) = self.payload(id).filter(|_| needs_breaker || needs_tenant).cloned() {
+        if (needs_breaker || needs_tenant)
+            && let Some(event) = self.payload(id).cloned()
+        {
             self.learn_from(id, &event);
         }
         if self.hand_overs.holds(hash) {
@@ -107,7 +120,8 @@ impl Scheduler {
         if let Some(place) = self.tenant_gate(key, id, order) {
             return Some(place);
         }
-        let turn = self.tenants.separator().map(|_| self.take_turn(key, kind));
+        let has_tenants = self.tenants.separator().is_some();
+        let turn = if has_tenants { Some(self.take_turn(key, kind)) } else { None };
         self.unblocked_place(key, id, kind, order, turn)
     }
 
@@ -117,9 +131,11 @@ impl Scheduler {
         if key.turn_kind.replace(turn_kind) != Some(turn_kind) {
             key.turn = None;
         }
-        let n_permits = || key.tenant.map_or(0, |tenant| self.tenants.n_permits(tenant));
-        let next_turn = || self.rounds.entry(turn_kind).or_default().next_turn(n_permits());
-        key.turn.get_or_insert_with(next_turn).get()
+        let turn = key.turn.get_or_insert_with(|| {
+            let n_permits = key.tenant.map_or(0, |tenant| self.tenants.n_permits(tenant));
+            self.rounds.entry(turn_kind).or_default().next_turn(n_permits)
+        });
+        turn.get()
     }
 
     /// The gates after the limit of the tenant. The keys of a class are ranked by their turn if the group has tenants, and
@@ -146,7 +162,7 @@ impl Scheduler {
             let may_stay = restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member))
                 && !self.needs_isolation(id)
                 && self.may_stay(id, found.member);
-            return at(Queue::ReadyAt(found.member), rank).filter(|_| may_stay);
+            return if may_stay { at(Queue::ReadyAt(found.member), rank) } else { None };
         }
         let ready = match (restriction, self.route(id)) {
             (Some(it), _) if !self.has_room_for(it, key, rank) => {
@@ -160,7 +176,10 @@ impl Scheduler {
             (_, Some(route)) => Queue::Routed(kind, route),
             (None, None) => Queue::Ready(kind),
         };
-        match tracked.history().filter(|_| kind == AttemptKind::Retry) {
+        if kind != AttemptKind::Retry {
+            return at(ready, rank);
+        }
+        match tracked.history() {
             // Other possible poison events wait for this event, so it goes first.
             Some(history) if history.n_crashes > 0 => at(ready, 0),
             Some(history) => match history.failures.next {
@@ -199,22 +218,28 @@ impl Scheduler {
         {
             return at(Queue::Breaker(breaker), failure.0);
         }
+        if n_crashes == 0 || self.poison_events.turns.contains_key(&id) {
+            return None;
+        }
         // A process that has just restarted is idle, which is the best time for an isolation. Of the other events,
         // those that were running in few crashes are probably harmless, so they go first.
         let n_ranked = if self.needs_isolation(id) { 0 } else { n_crashes.min(u8::MAX.into()) };
         let rank = u64::from(n_ranked) << CRASHES_SHIFT | order;
         at(Queue::PoisonEvent, rank)
-            .filter(|_| n_crashes > 0 && !self.poison_events.turns.contains_key(&id))
     }
 
     fn tenant_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
         // A member that has resumed since the key got its permit may have brought running events of the tenant.
-        let is_void = |tenant| self.unread.n_in_flight > 0 || self.tenants.is_over_limit(tenant);
-        if self.table.key(key).tenant.is_some_and(is_void) {
+        if let Some(tenant) = self.table.key(key).tenant
+            && (self.unread.n_in_flight > 0 || self.tenants.is_over_limit(tenant))
+        {
             self.return_permit(key);
         }
         let found = self.table.key(key);
-        let tenant = found.tenant.filter(|_| !found.has_permit && self.is_limited(id))?;
+        let tenant = found.tenant?;
+        if found.has_permit || !self.is_limited(id) {
+            return None;
+        }
         let class = found.class();
         let has_permit = self.unread.n_in_flight == 0
             && self.is_next(Queue::Tenant(tenant), key)
@@ -222,7 +247,7 @@ impl Scheduler {
         let found = self.table.key_mut(key);
         found.has_permit = has_permit;
         found.lifted_to = None;
-        at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
+        if has_permit { None } else { at(Queue::Tenant(tenant), order) }
     }
 
     /// Whether an event with this rank may be ready for the members that accept its type. Each class has room for one, and
@@ -282,7 +307,10 @@ impl Scheduler {
 
     pub(super) fn return_permit(&mut self, key: KeyId) {
         let found = self.table.key_mut(key);
-        if let Some(tenant) = found.tenant.filter(|_| std::mem::take(&mut found.has_permit)) {
+        if let Some(tenant) = found.tenant
+            && found.has_permit
+        {
+            found.has_permit = false;
             self.tenants.return_permit(tenant, key);
         }
     }
@@ -342,7 +370,8 @@ impl Scheduler {
     /// Places the first keys of a queue again, until one of them stays there.
     fn let_pass(&mut self, queue: Queue, is_open: impl Fn(&Self) -> bool) {
         while self.step.n_moves_left > 0
-            && let Some(first) = self.next_in(queue).filter(|_| is_open(self))
+            && let Some(first) = self.next_in(queue)
+            && is_open(self)
         {
             self.place(first.1);
             if self.next_in(queue) == Some(first) {
@@ -393,11 +422,10 @@ impl Scheduler {
     /// The first key that waits for a member with this type while no key of its class is on its way there.
     fn first_left_out(&self, restriction: Restriction) -> Option<(u64, KeyId)> {
         let queues = self.table.queues();
-        let is_left_out = |&class: &PriorityClass| {
+        let mut classes = PriorityClass::ALL.into_iter().filter(|&class| {
             let mut later = queues_after_handler(restriction).into_iter();
             queues.are_classes_used() && later.all(|it| queues.counts_in(it, class).n_keys == 0)
-        };
-        let mut classes = PriorityClass::ALL.into_iter().filter(is_left_out);
+        });
         classes.find_map(|class| queues.first_in(Queue::Handler(restriction), class))
     }
 
@@ -410,9 +438,9 @@ impl Scheduler {
         }
         let queued = self.table.queues().keys(Queue::PoisonEvent);
         let queued = queued.filter_map(|key| self.table.key(key).first());
-        let is_waiting = |id: &TrackedId| self.get(*id).stage() == Stage::Waiting;
+        let turns = self.poison_events.turns.keys().copied();
         let held: Vec<_> =
-            queued.chain(self.poison_events.turns.keys().copied().filter(is_waiting)).collect();
+            queued.chain(turns.filter(|&id| self.get(id).stage() == Stage::Waiting)).collect();
         for id in held {
             let key = self.get(id).key;
             self.end_turns(id);
@@ -444,9 +472,13 @@ impl Scheduler {
             && let Some((_, key)) = self.table.queues().first(Queue::PoisonEvent)
             && let Some(id) = self.table.key(key).first()
         {
-            let is_first_crash = |id: &TrackedId| self.get(*id).n_crashes() == 1;
             let has_company = self.poison_events.turns.len() < n_at_once
-                && self.poison_events.turns.keys().chain([&id]).all(is_first_crash);
+                && self
+                    .poison_events
+                    .turns
+                    .keys()
+                    .chain([&id])
+                    .all(|&id| self.get(id).n_crashes() == 1);
             if !self.poison_events.turns.is_empty() && !has_company {
                 return;
             }
@@ -491,10 +523,10 @@ impl Scheduler {
 
     /// The times at which a gate opens by itself.
     pub(in crate::dispatcher) fn gate_wakes_ms(&self) -> impl Iterator<Item = u64> {
-        let probe_ms = |queue| match queue {
+        let probes_ms = self.type_queues().into_iter().filter_map(|queue| match queue {
             Queue::Breaker(breaker) => self.breakers.next_probe_ms(breaker),
             _ => None,
-        };
+        });
         let times = [
             (self.step.n_moves_left == 0).then_some(self.step.now_ms + 1),
             self.table.queues().first(Queue::BackOff).map(|(at_ms, _)| at_ms),
@@ -502,6 +534,6 @@ impl Scheduler {
             self.poison_events.turns.values().copied().min(),
             self.table.queues().has_routed().then_some(self.step.now_ms + ROUTE_CHECK_MS),
         ];
-        times.into_iter().flatten().chain(self.type_queues().into_iter().filter_map(probe_ms))
+        times.into_iter().flatten().chain(probes_ms)
     }
 }

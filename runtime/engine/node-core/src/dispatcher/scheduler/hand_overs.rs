@@ -118,14 +118,15 @@ impl Scheduler {
     pub(in crate::dispatcher) fn count_hand_overs(&mut self, has_unread: bool) {
         let waiting = self.hand_overs.keys.iter().filter(|&&hash| !self.is_key_in_flight(hash));
         let n_waiting = waiting.clone().count();
-        let tenant_of = |&hash: &u64| self.table.key(self.table.find_key(hash)?).tenant;
-        let tenants: Vec<_> = waiting.filter_map(tenant_of).collect();
+        let tenants: Vec<_> =
+            waiting.filter_map(|&hash| self.table.key(self.table.find_key(hash)?).tenant).collect();
         self.hand_overs.n_waiting = n_waiting;
         self.hand_overs.has_unread = has_unread;
         if tenants != self.hand_overs.tenants {
             tenants.iter().for_each(|&tenant| self.tenants.key_started(tenant));
-            let before = mem::replace(&mut self.hand_overs.tenants, tenants);
-            before.into_iter().for_each(|tenant| self.tenants.key_ended(tenant));
+            for tenant in mem::replace(&mut self.hand_overs.tenants, tenants) {
+                self.tenants.key_ended(tenant);
+            }
         }
     }
 
@@ -150,11 +151,15 @@ impl Scheduler {
 
     /// The events that can return to their clients. No two of them have the same key.
     pub(in crate::dispatcher) fn resumable(&self) -> Vec<Resumable> {
-        let of_event = |KeptEvent { handed_over, .. }: &KeptEvent| {
-            let id = self.find(handed_over.event).filter(|&id| self.can_resume(id))?;
-            Some(Resumable { id, client: handed_over.client })
-        };
-        self.hand_overs.events.values().filter_map(of_event).collect()
+        let mut resumable = Vec::new();
+        for KeptEvent { handed_over, .. } in self.hand_overs.events.values() {
+            if let Some(id) = self.find(handed_over.event)
+                && self.can_resume(id)
+            {
+                resumable.push(Resumable { id, client: handed_over.client });
+            }
+        }
+        resumable
     }
 
     fn can_resume(&self, id: TrackedId) -> bool {

@@ -125,7 +125,10 @@ impl Scheduler {
     /// Lets the oldest keys that wait for room start again, as far as their rows fit into these bytes.
     pub(in crate::dispatcher) fn offer_room(&mut self, mut n_bytes: u64) {
         for _ in 0..GROUP_IN_FLIGHT_EVENTS_MAX {
-            let oldest = self.table.queues().keys(Queue::StateLimit).next().filter(|_| n_bytes > 0);
+            if n_bytes == 0 {
+                return;
+            }
+            let oldest = self.table.queues().keys(Queue::StateLimit).next();
             let Some((key, rows)) = oldest.zip(self.rows.as_mut()) else { return };
             let growth = rows.growths.remove(&self.table.key(key).hash);
             n_bytes = n_bytes.saturating_sub(growth.map_or(0, |it| it.n_bytes));
@@ -166,20 +169,22 @@ impl Scheduler {
         let is_starved = self.table.queues().first_ready(AttemptKind::First).is_none();
         let has_room =
             rows.n_bytes < if is_starved { 4 * GROUP_ROWS_BYTES_MAX } else { GROUP_ROWS_BYTES_MAX };
-        let describe = |key: KeyId| {
-            let key = self.table.key(key);
-            Some((key.hash, Bytes::copy_from_slice(self.payload(key.first()?)?.key())))
-        };
         // The few keys with a restricted type go first.
         let restricted = self.table.queues().row_restrictions().map(Some).chain([None]);
         let waiting = restricted.flat_map(|it| self.table.queues().keys(Queue::Row(it)));
         let has_reserve = rows.n_bytes < 4 * GROUP_ROWS_BYTES_MAX;
         let reserved = if has_reserve { self.keys_of_starved_classes() } else { Vec::new() };
-        let waiting = waiting.take_while(|_| has_room).filter(|key| !reserved.contains(key));
+        let n_unreserved_max = if has_room { usize::MAX } else { 0 };
+        let waiting = waiting.take(n_unreserved_max).filter(|key| !reserved.contains(key));
         let waiting = reserved.iter().copied().chain(waiting);
-        let wanted = locked.into_iter().chain(waiting.filter_map(describe));
+        let wanted = locked.into_iter().chain(waiting.filter_map(|key| {
+            let key = self.table.key(key);
+            Some((key.hash, Bytes::copy_from_slice(self.payload(key.first()?)?.key())))
+        }));
         let (hashes, keys): (Vec<_>, Vec<_>) = wanted.take(ROW_READ_KEYS_MAX).unzip();
-        if let Some(rows) = self.rows.as_mut().filter(|_| !keys.is_empty() || !entries.is_empty()) {
+        if let Some(rows) = &mut self.rows
+            && (!keys.is_empty() || !entries.is_empty())
+        {
             rows.reading = hashes;
             rows.reader.read(StoreQuery::Rows { keys, entries }, step);
         }
@@ -223,6 +228,8 @@ impl Scheduler {
     }
 
     pub(in crate::dispatcher) fn place_hash(&mut self, hash: u64) {
-        self.table.find_key(hash).into_iter().for_each(|key| self.place(key));
+        if let Some(key) = self.table.find_key(hash) {
+            self.place(key);
+        }
     }
 }
