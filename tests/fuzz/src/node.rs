@@ -19,7 +19,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 /// Segment size: a few entries.
 pub const SEGMENT: u64 = 64 << 10;
@@ -30,7 +30,7 @@ pub struct Node {
     pub sent: Vec<(NodeId, Bytes)>,
     writer: Writer,
     replica: Replica,
-    now: StepTime,
+    now: TurnTime,
 }
 
 /// Opens the log in a directory as node 1 of a cluster.
@@ -57,7 +57,7 @@ impl Node {
             replay: opened.replay,
         };
         let options = tidings_replica::ReplicaOptions::new(NodeId::new(node), u64::from(node));
-        let now = StepTime { mono: Duration::ZERO, wall_ms: 1_000 };
+        let now = TurnTime { mono: Duration::ZERO, wall_ms: 1_000 };
         let mut out = Vec::new();
         let replica = Replica::open(options, recovered, now, &mut out).ok()?;
         let disk = disk.clone();
@@ -69,9 +69,9 @@ impl Node {
     }
 
     /// Processes one input and everything that follows from it.
-    pub fn step(&mut self, input: Input) {
+    pub fn turn(&mut self, input: Input) {
         let mut out = Vec::new();
-        self.replica.step(self.now, input, &mut out);
+        self.replica.turn(self.now, input, &mut out);
         self.drive(out);
     }
 
@@ -79,14 +79,14 @@ impl Node {
     pub fn tick(&mut self) {
         self.now.mono += Duration::from_millis(50);
         self.now.wall_ms += 50;
-        self.step(Input::Tick);
+        self.turn(Input::Tick);
     }
 
     /// Proposes one section.
     pub fn propose(&mut self, kind: SectionKind, body: impl Into<Bytes>) {
         let token = Token::new(1);
         let body = body.into();
-        self.step(Input::Propose(vec![Proposal { token, kind, body, may_wait: false }]));
+        self.turn(Input::Propose(vec![Proposal { token, kind, body, may_wait: false }]));
     }
 
     /// The applied state.
@@ -133,7 +133,7 @@ impl Node {
                 _ => continue,
             };
             let mut out = Vec::new();
-            self.replica.step(self.now, input, &mut out);
+            self.replica.turn(self.now, input, &mut out);
             todo.extend(out);
         }
     }

@@ -18,7 +18,7 @@ use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId, Wo
 use tidings_types::layout::command::{Command, CredentialChange, GroupStart};
 use tidings_types::limits::TICK;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
-use tidings_types::seam::{SplitMix, StepTime};
+use tidings_types::seam::{SplitMix, TurnTime};
 use tidings_types::sync::ByteGate;
 use tidings_types::version::ClusterVersion;
 
@@ -54,7 +54,7 @@ pub struct Platform {
     batches: Arc<OpenBatches>,
     disk: MemoryDisk,
     writer: Writer,
-    now: StepTime,
+    now: TurnTime,
     inputs: VecDeque<(NodeId, NodeInput<()>)>,
 }
 
@@ -62,7 +62,7 @@ impl Platform {
     /// All instances are open and linked, and the honest instance serves its group.
     pub fn start() -> Self {
         let disk = MemoryDisk::new();
-        let now = StepTime { mono: Duration::ZERO, wall_ms: 1_000 };
+        let now = TurnTime { mono: Duration::ZERO, wall_ms: 1_000 };
         let tidings_log::OpenedLog { log, writer, checkpoint, hard_state, purged, replay, .. } =
             open_log(&disk, 1, &[1]).expect("a fresh directory opens");
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
@@ -108,15 +108,15 @@ impl Platform {
         setup().into_iter().for_each(|command| platform.command(command));
         let honest = parts(HONEST, platform.incarnation(HONEST), Arc::clone(&platform.batches));
         platform.honest = Process::new(honest, platform.now);
-        platform.step(HONEST, Input::LinkUp { peer: LEADER, version: ClusterVersion::NEWEST });
+        platform.turn(HONEST, Input::LinkUp { peer: LEADER, version: ClusterVersion::NEWEST });
         for peer in HOSTILE.into_iter().chain([HONEST]) {
-            platform.step(LEADER, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
+            platform.turn(LEADER, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
         }
-        platform.step(
+        platform.turn(
             HONEST,
             Input::JoinGroup { group: AUDIT, declaration: Box::default(), reply: () },
         );
-        platform.step(
+        platform.turn(
             HONEST,
             Input::Member(member::Input::WorkerUp { group: AUDIT, worker: WorkerId::new(0) }),
         );
@@ -134,19 +134,19 @@ impl Platform {
 
     /// A command of the operator.
     pub fn command(&mut self, command: Command) {
-        self.step(LEADER, Input::Request { request: command.into(), reply: () });
+        self.turn(LEADER, Input::Request { request: command.into(), reply: () });
     }
 
     /// A message of a hostile instance reaches the leader.
     pub fn receive(&mut self, from: NodeId, message: Message) {
-        self.step(LEADER, Input::Message { from, message });
+        self.turn(LEADER, Input::Message { from, message });
     }
 
     /// The link of a hostile instance breaks. It comes back at once, or with the next call.
     pub fn break_link(&mut self, peer: NodeId, comes_back: bool) {
-        self.step(LEADER, Input::LinkBroken(peer));
+        self.turn(LEADER, Input::LinkBroken(peer));
         if comes_back {
-            self.step(LEADER, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
+            self.turn(LEADER, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
         }
     }
 
@@ -168,30 +168,30 @@ impl Platform {
             .collect();
         let permit = ByteGate::new(1).try_acquire(1).expect("the gate is new");
         self.batches.of(topic).push_all(&events, &[], permit, self.now.mono);
-        self.step(HONEST, Input::BatchReady(topic));
+        self.turn(HONEST, Input::BatchReady(topic));
     }
 
     pub fn tick(&mut self) {
         self.now.mono += TICK;
         self.now.wall_ms += TICK.as_millis() as u64;
-        self.step(LEADER, Input::Wake);
-        self.step(HONEST, Input::Wake);
+        self.turn(LEADER, Input::Wake);
+        self.turn(HONEST, Input::Wake);
     }
 
     /// Processes one input and everything that follows from it.
-    fn step(&mut self, at: NodeId, input: Input<()>) {
+    fn turn(&mut self, at: NodeId, input: Input<()>) {
         self.inputs.push_back((at, input.into()));
         while let Some((at, input)) = self.inputs.pop_front() {
             match input {
                 NodeInput::Process(input) if at == HONEST => {
                     let mut out = Vec::new();
-                    self.honest.step(self.now, input, &mut out);
+                    self.honest.turn(self.now, input, &mut out);
                     while self.honest.deliver(self.now, &mut out) {}
                     out.into_iter().for_each(|output| self.execute(HONEST, output));
                 }
                 input => {
                     let mut out = Vec::new();
-                    self.leader.step(self.now, input, &mut out);
+                    self.leader.turn(self.now, input, &mut out);
                     while self.leader.deliver(self.now, &mut out) {}
                     self.execute_of_leader(out);
                 }

@@ -33,7 +33,7 @@ pub fn run(bytes: &[u8]) {
             message[8..12].copy_from_slice(&u32::to_le_bytes(1));
             message[12..16].fill(0);
         }
-        node.step(Input::Message { from: NodeId::new(from), bytes: message.into() });
+        node.turn(Input::Message { from: NodeId::new(from), bytes: message.into() });
     }
     node.read_all();
     let applied = node.state().applied();

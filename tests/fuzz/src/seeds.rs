@@ -188,7 +188,7 @@ fn messages(seeds: &mut Seeds) {
                     let from_last = u8::from((to + 2) % 3 + 1 == from as usize);
                     heard[to].push([&[tick | from_last][..], &bytes].concat());
                 }
-                nodes[to].step(Input::Message { from: NodeId::new(from), bytes });
+                nodes[to].turn(Input::Message { from: NodeId::new(from), bytes });
             }
         }
         if round % 8 == 0 && !left.is_empty() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidings_core::{Leader, Process};
 use tidings_node_core::{NodeInput, NodeOutput, NodeProcess};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 /// A node or an instance. The simulation drives both with the inputs and outputs of a node.
 pub(crate) enum AnyProcess<R> {
@@ -21,16 +21,16 @@ impl<R> AnyProcess<R> {
     }
 
     /// Handles one input, and returns its outputs.
-    pub(crate) fn step(&mut self, now: StepTime, input: NodeInput<R>) -> Vec<NodeOutput<R>> {
+    pub(crate) fn turn(&mut self, now: TurnTime, input: NodeInput<R>) -> Vec<NodeOutput<R>> {
         match (self, input) {
             (Self::Node(node), input) => {
                 let mut out = Vec::new();
-                node.step(now, input, &mut out);
+                node.turn(now, input, &mut out);
                 out
             }
             (Self::Instance(instance), NodeInput::Process(input)) => {
                 let mut out = Vec::new();
-                instance.step(now, input, &mut out);
+                instance.turn(now, input, &mut out);
                 out.into_iter().map(NodeOutput::Process).collect()
             }
             (Self::Instance(_), _) => unreachable!("an instance gets no input of a server"),
@@ -38,7 +38,7 @@ impl<R> AnyProcess<R> {
     }
 
     /// Does the next piece of delivery work, and returns its outputs. `None` if there is no work.
-    pub(crate) fn deliver(&mut self, now: StepTime) -> Option<Vec<NodeOutput<R>>> {
+    pub(crate) fn deliver(&mut self, now: TurnTime) -> Option<Vec<NodeOutput<R>>> {
         match self {
             Self::Node(node) => {
                 let mut out = Vec::new();

@@ -73,7 +73,7 @@ use tidings_node_core::NodeInput;
 use tidings_replica::StartInput;
 use tidings_types::id::{GroupId, NodeId, ProcessId, TopicId};
 use tidings_types::offset::LogIndex;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::check::jobs::Jobs;
 use crate::check::{Agreement, Leaders, Steps};
@@ -410,9 +410,9 @@ impl Simulation {
         self.nodes.iter().enumerate().filter(is_store).map(|(at, _)| at).collect()
     }
 
-    pub(crate) fn now(&self, at: usize) -> StepTime {
+    pub(crate) fn now(&self, at: usize) -> TurnTime {
         let wall_ms = self.wall_ms().saturating_add_signed(self.node(at).wall_skew_ms);
-        StepTime { mono: self.mono(at), wall_ms }
+        TurnTime { mono: self.mono(at), wall_ms }
     }
 
     /// Monotonic clock of a node, which may run fast or slow.

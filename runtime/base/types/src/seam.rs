@@ -14,9 +14,9 @@ pub trait Clock: Send + Sync + 'static {
     fn wall_ms(&self) -> u64;
 }
 
-/// The time of a step, read by the driver.
+/// The time of a turn, read by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StepTime {
+pub struct TurnTime {
     /// Monotonic time of this process.
     pub mono: Duration,
     /// Wall time in milliseconds since 1970. Cluster time follows it slowly.

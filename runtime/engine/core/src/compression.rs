@@ -1,4 +1,4 @@
-//! The compression of a batch, which the driver of a process runs outside of a step.
+//! The compression of a batch, which the driver of a process runs outside of a turn.
 
 use bytes::Bytes;
 use tidings_types::id::TopicId;

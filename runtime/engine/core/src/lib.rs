@@ -1,6 +1,6 @@
 //! The pure core of every process: its decisions about events in flight, without actors, threads or a clock.
 //!
-//! [`Process`] is one process of the cluster as one struct: `step(now, input, &mut outputs)`. It
+//! [`Process`] is one process of the cluster as one struct: `turn(now, input, &mut outputs)`. It
 //! finds the leader, sends commands to it, and holds these parts:
 //!
 //! - [`producer`] numbers the batches of publishers, and sends them until the log has a result.

@@ -224,7 +224,7 @@ impl Member {
     ///
     /// # Panics
     /// If a worker reports on more events than were delivered to it.
-    pub fn step<R>(&mut self, now: Duration, input: Input, out: &mut Vec<Output<R>>) {
+    pub fn turn<R>(&mut self, now: Duration, input: Input, out: &mut Vec<Output<R>>) {
         match input {
             Input::ServiceDraining { group } => self.drain(now, group, out),
             Input::Drain => {

@@ -1,7 +1,7 @@
 //! The process: passes messages between its parts and the leader, and work to its driver.
 //!
 //! ```text
-//!   callers ─▶ producer, commands ─▶ leader        `step`: at once, with each input
+//!   callers ─▶ producer, commands ─▶ leader        `turn`: at once, with each input
 //!
 //!   workers ◀─▶ member ◀───────────▶ leader        `deliver`: afterwards, in pieces
 //! ```
@@ -9,10 +9,10 @@
 //! The leader is reached in one way, wherever it runs: each message for it is an [`Output::Send`].
 //!
 //! Invariants:
-//! - Time is checked in every step. No heartbeat has to wait for other inputs.
+//! - Time is checked in every turn. No heartbeat has to wait for other inputs.
 //! - It asks to be woken for a tick only while there is something to repeat.
 //! - Publishing goes first: the next batch is output before any delivery work is done.
-//! - A change of the leader reaches all parts in the same step.
+//! - A change of the leader reaches all parts in the same turn.
 
 mod commands;
 
@@ -38,7 +38,7 @@ use std::time::Duration;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::TICK;
-use tidings_types::seam::{Rng, SplitMix, StepTime};
+use tidings_types::seam::{Rng, SplitMix, TurnTime};
 
 use crate::declaration::Declaration;
 use crate::input::Input;
@@ -87,7 +87,7 @@ pub struct Parts {
 /// The part that every process of the cluster has: it publishes, sends commands, and is a member of groups. `R` is
 /// the value that its driver needs to reply to a caller.
 ///
-/// It is a whole instance, whose driver calls [`step`](Self::step) and [`deliver`](Self::deliver). A node calls the
+/// It is a whole instance, whose driver calls [`turn`](Self::turn) and [`deliver`](Self::deliver). A node calls the
 /// stages of these two methods one by one, and does the work of the server between them.
 pub struct Process<R> {
     node: NodeId,
@@ -134,7 +134,7 @@ enum Work {
 
 impl<R> Process<R> {
     /// Starts a process, which knows no leader yet.
-    pub fn new(parts: Parts, now: StepTime) -> Self {
+    pub fn new(parts: Parts, now: TurnTime) -> Self {
         let Parts { node, incarnation, timeout_factor, poison_events, batches, mut rng } = parts;
         let search = LeaderSearch::new(SplitMix::new(rng.next_u64()));
         let member = match timeout_factor {
@@ -214,7 +214,7 @@ impl<R> Process<R> {
     /// Handles one input, and appends its outputs to `out`, in order.
     ///
     /// Then call [`Process::deliver`] until it returns `false`. Other inputs may come in between.
-    pub fn step(&mut self, now: StepTime, input: Input<R>, out: &mut Vec<Output<R>>) {
+    pub fn turn(&mut self, now: TurnTime, input: Input<R>, out: &mut Vec<Output<R>>) {
         if self.is_tick_due(now) {
             self.tick(now, out);
             self.hand_over(now, false, out);
@@ -232,12 +232,12 @@ impl<R> Process<R> {
     }
 
     /// Whether [`Process::tick`] is due.
-    pub fn is_tick_due(&self, now: StepTime) -> bool {
+    pub fn is_tick_due(&self, now: TurnTime) -> bool {
         now.mono >= self.tick_at
     }
 
     /// Repeats the attempts to find the leader and to join groups, and refuses the commands that have waited too long.
-    pub fn tick(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub fn tick(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         self.tick_at = now.mono + TICK;
         self.find_leader(now, out);
         self.join_due_groups(now, out);
@@ -246,7 +246,7 @@ impl<R> Process<R> {
 
     /// Lets the producer do what is due. Returns whether the time of a [`Process::wake_before`] has come. Each part
     /// must then be woken, and requests its next wake-up again.
-    pub fn advance(&mut self, now: StepTime) -> bool {
+    pub fn advance(&mut self, now: TurnTime) -> bool {
         if self.producer.wake_at().is_some_and(|at| at <= now.mono) {
             self.producer.advance(now.mono);
         }
@@ -263,7 +263,7 @@ impl<R> Process<R> {
     }
 
     /// Passes an input to the part that it is for.
-    pub fn handle(&mut self, now: StepTime, input: Input<R>, out: &mut Vec<Output<R>>) {
+    pub fn handle(&mut self, now: TurnTime, input: Input<R>, out: &mut Vec<Output<R>>) {
         match input {
             Input::Wake => {}
             Input::BatchReady(topic) => self.sender.batch_ready(topic),
@@ -289,7 +289,7 @@ impl<R> Process<R> {
     }
 
     /// Sends the batches that are due to the leader, and the results of batches to the callers.
-    pub fn send_batches(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub fn send_batches(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         if !self.is_stopping {
             self.sender.send(now.mono, &mut self.producer);
         }
@@ -300,7 +300,7 @@ impl<R> Process<R> {
                     let message = Message::Propose { id, producer, section };
                     out.push(Output::Send { to, message });
                 }
-                // The leader was lost in this step.
+                // The leader was lost in this turn.
                 None => self.producer.proposal_refused(now.mono, id, NotProposed::NotLeader),
             }
         }

@@ -157,7 +157,7 @@ impl<R: Rng> Producer<R> {
 
     /// When the open batch should be sent, unless something else happens before. Until then it should grow.
     ///
-    /// To be called again after each step. A batch that has waited for [`PUBLISH_TIMEOUT`] is sent to fail.
+    /// To be called again after each turn. A batch that has waited for [`PUBLISH_TIMEOUT`] is sent to fail.
     pub(crate) fn send_at(&self, next: &NextBatch, now: Duration) -> Duration {
         let has_room = self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX
             && self.in_flight.iter().map(|batch| batch.n_bytes).sum::<usize>()

@@ -4,17 +4,17 @@
 //! its ack:
 //!
 //! ```text
-//!   1 read      log_scan              taken from the log, in its order across all topics
-//!   2 queue     key_table, scheduler  waits behind the earlier events of its key, and at the gates
-//!   3 deliver   group/delivery        sent in a batch to any member with a free worker
-//!   4 report    group/reports         the worker's result decides: ack, retry or dead letter
-//!   5 propose   outcome_queue         the outcome goes to the log
-//!   6 settle    group/effects         the outcome is committed, the event is forgotten
-//!   7 confirm   in_flight             the member may forget the outcome
+//!   1 read      events/log_scan              taken from the log, in its order across all topics
+//!   2 queue     events/key_table, scheduler  waits behind the earlier events of its key, and at the gates
+//!   3 deliver   group/delivery               sent in a batch to any member with a free worker
+//!   4 report    group/reports                the worker's result decides: ack, retry or dead letter
+//!   5 propose   outcomes/outcome_queue       the outcome goes to the log
+//!   6 settle    group/effects                the outcome is committed, the event is forgotten
+//!   7 confirm   members/in_flight            the member may forget the outcome
 //! ```
 //!
-//! In a stateful group, an event also waits for the row of its key (`scheduler/rows`), its success goes to
-//! the log through `key_commits`, and `timers` turns timers into events.
+//! The scheduler's gates enforce the rules in `failures` and `fairness`. In a stateful group, an event also waits for
+//! its key's row (`scheduler/rows`), and `keyed_state` commits its success and fires timers.
 //!
 //! The dispatcher has no durable state and keeps nothing from one term to the next. A new leader
 //! starts with a [`GroupSnapshot`] of each group, and members report the events that they hold when
@@ -33,63 +33,24 @@
 //! - Events in memory stay within the [`limits`](tidings_types::limits).
 
 mod attempts;
-#[cfg(test)]
-mod bounds_test;
-mod breaker;
-mod breaker_names;
-mod budget;
 mod cancellation;
 #[cfg(test)]
 mod cancellation_test;
 #[cfg(test)]
 mod driver_test;
-
-#[cfg(test)]
-mod dead_letters_test;
 mod erasure;
-mod event_history;
-mod event_types;
-mod gaps;
-#[cfg(test)]
-mod gaps_test;
+mod events;
+mod failures;
+mod fairness;
 mod group;
-mod group_members;
-#[cfg(test)]
-mod hand_overs_test;
-mod handler_speed;
-mod held_trace;
-mod in_flight;
-mod isolation;
-#[cfg(test)]
-mod isolation_test;
-mod key_commits;
-mod key_table;
-mod log_scan;
-mod member_health;
+mod keyed_state;
 mod member_messages;
-#[cfg(test)]
-mod members_test;
-mod offset_index;
-mod outcome_queue;
-mod payload_store;
-mod pending_proposals;
-mod poison_turns;
-#[cfg(test)]
-mod priorities_test;
-mod priority_classes;
+mod members;
+mod outcomes;
 #[cfg(test)]
 mod promises_test;
-mod reservations;
-mod resume;
 mod scheduler;
-mod slots;
-mod state_room;
-mod step;
-mod store_reader;
-mod tenants;
-mod timers;
-mod token_bucket;
-mod tracked_events;
+mod turn;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -107,22 +68,22 @@ use tidings_types::offset::TopicOffset;
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::backlog::Backlog;
-use crate::dispatcher::budget::Budget;
+use crate::dispatcher::events::tracked_events::Stage;
+use crate::dispatcher::failures::poison_turns::PoisonTurns;
+use crate::dispatcher::failures::reservations::ReservedProcesses;
+use crate::dispatcher::fairness::budget::Budget;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::pending_proposals::PendingProposals;
-use crate::dispatcher::poison_turns::PoisonTurns;
-use crate::dispatcher::reservations::ReservedProcesses;
-use crate::dispatcher::step::{BatchIds, Sessions, StepContext};
-use crate::dispatcher::tracked_events::Stage;
+use crate::dispatcher::outcomes::pending_proposals::PendingProposals;
+use crate::dispatcher::turn::{BatchIds, Sessions, TurnContext};
 use crate::held_keys::HeldKeys;
 use crate::input::StateEdit;
 use crate::task::{EventRead, ReadResult, StoreResult};
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
 
 pub(crate) use attempts::AttemptState;
-pub(crate) use pending_proposals::is_proposal;
+pub(crate) use outcomes::pending_proposals::is_proposal;
 pub(crate) use scheduler::EarlierEvents;
-pub use step::{Clocks, Outbox};
+pub use turn::{Clocks, Outbox};
 
 /// Delivers the events of all groups. Works only while this node leads.
 #[derive(Debug)]
@@ -143,9 +104,9 @@ pub struct Dispatcher {
     /// The memory that all groups share, and how much of it they use.
     pools: Budget,
     used: Budget,
-    /// The time of the current step.
+    /// The time of the current turn.
     now: Clocks,
-    /// Groups that changed in this step.
+    /// Groups that changed in this turn.
     dirty: Vec<GroupId>,
     /// When groups want to be woken, in ms of cluster time. Outdated entries are harmless.
     wakes: BinaryHeap<Reverse<(u64, GroupId)>>,
@@ -163,7 +124,7 @@ struct MemberSession {
     n_items: usize,
     /// Size of the parts.
     n_bytes: usize,
-    /// The base of the member's batch ids. See [`Session::batch_base`](step::Session::batch_base). It outlives a
+    /// The base of the member's batch ids. See [`Session::batch_base`](turn::Session::batch_base). It outlives a
     /// session, but not a process.
     batch_base: u64,
 }
@@ -223,7 +184,7 @@ impl Dispatcher {
         self
     }
 
-    /// The messages, proposals, reads and notices of the steps so far. The caller takes them out.
+    /// The messages, proposals, reads and notices of the turns so far. The caller takes them out.
     pub const fn outbox(&mut self) -> &mut Outbox {
         &mut self.outbox
     }
@@ -238,7 +199,7 @@ impl Dispatcher {
     pub fn start_leading(&mut self, now: Clocks, snapshots: &[GroupSnapshot]) {
         self.stop_leading();
         self.is_leading = true;
-        self.step(now, |this| {
+        self.turn(now, |this| {
             let mut members = BTreeSet::new();
             for snapshot in snapshots {
                 this.apply_snapshot(snapshot);
@@ -274,17 +235,17 @@ impl Dispatcher {
     pub fn apply_effects(&mut self, now: Clocks, effects: &[Effect]) {
         // The next snapshot contains the entries that were applied under another leader.
         if self.is_leading {
-            self.step(now, |this| effects.iter().for_each(|effect| this.apply_effect(effect)));
+            self.turn(now, |this| effects.iter().for_each(|effect| this.apply_effect(effect)));
         }
     }
 
     /// Takes the result of a read. A result that does not match a current read is ignored. A read
     /// of an earlier term is still valid, because committed events never change.
     pub(crate) fn end_read(&mut self, now: Clocks, read: EventRead, result: ReadResult) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             if this.groups.contains_key(&read.group) {
-                this.with_group(read.group, |group, step| {
-                    group.end_read(TopicOffset::new(read.topic, read.from), result, step);
+                this.with_group(read.group, |group, turn| {
+                    group.end_read(TopicOffset::new(read.topic, read.from), result, turn);
                 });
             }
         });
@@ -292,9 +253,9 @@ impl Dispatcher {
 
     /// Takes the result of a read of the store. A result that does not match a current read is ignored.
     pub(crate) fn end_store_read(&mut self, now: Clocks, result: StoreResult) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             if this.groups.contains_key(&result.group) {
-                this.with_group(result.group, |group, step| group.end_store_read(result, step));
+                this.with_group(result.group, |group, turn| group.end_store_read(result, turn));
             }
         });
     }
@@ -307,7 +268,7 @@ impl Dispatcher {
         group: GroupId,
         edit: StateEdit,
     ) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             let failure = match this.groups.get(&group) {
                 None => CommandFailure::Refused(Refused::NoSuchGroup { group }),
                 Some(found) if !found.is_stateful() => {
@@ -343,7 +304,7 @@ impl Dispatcher {
     pub(crate) fn offer_state_room(&mut self, now: Clocks, group: GroupId) {
         let offer = self.groups.get_mut(&group).and_then(|it| it.commits.room.offer(now.mono_ms));
         if let Some(n_bytes) = offer {
-            self.step(now, |this| this.with_group(group, |it, _| it.scheduler.offer_room(n_bytes)));
+            self.turn(now, |this| this.with_group(group, |it, _| it.scheduler.offer_room(n_bytes)));
         }
     }
 
@@ -355,7 +316,7 @@ impl Dispatcher {
     /// Stops delivery to a group until it is released, moved by a seek, or a new term starts. Used
     /// to wait until nothing is in flight.
     pub(crate) fn set_on_hold(&mut self, now: Clocks, group: GroupId, is_on_hold: bool) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             if this.groups.contains_key(&group) {
                 this.mark_dirty(group).is_on_hold = is_on_hold;
             }
@@ -364,7 +325,7 @@ impl Dispatcher {
 
     /// Stops or continues delivery to a group that emits faster than its credential may publish.
     pub(crate) fn set_throttled(&mut self, now: Clocks, group: GroupId, is_throttled: bool) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             if this.groups.contains_key(&group) {
                 this.mark_dirty(group).is_throttled = is_throttled;
             }
@@ -373,28 +334,28 @@ impl Dispatcher {
 
     /// Takes the reply that a proposal was applied.
     pub fn proposal_applied(&mut self, now: Clocks, token: Token) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
-                this.with_group(group, |group, step| group.proposal_applied(pending, step));
+                this.with_group(group, |group, turn| group.proposal_applied(pending, turn));
             }
         });
     }
 
     /// Takes the reply that a proposal was refused, or may be lost. It is proposed again.
     pub(crate) fn proposal_lost(&mut self, now: Clocks, token: Token) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
-                this.with_group(group, |group, step| group.proposal_lost(pending, step));
+                this.with_group(group, |group, turn| group.proposal_lost(pending, turn));
             }
         });
     }
 
     /// Does everything that is due. An early call is harmless.
     pub(crate) fn wake(&mut self, now: Clocks) {
-        self.step(now, |_| {});
+        self.turn(now, |_| {});
     }
 
-    /// Sets the nodes that were removed from the cluster. From the next step on, no possible poison event
+    /// Sets the nodes that were removed from the cluster. From the next turn on, no possible poison event
     /// waits for them.
     pub(crate) fn set_removed_nodes(&mut self, nodes: impl Iterator<Item = NodeId>) {
         let nodes: Vec<_> = nodes.collect();
@@ -514,7 +475,7 @@ impl Dispatcher {
             }
         }
         self.mark_dirty(snapshot.group).scheduler.held_keys = self.held_keys.clone();
-        self.with_group(snapshot.group, |group, step| group.apply_snapshot(snapshot, step));
+        self.with_group(snapshot.group, |group, turn| group.apply_snapshot(snapshot, turn));
     }
 
     /// Restarts a group that a seek has moved. All its state is dropped, and the processes that run its service report
@@ -606,7 +567,7 @@ impl Dispatcher {
             | Effect::Paused { group, .. } => {
                 // An outcome can reach the log after its group was removed.
                 if self.groups.contains_key(group) {
-                    self.with_group(*group, |group, step| group.apply_effect(effect, step));
+                    self.with_group(*group, |group, turn| group.apply_effect(effect, turn));
                 }
             }
             Effect::BatchReply(_)
@@ -630,7 +591,7 @@ impl Dispatcher {
         }
     }
 
-    /// Marks the group, so that it [advances](GroupDispatcher::advance) at the end of the step.
+    /// Marks the group, so that it [advances](GroupDispatcher::advance) at the end of the turn.
     fn mark_dirty(&mut self, group: GroupId) -> &mut GroupDispatcher {
         let found = self.groups.entry(group).or_default();
         if found.mark_dirty() {
@@ -640,7 +601,7 @@ impl Dispatcher {
     }
 
     /// Makes a change at the time `now`, and then does everything that it has made possible.
-    fn step<T>(&mut self, now: Clocks, change: impl FnOnce(&mut Self) -> T) -> T {
+    fn turn<T>(&mut self, now: Clocks, change: impl FnOnce(&mut Self) -> T) -> T {
         self.now = now;
         let result = change(self);
         self.advance();
@@ -652,7 +613,7 @@ impl Dispatcher {
     fn with_group<T>(
         &mut self,
         group: GroupId,
-        change: impl FnOnce(&mut GroupDispatcher, &mut StepContext<'_>) -> T,
+        change: impl FnOnce(&mut GroupDispatcher, &mut TurnContext<'_>) -> T,
     ) -> T {
         self.mark_dirty(group);
         let Self {
@@ -670,8 +631,8 @@ impl Dispatcher {
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
         let budget = self.pools.share(others);
-        found.scheduler.start_step(now_ms, mono_ms, budget);
-        let mut step = StepContext {
+        found.scheduler.start_turn(now_ms, mono_ms, budget);
+        let mut turn = TurnContext {
             group,
             now_ms,
             wall_ms,
@@ -684,7 +645,7 @@ impl Dispatcher {
             removed_nodes,
             out: outbox,
         };
-        let result = change(found, &mut step);
+        let result = change(found, &mut turn);
         self.used = others + found.scheduler.usage();
         result
     }

@@ -1,6 +1,6 @@
 //! The pure core of a node: the decisions that only a server makes, without actors, threads or a clock.
 //!
-//! [`NodeProcess`] is the process of a node as one struct: `step(now, input, &mut outputs)`. It
+//! [`NodeProcess`] is the process of a node as one struct: `turn(now, input, &mut outputs)`. It
 //! holds the [`Process`](tidings_core::Process) that an instance has too, the replica, and the parts
 //! that work while this node leads:
 //!

@@ -1,7 +1,7 @@
 //! The node: the server around a [`Process`]. It passes messages between its parts, and I/O to its driver.
 //!
 //! ```text
-//!   producers, commands ─▶ replica ─▶ log          `step`: at once, with each input
+//!   producers, commands ─▶ replica ─▶ log          `turn`: at once, with each input
 //!                             │
 //!                             ▼
 //!   members ◀────────────▶ dispatcher              `deliver`: afterwards, in pieces
@@ -11,9 +11,9 @@
 //! the leader over their links.
 //!
 //! Invariants:
-//! - Time is checked in every step. No heartbeat has to wait for other inputs.
+//! - Time is checked in every turn. No heartbeat has to wait for other inputs.
 //! - The log goes first: its next write waits for no delivery work, only for the inputs that the driver already has.
-//! - A change of leadership reaches all parts in the same step. Pending delivery work is dropped,
+//! - A change of leadership reaches all parts in the same turn. Pending delivery work is dropped,
 //!   because the leader's snapshot has it. So nothing that was decided in one term is proposed in
 //!   another.
 
@@ -54,7 +54,7 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, NodeId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::backlog::Backlog;
 use crate::dispatcher::{Dispatcher, GroupCounts};
@@ -97,7 +97,7 @@ pub struct NodeProcess<R> {
     /// The buffer for the outputs of `process`. Empty between calls.
     process_outputs: Vec<Output<R>>,
     replica: Box<Replica>,
-    /// Sections for the replica. Empty between steps.
+    /// Sections for the replica. Empty between turns.
     proposals: Vec<Proposal>,
     requests: Requests<R>,
     connected_peers: ConnectedPeers,
@@ -176,13 +176,13 @@ enum Work {
 /// hundred times as much, and heartbeats and writes must not wait for that.
 const PIECE_MAX: usize = 1_000;
 
-/// The maximum number of rounds in one exchange of messages. The parts of a process exchange a few messages per step.
+/// The maximum number of rounds in one exchange of messages. The parts of a process exchange a few messages per turn.
 /// More than this is an endless loop.
 const ROUNDS_MAX: usize = 10_000;
 
 impl<R> NodeProcess<R> {
     /// Starts a node, and appends its first outputs to `out`.
-    pub fn new(parts: NodeParts, now: StepTime, out: &mut Vec<NodeOutput<R>>) -> Self {
+    pub fn new(parts: NodeParts, now: TurnTime, out: &mut Vec<NodeOutput<R>>) -> Self {
         let NodeParts { process, replica, replica_outputs, payload_bytes, tracked_events } = parts;
         let timeout_factor = process.timeout_factor;
         let delivery = Delivery {
@@ -280,7 +280,7 @@ impl<R> NodeProcess<R> {
     /// Handles one input, and appends its outputs to `out`, in order.
     ///
     /// Then call [`NodeProcess::deliver`] until it returns `false`. Other inputs may come in between.
-    pub fn step(&mut self, now: StepTime, input: NodeInput<R>, out: &mut Vec<NodeOutput<R>>) {
+    pub fn turn(&mut self, now: TurnTime, input: NodeInput<R>, out: &mut Vec<NodeOutput<R>>) {
         self.wake(now, out);
         self.rest.note_input(&input);
         match input {
@@ -291,19 +291,19 @@ impl<R> NodeProcess<R> {
             NodeInput::EditState { group, edit, reply } => {
                 self.edit_state(now, group, edit, reply, out)
             }
-            NodeInput::Gathered => self.step_replica(now, ReplicaInput::Gathered, out),
-            NodeInput::AnnounceCommit => self.step_replica(now, ReplicaInput::AnnounceCommit, out),
+            NodeInput::Gathered => self.turn_replica(now, ReplicaInput::Gathered, out),
+            NodeInput::AnnounceCommit => self.turn_replica(now, ReplicaInput::AnnounceCommit, out),
             NodeInput::TransferLeadership { to } => {
-                self.step_replica(now, ReplicaInput::TransferLeadership { to }, out);
+                self.turn_replica(now, ReplicaInput::TransferLeadership { to }, out);
             }
             NodeInput::RecoverWithout(nodes) => {
-                self.step_replica(now, ReplicaInput::RecoverWithout(nodes), out);
+                self.turn_replica(now, ReplicaInput::RecoverWithout(nodes), out);
             }
             NodeInput::Written(written) => {
-                self.step_replica(now, ReplicaInput::Persisted(written), out);
+                self.turn_replica(now, ReplicaInput::Persisted(written), out);
             }
             NodeInput::TaskDone(result) => match result.0 {
-                Done::Replica(input, _) => self.step_replica(now, input, out),
+                Done::Replica(input, _) => self.turn_replica(now, input, out),
                 Done::StoreRead(result) => self.end_read(Work::StoreRead(result)),
                 Done::EventsRead(read, result) => self.end_read(Work::EventsRead(read, result)),
                 Done::JobRead(read) => {
@@ -327,7 +327,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Handles an input that every process has. The server sees links and messages first.
-    fn process_input(&mut self, now: StepTime, input: Input<R>, out: &mut Vec<NodeOutput<R>>) {
+    fn process_input(&mut self, now: TurnTime, input: Input<R>, out: &mut Vec<NodeOutput<R>>) {
         match input {
             Input::LinkUp { peer, .. } if peer.is_instance() => self.instance_link_up(peer, out),
             Input::LinkDown(peer) | Input::LinkBroken(peer) => {
@@ -343,9 +343,9 @@ impl<R> NodeProcess<R> {
     }
 
     /// Does everything that is due.
-    fn wake(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    fn wake(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         if self.process.is_tick_due(now) {
-            self.step_replica(now, ReplicaInput::Tick, out);
+            self.turn_replica(now, ReplicaInput::Tick, out);
             self.call_process(now, out, |process, out| process.tick(now, out));
             self.leave_former_groups(now);
             self.check_instances(now);
@@ -361,7 +361,7 @@ impl<R> NodeProcess<R> {
             }
             self.plan_rest(now);
         } else if self.replica.wake_at().is_some_and(|at| at <= now.mono) {
-            self.step_replica(now, ReplicaInput::Wake, out);
+            self.turn_replica(now, ReplicaInput::Wake, out);
         }
         if self.process.advance(now) {
             self.delivery.work.push_back(Work::Wake);
@@ -369,7 +369,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Decides after a tick when the next one is needed. A busy node does not search for its deadlines.
-    fn plan_rest(&mut self, now: StepTime) {
+    fn plan_rest(&mut self, now: TurnTime) {
         let may_rest = matches!(self.rest, Rest::Until(_)) && !self.needs_ticks();
         self.rest = Rest::Until(if may_rest { self.next_deadline(now) } else { now.mono });
     }
@@ -382,7 +382,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// When a schedule, a scheduled event, a ticket or the check of the instances is due.
-    fn next_deadline(&self, now: StepTime) -> Duration {
+    fn next_deadline(&self, now: TurnTime) -> Duration {
         let check_at = self.instances.monitor.check_at();
         match self.jobs.next_work(&self.delivery.job_context(now, &self.replica)) {
             Some(after) => check_at.min(now.mono.saturating_add(after)),
@@ -392,7 +392,7 @@ impl<R> NodeProcess<R> {
 
     /// Repeats until the producer and the replica have no more messages for each other. The answerer
     /// takes part in each round, and then the sweeper and the releaser run.
-    fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    fn exchange_messages(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         for _ in 0..ROUNDS_MAX {
             self.call_process(now, out, |process, out| process.send_batches(now, out));
             // Before the proposals leave, so that answers share their entry.
@@ -402,7 +402,7 @@ impl<R> NodeProcess<R> {
                 return self.run_job(now, JobId::Releaser, out);
             }
             let proposals = mem::take(&mut self.proposals);
-            self.step_replica(now, ReplicaInput::Propose(proposals), out);
+            self.turn_replica(now, ReplicaInput::Propose(proposals), out);
         }
         unreachable!("a refused proposal was repeated without a pause");
     }

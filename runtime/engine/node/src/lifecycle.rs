@@ -55,7 +55,7 @@ use tidings_types::limits::{
 };
 use tidings_types::name::TopicName;
 use tidings_types::retention::Retention;
-use tidings_types::seam::{Clock, StepTime};
+use tidings_types::seam::{Clock, TurnTime};
 use tidings_types::version::ClusterVersion;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -695,7 +695,7 @@ fn open(
         cache_bytes,
         ..replica_options
     };
-    let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
+    let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };
     let mut outputs = Vec::new();
     let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
     let replica = ReplicaCore::open(replica_options, recovered, now, &mut outputs)?;

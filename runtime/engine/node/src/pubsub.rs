@@ -23,7 +23,7 @@ use tidings_link::cluster::remote::{BoxedDowncastErr, SerializedMessage, frame};
 use tidings_log::damage_marker::mark;
 use tidings_node_core::{NodeInput, NodeOutput, NodeParts, NodeProcess};
 use tidings_replica::{Damage, Standstill};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tokio::time::sleep;
 use tracing::error;
 
@@ -175,7 +175,7 @@ impl NodeRole {
                 if matches!(input, NodeInput::Gathered) {
                     self.is_gathered_queued = false;
                 }
-                self.step(input);
+                self.turn(input);
             }
             ToReplica::Inspect(query) => query(&self.core),
             ToReplica::AskCommitIndex(port) => self.ask_commit_index(port),
@@ -209,7 +209,7 @@ impl NodeRole {
         let Self { gate, core, driver, waiters, leaving, .. } = self;
         handle(gate, GateContext { core, clocks: &driver.clocks, waiters, leaving });
         while let Some(input) = self.gate.next_input() {
-            self.step(input);
+            self.turn(input);
         }
     }
 
@@ -283,8 +283,8 @@ impl Role for NodeRole {
         }
     }
 
-    fn apply(&mut self, now: StepTime, input: NodeInput<CommandPort>) {
-        self.core.step(now, input, &mut self.outputs);
+    fn apply(&mut self, now: TurnTime, input: NodeInput<CommandPort>) {
+        self.core.turn(now, input, &mut self.outputs);
         self.execute_outputs();
         let replica = self.core.replica();
         let state = replica.state();
@@ -297,7 +297,7 @@ impl Role for NodeRole {
         parts.catalog.topics.set_limits(state.full_schedules(), state.disk_shares());
     }
 
-    fn deliver_some(&mut self, now: StepTime) -> bool {
+    fn deliver_some(&mut self, now: TurnTime) -> bool {
         let has_delivered = self.core.deliver(now, &mut self.outputs);
         if has_delivered {
             self.execute_outputs();

@@ -27,7 +27,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN};
 use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;
-use tidings_types::seam::{Clock, StepTime};
+use tidings_types::seam::{Clock, TurnTime};
 use tokio::runtime::Handle;
 
 use crate::handle::NodeHandle;
@@ -130,7 +130,7 @@ impl TestCore {
         let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } = opened;
 
         let options = ReplicaOptions::new(node, node.get().into());
-        let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
+        let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };
         let mut outputs = Vec::new();
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
         let core = Box::new(ReplicaCore::open(options, recovered, now, &mut outputs)?);

@@ -26,7 +26,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::{Retention, TopicRetention};
-use tidings_types::seam::{Rng, SplitMix, StepTime};
+use tidings_types::seam::{Rng, SplitMix, TurnTime};
 
 use crate::{
     BackupDirectory, BackupError, BackupOptions, Created, EXPORTS, Exported, NewNode, Retracted,
@@ -35,7 +35,7 @@ use crate::{
 
 const TOPIC: TopicId = TopicId::new(1);
 const NODE: NodeId = NodeId::new(1);
-const NOW: StepTime = StepTime { mono: Duration::ZERO, wall_ms: 1_000 };
+const NOW: TurnTime = TurnTime { mono: Duration::ZERO, wall_ms: 1_000 };
 
 fn options() -> LogOptions {
     LogOptions { first_voters: vec![NODE], ..LogOptions::small(16 << 10) }
@@ -116,7 +116,7 @@ impl Node {
                 _ => continue,
             };
             let mut out = Vec::new();
-            self.replica.step(NOW, input, &mut out);
+            self.replica.turn(NOW, input, &mut out);
             outputs.extend(out);
         }
         self.writer.prepare().unwrap();
@@ -125,7 +125,7 @@ impl Node {
     fn propose(&mut self, kind: SectionKind, body: Bytes) {
         let proposal = Proposal { token: Token::new(1), kind, body, may_wait: false };
         let mut out = Vec::new();
-        self.replica.step(NOW, Input::Propose(vec![proposal]), &mut out);
+        self.replica.turn(NOW, Input::Propose(vec![proposal]), &mut out);
         self.drive(out);
     }
 

@@ -14,7 +14,7 @@ use tidings_types::store::StoreWrite;
 
 use crate::interface::Damage;
 
-/// The state machine, and the effects of the current step.
+/// The state machine, and the effects of the current turn.
 pub(crate) struct Applier {
     state: StateMachine,
     /// The term of the last applied entry.

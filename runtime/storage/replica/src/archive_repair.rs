@@ -16,7 +16,7 @@ use tidings_log::{ArchiveFile, DamagedPart, Mended, Patch, Reader, RepairProgres
 use tidings_state_machine::StateMachine;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::interface::{DiskTask, Output};
 use crate::repair::CopySearch;
@@ -150,7 +150,7 @@ impl ArchiveRepair {
         }
     }
 
-    pub(crate) fn mended(&mut self, mended: Mended, now: StepTime) {
+    pub(crate) fn mended(&mut self, mended: Mended, now: TurnTime) {
         match self.end().filter(|_| mended == Mended::Wholly) {
             Some(Job { suspect, has_given_up: true, .. }) => {
                 tracing::warn!(part = %part_of(suspect), "events that were given up are gaps now");

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tidings_log::{DamagedPart, Reader, RepairProgress, checkpoint};
 use tidings_types::offset::LogIndex;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::checkpoint_schedule::CheckpointSchedule;
 
@@ -38,7 +38,7 @@ impl CheckpointRepair {
         reader: &Reader,
         schedule: &mut CheckpointSchedule,
         purged: LogIndex,
-        now: StepTime,
+        now: TurnTime,
     ) {
         let part = |index| DamagedPart::File(checkpoint::own_path(index));
         self.damaged.retain(|&index| {

@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 /// The limit of slewing: cluster time is at most one part in this many faster or slower than real time.
 const SLEW_PARTS: u64 = 10;
@@ -35,7 +35,7 @@ pub(crate) struct ClusterClock {
 
 impl ClusterClock {
     /// Continues from the newest time in the log, or starts at wall time if the log has none.
-    pub(crate) fn new(ts_ms: u64, now: StepTime) -> Self {
+    pub(crate) fn new(ts_ms: u64, now: TurnTime) -> Self {
         let newest = (ts_ms > 0).then_some((micros(ts_ms), now.mono));
         let time = newest.map_or(micros(now.wall_ms), |(ts, _)| ts);
         let mut clock = Self { time, mono: now.mono, gap: 0, newest, is_leader: false };
@@ -43,17 +43,17 @@ impl ClusterClock {
         clock
     }
 
-    pub(crate) fn set_leader(&mut self, is_leader: bool, now: StepTime) {
+    pub(crate) fn set_leader(&mut self, is_leader: bool, now: TurnTime) {
         self.is_leader = is_leader;
         self.advance(now);
     }
 
-    pub(crate) fn read_ms(&self, now: StepTime) -> u64 {
+    pub(crate) fn read_ms(&self, now: TurnTime) -> u64 {
         self.read(now) / 1_000
     }
 
     /// Moves the anchor to now. Only this makes later reads depend on wall time.
-    pub(crate) fn advance(&mut self, now: StepTime) {
+    pub(crate) fn advance(&mut self, now: TurnTime) {
         self.time = self.read(now);
         self.mono = self.mono.max(now.mono);
         let target = match self.newest.filter(|_| !self.is_leader) {
@@ -66,7 +66,7 @@ impl ClusterClock {
 
     /// Keeps the clock from being behind the time of an entry that was applied. The first entry of a leader has no time
     /// and changes nothing.
-    pub(crate) fn observe(&mut self, ts_ms: u64, now: StepTime) {
+    pub(crate) fn observe(&mut self, ts_ms: u64, now: TurnTime) {
         let ts = micros(ts_ms);
         self.advance(now);
         if ts == 0 || self.newest.is_some_and(|(newest, _)| ts <= newest) {
@@ -77,7 +77,7 @@ impl ClusterClock {
         self.advance(now);
     }
 
-    fn read(&self, now: StepTime) -> u64 {
+    fn read(&self, now: TurnTime) -> u64 {
         let elapsed = elapsed(self.mono, now);
         let slew = i64::try_from(elapsed / SLEW_PARTS).unwrap_or(i64::MAX);
         let gap = self.gap.clamp(-slew, slew);
@@ -85,7 +85,7 @@ impl ClusterClock {
     }
 }
 
-fn elapsed(since: Duration, now: StepTime) -> u64 {
+fn elapsed(since: Duration, now: TurnTime) -> u64 {
     let elapsed = now.mono.saturating_sub(since).as_micros();
     u64::try_from(elapsed).unwrap_or(u64::MAX / 4).min(u64::MAX / 4)
 }
@@ -109,14 +109,14 @@ mod tests {
     use super::*;
 
     /// The clock of a replica that leads.
-    fn leading(ts_ms: u64, now: StepTime) -> ClusterClock {
+    fn leading(ts_ms: u64, now: TurnTime) -> ClusterClock {
         let mut clock = ClusterClock::new(ts_ms, now);
         clock.set_leader(true, now);
         clock
     }
 
-    const fn now(mono_ms: u64, wall_ms: u64) -> StepTime {
-        StepTime { mono: Duration::from_millis(mono_ms), wall_ms }
+    const fn now(mono_ms: u64, wall_ms: u64) -> TurnTime {
+        TurnTime { mono: Duration::from_millis(mono_ms), wall_ms }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! One Raft replica as a pure step from inputs to outputs.
+//! One Raft replica as a pure function from inputs to outputs.
 //!
 //! The crate combines raft-rs (consensus without I/O or a clock) with `tidings-log` and
 //! `tidings-state-machine`. The driver of a [`Replica`] writes, sends and provides the time; the simulator

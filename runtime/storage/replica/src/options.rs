@@ -13,11 +13,11 @@ use tidings_types::version::ClusterVersion;
 
 /// Maximum size of a Raft message, unless a single entry is larger.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 256 * 1024;
-/// Messages with entries that raft-rs may send to one follower in one step.
+/// Messages with entries that raft-rs may send to one follower in one turn.
 pub(crate) const MESSAGES_AT_ONCE: usize = 4;
 /// The last bytes of the log on a full disk, which are only for commands that free space.
 pub(crate) const LAST_LOG_BYTES: u64 = 2 << 20;
-/// Maximum size of the entries that are applied at once, so that a step stays short.
+/// Maximum size of the entries that are applied at once, so that a turn stays short.
 const APPLY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// Settings of a replica.

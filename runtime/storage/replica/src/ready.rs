@@ -87,7 +87,7 @@ pub(crate) struct Consensus {
     first_election: FirstElection,
     leader_lease: LeaderLease,
     timeouts: TimeoutProfile,
-    /// The time of this step.
+    /// The time of this turn.
     now: Duration,
     n_ticks: usize,
     last_heartbeat: Option<Heartbeat>,
@@ -188,7 +188,7 @@ impl Consensus {
         consensus
     }
 
-    pub(crate) fn begin_step(&mut self, now: Duration) {
+    pub(crate) fn begin_turn(&mut self, now: Duration) {
         self.now = now;
     }
 

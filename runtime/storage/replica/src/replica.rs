@@ -1,4 +1,4 @@
-//! The step of a replica: it passes each input to the part that it concerns, and then lets all parts settle.
+//! The turn of a replica: it passes each input to the part that it concerns, and then lets all parts settle.
 //!
 //! ```text
 //!   input ──▶ consensus ──▶ readies ──▶ apply ──▶ effects, replies
@@ -6,7 +6,7 @@
 //!                 └── entries ◀── proposals ◀── role: only a leader proposes
 //! ```
 //!
-//! The modules below this one have the stages of a step: [`committed`] applies entries, [`leadership`] follows the role
+//! The modules below this one have the stages of a turn: [`committed`] applies entries, [`leadership`] follows the role
 //! and proposes, [`members`] changes the membership, [`checkpoints`] shortens the log, [`space`] guards the disk,
 //! [`standstill`] finds out why nothing is committed, [`wipe`] removes erased bytes, and [`repairs`] replaces damaged data.
 //!
@@ -29,7 +29,7 @@ use tidings_types::layout::entry::CommitMark;
 use tidings_types::limits::TICK;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::retention::Retention;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::version::ClusterVersion;
 
 use crate::admission::BufferShares;
@@ -110,7 +110,7 @@ pub struct Replica {
     change_in_flight: Option<ChangeInFlight>,
     ticked_at: Option<Duration>,
     damage: Option<Damage>,
-    /// Replies to entries of this step. They follow the effects.
+    /// Replies to entries of this turn. They follow the effects.
     replies: Vec<Output>,
 }
 
@@ -130,7 +130,7 @@ impl Replica {
     pub fn open(
         options: ReplicaOptions,
         recovered: RecoveredLog,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<Output>,
     ) -> Result<Self, OpenError> {
         let reader = recovered.log.reader();
@@ -188,7 +188,7 @@ impl Replica {
         }
         replica.reader.archive().trim(topic_starts(replica.state()));
         replica.reader.archive().suspect_missing_events(replica.state().retained());
-        replica.consensus.begin_step(now.mono);
+        replica.consensus.begin_turn(now.mono);
         replica.consensus.settle_recovery(out);
         if replica.consensus.is_lone_voter() {
             replica.consensus.campaign();
@@ -198,12 +198,12 @@ impl Replica {
     }
 
     /// Takes one input, and appends the resulting actions to `out`, in order.
-    pub fn step(&mut self, now: StepTime, input: Input, out: &mut Vec<Output>) {
+    pub fn turn(&mut self, now: TurnTime, input: Input, out: &mut Vec<Output>) {
         if self.damage.is_some() {
             return self.refuse(input, out);
         }
         self.clock.advance(now);
-        self.consensus.begin_step(now.mono);
+        self.consensus.begin_turn(now.mono);
         match input {
             Input::Tick => self.tick(now, out),
             Input::Wake => self.wake(now),
@@ -261,8 +261,8 @@ impl Replica {
                 self.snapshots.rows_imported(needed, next, &self.consensus, out);
             }
             Input::ImportFailed => self.snapshots.stored(false, &self.consensus, out),
-            Input::StoreRepairStepped(step) => {
-                self.row_repair.stepped(step, self.applier.state(), self.reader.repairs(), now);
+            Input::StoreRepairStepped(turn) => {
+                self.row_repair.stepped(turn, self.applier.state(), self.reader.repairs(), now);
             }
             Input::WipeTaskDone { rest } => self.wipe_task_done(rest, now),
             Input::WipeTaskFailed => self.wipes.task_failed(now.mono),
@@ -373,7 +373,7 @@ impl Replica {
     }
 
     /// Cluster time in milliseconds. It runs at most 10 % faster or slower than real time.
-    pub fn cluster_ms(&self, now: StepTime) -> u64 {
+    pub fn cluster_ms(&self, now: TurnTime) -> u64 {
         self.clock.read_ms(now)
     }
 
@@ -410,7 +410,7 @@ impl Replica {
         &mut self,
         from: NodeId,
         bytes: Bytes,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<Output>,
     ) -> Result<(), Damage> {
         // A node that repairs its directory before it starts takes no part in elections.
@@ -444,13 +444,13 @@ impl Replica {
         }
     }
 
-    fn wake(&mut self, now: StepTime) {
+    fn wake(&mut self, now: TurnTime) {
         if self.consensus.commit_notice_at().is_some_and(|at| now.mono >= at) {
             self.consensus.announce_commit();
         }
     }
 
-    fn persisted(&mut self, done: &Persisted, now: StepTime, out: &mut Vec<Output>) {
+    fn persisted(&mut self, done: &Persisted, now: TurnTime, out: &mut Vec<Output>) {
         self.checkpoints.persisted(done.job);
         self.flushes.persisted(done.job);
         self.wipes.persisted(done, now.mono);
@@ -460,7 +460,7 @@ impl Replica {
         }
     }
 
-    fn tick(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    fn tick(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         // A late driver causes several ticks at once. If all of them counted, the leader would seem
         // dead.
         let is_early = |at: Duration| now.mono.saturating_sub(at) < TICK / 2;
@@ -491,7 +491,7 @@ impl Replica {
     }
 
     /// Repeats until nothing more can be done without the disk or another replica.
-    fn settle(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    fn settle(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         loop {
             while let Some(work) = self.consensus.next_ready(out) {
                 if let Some(last) = work.restored {

@@ -16,7 +16,7 @@ use tidings_log::{DamagedPart, RepairProgress, RepairRecord};
 use tidings_state_machine::StateMachine;
 use tidings_store::{ExportedPage, MissingRows, RepairStep, TableKey, UsedTables};
 use tidings_types::id::NodeId;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::store::Table;
 
 use crate::interface::{DiskTask, Output, RowSource};
@@ -108,7 +108,7 @@ impl RowRepair {
         step: Option<RepairStep>,
         state: &StateMachine,
         record: &RepairRecord,
-        now: StepTime,
+        now: TurnTime,
     ) {
         let missing = match &step {
             Some(RepairStep::Needs(rows)) => Some(rows),

@@ -84,7 +84,7 @@ impl StartRepair {
     ///
     /// # Errors
     /// If the disk fails or is full. The directory then has lost nothing, and another repair can begin.
-    pub fn step(
+    pub fn turn(
         &mut self,
         now: Duration,
         input: StartInput,

@@ -1,6 +1,6 @@
 //! Raft storage: gives raft-rs access to the log in memory and to the membership.
 //!
-//! raft-rs asks for entries within a step, so the storage never reads the disk. Entries that are
+//! raft-rs asks for entries within a turn, so the storage never reads the disk. Entries that are
 //! not applied are always in memory. Older entries are needed only for a follower that is behind
 //! the log's tail. raft-rs then has to wait, and the driver reads the disk:
 //!

@@ -17,7 +17,7 @@ use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
-use tidings_types::seam::{SplitMix, StepTime};
+use tidings_types::seam::{SplitMix, TurnTime};
 use tidings_types::version::ClusterVersion;
 
 use crate::crash::node_promises::{NodePromises, Sent};
@@ -56,7 +56,7 @@ impl<'a> Node<'a> {
     ) -> Result<Self, Stop> {
         let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } = opened;
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
-        let now = step_time(Duration::ZERO);
+        let now = turn_time(Duration::ZERO);
         let mut opened = Vec::new();
         let options = ReplicaOptions { flush_bytes: FLUSH_BYTES, ..ReplicaOptions::new(NODE, 1) };
         let replica =
@@ -131,7 +131,7 @@ impl<'a> Node<'a> {
     pub(crate) fn input(&mut self, input: impl Into<NodeInput<()>>) -> Result<(), Stop> {
         self.now += Duration::from_millis(50);
         let mut out = Vec::new();
-        self.process.step(step_time(self.now), input.into(), &mut out);
+        self.process.turn(turn_time(self.now), input.into(), &mut out);
         self.execute_outputs(out)
     }
 
@@ -230,9 +230,9 @@ impl<'a> Node<'a> {
                 }
                 inputs.push(NodeInput::Written(done));
             }
-            let now = step_time(self.now);
+            let now = turn_time(self.now);
             let has_inputs = !inputs.is_empty();
-            inputs.into_iter().for_each(|input| self.process.step(now, input, &mut out));
+            inputs.into_iter().for_each(|input| self.process.turn(now, input, &mut out));
             let has_delivered = self.process.deliver(now, &mut out);
             if !has_inputs && !has_delivered {
                 return Ok(());
@@ -318,7 +318,7 @@ impl<'a> Node<'a> {
     }
 }
 
-fn step_time(mono: Duration) -> StepTime {
+fn turn_time(mono: Duration) -> TurnTime {
     let wall_ms = 1_700_000_000_000 + mono.as_millis() as u64;
-    StepTime { mono, wall_ms }
+    TurnTime { mono, wall_ms }
 }

@@ -50,7 +50,7 @@ impl Simulation {
             let input = running.inputs.pop_front();
             let is_done = input.is_none();
             if let Some(input) = input {
-                let out = running.process.step(now, input);
+                let out = running.process.turn(now, input);
                 // The step may begin or end a leadership.
                 self.note_leader_time(at, now.wall_ms);
                 self.execute_outputs(at, out);

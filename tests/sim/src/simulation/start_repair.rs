@@ -52,7 +52,7 @@ impl Simulation {
             disk.memory().fail_after_torn(self.rng.below(40), self.rng.number());
         }
         let mut out = Vec::new();
-        let stepped = repair.step(now, input, &mut out);
+        let stepped = repair.turn(now, input, &mut out);
         disk.memory().fail_after(u64::MAX);
         for output in out {
             if let Output::Send { to, bytes } = output {

@@ -21,7 +21,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef, Message};
 use tidings_core::{Input, Leader, member};
 use tidings_link::LinkEvent;
 use tidings_types::limits::TICK;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::actors::abort_on_panic::AbortOnPanic;
 use crate::actors::pubsub::driver::Driver;
@@ -50,10 +50,10 @@ pub trait Role: Send + Sized + 'static {
     fn link_event(&mut self, event: LinkEvent);
 
     /// Gives the core an input, and carries out its outputs.
-    fn apply(&mut self, now: StepTime, input: Self::Input);
+    fn apply(&mut self, now: TurnTime, input: Self::Input);
 
     /// Lets the core deliver some events, and carries out its outputs. Returns whether there were any.
-    fn deliver_some(&mut self, now: StepTime) -> bool;
+    fn deliver_some(&mut self, now: TurnTime) -> bool;
 
     /// Decides again which wall time the process uses.
     fn agree_on_time(&mut self);
@@ -85,15 +85,15 @@ pub trait Role: Send + Sized + 'static {
             }
             ToPubSub::Input(input) => {
                 self.driver().note_input(&input);
-                self.step(input);
+                self.turn(input);
             }
             ToPubSub::WorkerUp { group, worker, inbox } => {
                 self.driver().expect_worker(inbox);
-                self.step(Input::Member(member::Input::WorkerUp { group, worker }));
+                self.turn(Input::Member(member::Input::WorkerUp { group, worker }));
             }
             ToPubSub::Drain(port) => {
                 if self.driver().drain(port) {
-                    self.step(Input::Member(member::Input::Drain));
+                    self.turn(Input::Member(member::Input::Drain));
                 }
             }
             ToPubSub::Deliver => {
@@ -104,7 +104,7 @@ pub trait Role: Send + Sized + 'static {
     }
 
     /// Gives the core an input, and delivers the events that become ready.
-    fn step(&mut self, input: impl Into<Self::Input>) {
+    fn turn(&mut self, input: impl Into<Self::Input>) {
         let wake_at = self.wake_at();
         let driver = self.driver();
         let now = driver.clocks.now();
@@ -180,7 +180,7 @@ impl<R: Role> Actor for PubSubActor<R> {
         let _guard = AbortOnPanic { actor: "pubsub" };
         // This comes first, because the message can bring events, or move the group of a read model back.
         if let Some(are_behind) = role.driver().take_change_of_read_models() {
-            role.step(Input::Member(member::Input::ReadModels { are_behind }));
+            role.turn(Input::Member(member::Input::ReadModels { are_behind }));
         }
         role.receive(message);
         if role.is_drained() {

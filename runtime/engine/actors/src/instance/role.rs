@@ -7,7 +7,7 @@ use tidings_core::worker_batches::BatchReport;
 use tidings_core::{Input, Leader, Note, Output, Process, PublishedBatch, member};
 use tidings_link::LinkEvent;
 use tidings_types::id::GroupId;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::actors::pubsub::Role;
 use crate::actors::pubsub::driver::Driver;
@@ -115,18 +115,18 @@ impl Role for InstanceRole {
                 _ => return,
             },
         };
-        self.step(input);
+        self.turn(input);
     }
 
-    fn apply(&mut self, now: StepTime, input: Input<CommandPort>) {
+    fn apply(&mut self, now: TurnTime, input: Input<CommandPort>) {
         if let Input::Member(member::Input::Report { group, report, .. }) = &input {
             self.note_report(*group, report);
         }
-        self.core.step(now, input, &mut self.outputs);
+        self.core.turn(now, input, &mut self.outputs);
         self.execute_outputs();
     }
 
-    fn deliver_some(&mut self, now: StepTime) -> bool {
+    fn deliver_some(&mut self, now: TurnTime) -> bool {
         let has_delivered = self.core.deliver(now, &mut self.outputs);
         if has_delivered {
             self.execute_outputs();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use tidings_types::seam::{Clock, StepTime, millis};
+use tidings_types::seam::{Clock, TurnTime, millis};
 
 use crate::time::clock_agreement::{PRECISION_MS, origin_of};
 
@@ -19,7 +19,7 @@ pub(crate) struct AgreedClock {
 
 impl AgreedClock {
     pub(crate) fn new(system: Arc<dyn Clock>) -> Self {
-        let origin = origin_of(StepTime { mono: system.now(), wall_ms: system.wall_ms() });
+        let origin = origin_of(TurnTime { mono: system.now(), wall_ms: system.wall_ms() });
         Self { system, origin: AtomicI64::new(origin) }
     }
 
@@ -28,16 +28,16 @@ impl AgreedClock {
     }
 
     /// Monotonic time, and the wall time of the machine.
-    pub(crate) fn system_time(&self) -> StepTime {
-        StepTime { mono: self.system.now(), wall_ms: self.system.wall_ms() }
+    pub(crate) fn system_time(&self) -> TurnTime {
+        TurnTime { mono: self.system.now(), wall_ms: self.system.wall_ms() }
     }
 
     /// The same moment with the agreed time.
-    pub(crate) fn agreed(&self, system: StepTime) -> StepTime {
+    pub(crate) fn agreed(&self, system: TurnTime) -> TurnTime {
         let wall_ms =
             millis(system.mono).saturating_add_signed(self.origin.load(Ordering::Relaxed));
         let is_right = wall_ms.abs_diff(system.wall_ms) <= PRECISION_MS;
-        if is_right { system } else { StepTime { wall_ms, ..system } }
+        if is_right { system } else { TurnTime { wall_ms, ..system } }
     }
 }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::id::NodeId;
-use tidings_types::seam::{StepTime, millis};
+use tidings_types::seam::{TurnTime, millis};
 
 /// The precision of the agreed time. Smaller differences are drift or errors of measurement.
 pub(crate) const PRECISION_MS: u64 = 100;
@@ -100,13 +100,13 @@ pub fn difference_ms(a: u64, b: u64) -> i64 {
 }
 
 /// The origin of a clock with this reading.
-pub(crate) fn origin_of(now: StepTime) -> i64 {
+pub(crate) fn origin_of(now: TurnTime) -> i64 {
     difference_ms(now.wall_ms, millis(now.mono))
 }
 
 impl ClockAgreement {
     /// Starts with the clock of the machine.
-    pub(crate) fn new(system: StepTime) -> Self {
+    pub(crate) fn new(system: TurnTime) -> Self {
         let origin = origin_of(system);
         Self {
             origin,
@@ -126,7 +126,7 @@ impl ClockAgreement {
         self.evidence
     }
 
-    pub(crate) fn status(&self, system: StepTime) -> ClockStatus {
+    pub(crate) fn status(&self, system: TurnTime) -> ClockStatus {
         let own = origin_of(system);
         let dissent = self.peers.iter().find_map(|(&node, peer)| {
             let ahead_ms = peer.agreed_origin(own).saturating_sub(self.origin);
@@ -169,7 +169,7 @@ impl ClockAgreement {
     /// Decides again which time is agreed. `newest_stored_ms` is when the newest event of the log was stored.
     pub(crate) fn update(
         &mut self,
-        system: StepTime,
+        system: TurnTime,
         is_only_voter: bool,
         newest_stored_ms: Option<u64>,
     ) {
@@ -197,7 +197,7 @@ impl ClockAgreement {
             self.evidence = peer.evidence;
         } else if self.evidence == Evidence::None {
             // The earlier clock releases no stored event early. But it is wrong if it is behind the log.
-            let log = StepTime { wall_ms: newest_stored_ms.unwrap_or_default(), ..system };
+            let log = TurnTime { wall_ms: newest_stored_ms.unwrap_or_default(), ..system };
             let earliest = origin_of(log).saturating_sub_unsigned(TOLERANCE_MS);
             let possible = clocks.iter().find(|&&clock| clock >= earliest);
             self.origin = possible.or(clocks.first()).copied().unwrap_or(own);
@@ -207,7 +207,7 @@ impl ClockAgreement {
     }
 
     /// Takes over the time of the majority, unless it has only just jumped.
-    fn follow(&mut self, median: i64, evidence: Evidence, system: StepTime) {
+    fn follow(&mut self, median: i64, evidence: Evidence, system: TurnTime) {
         // If another node uses that time already, it is this node that has lost track, for example
         // in a suspended virtual machine.
         let is_in_use = self.peers.values().any(|peer| {
@@ -243,8 +243,8 @@ mod tests {
         nodes: Vec<(i64, ClockAgreement)>,
     }
 
-    fn system(mono: Duration, error_ms: i64) -> StepTime {
-        StepTime { mono, wall_ms: millis(mono).saturating_add_signed(START_MS + error_ms) }
+    fn system(mono: Duration, error_ms: i64) -> TurnTime {
+        TurnTime { mono, wall_ms: millis(mono).saturating_add_signed(START_MS + error_ms) }
     }
 
     impl World {

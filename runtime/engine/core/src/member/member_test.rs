@@ -72,7 +72,7 @@ fn positions(positions: &[usize]) -> Positions {
 }
 
 /// Each batch that is returned to the leader, with the number of its events.
-fn returned(out: &Step) -> Vec<(u64, u32)> {
+fn returned(out: &Turn) -> Vec<(u64, u32)> {
     let returned = out.sent.iter().filter_map(|message| match message {
         ToLeader::Report { report, .. } => Some(report),
         _ => None,
@@ -81,7 +81,7 @@ fn returned(out: &Step) -> Vec<(u64, u32)> {
 }
 
 /// The results of one call of the member.
-struct Step {
+struct Turn {
     outputs: Vec<Output<()>>,
     /// The messages for the leader.
     sent: Vec<ToLeader>,
@@ -98,37 +98,37 @@ impl Harness {
         let mut harness = Self { member, session: SessionId::default() };
         harness.connect(START);
         harness.service_up(GROUP);
-        harness.step(START, Input::WorkerUp { group: GROUP, worker: ANN });
+        harness.turn(START, Input::WorkerUp { group: GROUP, worker: ANN });
         harness
     }
 
-    fn call<T>(&mut self, call: impl FnOnce(&mut Member, &mut Vec<Output<()>>) -> T) -> Step {
-        let mut step = Step { outputs: Vec::new(), sent: Vec::new() };
-        call(&mut self.member, &mut step.outputs);
+    fn call<T>(&mut self, call: impl FnOnce(&mut Member, &mut Vec<Output<()>>) -> T) -> Turn {
+        let mut turn = Turn { outputs: Vec::new(), sent: Vec::new() };
+        call(&mut self.member, &mut turn.outputs);
         while let Some((session, message)) = self.member.next_message() {
             self.session = session;
-            step.sent.push(message);
+            turn.sent.push(message);
         }
-        step
+        turn
     }
 
-    fn step(&mut self, now: Duration, input: Input) -> Step {
-        self.call(|member, out| member.step(now, input, out))
+    fn turn(&mut self, now: Duration, input: Input) -> Turn {
+        self.call(|member, out| member.turn(now, input, out))
     }
 
-    fn connect(&mut self, now: Duration) -> Step {
+    fn connect(&mut self, now: Duration) -> Turn {
         self.call(|member, _| member.start_session(now))
     }
 
-    fn service_up(&mut self, group: GroupId) -> Step {
+    fn service_up(&mut self, group: GroupId) -> Turn {
         self.call(|member, out| member.service_up(START, group, Default::default(), out))
     }
 
-    fn wake(&mut self, now: Duration) -> Step {
+    fn wake(&mut self, now: Duration) -> Turn {
         self.call(|member, out| member.wake(now, out))
     }
 
-    fn receive(&mut self, now: Duration, message: ToMember) -> Step {
+    fn receive(&mut self, now: Duration, message: ToMember) -> Turn {
         let session = self.session;
         self.call(|member, out| member.leader_message(now, session, message, out))
     }
@@ -201,7 +201,7 @@ fn an_idle_member_pings_less_often_as_long_as_it_gets_replies() {
 #[test]
 fn services_that_start_during_a_drain_get_no_events() {
     let mut harness = Harness::new();
-    let draining = |out: Step| {
+    let draining = |out: Turn| {
         assert!(out.outputs.is_empty(), "{:?}", out.outputs);
         let groups = out.sent.into_iter().map(|message| match message {
             ToLeader::ServiceDraining { group } => group,
@@ -209,7 +209,7 @@ fn services_that_start_during_a_drain_get_no_events() {
         });
         groups.collect::<Vec<_>>()
     };
-    assert_eq!(draining(harness.step(START, Input::Drain)), [GROUP]);
+    assert_eq!(draining(harness.turn(START, Input::Drain)), [GROUP]);
     let late = GroupId::new(2);
     for group in [late, GROUP] {
         assert_eq!(draining(harness.service_up(group)), [group]);
@@ -228,8 +228,8 @@ fn services_that_start_during_a_drain_get_no_events() {
 fn outcomes_are_kept_until_they_are_confirmed() {
     let mut harness = Harness::new();
     assert_eq!(harness.deliver(7, &[0, 1, 2, 3]), 1);
-    harness.step(START, report(7, &[0, 1], &DeliveryResult::Done, false));
-    harness.step(START, report(7, &[2], &DeliveryResult::NotStarted, false));
+    harness.turn(START, report(7, &[0, 1], &DeliveryResult::Done, false));
+    harness.turn(START, report(7, &[2], &DeliveryResult::NotStarted, false));
     let batches = vec![(BatchId::new(7), positions(&[0]))];
     harness.receive(START, ToMember::Confirmed { group: GROUP, batches });
     harness.member.end_session();
@@ -241,7 +241,7 @@ fn outcomes_are_kept_until_they_are_confirmed() {
         assert_eq!(positions, [1, 3], "the unconfirmed outcome, and the event in flight");
         assert_eq!(batches[0].check(), Ok(()));
     }
-    harness.step(START, Input::WorkerDown { group: GROUP, worker: ANN });
+    harness.turn(START, Input::WorkerDown { group: GROUP, worker: ANN });
     let batches = harness.resume();
     assert_eq!((batches[0].n_events, batches[0].n_reported, batches[0].events.len()), (3, 3, 1));
     let batches = vec![(BatchId::new(7), positions(&[1]))];
@@ -267,7 +267,7 @@ fn workers_share_one_queue() {
     let mut harness = Harness::new();
     assert_eq!([1, 2, 3].map(|batch| harness.deliver(batch, &[batch, 9])), [1, 0, 0]);
     let bob = WorkerId::new(1);
-    let out = harness.step(START, Input::WorkerUp { group: GROUP, worker: bob });
+    let out = harness.turn(START, Input::WorkerUp { group: GROUP, worker: bob });
     let is_second = |batch: BatchId| batch.get() == 2;
     assert!(matches!(out.outputs.last(), Some(&Output::Deliver { worker, batch, .. })
         if worker == bob && is_second(batch)));
@@ -288,10 +288,10 @@ fn draining_member_returns_unstarted_events() {
     let mut harness = Harness::new();
     harness.deliver(1, &[0, 1]);
     harness.deliver(2, &[2]);
-    let out = harness.step(START, Input::Drain);
+    let out = harness.turn(START, Input::Drain);
     assert_eq!(returned(&out), [(2, 1)]);
     assert!(out.outputs.iter().any(|it| matches!(it, Output::Recall { when: Recall::Always, .. })));
-    harness.step(START, Input::WorkerUp { group: GROUP, worker: WorkerId::new(1) });
+    harness.turn(START, Input::WorkerUp { group: GROUP, worker: WorkerId::new(1) });
     assert_eq!(harness.deliver(3, &[3]), 0);
     assert_eq!(harness.resume().len(), 1);
 }
@@ -302,7 +302,7 @@ fn draining_member_returns_unstarted_events() {
 fn removed_member_drops_a_batch_that_it_may_not_keep() {
     let mut harness = Harness::new();
     harness.deliver(1, &[0, 1]);
-    harness.step(START, report(1, &[0], &DeliveryResult::Done, false));
+    harness.turn(START, report(1, &[0], &DeliveryResult::Done, false));
     let session = harness.session;
     let message = ToMember::Removed { group: GROUP, n_removals: 1 };
     let out = harness.call(|member, out| {
@@ -314,11 +314,11 @@ fn removed_member_drops_a_batch_that_it_may_not_keep() {
         .receive(START, ToMember::Decided { group: GROUP, batch: BatchId::new(1), is_kept: false });
     assert_eq!(out.sent, [ToLeader::Workers { group: GROUP, n_workers: 0 }]);
     assert_eq!(harness.resume(), []);
-    let out = harness.step(START, report(1, &[1], &DeliveryResult::Done, true));
+    let out = harness.turn(START, report(1, &[1], &DeliveryResult::Done, true));
     assert_eq!(returned(&out), [], "its outcome is not reported");
     assert!(harness.member.is_idle());
     assert_eq!(harness.deliver(2, &[1]), 1);
-    assert_eq!(harness.step(START, report(2, &[1], &DeliveryResult::Done, true)).sent.len(), 1);
+    assert_eq!(harness.turn(START, report(2, &[1], &DeliveryResult::Done, true)).sent.len(), 1);
 }
 
 /// Resumes and reports must be cut into messages that fit on a link, and lose nothing. Each of 40
@@ -329,7 +329,7 @@ fn large_messages_are_split() {
     let offsets: Vec<u64> = (0..40).collect();
     harness.deliver(1, &offsets);
     let emitted = DeliveryResult::DoneEmitting(vec![vec![0; 20_000].into()]);
-    let reports = harness.step(START, report(1, &offsets, &emitted, true)).sent;
+    let reports = harness.turn(START, report(1, &offsets, &emitted, true)).sent;
     assert!((4..8).contains(&reports.len()), "{}", reports.len());
     let n_outcomes = reports.iter().map(|message| match message {
         ToLeader::Report { report, .. } => report.outcomes.len(),

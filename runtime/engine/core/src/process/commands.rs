@@ -6,7 +6,7 @@ use tidings_types::effect::Refused;
 use tidings_types::id::{GroupId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::declaration::Declaration;
 use crate::message::{CommandFailure, CommandResult, Message};
@@ -19,7 +19,7 @@ use crate::process::{Drain, Process, Work};
 impl<R> Process<R> {
     pub(super) fn request(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         request: LeaderRequest,
         reply: R,
         out: &mut Vec<Output<R>>,
@@ -34,7 +34,7 @@ impl<R> Process<R> {
     /// Sends a request to the leader, and returns its token.
     pub(super) fn send_request(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         request: LeaderRequest,
         requester: Requester<R>,
         out: &mut Vec<Output<R>>,
@@ -55,14 +55,14 @@ impl<R> Process<R> {
     }
 
     /// There is a leader: sends the requests that have waited for a leader.
-    pub(super) fn send_waiting(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub(super) fn send_waiting(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         self.refuse_expired(now, out);
         for WaitingRequest { request, reply, .. } in self.requests.take_waiting() {
             self.send_request(now, request, Requester::Caller(reply), out);
         }
     }
 
-    pub(super) fn refuse_expired(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub(super) fn refuse_expired(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         while let Some(reply) = self.requests.take_expired(now.mono) {
             out.push(Output::Reply { reply, result: Err(CommandFailure::NotProposed) });
         }
@@ -71,7 +71,7 @@ impl<R> Process<R> {
     /// Passes the result of a request to its requester.
     pub(super) fn reply(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         result: CommandResult,
         out: &mut Vec<Output<R>>,
@@ -83,7 +83,7 @@ impl<R> Process<R> {
 
     pub(super) fn reply_to(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         requester: Requester<R>,
         result: CommandResult,
@@ -104,7 +104,7 @@ impl<R> Process<R> {
 
     pub(super) fn join_group(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         group: GroupId,
         declaration: Declaration,
         reply: R,
@@ -116,7 +116,7 @@ impl<R> Process<R> {
         self.join_due_groups(now, out);
     }
 
-    pub(super) fn join_due_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub(super) fn join_due_groups(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         self.report_crash(now, out);
         // A new node first receives the log: its services need the topics.
         while !self.cluster_view.is_outside
@@ -137,7 +137,7 @@ impl<R> Process<R> {
 
     /// Reports the events that the last process of this node was handling when it crashed, if the
     /// report is due.
-    fn report_crash(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    fn report_crash(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         let is_due = !self.poison_events.is_empty() && now.mono >= self.report_crash_at;
         if !is_due || self.leader() == Leader::Unknown {
             return;
@@ -149,7 +149,7 @@ impl<R> Process<R> {
 
     fn crash_report_replied(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         result: &CommandResult,
         out: &mut Vec<Output<R>>,
     ) {
@@ -168,7 +168,7 @@ impl<R> Process<R> {
 
     fn join_replied(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         group: GroupId,
         token: Token,
         result: CommandResult,

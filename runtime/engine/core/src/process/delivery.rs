@@ -1,7 +1,7 @@
 //! Runs the group member, one piece of work at a time.
 
 use tidings_types::id::GroupId;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::member;
 use crate::message::Message;
@@ -11,7 +11,7 @@ use crate::session::{SessionId, ToMember};
 
 impl<R> Process<R> {
     /// Does the next piece of delivery work. `false` if there is none.
-    pub fn deliver(&mut self, now: StepTime, out: &mut Vec<Output<R>>) -> bool {
+    pub fn deliver(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) -> bool {
         let has_worked = self.run_member(now, out);
         if has_worked {
             self.send_batches(now, out);
@@ -25,11 +25,11 @@ impl<R> Process<R> {
     }
 
     /// Gives the member its next piece of work. `false` if there is none.
-    pub fn run_member(&mut self, now: StepTime, out: &mut Vec<Output<R>>) -> bool {
+    pub fn run_member(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) -> bool {
         let Some(work) = self.work.pop_front() else { return false };
         match work {
             Work::FromLeader(session, message) => self.pass_to_member(now, session, message, out),
-            Work::FromService(input) => self.member.step(now.mono, input, out),
+            Work::FromService(input) => self.member.turn(now.mono, input, out),
             Work::Joined(group, declaration) => {
                 self.member.service_up(now.mono, group, declaration, out);
             }
@@ -44,7 +44,7 @@ impl<R> Process<R> {
     }
 
     /// Lets the member do everything that is due, after [`Process::advance`] has returned `true`.
-    pub fn wake_member(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub fn wake_member(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         self.member.wake(now.mono, out);
         self.flush_member(out);
     }
@@ -76,7 +76,7 @@ impl<R> Process<R> {
 
     pub(super) fn pass_to_member(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         session: SessionId,
         message: ToMember,
         out: &mut Vec<Output<R>>,

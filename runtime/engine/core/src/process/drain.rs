@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::member;
 use crate::output::Output;
@@ -41,7 +41,7 @@ impl<R> Process<R> {
     /// [`Process::end_drain`].
     pub fn hand_over(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         is_node_busy: bool,
         out: &mut Vec<Output<R>>,
     ) -> bool {
@@ -74,7 +74,7 @@ impl<R> Process<R> {
 
     /// Leaves the groups whose services have stopped. Otherwise their events would wait until
     /// this process is silent for too long, or for ever if it keeps running.
-    fn leave_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    fn leave_groups(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         if self.is_alone {
             // No other node could take over.
             return self.memberships.forget_leaving();

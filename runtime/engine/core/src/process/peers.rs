@@ -2,7 +2,7 @@
 
 use tidings_types::effect::BatchReply;
 use tidings_types::id::NodeId;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::version::ClusterVersion;
 
 use crate::message::{CommandFailure, Message};
@@ -32,7 +32,7 @@ impl<R> Process<R> {
 
     pub(super) fn message(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         from: NodeId,
         message: Message,
         out: &mut Vec<Output<R>>,
@@ -63,7 +63,7 @@ impl<R> Process<R> {
     }
 
     /// Asks a process for the leader, if that is unknown and an attempt is due.
-    pub(super) fn find_leader(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub(super) fn find_leader(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         if let Some(to) = self.search.next(now.mono, self.cluster_view.leader) {
             out.push(Output::Send { to, message: self.leader_request() });
         }
@@ -74,14 +74,14 @@ impl<R> Process<R> {
     }
 
     /// Ends the connection to another process, if that process is the leader.
-    pub(super) fn disconnected(&mut self, now: StepTime, peer: NodeId, out: &mut Vec<Output<R>>) {
+    pub(super) fn disconnected(&mut self, now: TurnTime, peer: NodeId, out: &mut Vec<Output<R>>) {
         if self.leader() == Leader::Peer(peer) {
             self.leader_lost(now, out);
         }
     }
 
     /// Resumes all parts, now that this process can reach the leader.
-    pub fn leader_found(&mut self, now: StepTime, leader: Leader, out: &mut Vec<Output<R>>) {
+    pub fn leader_found(&mut self, now: TurnTime, leader: Leader, out: &mut Vec<Output<R>>) {
         self.search.found(leader);
         self.producer.set_has_leader(now.mono, true);
         if leader != Leader::This && self.member.shrink_resume(now.mono, out) {
@@ -95,7 +95,7 @@ impl<R> Process<R> {
     }
 
     /// Tells all parts that this process can no longer reach the leader, or no longer leads.
-    pub fn leader_lost(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub fn leader_lost(&mut self, now: TurnTime, out: &mut Vec<Output<R>>) {
         self.search.lost(now.mono);
         self.producer.set_has_leader(now.mono, false);
         self.member.end_session();
@@ -107,7 +107,7 @@ impl<R> Process<R> {
     /// Handles a message of the leader, which can be this node.
     pub fn leader_message(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         leader: NodeId,
         message: Message,
         out: &mut Vec<Output<R>>,
@@ -134,7 +134,7 @@ impl<R> Process<R> {
 
     /// Takes the result of a batch, from the leader or from the replica of this node. The results of other producers
     /// are ignored.
-    pub fn batch_replied(&mut self, now: StepTime, reply: BatchReply) {
+    pub fn batch_replied(&mut self, now: TurnTime, reply: BatchReply) {
         self.producer.batch_replied(now.mono, reply);
     }
 }

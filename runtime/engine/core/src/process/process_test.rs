@@ -9,7 +9,7 @@ use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::command::Command;
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{CALL_TIMEOUT, PING_INTERVAL, TICK};
-use tidings_types::seam::{SplitMix, StepTime};
+use tidings_types::seam::{SplitMix, TurnTime};
 use tidings_types::version::ClusterVersion;
 
 use crate::declaration::Declaration;
@@ -44,9 +44,9 @@ impl Instance {
     }
 
     /// One step, without delivery.
-    fn step(&mut self, input: Input<u32>) {
+    fn turn(&mut self, input: Input<u32>) {
         let mut out = Vec::new();
-        self.process.step(at(self.now), input, &mut out);
+        self.process.turn(at(self.now), input, &mut out);
         self.outputs.extend(out);
     }
 
@@ -59,8 +59,8 @@ impl Instance {
     }
 }
 
-fn at(mono: Duration) -> StepTime {
-    StepTime { mono, wall_ms: 1_700_000_000_000 }
+fn at(mono: Duration) -> TurnTime {
+    TurnTime { mono, wall_ms: 1_700_000_000_000 }
 }
 
 /// A command must wait for a leader, but not longer than its caller does. Then it must be refused,
@@ -69,12 +69,12 @@ fn at(mono: Duration) -> StepTime {
 fn command_without_a_leader_is_refused_in_time() {
     let mut instance = Instance::new();
     let command = Command::Checkpoint;
-    instance.step(Input::Request { request: command.into(), reply: 7 });
+    instance.turn(Input::Request { request: command.into(), reply: 7 });
     instance.now = CALL_TIMEOUT - Duration::from_millis(1);
-    instance.step(Input::Wake);
+    instance.turn(Input::Wake);
     assert_eq!(instance.reply(), None);
     instance.now = CALL_TIMEOUT + Duration::from_millis(60);
-    instance.step(Input::Wake);
+    instance.turn(Input::Wake);
     assert_eq!(instance.reply(), Some((7, Err(CommandFailure::NotProposed))));
 }
 
@@ -83,20 +83,20 @@ fn command_without_a_leader_is_refused_in_time() {
 #[test]
 fn command_goes_to_the_leader_and_its_loss_is_reported() {
     let mut instance = Instance::new();
-    instance.step(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
-    instance.step(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
+    instance.turn(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
+    instance.turn(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
     instance.now = Duration::from_secs(1);
-    instance.step(Input::Wake);
+    instance.turn(Input::Wake);
     let asked =
         |it: &Output<u32>| matches!(it, Output::Send { to: PEER, message: Message::FindLeader(_) });
     assert!(instance.outputs.iter().any(asked), "{:?}", instance.outputs);
-    instance.step(Input::Message { from: PEER, message: Message::IsLeader });
+    instance.turn(Input::Message { from: PEER, message: Message::IsLeader });
     assert_eq!(instance.process.leader(), Leader::Peer(PEER));
     let sent = |it: &Output<u32>| {
         matches!(it, Output::Send { to: PEER, message: Message::Request { .. } })
     };
     assert!(instance.outputs.iter().any(sent), "{:?}", instance.outputs);
-    instance.step(Input::LinkDown(PEER));
+    instance.turn(Input::LinkDown(PEER));
     assert_eq!(instance.reply(), Some((7, Err(CommandFailure::Unknown))));
     assert_eq!(instance.process.leader(), Leader::Unknown);
 }
@@ -105,12 +105,12 @@ fn command_goes_to_the_leader_and_its_loss_is_reported() {
 #[test]
 fn process_ticks_only_while_it_has_something_to_repeat() {
     let mut instance = Instance::new();
-    instance.step(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
+    instance.turn(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
     assert_eq!(instance.process.wake_at(), TICK);
-    instance.step(Input::Message { from: PEER, message: Message::IsLeader });
+    instance.turn(Input::Message { from: PEER, message: Message::IsLeader });
     assert_eq!(instance.process.wake_at(), PING_INTERVAL);
     let group = GroupId::new(1);
-    instance.step(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
+    instance.turn(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
     assert_eq!(instance.process.wake_at(), TICK);
 }
 
@@ -118,11 +118,11 @@ fn process_ticks_only_while_it_has_something_to_repeat() {
 #[test]
 fn command_is_not_sent_to_a_leader_that_is_too_old_for_it() {
     let mut instance = Instance::new();
-    instance.step(Input::LinkUp { peer: PEER, version: ClusterVersion::new(0) });
+    instance.turn(Input::LinkUp { peer: PEER, version: ClusterVersion::new(0) });
     instance.now = Duration::from_secs(1);
-    instance.step(Input::Wake);
-    instance.step(Input::Message { from: PEER, message: Message::IsLeader });
-    instance.step(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
+    instance.turn(Input::Wake);
+    instance.turn(Input::Message { from: PEER, message: Message::IsLeader });
+    instance.turn(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
     let refused = Refused::NeedsUpgrade { needed: ClusterVersion::FIRST };
     assert_eq!(instance.reply(), Some((7, Err(CommandFailure::Refused(refused)))));
 }
@@ -133,16 +133,16 @@ fn command_is_not_sent_to_a_leader_that_is_too_old_for_it() {
 #[test]
 fn busy_process_leaves_no_group_early() {
     let mut instance = Instance::new();
-    instance.step(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
+    instance.turn(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
     instance.now = Duration::from_secs(1);
-    instance.step(Input::Wake);
-    instance.step(Input::Message { from: PEER, message: Message::IsLeader });
+    instance.turn(Input::Wake);
+    instance.turn(Input::Message { from: PEER, message: Message::IsLeader });
     let group = GroupId::new(1);
-    instance.step(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
+    instance.turn(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
     instance.process.work.push_back(Work::Joined(group, Declaration::default()));
-    instance.step(Input::Member(member::Input::Drain));
+    instance.turn(Input::Member(member::Input::Drain));
     instance.now = Duration::from_millis(1_200);
-    instance.step(Input::Wake);
+    instance.turn(Input::Wake);
     let leaves = |it: &Output<u32>| {
         matches!(it, Output::Send { message: Message::Request { request, .. }, .. }
             if matches!(request, LeaderRequest::Propose(Command::LeaveGroup { .. })))

@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Calls the producer, and takes its proposals and results.
-    fn step(&mut self, call: impl FnOnce(&mut Producer<SplitMix>, Duration)) {
+    fn turn(&mut self, call: impl FnOnce(&mut Producer<SplitMix>, Duration)) {
         call(&mut self.producer, self.now);
         assert!(self.producer.in_flight.len() <= PRODUCER_BATCHES_IN_FLIGHT_MAX);
         for PublishedBatch { cell, result, .. } in
@@ -148,7 +148,7 @@ impl World {
     }
 
     fn set_has_leader(&mut self, has_leader: bool) {
-        self.step(|producer, now| producer.set_has_leader(now, has_leader));
+        self.turn(|producer, now| producer.set_has_leader(now, has_leader));
     }
 
     fn end(&mut self, batch: u64, result: Result<OffsetRange, PublishError>) {
@@ -175,7 +175,7 @@ impl World {
             Op::Truncate { n_kept, is_reported } => {
                 let cut = self.log.split_off(self.log.len().min(n_kept));
                 for sent in cut.into_iter().filter(|_| is_reported) {
-                    self.step(|producer, now| producer.proposal_unknown(now, sent.token));
+                    self.turn(|producer, now| producer.proposal_unknown(now, sent.token));
                 }
             }
             Op::Pass(time) => self.pass(time),
@@ -198,7 +198,7 @@ impl World {
         open.push_all(&[event], &[self.duplicate_check], permit, opened);
         let sealed = open.take().unwrap();
         self.cells.push(Arc::clone(&sealed.cell));
-        self.step(|producer, now| producer.send(now, topic, sealed));
+        self.turn(|producer, now| producer.send(now, topic, sealed));
     }
 
     fn propose(&mut self, fate: ScriptedResult) {
@@ -208,12 +208,12 @@ impl World {
             ScriptedResult::Logged => self.log.push_back(sent),
             ScriptedResult::Refused(reason) => {
                 *self.n_left.get_mut(&sent.batch).unwrap() -= 1;
-                self.step(|producer, now| producer.proposal_refused(now, proposal, reason));
+                self.turn(|producer, now| producer.proposal_refused(now, proposal, reason));
             }
             ScriptedResult::Lost => self.delayed.push_back(sent),
             ScriptedResult::Unknown => {
                 self.delayed.push_back(sent);
-                self.step(|producer, now| producer.proposal_unknown(now, proposal));
+                self.turn(|producer, now| producer.proposal_unknown(now, proposal));
             }
         }
     }
@@ -285,10 +285,10 @@ impl World {
     fn reply(&mut self, delivery: Delivery) {
         let Some(reply) = self.replies.pop_front() else { return };
         match delivery {
-            Delivery::Once => self.step(|producer, now| producer.batch_replied(now, reply)),
+            Delivery::Once => self.turn(|producer, now| producer.batch_replied(now, reply)),
             Delivery::Twice => {
                 self.replies.push_back(reply.clone());
-                self.step(|producer, now| producer.batch_replied(now, reply));
+                self.turn(|producer, now| producer.batch_replied(now, reply));
             }
             Delivery::Late => self.replies.push_back(reply),
             Delivery::Lost => {}
@@ -298,7 +298,7 @@ impl World {
     fn pass(&mut self, time: Duration) {
         self.now += time;
         if self.producer.wake_at().is_some_and(|at| at <= self.now) {
-            self.step(Producer::advance);
+            self.turn(Producer::advance);
         }
     }
 
@@ -704,7 +704,7 @@ fn stop_fails_all_batches() {
     (0..2).for_each(|_| world.send_batch_now());
     world.run(Op::Propose(ScriptedResult::Logged));
     world.run(Op::Propose(ScriptedResult::Refused(NotProposed::Busy)));
-    world.step(|producer, _| producer.stop());
+    world.turn(|producer, _| producer.stop());
     assert_eq!(world.result(0), Some(&Err(PublishError::Unknown)));
     assert_eq!(world.result(1), Some(&Err(PublishError::Stopping)));
     assert_eq!(world.producer.in_flight.len(), 0);

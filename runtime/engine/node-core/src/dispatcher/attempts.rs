@@ -4,9 +4,9 @@ use tidings_types::id::NodeId;
 use tidings_types::step::StepRequest;
 
 use crate::dispatcher::Dispatcher;
+use crate::dispatcher::events::tracked_events::Stage;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::scheduler::EarlierEvents;
-use crate::dispatcher::tracked_events::Stage;
 
 /// What the leader knows of an attempt that a process claims.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

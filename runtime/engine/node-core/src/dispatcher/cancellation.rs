@@ -12,10 +12,10 @@ use tidings_types::layout::cancellation::CancelledTimer;
 use tidings_types::offset::TopicOffset;
 
 use crate::dispatcher::Dispatcher;
+use crate::dispatcher::events::tracked_events::{Stage, TrackedId};
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::in_flight::MemberBatch;
-use crate::dispatcher::step::StepContext;
-use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::dispatcher::members::in_flight::MemberBatch;
+use crate::dispatcher::turn::TurnContext;
 
 impl Dispatcher {
     /// Whether a member has got an unsettled event and has not reported on it, or has handed it over.
@@ -32,7 +32,7 @@ impl Dispatcher {
 
 impl GroupDispatcher {
     /// Ends all work on events that the log has just settled without their handlers. The scheduler must still have them.
-    pub(super) fn cancel(&mut self, events: &[TopicOffset], step: &mut StepContext<'_>) {
+    pub(super) fn cancel(&mut self, events: &[TopicOffset], turn: &mut TurnContext<'_>) {
         let mut in_flight = BTreeSet::new();
         for &event in events {
             let Some(id) = self.scheduler.find(event) else { continue };
@@ -45,7 +45,7 @@ impl GroupDispatcher {
             }
         }
         if !in_flight.is_empty() {
-            self.interrupt(|id| in_flight.contains(&id), step);
+            self.interrupt(|id| in_flight.contains(&id), turn);
         }
     }
 
@@ -53,11 +53,11 @@ impl GroupDispatcher {
     pub(super) fn interrupt(
         &self,
         is_selected: impl Fn(TrackedId) -> bool,
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) {
         for (MemberBatch { member, batch }, ids) in self.scheduler.batches().select(is_selected) {
             let events = ids.into_iter().map(|id| self.scheduler.get(id).address()).collect();
-            self.members.send(member, ToMember::Cancel { group: step.group, batch, events }, step);
+            self.members.send(member, ToMember::Cancel { group: turn.group, batch, events }, turn);
         }
     }
 

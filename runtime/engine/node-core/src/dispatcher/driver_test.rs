@@ -32,7 +32,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::seam::{Rng, SplitMix, millis};
 
-use crate::dispatcher::dead_letters_test::DeadLetterRows;
+use crate::dispatcher::failures::dead_letters_test::DeadLetterRows;
 use crate::dispatcher::{Clocks, Dispatcher, Outbox};
 use crate::failure_detector::FailureDetector;
 use crate::output::Notice;
@@ -353,7 +353,7 @@ impl World {
 
     pub(super) fn worker_up_at(&mut self, node: NodeId, group: GroupId, worker: WorkerId) {
         self.workers.get_mut(&(node, group, worker)).unwrap().is_up = true;
-        self.step_member(node, member::Input::WorkerUp { group, worker });
+        self.turn_member(node, member::Input::WorkerUp { group, worker });
     }
 
     pub(super) fn chance(&mut self, percent: u64) -> bool {
@@ -371,7 +371,7 @@ impl World {
     }
 
     /// Calls the dispatcher, and carries out the results.
-    pub(super) fn step<T>(&mut self, call: impl FnOnce(&mut Dispatcher, Clocks) -> T) -> T {
+    pub(super) fn turn<T>(&mut self, call: impl FnOnce(&mut Dispatcher, Clocks) -> T) -> T {
         let now = self.clocks();
         let result = call(&mut self.dispatcher, now);
         self.wake_at_ms = self.dispatcher.wake_at_ms();
@@ -447,8 +447,8 @@ impl World {
         self.detector_wake_ms = millis(self.failure_detector.next_check(self.now()).unwrap());
     }
 
-    fn step_member(&mut self, node: NodeId, input: member::Input) {
-        self.call_member(node, |process, now, out| process.member.step(now, input, out));
+    fn turn_member(&mut self, node: NodeId, input: member::Input) {
+        self.call_member(node, |process, now, out| process.member.turn(now, input, out));
     }
 
     fn service_up(&mut self, node: NodeId, group: GroupId) {
@@ -531,7 +531,7 @@ impl World {
         };
         let lost: Vec<_> = process.down.iter().filter(|sent| is_lost(sent)).cloned().collect();
         lost.iter().for_each(|(_, sent)| self.lose_batch(node, sent));
-        let ping = self.step(|it, now| it.member_message(now, node, session, message));
+        let ping = self.turn(|it, now| it.member_message(now, node, session, message));
         let ping = ping.unwrap_or_else(|why| panic!("{node} sent an invalid message: {why}"));
         if let Some(sent) = ping
             && self.failure_detector.pinged(
@@ -593,7 +593,7 @@ impl World {
         }
         self.call_member(node, |process, _, _| process.member.end_session());
         if self.is_leading {
-            self.step(|it, now| it.member_disconnected(now, node, session));
+            self.turn(|it, now| it.member_disconnected(now, node, session));
         }
     }
 
@@ -739,13 +739,13 @@ impl World {
 
     pub(super) fn wake(&mut self) {
         if self.wake_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
-            self.step(Dispatcher::wake);
+            self.turn(Dispatcher::wake);
         }
     }
 
     /// Wakes the dispatcher too early. Returns when it wants to be woken next.
     pub(super) fn wake_early(&mut self) -> Option<u64> {
-        self.step(Dispatcher::wake);
+        self.turn(Dispatcher::wake);
         self.wake_at_ms
     }
 
@@ -829,7 +829,7 @@ impl World {
         for effect in &effects {
             self.note(effect);
         }
-        self.step(|it, now| it.apply_effects(now, &effects));
+        self.turn(|it, now| it.apply_effects(now, &effects));
         self.failure_detector.apply_effects(self.now(), &effects);
         self.replies.extend(taken.iter().map(|proposal| proposal.token));
         if !self.replies_are_slow || (!self.fails_at_once && self.chance(5)) {
@@ -840,7 +840,7 @@ impl World {
     /// Replies to applied proposals.
     pub(super) fn reply(&mut self) {
         while let Some(token) = self.replies.pop_front() {
-            self.step(|it, now| it.proposal_applied(now, token));
+            self.turn(|it, now| it.proposal_applied(now, token));
         }
     }
 
@@ -900,7 +900,7 @@ impl World {
 
     pub(super) fn lose(&mut self, at: usize) {
         if let Some(proposal) = self.proposals.remove(at) {
-            self.step(|it, now| it.proposal_lost(now, proposal.token));
+            self.turn(|it, now| it.proposal_lost(now, proposal.token));
         }
     }
 
@@ -928,14 +928,14 @@ impl World {
         } else {
             ReadResult::Blocks(blocks)
         };
-        self.step(|it, now| it.end_read(now, read, result));
+        self.turn(|it, now| it.end_read(now, read, result));
     }
 
     /// Ends the leadership. Proposals are applied before the next term, later, or never. Some are
     /// reported as lost.
     pub(super) fn follow(&mut self) {
         self.is_leading = false;
-        self.step(|it, _| it.stop_leading());
+        self.turn(|it, _| it.stop_leading());
         self.failure_detector.stop_leading();
         self.commands.clear();
         if self.is_instant || self.chance(70) {
@@ -953,7 +953,7 @@ impl World {
         let n_late = self.rng.below(4) as usize;
         for (proposal, n) in std::mem::take(&mut self.proposals).into_iter().zip(0..) {
             if self.chance(50) {
-                self.step(|it, now| it.proposal_lost(now, proposal.token));
+                self.turn(|it, now| it.proposal_lost(now, proposal.token));
             }
             if n < n_applied {
                 let mut entry = EntryBuilder::with_capacity(0);
@@ -1040,7 +1040,7 @@ impl World {
         let snapshots = self.state.group_snapshots();
         self.failure_detector.start_leading(self.now(), &snapshots);
         self.wake_detector_later();
-        self.step(|it, now| it.start_leading(now, &snapshots));
+        self.turn(|it, now| it.start_leading(now, &snapshots));
         if self.is_instant {
             self.link(NODE);
         }
@@ -1048,7 +1048,7 @@ impl World {
 
     // The workers.
 
-    /// One small step of a worker.
+    /// One small turn of a worker.
     pub(super) fn work_at(&mut self, node: NodeId, group: GroupId, worker: WorkerId) {
         let now = self.now();
         let worker_key = (node, group, worker);
@@ -1200,7 +1200,7 @@ impl World {
     }
 
     fn worker_stopped(&mut self, node: NodeId, group: GroupId, worker: WorkerId) {
-        self.step_member(node, member::Input::WorkerDown { group, worker });
+        self.turn_member(node, member::Input::WorkerDown { group, worker });
     }
 
     pub(super) fn worker_up_if_down(&mut self, node: NodeId, group: GroupId, worker: WorkerId) {
@@ -1258,12 +1258,12 @@ impl World {
             self.in_flight.retain(|_, out| !of_batch(out) || out.position < n_kept);
             self.in_doubt.retain(|_, (out, _)| !of_batch(out) || out.position < n_kept);
         }
-        self.step_member(node, member::Input::Report { group, worker, report });
+        self.turn_member(node, member::Input::Report { group, worker, report });
     }
 
     pub(super) fn drain(&mut self, group: GroupId) {
         self.draining.insert(group);
-        self.step_member(NODE, member::Input::ServiceDraining { group });
+        self.turn_member(NODE, member::Input::ServiceDraining { group });
     }
 
     pub(super) fn serve(&mut self, group: GroupId) {
@@ -1346,7 +1346,7 @@ impl World {
         self.give_up();
     }
 
-    /// One step of everything except for the log. Returns whether there was nothing to do.
+    /// One turn of everything except for the log. Returns whether there was nothing to do.
     fn work_on(&mut self) -> bool {
         let mut is_group_idle = true;
         self.reply_to_read(false);

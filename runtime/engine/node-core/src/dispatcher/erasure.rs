@@ -9,8 +9,8 @@ use tidings_core::session::ToMember;
 use tidings_types::erasure::ErasureScope;
 
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::in_flight::MemberBatch;
-use crate::dispatcher::step::StepContext;
+use crate::dispatcher::members::in_flight::MemberBatch;
+use crate::dispatcher::turn::TurnContext;
 use crate::dispatcher::{Clocks, Dispatcher};
 use crate::held_keys::HeldKeys;
 
@@ -21,7 +21,7 @@ impl Dispatcher {
 
     /// Starts or ends the hold of keys in all groups. See [`HeldKeys::set`]. Events that have started are not affected.
     pub(crate) fn hold_keys(&mut self, now: Clocks, scope: &Arc<ErasureScope>, is_on_hold: bool) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             this.held_keys.set(scope, is_on_hold);
             let mut busy = Vec::new();
             for (&id, group) in &mut this.groups {
@@ -31,10 +31,10 @@ impl Dispatcher {
                 }
             }
             for group in busy {
-                this.with_group(group, |group, step| {
+                this.with_group(group, |group, turn| {
                     scope.keys.iter().for_each(|key| group.scheduler.place_hash(key.hash));
                     if is_on_hold {
-                        group.recall_keys(scope, step);
+                        group.recall_keys(scope, turn);
                     }
                 });
             }
@@ -46,12 +46,12 @@ impl Dispatcher {
             group.scheduler.types.topics().keys().any(|&topic| scope.has_topic(topic))
         });
         for group in readers.map(|(&id, _)| id).collect::<Vec<_>>() {
-            self.with_group(group, |group, step| {
+            self.with_group(group, |group, turn| {
                 let is_erased = |id| {
                     let scheduler = &group.scheduler;
                     scheduler.get(id).is_settled && scope.has_key_hash(scheduler.key_hash(id))
                 };
-                group.interrupt(is_erased, step);
+                group.interrupt(is_erased, turn);
                 group.commits.forget_cancelled_timers(scope);
                 group.scan.drop_fetched();
                 group.scheduler.forget_erased(scope);
@@ -64,10 +64,10 @@ impl Dispatcher {
 impl GroupDispatcher {
     /// Recalls the batches with an unreported event of these keys. A batch can wait at its member for long, behind a
     /// slow handler or for the request of a client.
-    fn recall_keys(&self, scope: &ErasureScope, step: &mut StepContext<'_>) {
+    fn recall_keys(&self, scope: &ErasureScope, turn: &mut TurnContext<'_>) {
         let is_held = |id| scope.has_key_hash(self.scheduler.key_hash(id));
         for MemberBatch { member, batch } in self.scheduler.batches().with_unreported(is_held) {
-            self.members.send(member, ToMember::Recall { group: step.group, batch }, step);
+            self.members.send(member, ToMember::Recall { group: turn.group, batch }, turn);
         }
     }
 }

@@ -16,7 +16,6 @@
 mod delivery;
 mod effects;
 mod hand_overs;
-mod poison_events;
 mod reports;
 mod status;
 mod work;
@@ -28,20 +27,20 @@ use tidings_core::worker_batches::BatchId;
 use tidings_types::filter::EventFilters;
 use tidings_types::offset::TopicOffset;
 
-use crate::dispatcher::gaps::{Gaps, SkipCause};
-use crate::dispatcher::group_members::GroupMembers;
-use crate::dispatcher::key_commits::KeyCommits;
-use crate::dispatcher::log_scan::LogScan;
-use crate::dispatcher::outcome_queue::OutcomeQueue;
-use crate::dispatcher::reservations::Isolation;
+use crate::dispatcher::events::log_scan::LogScan;
+use crate::dispatcher::events::tracked_events::Stage;
+use crate::dispatcher::failures::reservations::Isolation;
+use crate::dispatcher::keyed_state::key_commits::KeyCommits;
+use crate::dispatcher::keyed_state::timers::Timers;
+use crate::dispatcher::members::group_members::GroupMembers;
+use crate::dispatcher::outcomes::gaps::{Gaps, SkipCause};
+use crate::dispatcher::outcomes::outcome_queue::OutcomeQueue;
 use crate::dispatcher::scheduler::Scheduler;
-use crate::dispatcher::step::StepContext;
-use crate::dispatcher::timers::Timers;
-use crate::dispatcher::tracked_events::Stage;
+use crate::dispatcher::turn::TurnContext;
 use crate::task::{ReadResult, StoreResult};
 
 /// Events that are scanned at least before the next delivery, so that batches can be full.
-const SCAN_STEP_EVENTS: usize = 256;
+const SCAN_CHUNK_EVENTS: usize = 256;
 /// How often a group that can track no more events checks whether other groups have freed memory.
 const FULL_CHECK_MS: u64 = 1_000;
 /// How often a group whose ready events wait for memory checks the same.
@@ -90,23 +89,23 @@ impl GroupDispatcher {
         &mut self,
         from: TopicOffset,
         result: ReadResult,
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) {
         if self.scheduler.is_loading(from) {
-            self.scheduler.end_load(from, result, &mut self.gaps, step);
+            self.scheduler.end_load(from, result, &mut self.gaps, turn);
         } else {
-            self.scan.end_read(from, result, &mut self.gaps, step);
+            self.scan.end_read(from, result, &mut self.gaps, turn);
         }
     }
 
     /// Takes the result of a read of the store.
-    pub(super) fn end_store_read(&mut self, result: StoreResult, step: &mut StepContext<'_>) {
+    pub(super) fn end_store_read(&mut self, result: StoreResult, turn: &mut TurnContext<'_>) {
         match &mut self.timers {
             Some(timers) if timers.awaits(&result) => {
-                timers.end_read(result, &self.scheduler.held_keys, step)
+                timers.end_read(result, &self.scheduler.held_keys, turn)
             }
             _ => {
-                if let Some(entry_sizes) = self.scheduler.end_row_read(result, step) {
+                if let Some(entry_sizes) = self.scheduler.end_row_read(result, turn) {
                     self.commits.end_measuring(entry_sizes);
                 }
             }
@@ -124,78 +123,78 @@ impl GroupDispatcher {
 
     /// Does everything that the last changes have made possible. Returns when to call it again,
     /// unless that was requested before.
-    pub(super) fn advance(&mut self, step: &mut StepContext<'_>) -> Option<u64> {
+    pub(super) fn advance(&mut self, turn: &mut TurnContext<'_>) -> Option<u64> {
         self.is_dirty = false;
-        self.expire_hand_overs(step);
+        self.expire_hand_overs(turn);
         self.scheduler.set_workers(self.members.workers().sum());
-        self.scheduler.set_candidates(self.members.candidates(step.sessions));
-        let poison_wait_ms = self.poison_events_wait_until_ms(step);
+        self.scheduler.set_candidates(self.members.candidates(turn.sessions));
+        let poison_wait_ms = self.poison_events_wait_until_ms(turn);
         self.scheduler.hold_poison_events(poison_wait_ms.is_some());
 
         // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
         let must_scan =
             self.may_read() && !self.commits.is_empty() && self.scheduler.n_unread() > 0;
         if must_scan {
-            self.scan_reported(step);
+            self.scan_reported(turn);
         }
-        let rest = self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, step);
+        let rest = self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, turn);
         for (id, mut result) in rest.failures {
-            self.apply_result(id, &mut result, step);
+            self.apply_result(id, &mut result, turn);
         }
 
-        if self.members.can_deliver(step.sessions) && !self.awaits_cell {
-            self.serve_members(step);
+        if self.members.can_deliver(turn.sessions) && !self.awaits_cell {
+            self.serve_members(turn);
         } else {
             // Nothing starts, but other groups may be waiting for the processes that this group holds.
-            self.give_poison_events_their_turn(false, step);
-            self.isolate(false, step);
+            self.give_poison_events_their_turn(false, turn);
+            self.isolate(false, turn);
             if must_scan {
-                self.scan.request_reads(step);
+                self.scan.request_reads(turn);
             }
         }
 
-        if self.scheduler.can_read_rows(step) {
+        if self.scheduler.can_read_rows(turn) {
             let entries = self.commits.start_measuring();
-            self.scheduler.request_rows(rest.unread, entries, step);
+            self.scheduler.request_rows(rest.unread, entries, turn);
         }
         if !self.awaits_cell
             && let Some(timers) = &mut self.timers
         {
-            timers.advance(step);
+            timers.advance(turn);
         }
 
-        self.outcome_queue.propose(&mut self.scheduler, step);
-        self.gaps.propose(SkipCause::Gap, step);
-        self.scan.filtered.propose(SkipCause::OtherCell, step);
-        self.update_pauses(step);
+        self.outcome_queue.propose(&mut self.scheduler, turn);
+        self.gaps.propose(SkipCause::Gap, turn);
+        self.scan.filtered.propose(SkipCause::OtherCell, turn);
+        self.update_pauses(turn);
         // A member that is not connected gets this when it resumes.
         for (member_idx, batches) in self.scheduler.take_confirmations() {
-            let message = ToMember::Confirmed { group: step.group, batches };
-            self.members.send(member_idx, message, step);
+            let message = ToMember::Confirmed { group: turn.group, batches };
+            self.members.send(member_idx, message, turn);
         }
         self.check_invariants();
-        self.next_wake_ms(poison_wait_ms, step)
+        self.next_wake_ms(poison_wait_ms, turn)
     }
 
     /// Scans and delivers until neither makes progress, and then requests the next events.
-    fn serve_members(&mut self, step: &mut StepContext<'_>) {
+    fn serve_members(&mut self, turn: &mut TurnContext<'_>) {
         let may_deliver = !self.is_paused && !self.is_on_hold && !self.is_throttled;
         // Delivering makes room for new events, and new events give more to deliver.
         loop {
-            let has_scanned = self.may_read() && self.scan_events(may_deliver, step);
-            self.resume_hand_overs(self.may_read(), step);
+            let has_scanned = self.may_read() && self.scan_events(may_deliver, turn);
+            self.resume_hand_overs(self.may_read(), turn);
             self.scheduler.open_gates();
-            self.give_poison_events_their_turn(may_deliver, step);
-            self.isolate(may_deliver, step);
-            let has_delivered = may_deliver && self.deliver(step);
+            self.give_poison_events_their_turn(may_deliver, turn);
+            self.isolate(may_deliver, turn);
+            let has_delivered = may_deliver && self.deliver(turn);
             // A key that was found at a closed gate may have given up a place that another key needs.
             if !has_scanned && !has_delivered && !self.scheduler.open_gates() {
                 break;
             }
         }
         if self.may_read() {
-            self.scan.request_reads(step);
-            self.scheduler.request_loads(step);
+            self.scan.request_reads(turn);
+            self.scheduler.request_loads(turn);
         }
     }
 
@@ -204,7 +203,7 @@ impl GroupDispatcher {
         self.gaps.is_empty()
     }
 
-    /// Checks the counts of all parts. It visits no event, so it can run in each step.
+    /// Checks the counts of all parts. It visits no event, so it can run in each turn.
     fn check_invariants(&self) {
         self.scheduler.check_invariants();
         self.outcome_queue.check_invariants();
@@ -217,15 +216,15 @@ impl GroupDispatcher {
     }
 
     /// Gives fetched events to the scheduler, as long as it wants them. Returns whether there were any.
-    fn scan_events(&mut self, may_deliver: bool, step: &mut StepContext<'_>) -> bool {
+    fn scan_events(&mut self, may_deliver: bool, turn: &mut TurnContext<'_>) -> bool {
         let mut n_scanned = 0;
         let own_topics = self.scheduler.types.own_topics();
         let seeks_due = own_topics.iter().any(|&topic| self.scan.has_unread_in(topic));
         if !own_topics.is_empty() {
             self.scheduler.weigh_due_scan(may_deliver, self.scan.n_unread());
         }
-        while self.scheduler.wants_event(may_deliver, n_scanned % SCAN_STEP_EVENTS > 0, seeks_due)
-            && let Some(scanned) = self.scan.next(step)
+        while self.scheduler.wants_event(may_deliver, n_scanned % SCAN_CHUNK_EVENTS > 0, seeks_due)
+            && let Some(scanned) = self.scan.next(turn)
         {
             n_scanned += 1;
             self.scheduler.add_scanned(scanned);
@@ -234,16 +233,16 @@ impl GroupDispatcher {
     }
 
     /// Scans up to the events that resuming members have reported.
-    fn scan_reported(&mut self, step: &mut StepContext<'_>) {
+    fn scan_reported(&mut self, turn: &mut TurnContext<'_>) {
         while self.scheduler.n_unread() > 0 && !self.scheduler.is_full() {
-            let Some(event) = self.scan.next(step) else { return };
+            let Some(event) = self.scan.next(turn) else { return };
             self.scheduler.add_scanned(event);
         }
     }
 
-    fn next_wake_ms(&mut self, poison_wait_ms: Option<u64>, step: &StepContext<'_>) -> Option<u64> {
-        let now_ms = step.now_ms;
-        let isolation_wakes_ms = self.isolation_wakes_ms(step);
+    fn next_wake_ms(&mut self, poison_wait_ms: Option<u64>, turn: &TurnContext<'_>) -> Option<u64> {
+        let now_ms = turn.now_ms;
+        let isolation_wakes_ms = self.isolation_wakes_ms(turn);
         let waits = self.members.declarations().map(|(_, declaration)| declaration.batching.wait);
         let times = (self.scheduler.end_deliveries(waits))
             .chain(self.scheduler.gate_wakes_ms())
@@ -260,7 +259,7 @@ impl GroupDispatcher {
             .chain(self.scheduler.waits_for_memory().then_some(now_ms + MEMORY_CHECK_MS))
             .chain(self.is_reported_full.then_some(now_ms + FULL_CHECK_MS));
         self.wait_end_ms = times.filter(|&time| time > now_ms).min();
-        let timer_ms = self.timers.as_ref().and_then(|timers| timers.wake_ms(step));
+        let timer_ms = self.timers.as_ref().and_then(|timers| timers.wake_ms(turn));
         let next_ms = timer_ms.filter(|&it| it > now_ms).into_iter().chain(self.wait_end_ms).min();
         if let Some(requested_ms) = self.requested_wake_ms
             && requested_ms > now_ms

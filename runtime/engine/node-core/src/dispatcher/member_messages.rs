@@ -14,10 +14,10 @@ use tidings_core::worker_batches::BatchId;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::{INSTANCE_RESUMES_BYTES_MAX, RESUME_BATCHES_MAX};
 
-use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::resume::GroupResume;
-use crate::dispatcher::step::{Clocks, Session, StepContext};
+use crate::dispatcher::members::event_types::MemberIdx;
+use crate::dispatcher::members::resume::GroupResume;
+use crate::dispatcher::turn::{Clocks, Session, TurnContext};
 use crate::dispatcher::{Dispatcher, MemberSession};
 
 impl Dispatcher {
@@ -36,7 +36,7 @@ impl Dispatcher {
         session: SessionId,
         message: ToLeader,
     ) -> Result<Option<Duration>, BadMessage> {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             let result = this.route_message(member, session, message);
             result.inspect_err(|_| this.disconnect(member, session))
         })
@@ -44,7 +44,7 @@ impl Dispatcher {
 
     /// Ends the session of a member whose link is closed. No more messages of this session will come.
     pub(crate) fn member_disconnected(&mut self, now: Clocks, member: NodeId, session: SessionId) {
-        self.step(now, |this| {
+        self.turn(now, |this| {
             if this.is_leading && this.member_sessions.entry(member).or_default().session == session
             {
                 this.disconnect(member, session);
@@ -85,9 +85,9 @@ impl Dispatcher {
             self.send_group_deleted(member, group);
             return Ok(());
         }
-        self.with_group(group, |group, step| {
+        self.with_group(group, |group, turn| {
             let member_idx = group.members.find_or_add(member);
-            apply_group_message(group, member_idx, message, step)
+            apply_group_message(group, member_idx, message, turn)
         })
     }
 
@@ -204,9 +204,9 @@ impl Dispatcher {
                 self.send_group_deleted(member, group);
                 continue;
             }
-            self.with_group(group, |group, step| {
+            self.with_group(group, |group, turn| {
                 let member_idx = group.members.find_or_add(member);
-                group.resume(member_idx, resume, step);
+                group.resume(member_idx, resume, turn);
             });
         }
     }
@@ -241,15 +241,15 @@ fn apply_group_message(
     group: &mut GroupDispatcher,
     member_idx: MemberIdx,
     message: ToLeader,
-    step: &mut StepContext<'_>,
+    turn: &mut TurnContext<'_>,
 ) -> Result<(), BadMessage> {
     match message {
         ToLeader::ServiceUp { declaration, .. } => {
             check_declaration(&declaration)?;
             group.members.declare(member_idx, Some(*declaration));
             group.update_declarations();
-            if group.members.was_removed(member_idx, step.sessions) {
-                group.members.send_removed(member_idx, step);
+            if group.members.was_removed(member_idx, turn.sessions) {
+                group.members.send_removed(member_idx, turn);
             }
         }
         ToLeader::ServiceDraining { .. } => {
@@ -261,7 +261,7 @@ fn apply_group_message(
             group.members.get_mut(member_idx).n_workers = n_workers as usize;
         }
         ToLeader::Report { worker, report, .. } => {
-            group.report(member_idx, worker, report, step)?
+            group.report(member_idx, worker, report, turn)?
         }
         ToLeader::Resume(_) | ToLeader::Received { .. } | ToLeader::Ping { .. } => {}
     }

@@ -37,20 +37,20 @@ use tidings_types::layout::records::{Event, Records};
 use tidings_types::limits::GIVEN_UP_EVENTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 
-use crate::dispatcher::breaker::CircuitBreakers;
-use crate::dispatcher::breaker_names::BreakerNames;
-use crate::dispatcher::budget::Budget;
-use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::event_types::{EventTypes, MemberIdx};
-use crate::dispatcher::in_flight::{InFlightBatches, Reported, SentBatch};
-use crate::dispatcher::key_table::{AttemptKind, KeyTable};
-use crate::dispatcher::log_scan::ScannedEvent;
-use crate::dispatcher::member_health::MemberHealth;
-use crate::dispatcher::offset_index::OffsetIndex;
-use crate::dispatcher::priority_classes::{ClassTurns, Priorities, PriorityClass};
-use crate::dispatcher::tenants::{Rounds, Tenants};
-use crate::dispatcher::token_bucket::TokenBucket;
-use crate::dispatcher::tracked_events::{Stage, TrackedEvent, TrackedEvents, TrackedId};
+use crate::dispatcher::events::key_table::{AttemptKind, KeyTable};
+use crate::dispatcher::events::log_scan::ScannedEvent;
+use crate::dispatcher::events::offset_index::OffsetIndex;
+use crate::dispatcher::events::tracked_events::{Stage, TrackedEvent, TrackedEvents, TrackedId};
+use crate::dispatcher::failures::breaker::CircuitBreakers;
+use crate::dispatcher::failures::breaker_names::BreakerNames;
+use crate::dispatcher::failures::event_history::EventHistory;
+use crate::dispatcher::failures::member_health::MemberHealth;
+use crate::dispatcher::fairness::budget::Budget;
+use crate::dispatcher::fairness::priority_classes::{ClassTurns, Priorities, PriorityClass};
+use crate::dispatcher::fairness::tenants::{Rounds, Tenants};
+use crate::dispatcher::fairness::token_bucket::TokenBucket;
+use crate::dispatcher::members::event_types::{EventTypes, MemberIdx};
+use crate::dispatcher::members::in_flight::{InFlightBatches, Reported, SentBatch};
 use crate::held_keys::HeldKeys;
 
 pub(super) use batch::BatchSize;
@@ -75,7 +75,7 @@ pub(super) struct Scheduler {
     rounds: BTreeMap<(AttemptKind, PriorityClass), Rounds>,
     priorities: Priorities,
     class_turns: BTreeMap<AttemptKind, ClassTurns>,
-    /// The monotonic time of the first step.
+    /// The monotonic time of the first turn.
     first_mono_ms: Option<u64>,
     /// The limit of the whole group, and the tokens of its rate.
     limit: Limit,
@@ -90,7 +90,7 @@ pub(super) struct Scheduler {
     filling: batch::Filling,
     /// Whether a batch was taken since the gates were last opened.
     has_delivered: bool,
-    step: CurrentStep,
+    turn: CurrentTurn,
 }
 
 /// The state of the events that precede a running event in its key.
@@ -121,28 +121,28 @@ struct UnreadEvents {
     n_in_flight: usize,
 }
 
-/// The times and the limits of the current step.
+/// The times and the limits of the current turn.
 #[derive(Debug, Default)]
-struct CurrentStep {
-    /// Keys that may still leave a closed gate in this step.
+struct CurrentTurn {
+    /// Keys that may still leave a closed gate in this turn.
     n_moves_left: usize,
-    /// Cluster time of this step.
+    /// Cluster time of this turn.
     now_ms: u64,
-    /// Monotonic time since the first step, which token buckets and tenants use.
+    /// Monotonic time since the first turn, which token buckets and tenants use.
     mono_ms: u64,
     budget: Budget,
 }
 
 impl Scheduler {
-    /// Sets the times and the budget of a step. Must be called first in each step.
-    pub(super) fn start_step(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
+    /// Sets the times and the budget of a turn. Must be called first in each turn.
+    pub(super) fn start_turn(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
         let mono_ms = mono_ms.saturating_sub(*self.first_mono_ms.get_or_insert(mono_ms));
-        self.step = CurrentStep { n_moves_left: gates::MOVES_PER_STEP, now_ms, mono_ms, budget };
+        self.turn = CurrentTurn { n_moves_left: gates::MOVES_PER_TURN, now_ms, mono_ms, budget };
     }
 
     /// The cluster time at which a monotonic time is about to come.
     const fn cluster_ms(&self, mono_ms: u64) -> u64 {
-        self.step.now_ms.saturating_add(mono_ms.saturating_sub(self.step.mono_ms))
+        self.turn.now_ms.saturating_add(mono_ms.saturating_sub(self.turn.mono_ms))
     }
 
     pub(super) fn check_invariants(&self) {
@@ -217,13 +217,13 @@ impl Scheduler {
         let limits = declarations.clone().map(|declaration| declaration.limit);
         let limit = limits.fold(Limit::default(), Limit::strictest);
         if limit.rate != self.limit.rate {
-            self.bucket.change_rate(limit.rate, self.step.mono_ms);
+            self.bucket.change_rate(limit.rate, self.turn.mono_ms);
         }
         self.limit = limit;
         let tenant_limit = declarations.filter_map(|it| it.tenant_limit).reduce(|first, other| {
             TenantLimit { limit: first.limit.strictest(other.limit), ..first }
         });
-        if self.tenants.set_limit(tenant_limit, self.step.mono_ms) {
+        if self.tenants.set_limit(tenant_limit, self.turn.mono_ms) {
             self.hand_overs.forget_tenants();
             changed = self.table.all_keys();
             for &key in &changed {
@@ -376,7 +376,7 @@ impl Scheduler {
     pub(super) fn add_batch(&mut self, sent: SentBatch) {
         let first = sent.events.iter().flatten().next();
         let class = first.map(|&id| self.table.key(self.get(id).key).class()).unwrap_or_default();
-        self.batches.add(sent, class, self.step.now_ms, &mut self.table.events);
+        self.batches.add(sent, class, self.turn.now_ms, &mut self.table.events);
     }
 
     /// See [`InFlightBatches::report`].
@@ -526,7 +526,7 @@ impl Scheduler {
             let keeps_turn = stage == Stage::DeadLettering && self.given_up.contains(&id);
             self.end_turns(id);
             if keeps_turn {
-                self.given_up.push(id);
+                self.given_up.insert(id);
             }
         }
     }

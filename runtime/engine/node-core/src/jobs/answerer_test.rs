@@ -31,7 +31,7 @@ use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, STORE_PAGE_ITEMS_MAX, TICK};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EntryId, GroupEpoch, Offset, Term, TopicOffset};
-use tidings_types::seam::{StepTime, millis};
+use tidings_types::seam::{TurnTime, millis};
 use tidings_types::store::{KeyRange, Table};
 use tidings_types::ticket::Ticket;
 
@@ -174,7 +174,7 @@ impl Leader {
         &mut self,
         call: impl FnOnce(&mut JobRunner, &JobContext<'_>, &mut JobOutput) -> T,
     ) -> (T, JobOutput) {
-        let now = StepTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms };
+        let now = TurnTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms };
         let cx = JobContext {
             now,
             state: &self.state,

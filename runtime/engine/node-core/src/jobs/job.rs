@@ -6,7 +6,7 @@ use tidings_core::{CommandFailure, CommandResult};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::Token;
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::dispatcher::Dispatcher;
 use crate::task::Task;
@@ -32,7 +32,7 @@ pub(super) trait Job {
 
 /// What a job can see.
 pub(crate) struct JobContext<'a> {
-    pub(crate) now: StepTime,
+    pub(crate) now: TurnTime,
     pub(crate) state: &'a StateMachine,
     pub(crate) dispatcher: &'a Dispatcher,
     /// How many bytes of new events the log accepts from a job at once; 0 while the disk is full.

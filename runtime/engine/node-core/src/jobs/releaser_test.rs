@@ -14,12 +14,10 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::limits::{
-    CANCELLED_STEP_EVENTS, ENTRY_BYTES_MAX, SCHEDULED_STEP_BYTES, SCHEDULED_STEP_EVENTS,
-};
+use tidings_types::limits::{CANCELLED_STEP_EVENTS, ENTRY_BYTES_MAX, SCHEDULED_STEP_EVENTS};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{EntryId, Term};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::store::{KeyRange, Table};
 
 use crate::dispatcher::Dispatcher;
@@ -107,7 +105,7 @@ impl Leader {
         &mut self,
         call: impl FnOnce(&mut JobRunner, &JobContext<'_>, &mut JobOutput) -> T,
     ) -> (T, JobOutput) {
-        let now = StepTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms };
+        let now = TurnTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms };
         let cx = JobContext {
             now,
             state: &self.state,
@@ -139,7 +137,7 @@ impl Leader {
         self.call(|jobs, cx, out| jobs.end_proposal(work, failure, cx, out)).1.replies
     }
 
-    fn step(&mut self) -> Replies {
+    fn turn(&mut self) -> Replies {
         let found = self.read().expect("there is work");
         self.remove(found)
     }
@@ -199,7 +197,7 @@ fn store_is_not_read_until_an_event_is_due() {
     leader.schedule(A, "e", 1_000);
     assert!(leader.read().is_none());
     leader.jobs.restart(&leader.state);
-    leader.step();
+    leader.turn();
     leader.wall_ms = 999;
     assert!(leader.read().is_none());
     assert_eq!(leader.call(|jobs, cx, _| jobs.next_work(cx)).0, Some(Duration::from_millis(1)));
@@ -252,7 +250,7 @@ fn releases_and_cancellations_do_not_starve_each_other() {
         leader.schedule(A, &format!("later-{number}"), 1_000);
         leader.cancel(number, &format!("later-{number}"));
     }
-    let replies = leader.step();
+    let replies = leader.turn();
     assert_eq!(leader.appended.len(), SCHEDULED_STEP_EVENTS);
     assert_eq!(replies.len(), CANCELLED_STEP_EVENTS);
     let replies = replies.into_iter().chain(leader.run_at(0));
@@ -365,7 +363,7 @@ mod slow {
             backlog.iter().for_each(|id| leader.schedule_with(A, id, 0, &vec![0; n_bytes]));
             leader.schedule_with(B, "other", 1, &vec![0; other_bytes]);
             leader.wall_ms = 1;
-            (0..n_steps).for_each(|_| drop(leader.step()));
+            (0..n_steps).for_each(|_| drop(leader.turn()));
             assert_eq!(leader.appended.pop().unwrap(), "other");
             leader.run_at(1);
             assert_eq!(leader.appended, backlog);

@@ -7,7 +7,7 @@ use tidings_types::id::{GroupId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::input::StateEdit;
 use crate::output::NodeOutput;
@@ -20,7 +20,7 @@ impl<R> NodeProcess<R> {
     /// Takes a request, while this process leads.
     pub(super) fn take_request(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         request: LeaderRequest,
         out: &mut Vec<NodeOutput<R>>,
@@ -71,7 +71,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn change_replicas(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         change: MembershipChange,
         reply: R,
         out: &mut Vec<NodeOutput<R>>,
@@ -79,7 +79,7 @@ impl<R> NodeProcess<R> {
         let token = self.requests.issue_for(Requester::Caller(reply));
         match self.leader() {
             Leader::This => {
-                self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out)
+                self.turn_replica(now, ReplicaInput::ChangeMembership { token, change }, out)
             }
             _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
         }
@@ -87,7 +87,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn edit_state(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         group: GroupId,
         edit: StateEdit,
         reply: R,
@@ -103,7 +103,7 @@ impl<R> NodeProcess<R> {
     /// Passes the result of a request to its requester.
     pub(super) fn reply(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         result: CommandResult,
         out: &mut Vec<NodeOutput<R>>,
@@ -115,7 +115,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn reply_to(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         requester: Requester<R>,
         result: CommandResult,
         out: &mut Vec<NodeOutput<R>>,

@@ -11,7 +11,7 @@ use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::offset::Offset;
-use tidings_types::seam::{StepTime, millis};
+use tidings_types::seam::{TurnTime, millis};
 
 use crate::dispatcher::{Clocks, Dispatcher};
 use crate::output::{NodeNote, NodeOutput};
@@ -20,7 +20,7 @@ use crate::task::{ReadResult, Task};
 
 impl<R> NodeProcess<R> {
     /// Does the next piece of delivery work. `false` if there is none.
-    pub fn deliver(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) -> bool {
+    pub fn deliver(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) -> bool {
         let Some(work) = self.delivery.work.pop_front() else { return false };
         // The work of members comes once for each opening, and commits nothing.
         let may_end_openings =
@@ -88,7 +88,7 @@ impl<R> NodeProcess<R> {
         self.delivery.dispatcher.set_state_room(group, || self.replica.state_room_bytes(group));
     }
 
-    fn offer_state_room(&mut self, now: StepTime) {
+    fn offer_state_room(&mut self, now: TurnTime) {
         for group in self.delivery.dispatcher.waiting_for_room().collect::<Vec<_>>() {
             self.update_state_room(group);
             self.dispatch(now, |dispatcher, now| dispatcher.offer_state_room(now, group));
@@ -103,7 +103,7 @@ impl<R> NodeProcess<R> {
         }
     }
 
-    fn deliver_effects(&mut self, now: StepTime, effects: Arc<Vec<Effect>>, first: usize) {
+    fn deliver_effects(&mut self, now: TurnTime, effects: Arc<Vec<Effect>>, first: usize) {
         let mut n_pairs = 0;
         let mut end = first;
         while n_pairs < PIECE_MAX
@@ -134,7 +134,7 @@ impl<R> NodeProcess<R> {
     /// Calls the dispatcher with its clocks, takes its proposals, and notes when it must be woken.
     pub(super) fn dispatch<T>(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         call: impl FnOnce(&mut Dispatcher, Clocks) -> T,
     ) -> T {
         let cluster_ms = self.replica.cluster_ms(now);
@@ -159,7 +159,7 @@ impl<R> NodeProcess<R> {
     /// takes their other results.
     pub(super) fn exchange_delivery_messages(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<NodeOutput<R>>,
     ) {
         while let Some((to, session, mut message)) =
@@ -180,7 +180,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn pass_to_dispatcher(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         member: NodeId,
         session: SessionId,
         mut message: ToLeader,
@@ -232,7 +232,7 @@ impl<R> NodeProcess<R> {
 
     /// Replies to the ping of a member, if the failure detector allows it. The reply renews the member's lease. It
     /// follows all earlier messages to the member.
-    fn reply_to_ping(&mut self, now: StepTime, member: NodeId, session: SessionId, sent: Duration) {
+    fn reply_to_ping(&mut self, now: TurnTime, member: NodeId, session: SessionId, sent: Duration) {
         let process = ProcessId { node: member, incarnation: session.incarnation };
         self.retract_crash_of(process);
         self.share_ping(now, process);
@@ -246,7 +246,7 @@ impl<R> NodeProcess<R> {
 
     /// Proposes to remove the members that the failure detector has found silent. The detector repeats a command until
     /// its member is removed, so the replies are not needed.
-    fn remove_silent_members(&mut self, now: StepTime) {
+    fn remove_silent_members(&mut self, now: TurnTime) {
         let Some(detector) = &mut self.delivery.detector else { return };
         let Some(next_check) = detector.next_check(now.mono) else { return };
         for command in detector.check_members(now.mono) {
@@ -261,7 +261,7 @@ impl<R> NodeProcess<R> {
 
     /// Removes the last process of this node from the groups that this process has not joined. It also
     /// removes the instances in other processes, which cannot reach a node without a failure detector.
-    pub(super) fn leave_former_groups(&mut self, now: StepTime) {
+    pub(super) fn leave_former_groups(&mut self, now: TurnTime) {
         let is_due = self.delivery.leave_former_at.is_some_and(|at| at <= now.mono);
         if !is_due || !self.leads() {
             return;

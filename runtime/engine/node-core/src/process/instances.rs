@@ -18,7 +18,7 @@ use tidings_core::{Message, Output};
 use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::CommitMark;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::authorization::{Principal, Verdict};
 use crate::output::NodeOutput;
@@ -50,7 +50,7 @@ impl<R> NodeProcess<R> {
     /// Authorizes and handles a message of an instance, which has no other way into this process.
     pub(super) fn instance_message(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         from: NodeId,
         message: Message,
         screen: impl FnOnce(&Message) -> Result<Findings, BadMessage>,
@@ -133,7 +133,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Takes a ping as a sign of life of the idle instances that its sender hosts, or of the threads of its host.
-    pub(super) fn share_ping(&mut self, now: StepTime, sender: ProcessId) {
+    pub(super) fn share_ping(&mut self, now: TurnTime, sender: ProcessId) {
         if let Some(host) = self.host_of(sender.node) {
             return self.instances.monitor.note_running(host.node);
         }
@@ -175,7 +175,7 @@ impl<R> NodeProcess<R> {
         self.connected_peers.is_connected(instance) && !self.instances.monitor.is_barred(instance)
     }
 
-    pub(super) fn check_instances(&mut self, now: StepTime) {
+    pub(super) fn check_instances(&mut self, now: TurnTime) {
         if !self.leads() {
             return;
         }

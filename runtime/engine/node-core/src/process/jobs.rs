@@ -8,7 +8,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::Token;
 use tidings_types::layout::command::Command;
 use tidings_types::name::CredentialName;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::jobs::job::{JobContext, JobOutput};
 use crate::jobs::{JobId, JobRunner, ticker};
@@ -19,7 +19,7 @@ use crate::task::scheduled::{EventOwner, ScheduledId};
 
 impl<R> NodeProcess<R> {
     /// Starts a job's due work, if this process leads.
-    pub(super) fn run_job(&mut self, now: StepTime, id: JobId, out: &mut Vec<NodeOutput<R>>) {
+    pub(super) fn run_job(&mut self, now: TurnTime, id: JobId, out: &mut Vec<NodeOutput<R>>) {
         if self.leads()
             && let Some(at) = self.call_jobs(now, out, |jobs, cx, out| jobs.run(id, cx, out))
         {
@@ -30,7 +30,7 @@ impl<R> NodeProcess<R> {
     /// Calls the job runner, and carries out its output.
     pub(super) fn call_jobs<T>(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<NodeOutput<R>>,
         call: impl FnOnce(&mut JobRunner, &JobContext<'_>, &mut JobOutput) -> T,
     ) -> T {
@@ -54,7 +54,7 @@ impl<R> NodeProcess<R> {
     /// only the events of that credential are cancelled.
     pub(super) fn cancel_scheduled(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         mut id: ScheduledId,
         credential: Option<CredentialName>,
@@ -76,7 +76,7 @@ impl<R> NodeProcess<R> {
     /// Takes a request about a cron schedule, and proposes it with its times.
     pub(super) fn request_cron(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         request: ScheduleRequest,
         out: &mut Vec<NodeOutput<R>>,
@@ -90,7 +90,7 @@ impl<R> NodeProcess<R> {
 }
 
 impl Delivery {
-    pub(super) fn job_context<'a>(&'a self, now: StepTime, replica: &'a Replica) -> JobContext<'a> {
+    pub(super) fn job_context<'a>(&'a self, now: TurnTime, replica: &'a Replica) -> JobContext<'a> {
         let append_bytes_max = match self.reader.space() {
             // Publishers and outcomes need the log, too.
             DiskSpace::Available => replica.uncommitted_bytes_max() / 8,

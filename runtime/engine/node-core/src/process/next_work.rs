@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
-use tidings_types::seam::{StepTime, millis};
+use tidings_types::seam::{TurnTime, millis};
 
 use crate::dispatcher::Clocks;
 use crate::process::NodeProcess;
@@ -20,7 +20,7 @@ pub struct NextWork {
 
 impl<R> NodeProcess<R> {
     /// The next timer, retry, tick, scheduled event, deadline or other work. Heartbeats and periodic checks do not count.
-    pub fn next_work(&self, now: StepTime) -> Option<NextWork> {
+    pub fn next_work(&self, now: TurnTime) -> Option<NextWork> {
         let replica = &self.replica;
         let status = replica.status();
         let is_busy = !self.leads()

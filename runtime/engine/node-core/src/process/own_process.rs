@@ -9,7 +9,7 @@ use tidings_core::{ClusterView, Input, Message, Output, Process};
 use tidings_replica::Input as ReplicaInput;
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::output::NodeOutput;
 use crate::process::NodeProcess;
@@ -18,7 +18,7 @@ impl<R> NodeProcess<R> {
     /// Calls the process. Its messages to this node are handled, and its other outputs are passed on, all in order.
     pub(super) fn call_process<T>(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<NodeOutput<R>>,
         call: impl FnOnce(&mut Process<R>, &mut Vec<Output<R>>) -> T,
     ) -> T {
@@ -39,7 +39,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn pass_to_process(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         input: Input<R>,
         out: &mut Vec<NodeOutput<R>>,
     ) {
@@ -49,7 +49,7 @@ impl<R> NodeProcess<R> {
     /// Sends a message of the leader to a process, which can be the process of this node.
     pub(super) fn send(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         to: NodeId,
         message: Message,
         out: &mut Vec<NodeOutput<R>>,
@@ -65,7 +65,7 @@ impl<R> NodeProcess<R> {
 
     /// Handles a message of the own process. Batches and the messages of the member take a shorter way than those of
     /// other processes.
-    fn own_message(&mut self, now: StepTime, message: Message, out: &mut Vec<NodeOutput<R>>) {
+    fn own_message(&mut self, now: TurnTime, message: Message, out: &mut Vec<NodeOutput<R>>) {
         match message {
             // No other proposal has the token of this producer, so the batch needs no request.
             Message::Propose { id, section, .. } => self.propose(id, SectionKind::Records, section),
@@ -87,7 +87,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Does the next step of a drain, if there is one. Its last step passes the leadership on.
-    pub(super) fn hand_over(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    pub(super) fn hand_over(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         let is_busy = !self.delivery.work.is_empty();
         let must_resign =
             self.call_process(now, out, |process, out| process.hand_over(now, is_busy, out));
@@ -95,7 +95,7 @@ impl<R> NodeProcess<R> {
             return;
         }
         if let Some(to) = self.replica.successor(&[]) {
-            self.step_replica(now, ReplicaInput::TransferLeadership { to }, out);
+            self.turn_replica(now, ReplicaInput::TransferLeadership { to }, out);
         } else if self.replica.members().len() == 1 {
             self.process.end_drain();
         }

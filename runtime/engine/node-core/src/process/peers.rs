@@ -4,7 +4,7 @@ use tidings_core::{Input, Leader, Message, Output};
 use tidings_replica::Input as ReplicaInput;
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::{CommitMark, SectionKind};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::output::NodeOutput;
 use crate::process::requests::Requester;
@@ -14,14 +14,14 @@ impl<R> NodeProcess<R> {
     /// Handles a message of another node.
     pub(super) fn message(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         from: NodeId,
         message: Message,
         out: &mut Vec<NodeOutput<R>>,
     ) {
         match message {
             Message::Raft(bytes) => {
-                self.step_replica(now, ReplicaInput::Message { from, bytes }, out);
+                self.turn_replica(now, ReplicaInput::Message { from, bytes }, out);
             }
             Message::FindLeader(mark) => self.asked_for_leader(now, from, mark, out),
             Message::Disconnect => {
@@ -43,7 +43,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn asked_for_leader(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         from: NodeId,
         mark: CommitMark,
         out: &mut Vec<NodeOutput<R>>,
@@ -82,7 +82,7 @@ impl<R> NodeProcess<R> {
     /// process of this node.
     pub(super) fn message_for_leader(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         from: NodeId,
         message: Message,
         out: &mut Vec<NodeOutput<R>>,
@@ -109,13 +109,13 @@ impl<R> NodeProcess<R> {
     }
 
     /// Asks the leader to add this node to the cluster, or adds the nodes that have asked.
-    pub(super) fn join_cluster(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    pub(super) fn join_cluster(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         match self.leader() {
             Leader::This => {
                 // The change is repeated until it is applied.
                 if let Some(change) = self.replica.growth(&self.cluster.joining) {
                     let token = self.requests.issue();
-                    self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out);
+                    self.turn_replica(now, ReplicaInput::ChangeMembership { token, change }, out);
                 }
             }
             Leader::Peer(to) if !self.replica.is_member() => {

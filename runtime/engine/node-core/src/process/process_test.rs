@@ -28,7 +28,7 @@ use tidings_types::layout::command::{Command, GroupStart};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::seam::{SplitMix, StepTime};
+use tidings_types::seam::{SplitMix, TurnTime};
 use tidings_types::sync::ByteGate;
 use tidings_types::version::ClusterVersion;
 
@@ -91,15 +91,15 @@ impl Node {
         let process = NodeProcess::new(parts, at(Duration::ZERO), &mut out);
         let mut node = Self { process, writer, batches, now: Duration::ZERO, outputs: out.into() };
         node.write();
-        node.step(Input::Wake);
+        node.turn(Input::Wake);
         assert_eq!(node.process.leader(), Leader::This);
         node
     }
 
     /// One step, with all of its disk writes, and without delivery.
-    fn step(&mut self, input: Input<u32>) {
+    fn turn(&mut self, input: Input<u32>) {
         let mut out = Vec::new();
-        self.process.step(at(self.now), input.into(), &mut out);
+        self.process.turn(at(self.now), input.into(), &mut out);
         self.outputs.extend(out);
         self.write();
     }
@@ -110,7 +110,7 @@ impl Node {
             let Some(NodeOutput::Write(job)) = self.outputs.remove(idx) else { unreachable!() };
             let written = self.writer.write(vec![job]).unwrap();
             let mut out = Vec::new();
-            self.process.step(at(self.now), NodeInput::Written(written), &mut out);
+            self.process.turn(at(self.now), NodeInput::Written(written), &mut out);
             self.outputs.extend(out);
         }
     }
@@ -147,7 +147,7 @@ impl Node {
             types: Default::default(),
             credential: None,
         };
-        self.step(Input::Request { request: command.into(), reply: 1 });
+        self.turn(Input::Request { request: command.into(), reply: 1 });
         let Some((1, Ok(CommandReply::Group(group)))) = self.reply() else { panic!("no group") };
         group
     }
@@ -155,9 +155,9 @@ impl Node {
     /// A group that reads the topic, with one worker.
     fn join(&mut self) -> GroupId {
         let group = self.create_group();
-        self.step(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
+        self.turn(Input::JoinGroup { group, declaration: Box::default(), reply: 2 });
         assert!(matches!(self.reply(), Some((2, Ok(_)))));
-        self.step(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
+        self.turn(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
         while self.deliver() {}
         group
     }
@@ -167,7 +167,7 @@ impl Node {
             NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload: b"" };
         let permit = ByteGate::new(1 << 20).try_acquire(1).unwrap();
         self.batches.of(TOPIC).push_all(&vec![event; n_events], &[], permit, self.now);
-        self.step(Input::BatchReady(TOPIC));
+        self.turn(Input::BatchReady(TOPIC));
         let idx = self
             .outputs
             .iter()
@@ -175,7 +175,7 @@ impl Node {
         if let Some(NodeOutput::Process(Output::Compress(job))) =
             idx.and_then(|idx| self.outputs.remove(idx))
         {
-            self.step(Input::Compressed(job.run()));
+            self.turn(Input::Compressed(job.run()));
         }
     }
 
@@ -190,8 +190,8 @@ impl Node {
     }
 }
 
-fn at(mono: Duration) -> StepTime {
-    StepTime { mono, wall_ms: 1_700_000_000_000 }
+fn at(mono: Duration) -> TurnTime {
+    TurnTime { mono, wall_ms: 1_700_000_000_000 }
 }
 
 /// A process with committed entries that the leader lacks must not publish through that leader.
@@ -202,7 +202,7 @@ fn leader_does_not_connect_a_process_with_another_history() {
     let longer = CommitMark { index: own.index.next(), ..own };
     for (mark, reply) in [(longer, Message::NotLeader { leader: None }), (own, Message::IsLeader)] {
         node.outputs.clear();
-        node.step(Input::Message { from: PEER, message: Message::FindLeader(mark) });
+        node.turn(Input::Message { from: PEER, message: Message::FindLeader(mark) });
         let is_reply = |it: &NodeOutput<u32>| matches!(it, NodeOutput::Process(Output::Send { message, .. }) if *message == reply);
         assert!(node.outputs.iter().any(is_reply), "{:?}", node.outputs);
     }
@@ -212,7 +212,7 @@ fn leader_does_not_connect_a_process_with_another_history() {
 #[test]
 fn unknown_version_halts_the_replica_without_a_loss() {
     let mut node = Node::lone();
-    node.step(Input::Request {
+    node.turn(Input::Request {
         request: Command::RaiseVersion(ClusterVersion::new(999)).into(),
         reply: 7,
     });
@@ -253,8 +253,8 @@ fn restarted_worker_gets_nothing_of_its_earlier_start() {
     let mut node = Node::lone();
     let group = node.join();
     node.publish(1);
-    node.step(Input::Member(member::Input::WorkerDown { group, worker: WORKER }));
-    node.step(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
+    node.turn(Input::Member(member::Input::WorkerDown { group, worker: WORKER }));
+    node.turn(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
     while node.deliver() {}
     let position = |is_it: fn(&NodeOutput<u32>) -> bool| node.outputs.iter().rposition(is_it);
     let ready =
@@ -281,7 +281,7 @@ fn deleted_group_does_not_stop_the_others() {
         [Command::LeaveGroup { group, node: NODE, incarnation }, Command::RemoveGroup { group }]
     {
         node.process.propose_command(command);
-        node.step(Input::Wake);
+        node.turn(Input::Wake);
         while node.deliver() {}
     }
     assert!(node.process.replica().state().group_topics(group).is_none());
@@ -292,7 +292,7 @@ fn deleted_group_does_not_stop_the_others() {
     for _ in 0..3 {
         while node.deliver() {}
         node.now += Duration::from_secs(3);
-        node.step(Input::Wake);
+        node.turn(Input::Wake);
     }
     let is_told = |it: &&NodeOutput<u32>| matches!(it, NodeOutput::Process(Output::Note(Note::GroupDeleted(it))) if *it == group);
     assert_eq!(node.outputs.iter().filter(is_told).count(), 1, "{:?}", node.outputs);
@@ -325,7 +325,7 @@ fn work_of_an_earlier_term_is_dropped() {
         is_last,
         duration,
     };
-    node.step(Input::Member(member::Input::Report { group, worker: WORKER, report }));
+    node.turn(Input::Member(member::Input::Report { group, worker: WORKER, report }));
     node.process.delivery.work.push_back(Work::ProposalApplied(Token::new(1)));
     let mut out = Vec::new();
     node.process.role_changed(at(node.now), false, &[], &mut out);

@@ -7,7 +7,7 @@ use tidings_core::{CommandFailure, Leader, Message, Output, producer};
 use tidings_replica::{Input as ReplicaInput, Output as ReplicaOutput, ProposeRefused};
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::Token;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::dispatcher;
 use crate::failure_detector::FailureDetector;
@@ -35,20 +35,20 @@ const fn proposer(token: Token) -> Proposer {
 }
 
 impl<R> NodeProcess<R> {
-    pub(super) fn step_replica(
+    pub(super) fn turn_replica(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         input: ReplicaInput,
         out: &mut Vec<NodeOutput<R>>,
     ) {
         let mut outputs = Vec::new();
-        self.replica.step(now, input, &mut outputs);
+        self.replica.turn(now, input, &mut outputs);
         self.execute_replica_outputs(now, outputs, out);
     }
 
     pub(super) fn execute_replica_outputs(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         outputs: Vec<ReplicaOutput>,
         out: &mut Vec<NodeOutput<R>>,
     ) {
@@ -60,7 +60,7 @@ impl<R> NodeProcess<R> {
 
     fn execute_replica_output(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         output: ReplicaOutput,
         out: &mut Vec<NodeOutput<R>>,
     ) {
@@ -99,7 +99,7 @@ impl<R> NodeProcess<R> {
 
     /// Passes on the effects of applied entries. Producers get their results at once. Delivery handles the effects
     /// later, in pieces.
-    fn applied(&mut self, now: StepTime, effects: Vec<Effect>, out: &mut Vec<NodeOutput<R>>) {
+    fn applied(&mut self, now: TurnTime, effects: Vec<Effect>, out: &mut Vec<NodeOutput<R>>) {
         let effects = Arc::new(effects);
         out.push(NodeOutput::Note(NodeNote::Applied(Arc::clone(&effects))));
         for effect in &*effects {
@@ -121,7 +121,7 @@ impl<R> NodeProcess<R> {
     /// Tells its proposer that a proposal was refused, or that leadership ended before its result was known.
     fn lost(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         refused: Option<ProposeRefused>,
         out: &mut Vec<NodeOutput<R>>,
@@ -152,7 +152,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn role_changed(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         is_leader: bool,
         groups: &[GroupSnapshot],
         out: &mut Vec<NodeOutput<R>>,
@@ -188,7 +188,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Fails the requests that this node has taken as the leader. Then its process looks for the next leader.
-    fn leadership_lost(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    fn leadership_lost(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         for requester in self.requests.take_all() {
             self.reply_to(now, requester, Err(CommandFailure::Unknown), out);
         }

@@ -15,7 +15,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::id::Token;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::step::{Step, StepAction, StepRecord, StepRefused, StepRequest};
 
 use crate::dispatcher::{AttemptState, EarlierEvents};
@@ -28,7 +28,7 @@ impl<R> NodeProcess<R> {
     /// Answers a call, proposes its record, or lets its opening wait.
     pub(super) fn take_step_call(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         call: StepCall,
         out: &mut Vec<NodeOutput<R>>,
     ) {
@@ -92,16 +92,16 @@ impl<R> NodeProcess<R> {
     }
 
     /// Answers the openings whose wait has ended.
-    pub(super) fn continue_openings(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    pub(super) fn continue_openings(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         for call in mem::take(&mut self.steps.openings).into_values() {
             self.take_step_call(now, call, out);
         }
     }
 
     /// Hurries the acks for which openings wait.
-    pub(super) fn hurry_openings(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    pub(super) fn hurry_openings(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         if !self.steps.openings.is_empty() && self.replica.hurry_acks() {
-            self.step_replica(now, ReplicaInput::Wake, out);
+            self.turn_replica(now, ReplicaInput::Wake, out);
         }
     }
 

@@ -11,7 +11,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Records;
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::CredentialName;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::share::ShareExceeded;
 
 use crate::output::{NodeNote, NodeOutput};
@@ -24,7 +24,7 @@ impl<R> NodeProcess<R> {
     /// If the events must not be stored. Emitted events are never refused.
     pub(super) fn count_published(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         credential: &CredentialName,
         n_events: u32,
         emitter: Option<GroupId>,
@@ -47,7 +47,7 @@ impl<R> NodeProcess<R> {
     /// Counts the events in an authorized message of an instance. Returns the reply if they are refused.
     pub(super) fn count_message(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         from: NodeId,
         message: &Message,
         out: &mut Vec<NodeOutput<R>>,
@@ -88,7 +88,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Releases the groups whose credentials have room again.
-    pub(super) fn advance_publish_rates(&mut self, now: StepTime) {
+    pub(super) fn advance_publish_rates(&mut self, now: TurnTime) {
         let state = self.replica.state();
         self.publish_rates.advance(now.mono, |credential| state.publish_rate(credential));
         self.throttle_groups();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::version::ClusterVersion;
 
 use crate::process::NodeProcess;
@@ -13,7 +13,7 @@ use crate::process::NodeProcess;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<R> NodeProcess<R> {
-    pub(super) fn raise_version(&mut self, now: StepTime) {
+    pub(super) fn raise_version(&mut self, now: TurnTime) {
         if self.leads()
             && now.mono >= self.cluster.raise_version_at
             && let Some(version) = self.next_version()

@@ -13,7 +13,7 @@ use tidings_core::Input;
 use tidings_node_core::{NextWork, NodeProcess};
 use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
-use tidings_types::seam::{Clock, StepTime};
+use tidings_types::seam::{Clock, TurnTime};
 use tokio::time::{Instant, sleep};
 
 use crate::handle::NodeHandle;
@@ -136,7 +136,7 @@ impl NodeHandle {
 /// Moves the clock towards the next work, and returns that work. It runs between two steps of the process, so no
 /// work can begin between the look and the jump.
 fn skip_idle_time<R>(process: &NodeProcess<R>, clock: &SkippingClock, limit: Duration) -> NextWork {
-    let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
+    let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };
     let next = process.next_work(now).unwrap_or(NextWork { after: Duration::MAX, group: None });
     clock.skip(next.after.min(limit));
     next

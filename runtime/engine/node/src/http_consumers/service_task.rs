@@ -141,7 +141,7 @@ async fn serve(
         // The requests of a client that drains must not keep it draining for ever.
         let is_used = !service.table.is_empty() || (!inputs.is_empty() && service.stop.is_none());
         used_at = if is_used { now } else { used_at };
-        service.step(inputs.drain(..), ready.drain(..), now);
+        service.turn(inputs.drain(..), ready.drain(..), now);
         let is_drained =
             LeaseError::of_node(node.condition()).is_some() && service.table.is_empty();
         if is_drained || hosted.has_ended() || service.stop == Some(ClientState::Stopped) {
@@ -212,7 +212,7 @@ struct Goal {
 }
 
 impl Service<'_> {
-    fn step(
+    fn turn(
         &mut self,
         requests: impl Iterator<Item = Request>,
         ready: impl Iterator<Item = WorkerId>,

@@ -88,7 +88,7 @@ impl RepairDriver {
             let now = clock.now();
             let step = core.spawn_blocking(move || {
                 let mut out = Vec::new();
-                repair.step(now, input, &mut out).map(|()| (repair, out))
+                repair.turn(now, input, &mut out).map(|()| (repair, out))
             });
             let stepped = step.await.map_err(|error| RepairError::Aborted(error.to_string()))?;
             let out;

@@ -14,7 +14,7 @@ use tidings_node_core::NodeProcess;
 use tidings_replica::Replica;
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::CommitMark;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::bridges::Bridges;
 use crate::peers::{
@@ -38,7 +38,7 @@ impl PeerAnswers {
         id: u64,
         request: PeerRequest,
         core: &NodeProcess<CommandPort>,
-        now: StepTime,
+        now: TurnTime,
     ) {
         match request {
             PeerRequest::CommitIndex(mark) => {
@@ -94,7 +94,7 @@ impl PeerAnswers {
 pub(crate) fn commit_index(
     replica: &Replica,
     asker: CommitMark,
-    now: StepTime,
+    now: TurnTime,
 ) -> Option<PeerReply> {
     let is_certain = replica.contains(asker) && replica.has_leader_lease(now);
     is_certain.then(|| PeerReply::CommitIndex(replica.status().commit))

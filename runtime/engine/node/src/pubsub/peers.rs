@@ -39,7 +39,7 @@ impl NodeRole {
         self.node.parts.peers.lock_halted().remove(&peer);
         self.node.note_incident(IncidentKind::NodeReachable, None, format!("{peer} is reachable"));
         let input = self.driver.link_up(peer);
-        self.step(input);
+        self.turn(input);
         self.disconnect_removed_nodes();
     }
 
@@ -56,17 +56,17 @@ impl NodeRole {
         for link in self.node.parts.instances.links.relayed_by(peer) {
             self.pass_gate(|gate, cx| gate.relayed_event(peer, link, RelayedEvent::Close, cx));
         }
-        self.step(input);
+        self.turn(input);
         self.disconnect_removed_nodes();
     }
 
     pub(super) fn peer_message(&mut self, from: NodeId, message: PeerMessage) {
         let relay = &self.node.parts.instances.relay;
         match message {
-            PeerMessage::Process(message) => self.step(Input::Message { from, message }),
+            PeerMessage::Process(message) => self.turn(Input::Message { from, message }),
             PeerMessage::Request { id, request } => {
                 if matches!(request, PeerRequest::CommitIndex(_)) {
-                    self.step(NodeInput::AnnounceCommit);
+                    self.turn(NodeInput::AnnounceCommit);
                 }
                 self.answers.answer(from, id, request, &self.core, self.driver.clocks.now());
             }

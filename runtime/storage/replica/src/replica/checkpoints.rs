@@ -2,7 +2,7 @@
 
 use tidings_log::DiskSpace;
 use tidings_types::offset::{EntryId, LogIndex};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use super::Replica;
 use crate::apply::topic_starts;
@@ -10,7 +10,7 @@ use crate::interface::{DiskTask, Output};
 
 impl Replica {
     /// Starts the checkpoint for an applied Checkpoint entry, if one can start now.
-    pub(super) fn checkpoint(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn checkpoint(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let keep = self.kept_checkpoints(now);
         if self.checkpoints.start(self.state().applied(), keep.clone(), now.mono) {
             self.write_checkpoint(keep, out);
@@ -18,14 +18,14 @@ impl Replica {
     }
 
     /// Starts a checkpoint of the applied state that no entry has asked for. The schedule must be idle.
-    pub(super) fn local_checkpoint(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn local_checkpoint(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let keep = self.kept_checkpoints(now);
         self.checkpoints.start_local(self.state().applied(), keep.clone());
         self.write_checkpoint(keep, out);
     }
 
     /// Replaces the checkpoints that are damaged or missing.
-    pub(super) fn repair_checkpoints(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn repair_checkpoints(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let purged = self.consensus.log().purged().index;
         self.checkpoint_repair.tick(&self.reader, &mut self.checkpoints, purged, now);
         if let Some(needed) = self.checkpoint_repair.needed() {
@@ -37,7 +37,7 @@ impl Replica {
     pub(super) fn cover_by_checkpoint(
         &mut self,
         needed: LogIndex,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<Output>,
     ) {
         let applied = self.state().applied();
@@ -47,7 +47,7 @@ impl Replica {
     }
 
     /// The older checkpoints that a purge or a new replica may need.
-    fn kept_checkpoints(&self, now: StepTime) -> Vec<LogIndex> {
+    fn kept_checkpoints(&self, now: TurnTime) -> Vec<LogIndex> {
         let purged = self.consensus.log().purged().index;
         let steps = self.checkpoints.purge_steps(purged, self.wanted_purge(now));
         self.state().checkpoints().chain([purged]).chain(steps).collect()
@@ -75,7 +75,7 @@ impl Replica {
     }
 
     /// Takes the next step towards the purge that is wanted.
-    pub(super) fn purge(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn purge(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let purged = self.consensus.log().purged().index;
         let next = self.checkpoints.next_purge(purged, self.wanted_purge(now));
         // A follower that is getting a snapshot needs the entries after it next.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 use tidings_types::effect::Effect;
 use tidings_types::offset::{EntryId, LogIndex};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use super::Replica;
 use crate::apply::Applier;
@@ -18,7 +18,7 @@ impl Replica {
     pub(super) fn apply(
         &mut self,
         committed: Vec<Entry>,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<Output>,
     ) -> Result<(), Damage> {
         let Some(last) = committed.last().map(|entry| LogIndex::new(entry.index)) else {
@@ -72,7 +72,7 @@ impl Replica {
     }
 
     /// Replaces the log and the state by the log and the state of a snapshot.
-    pub(super) fn restore(&mut self, last: EntryId, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn restore(&mut self, last: EntryId, now: TurnTime, out: &mut Vec<Output>) {
         self.emit(out);
         let SnapshotContents { state, consensus } =
             self.snapshots.take_restored().expect("raft-rs accepts only a received snapshot");

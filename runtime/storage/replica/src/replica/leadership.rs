@@ -5,7 +5,7 @@
 
 use tidings_types::id::NodeId;
 use tidings_types::offset::EntryId;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use super::{ChangeInFlight, Replica};
 use crate::interface::{Damage, Output, ProposeRefused};
@@ -16,7 +16,7 @@ impl Replica {
     /// Whether this replica leads and no other replica can: a majority has replied to a heartbeat
     /// that was sent less than 250 ms ago (times the timeout factor), and leadership is not being
     /// transferred.
-    pub fn has_leader_lease(&self, now: StepTime) -> bool {
+    pub fn has_leader_lease(&self, now: TurnTime) -> bool {
         self.is_leader && self.consensus.has_leader_lease(now.mono)
     }
 
@@ -42,7 +42,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn settle_role(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn settle_role(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let elected = self.consensus.is_leader().then(|| self.consensus.term());
         if self.elected != elected {
             self.leadership_lost(out);
@@ -52,7 +52,7 @@ impl Replica {
         let is_caught_up = Some(self.applier.applied().term) == elected;
         if elected.is_some() && !self.is_leader && is_caught_up {
             self.is_leader = true;
-            // The clock already includes entries of earlier terms that this step has applied.
+            // The clock already includes entries of earlier terms that this turn has applied.
             self.clock.set_leader(true, now);
             let groups = self.applier.state().group_snapshots();
             let term = self.consensus.term();
@@ -61,7 +61,7 @@ impl Replica {
     }
 
     /// Proposes waiting sections as entries. Returns whether there were any.
-    pub(super) fn propose_entries(&mut self, now: StepTime, out: &mut Vec<Output>) -> bool {
+    pub(super) fn propose_entries(&mut self, now: TurnTime, out: &mut Vec<Output>) -> bool {
         if !self.is_leader {
             return false;
         }
@@ -83,7 +83,7 @@ impl Replica {
         has_proposed
     }
 
-    /// Gives up all work of a leader, because leadership has ended, or another term has started without a step in
+    /// Gives up all work of a leader, because leadership has ended, or another term has started without a turn in
     /// between.
     pub(super) fn leadership_lost(&mut self, out: &mut Vec<Output>) {
         report_lost(self.proposals.clear(), out);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidings_log::DamagedPart;
 use tidings_types::id::NodeId;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use super::Replica;
 use crate::archive_repair::ClusterFacts;
@@ -16,7 +16,7 @@ impl Replica {
         &mut self,
         from: NodeId,
         bytes: Bytes,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<Output>,
     ) {
         // The files of another history have other data at the same offsets and indexes.
@@ -62,7 +62,7 @@ impl Replica {
         &mut self,
         from: NodeId,
         reply: &RepairReply,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<Output>,
     ) {
         self.row_repair.replied(now.mono, from, reply);
@@ -71,7 +71,7 @@ impl Replica {
     }
 
     /// Takes the next step of the repair of events.
-    pub(super) fn repair_archive(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn repair_archive(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let peers = self.repair_peers();
         let cluster =
             ClusterFacts { state: self.applier.state(), peers: &peers, is_leader: self.is_leader };
@@ -79,7 +79,7 @@ impl Replica {
     }
 
     /// Takes the next step of a running repair of the store.
-    pub(super) fn repair_rows(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn repair_rows(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         if !self.row_repair.is_idle() {
             let peers = self.repair_peers();
             self.row_repair.settle(
@@ -105,7 +105,7 @@ impl Replica {
     pub(super) fn index_rebuilt(
         &mut self,
         path: Option<String>,
-        now: StepTime,
+        now: TurnTime,
         out: &mut Vec<Output>,
     ) {
         self.is_rebuilding_index = false;

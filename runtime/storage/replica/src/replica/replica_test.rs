@@ -22,7 +22,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::Retention;
-use tidings_types::seam::{Rng, SplitMix, StepTime};
+use tidings_types::seam::{Rng, SplitMix, TurnTime};
 
 use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused};
 use crate::membership::{MembershipChange, MembershipStep};
@@ -238,9 +238,9 @@ impl World {
         world
     }
 
-    fn now(&self) -> StepTime {
+    fn now(&self) -> TurnTime {
         // Elsewhere each node has a wrong wall clock. Here only time itself matters.
-        StepTime {
+        TurnTime {
             mono: Duration::from_micros(self.now_us),
             wall_ms: 1_700_000_000_000 + self.now_us / MS,
         }
@@ -379,11 +379,11 @@ impl World {
         self.after(300 * MS, SimEvent::Restart(idx));
     }
 
-    fn step(&mut self, idx: usize, input: Input) {
+    fn turn(&mut self, idx: usize, input: Input) {
         let now = self.now();
         let mut out = Vec::new();
         let Some(running) = &mut self.nodes[idx].running else { return };
-        running.replica.step(now, input, &mut out);
+        running.replica.turn(now, input, &mut out);
         self.take(idx, out);
     }
 
@@ -574,7 +574,7 @@ impl World {
                 let kind = SectionKind::Acks;
                 proposals.push(Proposal { token, kind, body: Bytes::new(), may_wait: true });
             }
-            self.step(leader, Input::Propose(proposals));
+            self.turn(leader, Input::Propose(proposals));
         }
         let delay = 5 * MS + self.below(30 * MS);
         self.after(delay, SimEvent::Publish(idx));
@@ -640,15 +640,15 @@ impl World {
         }
         match event {
             SimEvent::Tick(idx, start) if self.is_current(idx, start) => {
-                self.step(idx, Input::Tick);
+                self.turn(idx, Input::Tick);
                 self.after(50 * MS, SimEvent::Tick(idx, start));
             }
             SimEvent::Wake(idx, start) if self.is_current(idx, start) => {
-                self.step(idx, Input::Wake);
+                self.turn(idx, Input::Wake);
             }
             SimEvent::Arrives { to, from, .. } if self.cuts.contains(&(from, to as u32 + 1)) => {}
             SimEvent::Arrives { to, from, bytes } => {
-                self.step(to, Input::Message { from: NodeId::new(from), bytes });
+                self.turn(to, Input::Message { from: NodeId::new(from), bytes });
             }
             SimEvent::Written(idx, start) if self.is_current(idx, start) => {
                 let running = self.nodes[idx].running.as_mut().unwrap();
@@ -657,43 +657,43 @@ impl World {
                 let mut done = running.writer.write(jobs).unwrap();
                 done.duration += Duration::from_micros(self.slow_sync_us);
                 running.writer.prepare().unwrap();
-                self.step(idx, Input::Persisted(done));
+                self.turn(idx, Input::Persisted(done));
             }
             SimEvent::CheckpointWritten(idx, start, index) if self.is_current(idx, start) => {
-                self.step(idx, Input::CheckpointWritten { index });
+                self.turn(idx, Input::CheckpointWritten { index });
             }
             SimEvent::CheckpointFailed(idx, start, index) if self.is_current(idx, start) => {
-                self.step(idx, Input::CheckpointFailed { index });
+                self.turn(idx, Input::CheckpointFailed { index });
             }
             SimEvent::CheckpointRead(idx, start, index, at, max) if self.is_current(idx, start) => {
                 let part = checkpoint::read_part(&self.nodes[idx].disk, index, at, max).unwrap();
                 let total = part.as_ref().map_or(0, |&(_, total)| total);
                 let bytes = part.map(|(bytes, _)| bytes.into());
-                self.step(idx, Input::CheckpointRead { index, at, bytes, total });
+                self.turn(idx, Input::CheckpointRead { index, at, bytes, total });
             }
             SimEvent::RunTask(idx, start) if self.is_current(idx, start) => {
                 let task = self.nodes[idx].running.as_mut().unwrap().tasks.remove(0);
                 let replica = self.replica(idx);
                 let input =
                     task.run(&self.nodes[idx].disk, &replica.reader(), replica.store()).input;
-                self.step(idx, input);
+                self.turn(idx, input);
             }
             SimEvent::Installed(idx, start, index, digest) if self.is_current(idx, start) => {
-                self.step(idx, Input::SnapshotWritten { index, digest });
+                self.turn(idx, Input::SnapshotWritten { index, digest });
             }
             SimEvent::InstallFailed(idx, start, index) if self.is_current(idx, start) => {
-                self.step(idx, Input::SnapshotFailed { index });
+                self.turn(idx, Input::SnapshotFailed { index });
             }
             SimEvent::Fetched(idx, start, first, max_bytes) if self.is_current(idx, start) => {
                 let reader = self.replica(idx).reader();
                 let entries = reader.read_entries(first, max_bytes.min(20_000)).unwrap();
-                self.step(idx, Input::EntriesRead(entries));
+                self.turn(idx, Input::EntriesRead(entries));
             }
             SimEvent::Publish(idx) => self.publish(idx),
             SimEvent::Nonsense(idx) => {
                 let len = self.below(200) as usize;
                 let bytes: Vec<u8> = (0..len).map(|_| self.rng.next_u64() as u8).collect();
-                self.step(idx, Input::Message { from: NodeId::new(9), bytes: bytes.into() });
+                self.turn(idx, Input::Message { from: NodeId::new(9), bytes: bytes.into() });
             }
             SimEvent::Crash(idx) => {
                 self.crash(idx);
@@ -822,7 +822,7 @@ fn change(world: &mut World, token: u64, steps: &[(MembershipStep, u32)]) -> Opt
         world.results.remove(&token);
         if let Some(leader) = world.leader() {
             let change = MembershipChange::new(steps.clone());
-            world.step(leader, Input::ChangeMembership { token: Token::new(token), change });
+            world.turn(leader, Input::ChangeMembership { token: Token::new(token), change });
         }
         world.run_for(500 * MS);
         if world.results.get(&token) == Some(&true) {
@@ -901,13 +901,13 @@ fn lone_voter_leads_at_once_and_keeps_its_offsets() {
         world.run_for(40 * MS);
         assert_eq!(world.leader(), Some(0), "round {round}");
         if round == 0 {
-            world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+            world.turn(0, Input::Propose(vec![create_topic(Token::new(1))]));
             world.run_for(40 * MS);
         }
         for sequence in round * n_batches..(round + 1) * n_batches {
             let producer = world.clients[0].producer;
             let proposal = batch(Token::new(100 + sequence), producer, sequence);
-            world.step(0, Input::Propose(vec![proposal]));
+            world.turn(0, Input::Propose(vec![proposal]));
         }
         world.run_for(100 * MS);
         assert_eq!(world.clients[0].results.len() as u64, (round + 1) * n_batches);
@@ -925,7 +925,7 @@ fn lone_voter_leads_at_once_and_keeps_its_offsets() {
 fn membership_grows_and_shrinks() {
     let mut world = World::new(5, 3, &[1]);
     world.run_for(100 * MS);
-    world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(0, Input::Propose(vec![create_topic(Token::new(1))]));
     world.after(0, SimEvent::Publish(0));
     world.run_for(500 * MS);
     assert_eq!(
@@ -969,7 +969,7 @@ fn the_last_voter_starts_again() {
         let others = (0..3).filter(|idx| *idx != last);
         let gone = |idx| (MembershipStep::Gone, NodeId::new(idx as u32 + 1));
         let change = MembershipChange::new(others.map(gone).collect());
-        world.step(last, Input::ChangeMembership { token: Token::new(901), change });
+        world.turn(last, Input::ChangeMembership { token: Token::new(901), change });
         while !world.results.contains_key(&901) {
             world.run_for(MS / 10);
         }
@@ -986,7 +986,7 @@ fn the_last_voter_starts_again() {
 fn checkpoint_is_made_after_a_change_and_used_at_the_next_start() {
     let mut world = World::new(6, 1, &[1]);
     world.run_for(50 * MS);
-    world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(0, Input::Propose(vec![create_topic(Token::new(1))]));
     world.run_for(599_000 * MS);
     assert_eq!(world.checkpoints, 0);
     world.run_for(2_000 * MS);
@@ -1018,7 +1018,7 @@ fn world_with_reserve() -> World {
     world.crash(0);
     world.start(0);
     world.run_for(1_000 * MS);
-    world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(0, Input::Propose(vec![create_topic(Token::new(1))]));
     world.run_for(1_000 * MS);
     assert!(!has_reserve_for_checkpoint(&world));
     world
@@ -1027,7 +1027,7 @@ fn world_with_reserve() -> World {
 #[test]
 fn the_reserve_for_a_checkpoint_outlasts_a_restart() {
     let mut world = world_with_reserve();
-    world.step(0, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
+    world.turn(0, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
     world.run_for(1_000 * MS);
     assert_eq!(world.checkpoints, 1);
     world.crash(0);
@@ -1046,7 +1046,7 @@ fn the_reserve_for_a_checkpoint_grows_with_the_ids() {
     let body = records.finish(TOPIC, ProducerId::NONE, Sequence::new(0));
     let token = Token::new(2);
     let proposal = Proposal { token, kind: SectionKind::Records, body, may_wait: false };
-    world.step(0, Input::Propose(vec![proposal]));
+    world.turn(0, Input::Propose(vec![proposal]));
     world.run_for(1_000 * MS);
     assert_eq!(world.checkpoints, 0);
     assert!(has_reserve_for_checkpoint(&world));
@@ -1058,7 +1058,7 @@ fn failed_checkpoint_is_followed_by_another() {
     let mut world = World::new(6, 1, &[1]);
     world.checkpoints_to_fail = 1;
     world.run_for(50 * MS);
-    world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(0, Input::Propose(vec![create_topic(Token::new(1))]));
     world.run_for(601_000 * MS);
     assert_eq!((world.checkpoints, world.checkpoints_to_fail), (0, 0), "the first one has failed");
     world.run_for(590_000 * MS);
@@ -1073,7 +1073,7 @@ fn wiped_disk_is_detected() {
     let mut world = World::new(8, 3, &[1, 2, 3]);
     world.run_for(2_000 * MS);
     let leader = world.leader().unwrap();
-    world.step(leader, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(leader, Input::Propose(vec![create_topic(Token::new(1))]));
     world.run_for(500 * MS);
     let wiped = (leader + 1) % 3;
     world.crash(wiped);
@@ -1087,10 +1087,10 @@ fn wiped_disk_is_detected() {
     let replica = &mut world.nodes[wiped].running.as_mut().unwrap().replica;
     assert_eq!(replica.status().role, Role::Halted);
     let mut out = Vec::new();
-    let now = StepTime { mono: Duration::from_secs(99), wall_ms: 0 };
-    replica.step(now, Input::Tick, &mut out);
+    let now = TurnTime { mono: Duration::from_secs(99), wall_ms: 0 };
+    replica.turn(now, Input::Tick, &mut out);
     assert!(out.is_empty(), "a halted replica does nothing");
-    replica.step(now, Input::Propose(vec![create_topic(Token::new(3))]), &mut out);
+    replica.turn(now, Input::Propose(vec![create_topic(Token::new(3))]), &mut out);
     let reason = ProposeRefused::NotLeader;
     assert!(matches!(out.as_slice(), [Output::ProposalRefused { reason: r, .. }] if *r == reason));
     let _: fn(&Damage) -> _ = Damage::retry;
@@ -1175,7 +1175,7 @@ fn elect(world: &mut World) {
             _ => {}
         }
         let bytes = wire::encode(&message, &Lineage::default()).unwrap();
-        world.step(0, Input::Message { from: wire::node(from), bytes });
+        world.turn(0, Input::Message { from: wire::node(from), bytes });
         world.run_for(20 * MS);
     }
 }
@@ -1205,7 +1205,7 @@ fn messages_of_peers_never_cause_a_panic() {
                 0 => world.run_for(60 * MS),
                 1 => world.run_for(3 * MS),
                 2 => world.run_for(1_000 * MS),
-                3 => world.step(0, Input::Propose(vec![create_topic(Token::new(1))])),
+                3 => world.turn(0, Input::Propose(vec![create_topic(Token::new(1))])),
                 // Peers behave correctly from time to time, because otherwise the replica never
                 // leads.
                 4 => {
@@ -1220,7 +1220,7 @@ fn messages_of_peers_never_cause_a_panic() {
                     };
                     world.may_halt = true;
                     let from = wire::node(from);
-                    world.step(0, Input::Message { from, bytes });
+                    world.turn(0, Input::Message { from, bytes });
                 }
             }
         }

@@ -11,7 +11,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::limits::{
     CHECKPOINT_EVERY_BYTES, CHECKPOINT_INTERVAL, DISK_LOW_BYTES, DUPLICATE_WINDOW_BYTES_MAX,
 };
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use super::Replica;
 use crate::admission::{has_disk_space, is_growing_command};
@@ -79,7 +79,7 @@ impl Replica {
     }
 
     /// Queues the commands of the leader itself that are due.
-    pub(super) fn manage_space(&mut self, now: StepTime) {
+    pub(super) fn manage_space(&mut self, now: TurnTime) {
         self.check_shares(now.mono);
         let n_bytes = bytes_towards_checkpoint(
             self.consensus.log().bytes_since_checkpoint(),
@@ -122,7 +122,7 @@ impl Replica {
 
     /// Proposes the sizes of events that have shrunk in the archive, and the checkpoint that further events need
     /// to get there in time.
-    fn follow_archive(&mut self, now: StepTime) {
+    fn follow_archive(&mut self, now: TurnTime) {
         let state = self.applier.state();
         let archive = self.reader.archive();
         let sizes = state.due_archived_sizes(|topic, offsets| {
@@ -146,7 +146,7 @@ impl Replica {
     }
 
     /// Proposes the trim and the purge that are due.
-    fn apply_retention(&mut self, now: StepTime) {
+    fn apply_retention(&mut self, now: TurnTime) {
         let state = self.applier.state();
         let retention = self.retention;
         let now_ms = self.clock.read_ms(now);

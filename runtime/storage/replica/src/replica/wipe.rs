@@ -5,7 +5,7 @@ use tidings_log::{DamagedPart, RepairProgress};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use super::Replica;
 use crate::interface::{Damage, DiskTask, Output};
@@ -20,7 +20,7 @@ impl Replica {
     }
 
     /// Starts a wipe that is due or the retirement of a damaged segment, and reports the last wipe.
-    pub(super) fn tick_wipes(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn tick_wipes(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let state = self.applier.state();
         let now_ms = self.clock.read_ms(now);
         let through = state.applied();
@@ -64,7 +64,7 @@ impl Replica {
     }
 
     /// Takes the next step of a running wipe.
-    pub(super) fn settle_wipe(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn settle_wipe(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         if !self.wipes.is_running() {
             return;
         }
@@ -87,7 +87,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn wipe_task_done(&mut self, rest: Option<WipeTask>, now: StepTime) {
+    pub(super) fn wipe_task_done(&mut self, rest: Option<WipeTask>, now: TurnTime) {
         if self.wipes.task_done(rest, now.mono) {
             tracing::info!(through = %self.wiped(), "wiped erased data from the files of this node");
             self.applier.filter_reads(self.consensus.log(), self.wiped());
@@ -95,7 +95,7 @@ impl Replica {
     }
 
     /// The last entry that the log should lose: as the state allows, or as a wipe or a repair needs.
-    pub(super) fn wanted_purge(&self, now: StepTime) -> LogIndex {
+    pub(super) fn wanted_purge(&self, now: TurnTime) -> LogIndex {
         let needed = self.wipes.wants_purge(now.mono).then(|| self.wipes.needed());
         let for_wipe = needed.and_then(|needed| self.checkpoints.first_from(needed));
         let damaged = self.checkpoint_repair.needed();

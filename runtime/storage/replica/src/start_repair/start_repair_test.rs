@@ -153,10 +153,10 @@ impl Node {
         repair.problem()
     }
 
-    fn step(&mut self, now: Duration, input: StartInput) -> Vec<Output> {
+    fn turn(&mut self, now: Duration, input: StartInput) -> Vec<Output> {
         let mut out = Vec::new();
         match (self, input) {
-            (Self::Waiting(repair), input) => repair.step(now, input, &mut out).unwrap(),
+            (Self::Waiting(repair), input) => repair.turn(now, input, &mut out).unwrap(),
             (Self::Running(opened, _), StartInput::Message { from, bytes }) => {
                 if let Ok(RepairMessage::Request(RepairRequest {
                     id,
@@ -191,7 +191,7 @@ fn run_for(disks: &[MemoryDisk], n_nodes: usize, seconds: u64) -> Vec<Node> {
         let mut inputs: VecDeque<_> = (0..nodes.len()).map(|idx| (idx, tick(idx))).collect();
         while let Some((idx, input)) = inputs.pop_front() {
             let Some(node) = nodes.get_mut(idx) else { continue };
-            for output in node.step(now, input) {
+            for output in node.turn(now, input) {
                 let Output::Send { to, bytes } = output else { panic!("{output:?}") };
                 let message = StartInput::Message { from: node_id(idx), bytes };
                 inputs.push_back((to.get() as usize - 1, message));
@@ -507,7 +507,7 @@ fn entries_that_a_peer_has_given_up_do_not_count_as_its_log() {
     kept[9] = Entry { index: LogIndex::new(10), ..kept[10].clone() };
 
     let mut node = Node::start(&disk, 0, false);
-    let sent = node.step(Duration::ZERO, StartInput::Tick { peers: vec![node_id(1)] });
+    let sent = node.turn(Duration::ZERO, StartInput::Tick { peers: vec![node_id(1)] });
     let [Output::Send { bytes, .. }] = sent.as_slice() else { panic!("{sent:?}") };
     let Ok(RepairMessage::Request(request)) = repair_wire::decode(bytes.clone()) else {
         panic!("it must ask its peer");
@@ -523,7 +523,7 @@ fn entries_that_a_peer_has_given_up_do_not_count_as_its_log() {
     };
     let reply = RepairReply { id: request.id, answer: Answer::Entries(copy) };
     let bytes = repair_wire::encode(&RepairMessage::Reply(reply));
-    node.step(Duration::ZERO, StartInput::Message { from: node_id(1), bytes });
+    node.turn(Duration::ZERO, StartInput::Message { from: node_id(1), bytes });
 
     let node = Node::start(&disk, 0, false);
     assert!(history().starts_with(node.running().1));
@@ -608,7 +608,7 @@ fn repair_survives_a_crash_at_every_step() {
             let Node::Waiting(mut repair) = Node::start(&disk, 0, true) else { panic!("no hole") };
             disk.fail_after(n_changes);
             let tick = StartInput::Tick { peers: Vec::new() };
-            let is_done = repair.step(Duration::ZERO, tick, &mut Vec::new()).is_ok();
+            let is_done = repair.turn(Duration::ZERO, tick, &mut Vec::new()).is_ok();
             disk.crash();
             assert_whole(&run(&[disk], 1)[0], &format!("after {n_changes} changes"));
             if is_done {
@@ -626,7 +626,7 @@ fn start_that_cannot_complete_a_repair_reports_the_error_of_the_disk() {
     disk.plan(Fault::on(DiskCall::Remove).of("SWAP").for_ever());
     let Node::Waiting(mut repair) = Node::start(&disk, 0, true) else { panic!("no hole") };
     let tick = StartInput::Tick { peers: Vec::new() };
-    repair.step(Duration::ZERO, tick, &mut Vec::new()).unwrap_err();
+    repair.turn(Duration::ZERO, tick, &mut Vec::new()).unwrap_err();
 
     let Node::Refused(failure) = Node::start(&disk, 0, true) else { panic!("it is not refused") };
     assert!(matches!(failure, StartFailure::Log(tidings_log::OpenError::Io { .. })), "{failure}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tidings_types::id::NodeId;
-use tidings_types::seam::{Clock, StepTime};
+use tidings_types::seam::{Clock, TurnTime};
 
 use crate::messages::peer_message::PeerMessage;
 use crate::status::condition::Condition;
@@ -40,7 +40,7 @@ impl Clocks {
     }
 
     /// Monotonic time, and the agreed wall time.
-    pub fn now(&self) -> StepTime {
+    pub fn now(&self) -> TurnTime {
         self.clock.agreed(self.clock.system_time())
     }
 

@@ -4,15 +4,15 @@ use tidings_core::session::ToMember;
 use tidings_core::worker_batches::FailedKeys;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 
-use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::events::key_table::AttemptKind;
+use crate::dispatcher::events::tracked_events::TrackedId;
+use crate::dispatcher::failures::event_history::EventHistory;
+use crate::dispatcher::fairness::priority_classes::PriorityClass;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::in_flight::SentBatch;
-use crate::dispatcher::key_table::AttemptKind;
-use crate::dispatcher::priority_classes::PriorityClass;
+use crate::dispatcher::members::event_types::MemberIdx;
+use crate::dispatcher::members::in_flight::SentBatch;
 use crate::dispatcher::scheduler::BatchSize;
-use crate::dispatcher::step::StepContext;
-use crate::dispatcher::tracked_events::TrackedId;
+use crate::dispatcher::turn::TurnContext;
 
 /// The choice of the events for a batch.
 #[derive(Clone, Copy, Debug)]
@@ -23,19 +23,19 @@ struct NextBatch {
 }
 
 impl GroupDispatcher {
-    pub(in crate::dispatcher) fn may_start_batch(&self) -> bool {
+    pub(crate) fn may_start_batch(&self) -> bool {
         self.scheduler.may_start_batch() && self.commits.has_room()
     }
 
     /// Delivers as many events as possible. Returns whether there were any.
-    pub(super) fn deliver(&mut self, step: &mut StepContext<'_>) -> bool {
+    pub(super) fn deliver(&mut self, turn: &mut TurnContext<'_>) -> bool {
         // With limits, an event must start when it is delivered.
         let may_prefetch = !self.scheduler.has_limits();
         let mut has_delivered = false;
         let mut without_work = Vec::new();
         while self.may_start_batch() {
             let batches = self.scheduler.batches();
-            let Some(member) = self.members.least_busy(batches, may_prefetch, &without_work, step)
+            let Some(member) = self.members.least_busy(batches, may_prefetch, &without_work, turn)
             else {
                 break;
             };
@@ -44,7 +44,7 @@ impl GroupDispatcher {
                 continue;
             };
             let ids = self.scheduler.take_batch(member, kind, class, size);
-            self.send_batch(member, kind, &ids, step);
+            self.send_batch(member, kind, &ids, turn);
             self.members.chose(member);
             self.is_turn_of_first = kind == AttemptKind::Retry;
             has_delivered = true;
@@ -79,17 +79,17 @@ impl GroupDispatcher {
         class.map(|class| NextBatch { kind, class, size: adaptive }).or(first)
     }
 
-    pub(in crate::dispatcher) fn send_batch(
+    pub(crate) fn send_batch(
         &mut self,
         member: MemberIdx,
         kind: AttemptKind,
         ids: &[TrackedId],
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) {
         let Self { scheduler, outcome_queue, members, .. } = self;
         let Some(&first) = ids.first() else { return };
         debug_assert!(
-            members.can_deliver(step.sessions),
+            members.can_deliver(turn.sessions),
             "nothing is delivered until every member has resumed"
         );
         // Even the reaction of its service has crashed a process. A possible poison event is alone
@@ -103,15 +103,15 @@ impl GroupDispatcher {
                 &error.message,
                 Vec::new(),
                 scheduler,
-                step,
+                turn,
             );
         }
         let deliveries = scheduler.deliveries(ids, outcome_queue.epoch());
         let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
         let redriven = (0..).zip(ids).filter_map(redrive).collect();
-        let session = step.sessions.get(&members.get(member).node).expect("it can take events");
-        let group = step.group;
-        let batch = session.batch_id(step.batch_ids.next());
+        let session = turn.sessions.get(&members.get(member).node).expect("it can take events");
+        let group = turn.group;
+        let batch = session.batch_id(turn.batch_ids.next());
         let events = ids.iter().copied().map(Some).collect();
         let n_reported = 0;
         let failed_keys = FailedKeys::default();
@@ -126,7 +126,7 @@ impl GroupDispatcher {
         members.send(
             member,
             ToMember::Deliver { group, batch, deliveries, redriven, new_topics },
-            step,
+            turn,
         );
     }
 }

@@ -7,21 +7,17 @@ use tidings_types::id::{ProcessId, TopicId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
-use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::failures::event_history::EventHistory;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::group_members::MemberChange;
-use crate::dispatcher::pending_proposals::PendingProposal;
-use crate::dispatcher::step::StepContext;
-use crate::dispatcher::timers::Timers;
+use crate::dispatcher::keyed_state::timers::Timers;
+use crate::dispatcher::members::event_types::MemberIdx;
+use crate::dispatcher::members::group_members::MemberChange;
+use crate::dispatcher::outcomes::pending_proposals::PendingProposal;
+use crate::dispatcher::turn::TurnContext;
 
 impl GroupDispatcher {
     /// Applies a snapshot. Subscriptions that are already known keep their state.
-    pub(in crate::dispatcher) fn apply_snapshot(
-        &mut self,
-        snapshot: &GroupSnapshot,
-        step: &mut StepContext<'_>,
-    ) {
+    pub(crate) fn apply_snapshot(&mut self, snapshot: &GroupSnapshot, turn: &mut TurnContext<'_>) {
         if let Some(topic) = snapshot.timer_topic {
             let ownership = snapshot.ownership.as_ref();
             self.timers.get_or_insert_with(|| Timers::new(topic)).set_ownership(ownership);
@@ -32,7 +28,7 @@ impl GroupDispatcher {
         }
         let known = self.scheduler.types.topics().keys().copied();
         for topic in known.filter(|it| !snapshot.topic_names.contains_key(it)).collect::<Vec<_>>() {
-            self.scan.remove_subscription(topic, step);
+            self.scan.remove_subscription(topic, turn);
             self.scheduler.settle(topic, Offset::ZERO..Offset::new(u64::MAX));
             self.members.forget_topic(topic);
         }
@@ -49,28 +45,24 @@ impl GroupDispatcher {
                 history.n_crashes = n_crashes
             });
         }
-        self.change_members(snapshot.epoch, &snapshot.members, &snapshot.removals, step);
+        self.change_members(snapshot.epoch, &snapshot.members, &snapshot.removals, turn);
     }
 
     /// Applies an effect of the log on this group.
-    pub(in crate::dispatcher) fn apply_effect(
-        &mut self,
-        effect: &Effect,
-        step: &mut StepContext<'_>,
-    ) {
+    pub(crate) fn apply_effect(&mut self, effect: &Effect, turn: &mut TurnContext<'_>) {
         match effect {
             Effect::MembersChanged { epoch, members, removals, .. } => {
-                self.change_members(*epoch, members, removals, step);
+                self.change_members(*epoch, members, removals, turn);
             }
             Effect::Cancelled { events, timers, .. } => {
-                self.cancel(events, step);
+                self.cancel(events, turn);
                 self.remove_timers(timers);
             }
-            Effect::MovedAway { events, .. } => self.cancel(events, step),
+            Effect::MovedAway { events, .. } => self.cancel(events, turn),
             &Effect::Settled { topic, range, dead, .. } => {
                 if dead {
                     // An operator may have given the event up while its handler runs.
-                    self.cancel(&[TopicOffset::new(topic, range.start)], step);
+                    self.cancel(&[TopicOffset::new(topic, range.start)], turn);
                 }
                 self.settle(topic, range.start..range.start.plus(range.len.into()));
                 if dead {
@@ -108,7 +100,7 @@ impl GroupDispatcher {
                 }
                 // The outcome is proposed again with the new epoch.
                 OutcomeRefused::StaleEpoch => {}
-                OutcomeRefused::DeadLettersFull => self.outcome_queue.dead_letter_refused(step),
+                OutcomeRefused::DeadLettersFull => self.outcome_queue.dead_letter_refused(turn),
             },
             &Effect::RetryNow { topic, offset, .. } => {
                 self.change_history(TopicOffset { topic, offset }, EventHistory::retry_now);
@@ -129,21 +121,21 @@ impl GroupDispatcher {
     }
 
     /// Takes the reply that a proposal was applied. Its effects came before.
-    pub(in crate::dispatcher) fn proposal_applied(
+    pub(crate) fn proposal_applied(
         &mut self,
         pending: PendingProposal,
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) {
         match pending {
             PendingProposal::Outcomes(outcomes) => {
-                self.outcome_queue.proposal_applied(outcomes, &mut self.scheduler, step);
+                self.outcome_queue.proposal_applied(outcomes, &mut self.scheduler, turn);
             }
             PendingProposal::Keys { epoch, keys } => self.commits.proposal_applied(
                 epoch,
                 keys,
                 &mut self.scheduler,
                 &mut self.outcome_queue,
-                step,
+                turn,
             ),
             PendingProposal::Gaps(_) => self.gaps.proposal_applied(),
             PendingProposal::Filtered(_) => self.scan.filtered.proposal_applied(),
@@ -152,12 +144,8 @@ impl GroupDispatcher {
     }
 
     /// Takes the reply that a proposal was refused, or may be lost.
-    pub(in crate::dispatcher) fn proposal_lost(
-        &mut self,
-        pending: PendingProposal,
-        step: &StepContext<'_>,
-    ) {
-        let now_ms = step.now_ms;
+    pub(crate) fn proposal_lost(&mut self, pending: PendingProposal, turn: &TurnContext<'_>) {
+        let now_ms = turn.now_ms;
         match pending {
             PendingProposal::Outcomes(outcomes) => {
                 self.outcome_queue.proposal_lost(outcomes, now_ms)
@@ -195,16 +183,16 @@ impl GroupDispatcher {
         epoch: GroupEpoch,
         members: &[ProcessId],
         removals: &[RemovalCount],
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) {
-        for (member_idx, change) in self.members.update(members, removals, step.now_ms) {
+        for (member_idx, change) in self.members.update(members, removals, turn.now_ms) {
             match change {
                 MemberChange::Removed => {
                     self.take_back_events(member_idx);
-                    self.members.send_removed(member_idx, step);
+                    self.members.send_removed(member_idx, turn);
                 }
                 MemberChange::Joined => {
-                    if self.members.admit(member_idx, step) {
+                    if self.members.admit(member_idx, turn) {
                         self.scheduler.forget_health(member_idx);
                     }
                 }
@@ -215,14 +203,14 @@ impl GroupDispatcher {
     }
 
     /// Takes back all events at a member. It can claim them when it resumes.
-    pub(in crate::dispatcher) fn take_back_events(&mut self, member_idx: MemberIdx) {
+    pub(crate) fn take_back_events(&mut self, member_idx: MemberIdx) {
         let claims = &mut self.members.get_mut(member_idx).process.claims;
         claims.extend(self.scheduler.batches().ids(member_idx));
         self.scheduler.return_all_events(member_idx);
     }
 
     /// Updates the scheduler after members have come or gone, or have declared their services.
-    pub(in crate::dispatcher) fn update_declarations(&mut self) {
+    pub(crate) fn update_declarations(&mut self) {
         let declarations: Vec<_> = self.members.declarations().collect();
         self.scheduler.declare(&self.filters, &declarations);
     }

@@ -12,14 +12,14 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::BREAKER_PROBE_INTERVAL;
 use tidings_types::seam::millis;
 
-use crate::dispatcher::event_history::{EventHistory, FailedAt};
-use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::events::key_table::AttemptKind;
+use crate::dispatcher::events::tracked_events::TrackedId;
+use crate::dispatcher::failures::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::in_flight::{MemberBatch, Reported};
-use crate::dispatcher::key_table::AttemptKind;
+use crate::dispatcher::members::event_types::MemberIdx;
+use crate::dispatcher::members::in_flight::{MemberBatch, Reported};
 use crate::dispatcher::scheduler::Blame;
-use crate::dispatcher::step::StepContext;
-use crate::dispatcher::tracked_events::TrackedId;
+use crate::dispatcher::turn::TurnContext;
 use crate::output::Notice;
 
 impl GroupDispatcher {
@@ -27,12 +27,12 @@ impl GroupDispatcher {
     ///
     /// # Errors
     /// If the report does not continue its batch. Then no part of the report is applied.
-    pub(in crate::dispatcher) fn report(
+    pub(crate) fn report(
         &mut self,
         member_idx: MemberIdx,
         worker: WorkerId,
         mut report: BatchReport,
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) -> Result<(), BadMessage> {
         let reported = self.scheduler.report(member_idx, &report)?;
         let Some(Reported { ended, returned, unused_turn }) = reported else { return Ok(()) };
@@ -55,42 +55,42 @@ impl GroupDispatcher {
                 }
                 self.scheduler.keep_order(id, &mut outcome.result);
                 if matches!(outcome.result, DeliveryResult::Retry { .. }) {
-                    self.note_survived(id, step);
+                    self.note_survived(id, turn);
                 }
                 let batch = MemberBatch { member: member_idx, batch: report.batch };
-                self.take_outcome(id, batch, outcome, step);
+                self.take_outcome(id, batch, outcome, turn);
             }
         }
         for id in returned {
             self.scheduler.requeue(id);
         }
-        self.notify_outcomes(member_idx, worker, report.outcomes, step);
+        self.notify_outcomes(member_idx, worker, report.outcomes, turn);
         Ok(())
     }
 
     /// Emits outcomes for logs, metrics and the delivery history.
-    pub(in crate::dispatcher) fn notify_outcomes(
+    pub(crate) fn notify_outcomes(
         &self,
         member_idx: MemberIdx,
         worker: WorkerId,
         outcomes: Vec<Outcome>,
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) {
         if !outcomes.is_empty() {
-            let group = step.group;
+            let group = turn.group;
             let member = self.members.get(member_idx).node;
-            step.out.notices.push(Notice::Outcomes { group, member, worker, outcomes });
+            turn.out.notices.push(Notice::Outcomes { group, member, worker, outcomes });
         }
     }
 
     /// Takes the outcome of an event in flight. In a stateful group a success waits for its validation. So does a
     /// failure behind an unsettled event of its key, because its handler has seen a row that may never be committed.
-    pub(in crate::dispatcher) fn take_outcome(
+    pub(crate) fn take_outcome(
         &mut self,
         id: TrackedId,
         batch: MemberBatch,
         outcome: &mut Outcome,
-        step: &StepContext<'_>,
+        turn: &TurnContext<'_>,
     ) {
         let must_wait = self.is_stateful()
             && !self.scheduler.get(id).is_settled
@@ -99,10 +99,10 @@ impl GroupDispatcher {
                     && !self.scheduler.are_next(once(id))));
         if !must_wait {
             outcome.change = None;
-            return self.apply_result(id, &mut outcome.result, step);
+            return self.apply_result(id, &mut outcome.result, turn);
         }
         if matches!(outcome.result, DeliveryResult::Done | DeliveryResult::DoneEmitting(_)) {
-            self.scheduler.note_success(id, step.wall_ms);
+            self.scheduler.note_success(id, turn.wall_ms);
         }
         self.commits.add_outcome(id, batch, outcome, &mut self.scheduler);
     }
@@ -112,7 +112,7 @@ impl GroupDispatcher {
         &mut self,
         id: TrackedId,
         result: &mut DeliveryResult,
-        step: &StepContext<'_>,
+        turn: &TurnContext<'_>,
     ) {
         let tracked = self.scheduler.get(id);
         // A failure in the log would undo the decision to give the event up.
@@ -122,11 +122,11 @@ impl GroupDispatcher {
         if tracked.is_settled || repeats_reaction {
             return self.scheduler.requeue(id);
         }
-        let is_counted = self.judge(id, result, step.wall_ms);
+        let is_counted = self.judge(id, result, turn.wall_ms);
         let Self { scheduler, outcome_queue, .. } = self;
         match result {
             DeliveryResult::DoneEmitting(emitted) if !emitted.is_empty() => {
-                outcome_queue.succeed_emitting(id, emitted.clone(), scheduler, step);
+                outcome_queue.succeed_emitting(id, emitted.clone(), scheduler, turn);
             }
             DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => {
                 outcome_queue.ack(id, AckKind::Handled, scheduler)
@@ -134,7 +134,7 @@ impl GroupDispatcher {
             DeliveryResult::Skipped { .. } => outcome_queue.ack(id, AckKind::Skipped, scheduler),
             DeliveryResult::Ignored => outcome_queue.ack(id, AckKind::Ignored, scheduler),
             DeliveryResult::Retry { after, class, message } => {
-                let next = NextAttempt::after(step.now_ms, millis(*after));
+                let next = NextAttempt::after(turn.now_ms, millis(*after));
                 outcome_queue.fail(id, *class, message, next, is_counted, scheduler);
             }
             DeliveryResult::GiveUp { reason, class, message, trace } => {
@@ -150,7 +150,7 @@ impl GroupDispatcher {
             }
             DeliveryResult::DeadLetter { reason, message, trace } => {
                 outcome_queue.hold_trace(id, trace.as_ref(), scheduler);
-                outcome_queue.dead_letter(id, *reason, message, Vec::new(), scheduler, step);
+                outcome_queue.dead_letter(id, *reason, message, Vec::new(), scheduler, turn);
             }
             DeliveryResult::Reacted(emitted) => {
                 match scheduler.get(id).history().and_then(EventHistory::final_error) {
@@ -161,7 +161,7 @@ impl GroupDispatcher {
                             &error.message,
                             emitted.clone(),
                             scheduler,
-                            step,
+                            turn,
                         );
                     }
                     None => scheduler.requeue(id),

@@ -5,16 +5,16 @@ use std::mem;
 use tidings_types::id::NodeId;
 
 use crate::backlog::{Backlog, WaitReason};
-use crate::dispatcher::breaker::BreakerChange;
+use crate::dispatcher::events::tracked_events::Stage;
+use crate::dispatcher::failures::breaker::BreakerChange;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::step::{Clocks, Sessions, StepContext};
-use crate::dispatcher::timers::Timers;
-use crate::dispatcher::tracked_events::Stage;
+use crate::dispatcher::keyed_state::timers::Timers;
+use crate::dispatcher::turn::{Clocks, Sessions, TurnContext};
 use crate::output::PauseReason;
 
 impl GroupDispatcher {
     /// See [`Dispatcher::is_group_idle`](crate::dispatcher::Dispatcher::is_group_idle).
-    pub(in crate::dispatcher) fn is_group_idle(&self) -> bool {
+    pub(crate) fn is_group_idle(&self) -> bool {
         let events = self.scheduler.events();
         let is_quota_full = self.outcome_queue.is_quota_full();
         let n_stuck = if is_quota_full { events.count(Stage::DeadLettering) } else { 0 };
@@ -22,7 +22,7 @@ impl GroupDispatcher {
     }
 
     /// For how long the group has nothing to do; `None` if time alone brings no work.
-    pub(in crate::dispatcher) fn idle_ms(&self, now: Clocks, sessions: &Sessions) -> Option<u64> {
+    pub(crate) fn idle_ms(&self, now: Clocks, sessions: &Sessions) -> Option<u64> {
         let has_due_events = || {
             let reasons = self.scheduler.backlog(self.outcome_queue.is_quota_full()).reasons;
             self.scan.has_unread() || reasons.iter().any(|it| it.reason == WaitReason::FreeWorker)
@@ -37,7 +37,7 @@ impl GroupDispatcher {
         until_timer.into_iter().chain(until_wait_end).min()
     }
 
-    pub(in crate::dispatcher) fn backlog(&self, now_ms: u64) -> Backlog {
+    pub(crate) fn backlog(&self, now_ms: u64) -> Backlog {
         Backlog {
             n_unread: self.scan.n_unread(),
             n_running: self.in_flight().filter(|it| it.is_running).count() as u64,
@@ -49,28 +49,28 @@ impl GroupDispatcher {
     }
 
     /// Whether a process has events of this group that it has not reported.
-    pub(in crate::dispatcher) fn has_events_at(&self, process: NodeId) -> bool {
+    pub(crate) fn has_events_at(&self, process: NodeId) -> bool {
         let member = self.members.find(process);
         member.is_some_and(|member| self.scheduler.batches().running(member).n_batches > 0)
     }
 
     /// Reports pauses that start or end. The pause for too many events ends at 90 % of the limit, so
     /// that it does not flap.
-    pub(super) fn update_pauses(&mut self, step: &mut StepContext<'_>) {
-        self.outcome_queue.resume_if_quota(step);
-        for change in self.scheduler.take_breaker_changes(step.wall_ms) {
+    pub(super) fn update_pauses(&mut self, turn: &mut TurnContext<'_>) {
+        self.outcome_queue.resume_if_quota(turn);
+        for change in self.scheduler.take_breaker_changes(turn.wall_ms) {
             let BreakerChange { breaker, is_open, last_error } = change;
             let event_type = self.scheduler.breaker_name(breaker).to_owned();
             let reason = PauseReason::BreakerOpen { event_type, last_error };
-            if is_open { step.report_pause(reason) } else { step.report_resume(reason) }
+            if is_open { turn.report_pause(reason) } else { turn.report_resume(reason) }
         }
         let n_events = self.scheduler.events().len();
-        let n_events_max = step.budget.n_events;
+        let n_events_max = turn.budget.n_events;
         let n_full = if self.is_reported_full { n_events_max * 9 / 10 } else { n_events_max };
         let is_full = n_events >= n_full && self.scan.has_unread();
         match (mem::replace(&mut self.is_reported_full, is_full), is_full) {
-            (false, true) => step.report_pause(PauseReason::TooManyBlocked),
-            (true, false) => step.report_resume(PauseReason::TooManyBlocked),
+            (false, true) => turn.report_pause(PauseReason::TooManyBlocked),
+            (true, false) => turn.report_resume(PauseReason::TooManyBlocked),
             _ => {}
         }
     }

@@ -1,13 +1,13 @@
 //! Work: the events of a group that are at its members, and why other events wait.
 
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::in_flight::OpenBatch;
-use crate::dispatcher::step::Sessions;
+use crate::dispatcher::members::in_flight::OpenBatch;
+use crate::dispatcher::turn::Sessions;
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent, WaitCause};
 
 impl GroupDispatcher {
     /// The unsettled events that members have got and have not reported.
-    pub(in crate::dispatcher) fn in_flight(&self) -> impl Iterator<Item = InFlightEvent> {
+    pub(crate) fn in_flight(&self) -> impl Iterator<Item = InFlightEvent> {
         self.scheduler.batches().open().flat_map(move |OpenBatch { sent, since_ms, n_ahead }| {
             let member = self.members.get(sent.member);
             let declaration = member.declaration.as_ref();
@@ -33,11 +33,7 @@ impl GroupDispatcher {
     }
 
     /// Why an event waits, given that it does not run.
-    pub(in crate::dispatcher) fn wait_of(
-        &self,
-        event: UnsettledEvent,
-        sessions: &Sessions,
-    ) -> EventWait {
+    pub(crate) fn wait_of(&self, event: UnsettledEvent, sessions: &Sessions) -> EventWait {
         if self.scheduler.is_handed_over(event.event) {
             return EventWait::Own(WaitCause::HandOver);
         }

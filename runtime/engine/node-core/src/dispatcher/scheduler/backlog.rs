@@ -7,11 +7,11 @@ use super::Scheduler;
 use crate::backlog::{
     BACKLOG_NAMES_MAX, Backlog, OpenBreaker, WaitReason, WaitingCount, WaitingKey, WaitingTenant,
 };
-use crate::dispatcher::breaker::Outage;
-use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_table::{AttemptKind, Queue, QueuedKeys};
-use crate::dispatcher::tenants::prefix;
-use crate::dispatcher::tracked_events::{KeyId, Stage};
+use crate::dispatcher::events::key_table::{AttemptKind, Queue, QueuedKeys};
+use crate::dispatcher::events::tracked_events::{KeyId, Stage};
+use crate::dispatcher::failures::breaker::Outage;
+use crate::dispatcher::fairness::tenants::prefix;
+use crate::dispatcher::members::event_types::MemberIdx;
 
 /// The number of keys and of events that wait for one reason.
 #[derive(Default)]
@@ -22,12 +22,12 @@ struct Tally {
 
 impl Scheduler {
     /// The parts of the backlog that the scheduler knows.
-    pub(in crate::dispatcher) fn backlog(&self, is_quota_full: bool) -> Backlog {
+    pub(crate) fn backlog(&self, is_quota_full: bool) -> Backlog {
         Backlog {
             n_events: self.events().len() as u64,
-            n_events_max: self.step.budget.n_events as u64,
+            n_events_max: self.turn.budget.n_events as u64,
             payload_bytes: self.usage().payload_bytes as u64,
-            payload_bytes_max: self.step.budget.in_flight_bytes() as u64,
+            payload_bytes_max: self.turn.budget.in_flight_bytes() as u64,
             reasons: self.reasons(is_quota_full),
             keys: self.waiting_keys(is_quota_full),
             tenants: self.waiting_tenants(),
@@ -37,7 +37,7 @@ impl Scheduler {
     }
 
     /// The first few event types for which a member is ejected.
-    pub(in crate::dispatcher) fn ejections(&self, member: MemberIdx) -> Vec<OpenBreaker> {
+    pub(crate) fn ejections(&self, member: MemberIdx) -> Vec<OpenBreaker> {
         self.describe_breakers(self.health.ejections(member).take(BACKLOG_NAMES_MAX))
     }
 

@@ -15,16 +15,16 @@ use tidings_types::seam::millis;
 
 use super::Scheduler;
 use super::routes::Access;
-use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_table::{AttemptKind, Queue, Route};
-use crate::dispatcher::member_health::Handlers;
-use crate::dispatcher::priority_classes::{PerClass, PriorityClass};
-use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+use crate::dispatcher::events::key_table::{AttemptKind, Queue, Route};
+use crate::dispatcher::events::tracked_events::{KeyId, Stage, TrackedId};
+use crate::dispatcher::failures::event_history::EventHistory;
+use crate::dispatcher::failures::member_health::Handlers;
+use crate::dispatcher::fairness::priority_classes::{PerClass, PriorityClass};
+use crate::dispatcher::members::event_types::MemberIdx;
 
 /// How many events a batch may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::dispatcher) enum BatchSize {
+pub(crate) enum BatchSize {
     /// A worker handles the events one after the other. The last key may fill the batch up to `n_with_last_key`.
     Adaptive { n_events: usize, n_with_last_key: usize },
     /// A handler takes all events in one call.
@@ -61,12 +61,12 @@ struct OpenBatch {
 
 impl Scheduler {
     /// Whether the author has limited the group or its tenants.
-    pub(in crate::dispatcher) fn has_limits(&self) -> bool {
+    pub(crate) fn has_limits(&self) -> bool {
         self.limit != Limit::default() || self.tenants.separator().is_some()
     }
 
     /// Whether the limits of the author and of memory allow another batch.
-    pub(in crate::dispatcher) fn may_start_batch(&self) -> bool {
+    pub(crate) fn may_start_batch(&self) -> bool {
         self.events().n_delivered() < GROUP_IN_FLIGHT_EVENTS_MAX
             && !self.is_out_of_memory()
             && !self.is_at_limit()
@@ -74,11 +74,11 @@ impl Scheduler {
     }
 
     pub(super) const fn is_out_of_memory(&self) -> bool {
-        self.events().delivered_bytes() >= self.step.budget.in_flight_bytes()
+        self.events().delivered_bytes() >= self.turn.budget.in_flight_bytes()
     }
 
     /// Whether ready events wait for memory. Another group may free some at any time.
-    pub(in crate::dispatcher) fn waits_for_memory(&self) -> bool {
+    pub(crate) fn waits_for_memory(&self) -> bool {
         self.is_out_of_memory() && self.is_any_ready()
     }
 
@@ -92,11 +92,11 @@ impl Scheduler {
     pub(super) fn is_at_limit(&self) -> bool {
         let Limit { concurrency, rate } = self.limit;
         concurrency.is_some_and(|max| self.batches.n_running() >= max.get() as usize)
-            || self.bucket.n_tokens(rate, self.step.mono_ms) == 0
+            || self.bucket.n_tokens(rate, self.turn.mono_ms) == 0
     }
 
     /// The event with which the next batch for this kind of attempt in this class would start.
-    pub(in crate::dispatcher) fn peek(
+    pub(crate) fn peek(
         &mut self,
         member: MemberIdx,
         kind: AttemptKind,
@@ -107,11 +107,7 @@ impl Scheduler {
     }
 
     /// See [`Declaration::is_batched`].
-    pub(in crate::dispatcher) fn is_batched(
-        &self,
-        id: TrackedId,
-        declaration: &Declaration,
-    ) -> bool {
+    pub(crate) fn is_batched(&self, id: TrackedId, declaration: &Declaration) -> bool {
         if declaration.batched.is_empty() {
             return false;
         }
@@ -121,7 +117,7 @@ impl Scheduler {
     }
 
     /// Whether the first attempts in a class wait until there are enough of them for a full batch.
-    pub(in crate::dispatcher) fn waits_to_fill(
+    pub(crate) fn waits_to_fill(
         &mut self,
         member: MemberIdx,
         class: PriorityClass,
@@ -141,18 +137,18 @@ impl Scheduler {
         let is_overdue = firsts.map(|id| self.get(id)).any(|first| {
             first.class > class || first.order.is_some_and(|it| it.get() <= waited_order)
         });
-        let is_cache_full = self.events().cached().n_bytes >= self.step.budget.cache_bytes() / 2;
+        let is_cache_full = self.events().cached().n_bytes >= self.turn.budget.cache_bytes() / 2;
         let may_wait = n_ready < size && !is_cache_full && !is_overdue;
-        let due_ms = since_ms.unwrap_or(self.step.now_ms).saturating_add(millis(wait));
-        if may_wait && due_ms <= self.step.now_ms {
+        let due_ms = since_ms.unwrap_or(self.turn.now_ms).saturating_add(millis(wait));
+        if may_wait && due_ms <= self.turn.now_ms {
             self.filling.classes.get_mut(class).waited_order = self.table.last_order();
         }
-        self.filling.is_waiting = may_wait && self.step.now_ms < due_ms;
+        self.filling.is_waiting = may_wait && self.turn.now_ms < due_ms;
         self.filling.is_waiting
     }
 
     /// Takes the events of the next batch, and marks them as in flight.
-    pub(in crate::dispatcher) fn take_batch(
+    pub(crate) fn take_batch(
         &mut self,
         member: MemberIdx,
         kind: AttemptKind,
@@ -179,11 +175,7 @@ impl Scheduler {
     }
 
     /// Takes an event that waits for its isolation as a batch of its own, and marks it as in flight.
-    pub(in crate::dispatcher) fn take_isolated(
-        &mut self,
-        member: MemberIdx,
-        id: TrackedId,
-    ) -> Vec<TrackedId> {
+    pub(crate) fn take_isolated(&mut self, member: MemberIdx, id: TrackedId) -> Vec<TrackedId> {
         let mut batch = self.open_batch(BatchSize::Adaptive { n_events: 1, n_with_last_key: 1 });
         self.take_events(member, self.get(id).key, &mut batch);
         self.count_delivered(batch.ids.len(), batch.n_bytes);
@@ -191,11 +183,7 @@ impl Scheduler {
     }
 
     /// The deliveries of a batch that was just taken.
-    pub(in crate::dispatcher) fn deliveries(
-        &self,
-        ids: &[TrackedId],
-        epoch: GroupEpoch,
-    ) -> Vec<Delivery> {
+    pub(crate) fn deliveries(&self, ids: &[TrackedId], epoch: GroupEpoch) -> Vec<Delivery> {
         let mut deliveries: Vec<_> = ids.iter().map(|&id| self.delivery(id, epoch)).collect();
         let mut last_key = None;
         for (delivery, &id) in deliveries.iter_mut().zip(ids).take_while(|_| self.rows.is_some()) {
@@ -209,7 +197,7 @@ impl Scheduler {
     fn delivery(&self, id: TrackedId, epoch: GroupEpoch) -> Delivery {
         let tracked = self.get(id);
         let failures = tracked.history().map(|history| history.failures).unwrap_or_default();
-        let since_ms = if failures.attempts > 0 { failures.since_ms } else { self.step.now_ms };
+        let since_ms = if failures.attempts > 0 { failures.since_ms } else { self.turn.now_ms };
         Delivery {
             topic: tracked.topic,
             offset: tracked.offset,
@@ -217,7 +205,7 @@ impl Scheduler {
             attempt: failures.attempts.saturating_add(1),
             n_uncounted: failures.n_uncounted,
             resumption: self.resumption(id),
-            failing_for: Duration::from_millis(self.step.now_ms.saturating_sub(since_ms)),
+            failing_for: Duration::from_millis(self.turn.now_ms.saturating_sub(since_ms)),
             n_crashes: tracked.n_crashes(),
             given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),
             event: self.payload(id).expect("a ready event has its payload").clone(),
@@ -226,9 +214,9 @@ impl Scheduler {
         }
     }
 
-    /// Ends the deliveries of a step. Returns when ready events that wait for the rate of the group,
+    /// Ends the deliveries of a turn. Returns when ready events that wait for the rate of the group,
     /// or for a batch that waits as long as one of `waits`, can start.
-    pub(in crate::dispatcher) fn end_deliveries<W: Iterator<Item = Duration>>(
+    pub(crate) fn end_deliveries<W: Iterator<Item = Duration>>(
         &mut self,
         waits: W,
     ) -> impl Iterator<Item = u64> + use<W> {
@@ -241,7 +229,7 @@ impl Scheduler {
                 is_any_ready && class == PriorityClass::Normal
             };
             let filling = self.filling.classes.get_mut(class);
-            filling.since_ms = is_ready.then_some(filling.since_ms.unwrap_or(self.step.now_ms));
+            filling.since_ms = is_ready.then_some(filling.since_ms.unwrap_or(self.turn.now_ms));
             filling.since_ms
         });
         self.filling.is_waiting &= is_any_ready;
@@ -263,17 +251,17 @@ impl Scheduler {
         let rate = self.limit.rate;
         let (n_events, n_bytes, n_tokens) = match size {
             BatchSize::Adaptive { n_with_last_key: n_events, .. } => {
-                (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(rate, self.step.mono_ms))
+                (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(rate, self.turn.mono_ms))
             }
             BatchSize::Fixed(Batching { size, .. }) => {
-                let n_tokens = self.bucket.n_tokens_for_batch(rate, self.step.mono_ms);
+                let n_tokens = self.bucket.n_tokens_for_batch(rate, self.turn.mono_ms);
                 (size, BATCH_HANDLER_BYTES_MAX, n_tokens)
             }
         };
         let events = self.events();
         let n_events_max = n_events.min(GROUP_IN_FLIGHT_EVENTS_MAX - events.n_delivered());
         let n_bytes_max =
-            n_bytes.min(self.step.budget.in_flight_bytes() - events.delivered_bytes());
+            n_bytes.min(self.turn.budget.in_flight_bytes() - events.delivered_bytes());
         let ids = Vec::with_capacity(n_events_max.min(events.count(Stage::Waiting)));
         OpenBatch { ids, n_events_max, n_bytes: 0, n_bytes_max, n_tokens }
     }
@@ -339,7 +327,7 @@ impl Scheduler {
         if let Some(Route { breaker, .. }) = probed {
             let event = self.get(first).address();
             self.history_mut(first).breaker = Some(breaker);
-            self.health.start_probe(Handlers { breaker, member }, event, self.step.now_ms);
+            self.health.start_probe(Handlers { breaker, member }, event, self.turn.now_ms);
         }
         if let Some(turn) = self.table.key_mut(key).turn.take() {
             let turn_kind = (AttemptKind::of(self.get(first)), self.table.key(key).class());
@@ -386,7 +374,7 @@ impl Scheduler {
             self.payload(id).and_then(|event| self.types.restriction(tracked.topic, event));
         if let Some(tenant) = self.table.key(tracked.key).tenant
             && self.is_limited(id)
-            && !(has_permit && self.tenants.has_token(tenant, self.step.mono_ms))
+            && !(has_permit && self.tenants.has_token(tenant, self.turn.mono_ms))
         {
             return false;
         }
@@ -402,9 +390,9 @@ impl Scheduler {
         assert_eq!(self.get(id).stage(), Stage::Waiting, "only a waiting event is delivered");
         if self.has_limits() && self.is_limited(id) {
             batch.n_tokens = batch.n_tokens.saturating_sub(1);
-            self.bucket.take(self.limit.rate, self.step.mono_ms);
+            self.bucket.take(self.limit.rate, self.turn.mono_ms);
             if let Some(tenant) = self.table.key(self.get(id).key).tenant {
-                self.tenants.take_token(tenant, self.step.mono_ms);
+                self.tenants.take_token(tenant, self.turn.mono_ms);
             }
         }
         batch.n_bytes += self.payload(id).map_or(0, Event::encoded_bytes);

@@ -1,16 +1,16 @@
 //! Blame: decides whether a failure is the fault of its event. Only then does it use an attempt.
 
 use super::Scheduler;
-use crate::dispatcher::breaker::BreakerChange;
-use crate::dispatcher::breaker_names::BreakerId;
-use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_table::{Purpose, Route};
-use crate::dispatcher::member_health::{Handlers, Health, MemberHealth};
-use crate::dispatcher::tracked_events::TrackedId;
+use crate::dispatcher::events::key_table::{Purpose, Route};
+use crate::dispatcher::events::tracked_events::TrackedId;
+use crate::dispatcher::failures::breaker::BreakerChange;
+use crate::dispatcher::failures::breaker_names::BreakerId;
+use crate::dispatcher::failures::member_health::{Handlers, Health, MemberHealth};
+use crate::dispatcher::members::event_types::MemberIdx;
 
 /// The cause of a failure, as far as the leader can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::dispatcher) enum Blame {
+pub(crate) enum Blame {
     Event,
     /// There may be an outage, or another member may succeed.
     Unknown,
@@ -22,7 +22,7 @@ pub(in crate::dispatcher) enum Blame {
 
 impl Scheduler {
     /// Notes that a handler has succeeded, which closes the circuit breaker of the event and clears its member.
-    pub(in crate::dispatcher) fn note_success(&mut self, id: TrackedId, wall_ms: u64) {
+    pub(crate) fn note_success(&mut self, id: TrackedId, wall_ms: u64) {
         if self.breakers.is_empty() {
             return;
         }
@@ -45,7 +45,7 @@ impl Scheduler {
 
     /// Notes that a handler has failed, and returns the cause. `is_last` says whether the retry policy allows no
     /// further attempt.
-    pub(in crate::dispatcher) fn note_failure(
+    pub(crate) fn note_failure(
         &mut self,
         id: TrackedId,
         error: &str,
@@ -68,7 +68,7 @@ impl Scheduler {
         let purpose = if tracked.n_crashes() > 0 { Purpose::AfterCrash } else { Purpose::Retry };
         let blame = self.blame(member, Route { purpose, breaker, failed_at, restriction }, is_last);
         self.set_breaker(id, breaker);
-        let judgement = self.breakers.failed(breaker, event, previous, error, self.step.now_ms);
+        let judgement = self.breakers.failed(breaker, event, previous, error, self.turn.now_ms);
         self.health.failed(Handlers { breaker, member }, event, judgement.number, error, wall_ms);
         self.history_mut(id).last_failure = Some(judgement.number);
         if blame == Blame::Event && !judgement.is_counted { Blame::Unknown } else { blame }
@@ -94,26 +94,23 @@ impl Scheduler {
     }
 
     /// Closes all circuit breakers and clears all members, at the request of an operator.
-    pub(in crate::dispatcher) fn close_breakers(&mut self) {
+    pub(crate) fn close_breakers(&mut self) {
         self.breakers.close_all();
         self.health = MemberHealth::default();
     }
 
     /// Clears a member whose place another process has taken.
-    pub(in crate::dispatcher) fn forget_health(&mut self, member: MemberIdx) {
+    pub(crate) fn forget_health(&mut self, member: MemberIdx) {
         self.health.forget(member);
     }
 
     /// The circuit breakers that have opened or closed since the last call.
-    pub(in crate::dispatcher) fn take_breaker_changes(
-        &mut self,
-        wall_ms: u64,
-    ) -> Vec<BreakerChange> {
-        self.breakers.take_changes(self.step.now_ms, wall_ms)
+    pub(crate) fn take_breaker_changes(&mut self, wall_ms: u64) -> Vec<BreakerChange> {
+        self.breakers.take_changes(self.turn.now_ms, wall_ms)
     }
 
     /// The name by which operators know a circuit breaker.
-    pub(in crate::dispatcher) fn breaker_name(&self, breaker: BreakerId) -> &str {
+    pub(crate) fn breaker_name(&self, breaker: BreakerId) -> &str {
         self.breaker_names.name(breaker)
     }
 
@@ -132,9 +129,9 @@ impl Scheduler {
         let tracked = self.get(id);
         if let Some(breaker) = tracked.history().and_then(|history| history.breaker) {
             let event = tracked.address();
-            self.breakers.end_probe(breaker, event, self.step.now_ms);
+            self.breakers.end_probe(breaker, event, self.turn.now_ms);
             let handlers = Handlers { breaker, member: self.member_of(id) };
-            self.health.end_probe(handlers, event, self.step.now_ms);
+            self.health.end_probe(handlers, event, self.turn.now_ms);
         }
     }
 }

@@ -9,7 +9,7 @@
 //! | of a blocked key | a quarter |
 //! | behind another event of their key | half; or full, up to an equal share for each worker |
 //! | that can start | full; and always one, if no other event is ready |
-//! | that can start, in a [priority class](crate::dispatcher::priority_classes) with few ready keys | one and a half times full; twice, for its first key |
+//! | that can start, in a [priority class](crate::dispatcher::fairness::priority_classes) with few ready keys | one and a half times full; twice, for its first key |
 //!
 //! An event can overtake others only once it is read, and with it all earlier events, because one of them may have its
 //! key. So the scan reads as far as the budget allows if handlers have priorities. Otherwise it reads up to each timer or
@@ -22,12 +22,12 @@ use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 
 use super::Scheduler;
-use crate::dispatcher::gaps::Gaps;
-use crate::dispatcher::key_table::{AttemptKind, Queue};
-use crate::dispatcher::log_scan::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
-use crate::dispatcher::priority_classes::PriorityClass;
-use crate::dispatcher::step::StepContext;
-use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+use crate::dispatcher::events::key_table::{AttemptKind, Queue};
+use crate::dispatcher::events::log_scan::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
+use crate::dispatcher::events::tracked_events::{KeyId, Stage, TrackedId};
+use crate::dispatcher::fairness::priority_classes::PriorityClass;
+use crate::dispatcher::outcomes::gaps::Gaps;
+use crate::dispatcher::turn::TurnContext;
 use crate::output::PauseReason;
 use crate::task::{EventRead, ReadResult};
 
@@ -72,7 +72,7 @@ pub(super) struct Cache {
 }
 
 impl Scheduler {
-    pub(in crate::dispatcher) const fn set_workers(&mut self, n_workers: usize) {
+    pub(crate) const fn set_workers(&mut self, n_workers: usize) {
         self.cache.n_workers = n_workers;
     }
 
@@ -82,18 +82,18 @@ impl Scheduler {
 
     /// Whether the group may read no further event. Events that members have reported before they were read do
     /// not count: they can start again only once the scan has reached them.
-    pub(in crate::dispatcher) fn is_full(&self) -> bool {
-        self.events().len() >= self.step.budget.n_events + self.unread.n_events
+    pub(crate) fn is_full(&self) -> bool {
+        self.events().len() >= self.turn.budget.n_events + self.unread.n_events
     }
 
     /// Decides whether timers and ticks may overtake a backlog with this number of unread events.
     ///
     /// The scan must reach them with half of the reading limit, so that it never causes a problem in the status. Most
     /// events are then read twice, which a large backlog may cost only a slow group.
-    pub(in crate::dispatcher) fn weigh_due_scan(&mut self, may_deliver: bool, n_unread: u64) {
+    pub(crate) fn weigh_due_scan(&mut self, may_deliver: bool, n_unread: u64) {
         let n_events = self.events().len() as u64 + n_unread;
-        let is_in_reach = may_deliver && n_events < self.step.budget.n_events as u64 / 2;
-        let now_ms = self.step.now_ms;
+        let is_in_reach = may_deliver && n_events < self.turn.budget.n_events as u64 / 2;
+        let now_ms = self.turn.now_ms;
         let cache = &mut self.cache;
         if is_in_reach && n_events > SMALL_BACKLOG_EVENTS as u64 {
             let slow_at_ms = *cache.slow_at_ms.get_or_insert(now_ms + SLOW_TURNOVER_MS);
@@ -106,15 +106,10 @@ impl Scheduler {
 
     /// Whether the scan should add another event. While it `is_filling` a batch, it also adds events
     /// for which the cache has room. It `seeks_due` while a timer or a tick is not read.
-    pub(in crate::dispatcher) fn wants_event(
-        &self,
-        may_deliver: bool,
-        is_filling: bool,
-        seeks_due: bool,
-    ) -> bool {
+    pub(crate) fn wants_event(&self, may_deliver: bool, is_filling: bool, seeks_due: bool) -> bool {
         let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
         let reads_ahead = n_unblocked < READ_AHEAD_EVENTS
-            && self.events().cached().n_bytes < self.step.budget.cache_bytes() / 2;
+            && self.events().cached().n_bytes < self.turn.budget.cache_bytes() / 2;
         if self.is_full() {
             return false;
         }
@@ -122,7 +117,7 @@ impl Scheduler {
             return true;
         }
         // Fast handlers reach the next events sooner than the scan and a second read would.
-        if !may_deliver || self.step.now_ms < self.cache.flows_until_ms {
+        if !may_deliver || self.turn.now_ms < self.cache.flows_until_ms {
             return false;
         }
         // With tenants, any unread event may be next.
@@ -145,14 +140,14 @@ impl Scheduler {
         let cache = &mut self.cache;
         cache.n_delivered += n_events;
         cache.delivered_bytes += n_bytes;
-        let bytes_max = (self.step.budget.cache_bytes() / 2).max(READ_STEP_BYTES);
+        let bytes_max = (self.turn.budget.cache_bytes() / 2).max(READ_STEP_BYTES);
         if cache.n_delivered >= READ_AHEAD_EVENTS || cache.delivered_bytes >= bytes_max {
-            if self.step.now_ms < cache.turned_over_ms + millis(READ_PAST_AFTER) {
-                cache.flows_until_ms = self.step.now_ms + millis(READ_PAST_AFTER);
+            if self.turn.now_ms < cache.turned_over_ms + millis(READ_PAST_AFTER) {
+                cache.flows_until_ms = self.turn.now_ms + millis(READ_PAST_AFTER);
             }
             cache.n_delivered = 0;
             cache.delivered_bytes = 0;
-            cache.turned_over_ms = self.step.now_ms;
+            cache.turned_over_ms = self.turn.now_ms;
             cache.slow_at_ms = None;
         }
     }
@@ -204,18 +199,18 @@ impl Scheduler {
     }
 
     pub(super) const fn has_cache_room(&self) -> bool {
-        self.events().cached().n_bytes < self.step.budget.cache_bytes()
+        self.events().cached().n_bytes < self.turn.budget.cache_bytes()
     }
 
     const fn is_cache_half_empty(&self) -> bool {
         let cached = self.events().cached();
         cached.n_events < 2 * READ_AHEAD_EVENTS
-            && cached.n_bytes < self.step.budget.cache_bytes() / 2
+            && cached.n_bytes < self.turn.budget.cache_bytes() / 2
     }
 
     const fn has_room_for_blocked(&self) -> bool {
         let cached = self.events().cached();
-        cached.n_events < READ_AHEAD_EVENTS && cached.n_bytes < self.step.budget.cache_bytes() / 4
+        cached.n_events < READ_AHEAD_EVENTS && cached.n_bytes < self.turn.budget.cache_bytes() / 4
     }
 
     /// Whether the cache has room for an event that is the next one of its key.
@@ -242,13 +237,13 @@ impl Scheduler {
         }
         let with_payloads = queues.unbound(kind).chain([Queue::Row(None)]);
         let n_keys: usize = with_payloads.map(|queue| queues.counts_in(queue, class).n_keys).sum();
-        let cache_bytes = self.step.budget.cache_bytes();
+        let cache_bytes = self.turn.budget.cache_bytes();
         let reserve_bytes = if n_keys == 0 { cache_bytes } else { cache_bytes / 2 };
         n_keys < n_keys_min && self.events().cached().n_bytes < cache_bytes + reserve_bytes
     }
 
     fn has_room_behind(&self, key: KeyId, n_bytes: usize) -> bool {
-        let share = self.step.budget.cache_bytes() / (2 * self.cache.n_workers.max(1));
+        let share = self.turn.budget.cache_bytes() / (2 * self.cache.n_workers.max(1));
         let is_within_share = self.table.key(key).payload_bytes() + n_bytes <= share;
         self.is_cache_half_empty() || (is_within_share && self.has_cache_room())
     }
@@ -256,7 +251,7 @@ impl Scheduler {
     /// Whether a free worker might find nothing to start, and there is memory to change that.
     fn is_starved(&self, kind: AttemptKind) -> bool {
         let queues = self.table.queues();
-        let has_memory = self.events().cached().n_bytes < 2 * self.step.budget.cache_bytes();
+        let has_memory = self.events().cached().n_bytes < 2 * self.turn.budget.cache_bytes();
         queues.is_empty(Queue::Ready(kind))
             && queues.routes(kind).all(|(route, _)| route.restriction.is_some())
             && queues.is_empty(Queue::Row(None))
@@ -264,13 +259,13 @@ impl Scheduler {
     }
 
     /// Reads the oldest deferred event for each kind of attempt and each class that could start.
-    pub(in crate::dispatcher) fn request_loads(&mut self, step: &mut StepContext<'_>) {
+    pub(crate) fn request_loads(&mut self, turn: &mut TurnContext<'_>) {
         for kind in [AttemptKind::First, AttemptKind::Retry] {
             for &class in self.table.queues().classes() {
                 if let Some(from) = self.next_load(kind, class) {
                     self.cache.loads.push(Load { kind, class, from });
-                    step.out.reads.push(EventRead {
-                        group: step.group,
+                    turn.out.reads.push(EventRead {
+                        group: turn.group,
                         topic: from.topic,
                         from: from.offset,
                         max_bytes: READ_STEP_BYTES,
@@ -279,7 +274,7 @@ impl Scheduler {
             }
         }
         if self.cache.unreadable.is_some_and(|event| self.find(event).is_none()) {
-            self.load_succeeded(step);
+            self.load_succeeded(turn);
         }
     }
 
@@ -289,7 +284,7 @@ impl Scheduler {
         let (rank, key) = queues.first_in(Queue::Load(kind), class)?;
         let from = self.get(self.table.key(key).first()?).address();
         let is_reading = |it: &Load| (it.kind == kind && it.class == class) || it.from == from;
-        if self.cache.loads.iter().any(is_reading) || self.step.now_ms < self.cache.load_after_ms {
+        if self.cache.loads.iter().any(is_reading) || self.turn.now_ms < self.cache.load_after_ms {
             return None;
         }
         // Under a steady load, newer events would otherwise keep the cache full for ever.
@@ -303,25 +298,25 @@ impl Scheduler {
     }
 
     /// Whether a deferred event is being read from this position.
-    pub(in crate::dispatcher) fn is_loading(&self, from: TopicOffset) -> bool {
+    pub(crate) fn is_loading(&self, from: TopicOffset) -> bool {
         self.cache.loads.iter().any(|load| load.from == from)
     }
 
     /// Takes the result of the read of a deferred event. It also brings the payloads of the following events.
-    pub(in crate::dispatcher) fn end_load(
+    pub(crate) fn end_load(
         &mut self,
         from: TopicOffset,
         result: ReadResult,
         gaps: &mut Gaps,
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) {
         self.cache.loads.retain(|load| load.from != from);
         let blocks = match result {
             ReadResult::Blocks(blocks) => blocks,
             ReadResult::End => {
-                return self.cache.load_after_ms = self.step.now_ms + PAUSE_AFTER_END_MS;
+                return self.cache.load_after_ms = self.turn.now_ms + PAUSE_AFTER_END_MS;
             }
-            ReadResult::Failed(message) => return self.load_failed(from, message, step),
+            ReadResult::Failed(message) => return self.load_failed(from, message, turn),
         };
         let mut is_found = false;
         for block in blocks {
@@ -340,9 +335,9 @@ impl Scheduler {
             }
         }
         if !is_found {
-            self.load_failed(from, "the read did not return the event".to_owned(), step);
+            self.load_failed(from, "the read did not return the event".to_owned(), turn);
         } else if self.cache.unreadable == Some(from) {
-            self.load_succeeded(step);
+            self.load_succeeded(turn);
         }
     }
 
@@ -359,12 +354,12 @@ impl Scheduler {
 
     /// Notes that the read of a deferred event has failed. The same read is repeated later, unless the event was
     /// settled and purged meanwhile.
-    fn load_failed(&mut self, event: TopicOffset, message: String, step: &mut StepContext<'_>) {
+    fn load_failed(&mut self, event: TopicOffset, message: String, turn: &mut TurnContext<'_>) {
         if self.find(event).is_some() {
-            self.cache.load_after_ms = self.step.now_ms + PAUSE_AFTER_FAILURE_MS;
+            self.cache.load_after_ms = self.turn.now_ms + PAUSE_AFTER_FAILURE_MS;
             if self.cache.unreadable.is_none() {
                 self.cache.unreadable = Some(event);
-                step.report_pause(PauseReason::ReadFailed {
+                turn.report_pause(PauseReason::ReadFailed {
                     topic: event.topic,
                     at: event.offset,
                     message,
@@ -373,14 +368,14 @@ impl Scheduler {
         }
     }
 
-    fn load_succeeded(&mut self, step: &mut StepContext<'_>) {
+    fn load_succeeded(&mut self, turn: &mut TurnContext<'_>) {
         if let Some(TopicOffset { topic, offset: at }) = self.cache.unreadable.take() {
-            step.report_resume(PauseReason::ReadFailed { topic, at, message: String::new() });
+            turn.report_resume(PauseReason::ReadFailed { topic, at, message: String::new() });
         }
     }
 
     /// The times at which a read that has to wait may start.
-    pub(in crate::dispatcher) fn read_wakes_ms(&self) -> [u64; 3] {
+    pub(crate) fn read_wakes_ms(&self) -> [u64; 3] {
         [self.cache.load_after_ms, self.cache.flows_until_ms, self.cache.slow_at_ms.unwrap_or(0)]
     }
 }
@@ -388,11 +383,11 @@ impl Scheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatcher::budget::Budget;
+    use crate::dispatcher::fairness::budget::Budget;
 
     fn may_scan_at(scheduler: &mut Scheduler, now_ms: u64, n_unread: u64) -> bool {
         let budget = Budget { payload_bytes: 1 << 24, n_events: 1_000_000 };
-        scheduler.start_step(now_ms, now_ms, budget);
+        scheduler.start_turn(now_ms, now_ms, budget);
         scheduler.weigh_due_scan(true, n_unread);
         scheduler.cache.may_scan_for_due
     }

@@ -6,16 +6,16 @@ use tidings_types::seam::millis;
 
 use super::Scheduler;
 use super::routes::ROUTE_CHECK_MS;
-use crate::dispatcher::breaker_names::BreakerId;
-use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::event_types::Restriction;
-use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
-use crate::dispatcher::priority_classes::PriorityClass;
-use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+use crate::dispatcher::events::key_table::{AttemptKind, Place, Queue};
+use crate::dispatcher::events::tracked_events::{KeyId, Stage, TrackedId};
+use crate::dispatcher::failures::breaker_names::BreakerId;
+use crate::dispatcher::failures::event_history::EventHistory;
+use crate::dispatcher::fairness::priority_classes::PriorityClass;
+use crate::dispatcher::members::event_types::Restriction;
 
-/// The maximum number of keys that leave a closed gate in one step. The end of an outage can release a million keys,
+/// The maximum number of keys that leave a closed gate in one turn. The end of an outage can release a million keys,
 /// and heartbeats must not wait for that.
-pub(super) const MOVES_PER_STEP: usize = 4_096;
+pub(super) const MOVES_PER_TURN: usize = 4_096;
 /// The maximum number of keys that are ready for the members that accept one restricted type. Further keys wait without
 /// their payloads, so that a slow canary cannot fill the memory that other members need.
 const READY_FOR_TYPE_MAX: usize = 256;
@@ -209,7 +209,7 @@ impl Scheduler {
         } else if failures.next == NextAttempt::Paused {
             return at(Queue::Paused, order);
         } else if let NextAttempt::At(at_ms) = failures.next
-            && self.step.now_ms < at_ms
+            && self.turn.now_ms < at_ms
         {
             return at(Queue::BackOff, at_ms);
         } else if let Some((breaker, failure)) = breaker.zip(last_failure)
@@ -243,7 +243,7 @@ impl Scheduler {
         let class = found.class();
         let has_permit = self.unread.n_in_flight == 0
             && self.is_next(Queue::Tenant(tenant), key)
-            && self.tenants.try_permit(tenant, key, class, self.step.mono_ms);
+            && self.tenants.try_permit(tenant, key, class, self.turn.mono_ms);
         let found = self.table.key_mut(key);
         found.has_permit = has_permit;
         found.lifted_to = None;
@@ -265,7 +265,7 @@ impl Scheduler {
     /// The payloads of that key do not count. The key was let in because there was room without them, and
     /// would otherwise lose them and be let in again for ever.
     fn has_free_room_for(&self, restriction: Restriction, key: KeyId) -> bool {
-        let n_bytes_max = self.step.budget.cache_bytes() + self.table.key(key).payload_bytes();
+        let n_bytes_max = self.turn.budget.cache_bytes() + self.table.key(key).payload_bytes();
         self.table.queues().len(Queue::ReadyFor(restriction)) < READY_FOR_TYPE_MAX
             && self.events().cached().n_bytes < n_bytes_max
     }
@@ -325,8 +325,8 @@ impl Scheduler {
     }
 
     /// Lets the keys pass whose gate has opened. Returns whether there were any.
-    pub(in crate::dispatcher) fn open_gates(&mut self) -> bool {
-        let n_moves_before = self.step.n_moves_left;
+    pub(crate) fn open_gates(&mut self) -> bool {
+        let n_moves_before = self.turn.n_moves_left;
         self.let_pass(Queue::BackOff, |_| true);
         self.let_pass(Queue::GivenUp, |_| true);
         let has_delivered = std::mem::take(&mut self.has_delivered);
@@ -342,23 +342,23 @@ impl Scheduler {
                 _ => {}
             }
         }
-        while self.step.n_moves_left > 0
+        while self.turn.n_moves_left > 0
             && self.unread.n_in_flight == 0
-            && let Some(tenant) = self.tenants.next_due(self.step.mono_ms)
+            && let Some(tenant) = self.tenants.next_due(self.turn.mono_ms)
         {
             let queue = Queue::Tenant(tenant);
             self.let_pass(queue, |_| true);
             self.lift_permit_holder(tenant);
-            match self.step.n_moves_left {
+            match self.turn.n_moves_left {
                 0 => self.tenants.wake(tenant),
                 _ => self.tenants.rest(
                     tenant,
                     !self.table.queues().is_empty(queue),
-                    self.step.mono_ms,
+                    self.turn.mono_ms,
                 ),
             }
         }
-        self.step.n_moves_left < n_moves_before
+        self.turn.n_moves_left < n_moves_before
     }
 
     /// The queues of circuit breakers and of restricted types.
@@ -369,7 +369,7 @@ impl Scheduler {
 
     /// Places the first keys of a queue again, until one of them stays there.
     fn let_pass(&mut self, queue: Queue, is_open: impl Fn(&Self) -> bool) {
-        while self.step.n_moves_left > 0
+        while self.turn.n_moves_left > 0
             && let Some(first) = self.next_in(queue)
             && is_open(self)
         {
@@ -377,7 +377,7 @@ impl Scheduler {
             if self.next_in(queue) == Some(first) {
                 return;
             }
-            self.step.n_moves_left -= 1;
+            self.turn.n_moves_left -= 1;
         }
     }
 
@@ -386,14 +386,14 @@ impl Scheduler {
     fn open_breaker_gate(&mut self, breaker: BreakerId) {
         let queue = Queue::Breaker(breaker);
         self.let_pass(queue, |_| true);
-        if self.breakers.next_probe_ms(breaker).is_some_and(|at_ms| at_ms <= self.step.now_ms)
-            && self.step.n_moves_left > 0
+        if self.breakers.next_probe_ms(breaker).is_some_and(|at_ms| at_ms <= self.turn.now_ms)
+            && self.turn.n_moves_left > 0
             && let Some((_, key)) = self.table.queues().first(queue)
             && let Some(probe) = self.table.key(key).first().map(|id| self.get(id))
         {
             self.breakers.start_probe(breaker, probe.address());
             self.place(key);
-            self.step.n_moves_left -= 1;
+            self.turn.n_moves_left -= 1;
         }
     }
 
@@ -409,13 +409,13 @@ impl Scheduler {
     /// Lets one key that waits for a member with this type pass, although a backlog fills the queues for reads. It may
     /// cost a read, so it happens once for each delivery, and only while no other key holds memory for certain members.
     fn let_one_pass_the_backlog(&mut self, restriction: Restriction) {
-        if self.step.n_moves_left > 0
+        if self.turn.n_moves_left > 0
             && self.types.is_accepted(restriction)
             && self.table.queues().restricted().next().is_none()
             && let Some((_, key)) = self.next_in(Queue::Handler(restriction))
         {
             self.place(key);
-            self.step.n_moves_left -= 1;
+            self.turn.n_moves_left -= 1;
         }
     }
 
@@ -432,7 +432,7 @@ impl Scheduler {
     /// Holds or releases the possible poison events. While possible poison events are held, none of them starts. So
     /// they give up the turns that they have taken, because other events may need a turn as a probe or as a dead
     /// letter.
-    pub(in crate::dispatcher) fn hold_poison_events(&mut self, is_held: bool) {
+    pub(crate) fn hold_poison_events(&mut self, is_held: bool) {
         if std::mem::replace(&mut self.poison_events.are_held, is_held) || !is_held {
             return;
         }
@@ -455,12 +455,8 @@ impl Scheduler {
     /// When a process is killed, all events that it runs become possible poison events. So up to
     /// `n_at_once` events with one crash have their turn together. From its second crash on, an
     /// event has the turn alone.
-    pub(in crate::dispatcher) fn open_poison_event_gate(
-        &mut self,
-        may_start: bool,
-        n_at_once: usize,
-    ) {
-        let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.step.now_ms;
+    pub(crate) fn open_poison_event_gate(&mut self, may_start: bool, n_at_once: usize) {
+        let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.turn.now_ms;
         let overdue: Vec<_> =
             self.poison_events.turns.iter().filter(is_overdue).map(|(&id, _)| id).collect();
         for id in overdue {
@@ -488,20 +484,20 @@ impl Scheduler {
     }
 
     pub(super) fn start_poison_event(&mut self, id: TrackedId) {
-        self.poison_events.turns.insert(id, self.step.now_ms + millis(POISON_EVENT_ALONE_MAX));
+        self.poison_events.turns.insert(id, self.turn.now_ms + millis(POISON_EVENT_ALONE_MAX));
     }
 
     /// Lets an event that has its turn keep it until this time.
-    pub(in crate::dispatcher) fn extend_turn(&mut self, id: TrackedId, until_ms: u64) {
+    pub(crate) fn extend_turn(&mut self, id: TrackedId, until_ms: u64) {
         self.poison_events.turns.entry(id).and_modify(|end_ms| *end_ms = until_ms);
     }
 
-    pub(in crate::dispatcher) fn needs_isolation(&self, id: TrackedId) -> bool {
+    pub(crate) fn needs_isolation(&self, id: TrackedId) -> bool {
         self.get(id).history().is_some_and(EventHistory::needs_isolation)
     }
 
     /// The event that has passed all gates, and waits for a process of its own.
-    pub(in crate::dispatcher) fn awaiting_isolation(&mut self) -> Option<TrackedId> {
+    pub(crate) fn awaiting_isolation(&mut self) -> Option<TrackedId> {
         loop {
             let (_, key) = self.table.queues().first(Queue::Isolation)?;
             // A gate may have closed since the key came here.
@@ -513,26 +509,26 @@ impl Scheduler {
     }
 
     /// Whether a possible poison event of this group has its turn.
-    pub(in crate::dispatcher) fn runs_poison_events(&self) -> bool {
+    pub(crate) fn runs_poison_events(&self) -> bool {
         !self.poison_events.turns.is_empty()
     }
 
-    pub(in crate::dispatcher) fn has_waiting_poison_events(&self) -> bool {
+    pub(crate) fn has_waiting_poison_events(&self) -> bool {
         !self.table.queues().is_empty(Queue::PoisonEvent)
     }
 
     /// The times at which a gate opens by itself.
-    pub(in crate::dispatcher) fn gate_wakes_ms(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn gate_wakes_ms(&self) -> impl Iterator<Item = u64> {
         let probes_ms = self.type_queues().into_iter().filter_map(|queue| match queue {
             Queue::Breaker(breaker) => self.breakers.next_probe_ms(breaker),
             _ => None,
         });
         let times = [
-            (self.step.n_moves_left == 0).then_some(self.step.now_ms + 1),
+            (self.turn.n_moves_left == 0).then_some(self.turn.now_ms + 1),
             self.table.queues().first(Queue::BackOff).map(|(at_ms, _)| at_ms),
             self.tenants.next_timer_ms().map(|at_ms| self.cluster_ms(at_ms)),
             self.poison_events.turns.values().copied().min(),
-            self.table.queues().has_routed().then_some(self.step.now_ms + ROUTE_CHECK_MS),
+            self.table.queues().has_routed().then_some(self.turn.now_ms + ROUTE_CHECK_MS),
         ];
         times.into_iter().flatten().chain(probes_ms)
     }

@@ -14,9 +14,9 @@ use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 
 use super::Scheduler;
-use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
-use crate::dispatcher::tenants::TenantId;
-use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::dispatcher::events::key_table::{AttemptKind, Place, Queue};
+use crate::dispatcher::events::tracked_events::{Stage, TrackedId};
+use crate::dispatcher::fairness::tenants::TenantId;
 
 /// The handed-over events of one group. There are nearly always none.
 #[derive(Debug, Default)]
@@ -41,9 +41,9 @@ struct KeptEvent {
 
 /// A handed-over event that can return to its client now.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::dispatcher) struct Resumable {
-    pub(in crate::dispatcher) id: TrackedId,
-    pub(in crate::dispatcher) client: ClientKey,
+pub(crate) struct Resumable {
+    pub(crate) id: TrackedId,
+    pub(crate) client: ClientKey,
 }
 
 impl HandOvers {
@@ -58,21 +58,21 @@ impl HandOvers {
 }
 
 impl Scheduler {
-    pub(in crate::dispatcher) fn has_hand_overs(&self) -> bool {
+    pub(crate) fn has_hand_overs(&self) -> bool {
         !self.hand_overs.events.is_empty()
     }
 
-    pub(in crate::dispatcher) fn is_handed_over(&self, event: TopicOffset) -> bool {
+    pub(crate) fn is_handed_over(&self, event: TopicOffset) -> bool {
         self.hand_overs.events.contains_key(&event)
     }
 
-    pub(in crate::dispatcher) fn handed_over(&self) -> impl Iterator<Item = TopicOffset> {
+    pub(crate) fn handed_over(&self) -> impl Iterator<Item = TopicOffset> {
         self.hand_overs.events.keys().copied()
     }
 
     /// Keeps events for their clients. The time of a hand-over that is known does not start again.
-    pub(in crate::dispatcher) fn begin_hand_overs(&mut self, events: &[HandedOverEvent]) {
-        let until_ms = self.step.mono_ms + millis(HAND_OVER_KEPT_FOR);
+    pub(crate) fn begin_hand_overs(&mut self, events: &[HandedOverEvent]) {
+        let until_ms = self.turn.mono_ms + millis(HAND_OVER_KEPT_FOR);
         let kept = &mut self.hand_overs.events;
         for &handed_over in events {
             if kept.get(&handed_over.event).is_none_or(|it| it.handed_over != handed_over) {
@@ -82,7 +82,7 @@ impl Scheduler {
         self.place_handed_over_keys();
     }
 
-    pub(in crate::dispatcher) fn end_hand_overs(&mut self, events: &[TopicOffset]) {
+    pub(crate) fn end_hand_overs(&mut self, events: &[TopicOffset]) {
         for event in events {
             self.hand_overs.events.remove(event);
         }
@@ -90,8 +90,8 @@ impl Scheduler {
     }
 
     /// Ends the hand-overs whose clients have not returned in time, and returns them.
-    pub(in crate::dispatcher) fn expire_hand_overs(&mut self) -> Vec<HandedOverEvent> {
-        let due = self.hand_overs.events.values().filter(|it| it.until_ms <= self.step.mono_ms);
+    pub(crate) fn expire_hand_overs(&mut self) -> Vec<HandedOverEvent> {
+        let due = self.hand_overs.events.values().filter(|it| it.until_ms <= self.turn.mono_ms);
         let expired: Vec<_> = due.map(|it| it.handed_over).collect();
         if !expired.is_empty() {
             self.end_hand_overs(&expired.iter().map(|it| it.event).collect::<Vec<_>>());
@@ -100,7 +100,7 @@ impl Scheduler {
     }
 
     /// The cluster time at which the next hand-over expires.
-    pub(in crate::dispatcher) fn hand_over_wake_ms(&self) -> Option<u64> {
+    pub(crate) fn hand_over_wake_ms(&self) -> Option<u64> {
         let until_ms = self.hand_overs.events.values().map(|it| it.until_ms).min()?;
         Some(self.cluster_ms(until_ms))
     }
@@ -115,7 +115,7 @@ impl Scheduler {
     }
 
     /// Counts the held keys that are not in flight against the limits of the group and of their tenants.
-    pub(in crate::dispatcher) fn count_hand_overs(&mut self, has_unread: bool) {
+    pub(crate) fn count_hand_overs(&mut self, has_unread: bool) {
         let waiting = self.hand_overs.keys.iter().filter(|&&hash| !self.is_key_in_flight(hash));
         let n_waiting = waiting.clone().count();
         let tenants: Vec<_> =
@@ -150,7 +150,7 @@ impl Scheduler {
     }
 
     /// The events that can return to their clients. No two of them have the same key.
-    pub(in crate::dispatcher) fn resumable(&self) -> Vec<Resumable> {
+    pub(crate) fn resumable(&self) -> Vec<Resumable> {
         let mut resumable = Vec::new();
         for KeptEvent { handed_over, .. } in self.hand_overs.events.values() {
             if let Some(id) = self.find(handed_over.event)
@@ -171,7 +171,7 @@ impl Scheduler {
             && tracked.stage() == Stage::Waiting;
         // The failure of a resumed attempt can reach the log before the end of its hand-over.
         let is_due = tracked.history().is_none_or(|history| match history.failures.next {
-            NextAttempt::At(at_ms) => at_ms <= self.step.now_ms,
+            NextAttempt::At(at_ms) => at_ms <= self.turn.now_ms,
             NextAttempt::GivenUp(_) => true,
             NextAttempt::Paused => false,
         });
@@ -188,7 +188,7 @@ impl Scheduler {
     }
 
     /// Whether the memory allows a further event in flight. The limits of the author do not apply to a resumed event.
-    pub(in crate::dispatcher) fn has_room_to_resume(&self) -> bool {
+    pub(crate) fn has_room_to_resume(&self) -> bool {
         self.events().n_delivered() < GROUP_IN_FLIGHT_EVENTS_MAX && !self.is_out_of_memory()
     }
 

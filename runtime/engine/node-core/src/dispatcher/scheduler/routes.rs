@@ -13,11 +13,11 @@
 use tidings_types::layout::acks::NextAttempt;
 
 use super::Scheduler;
-use crate::dispatcher::event_history::FailedAt;
-use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_table::{Purpose, Route};
-use crate::dispatcher::member_health::{Handlers, Health};
-use crate::dispatcher::tracked_events::{KeyId, TrackedId};
+use crate::dispatcher::events::key_table::{Purpose, Route};
+use crate::dispatcher::events::tracked_events::{KeyId, TrackedId};
+use crate::dispatcher::failures::event_history::FailedAt;
+use crate::dispatcher::failures::member_health::{Handlers, Health};
+use crate::dispatcher::members::event_types::MemberIdx;
 
 /// How long a due retry waits for other members, before a healthy member where it has failed may take it.
 /// The other members may have far fewer workers.
@@ -27,10 +27,10 @@ pub(super) const ROUTE_CHECK_MS: u64 = 250;
 
 /// A member that has workers and takes events.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::dispatcher) struct Candidate {
-    pub(in crate::dispatcher) member: MemberIdx,
+pub(crate) struct Candidate {
+    pub(crate) member: MemberIdx,
     /// The cluster time since which this leader knows its process.
-    pub(in crate::dispatcher) since_ms: u64,
+    pub(crate) since_ms: u64,
 }
 
 /// How a member may take the events of a route.
@@ -42,7 +42,7 @@ pub(super) enum Access {
 }
 
 impl Scheduler {
-    pub(in crate::dispatcher) fn set_candidates(&mut self, all: impl Iterator<Item = Candidate>) {
+    pub(crate) fn set_candidates(&mut self, all: impl Iterator<Item = Candidate>) {
         self.candidates.clear();
         self.candidates.extend(all);
     }
@@ -89,12 +89,12 @@ impl Scheduler {
         match (route.purpose, self.health.of(handlers)) {
             (Purpose::Reaction | Purpose::AfterCrash, _) => None,
             (_, Health::Healthy) => self.has_waited_for_others(key).then_some(Access::Full),
-            _ => self.health.is_probe_due(handlers, self.step.now_ms).then_some(Access::Probe),
+            _ => self.health.is_probe_due(handlers, self.turn.now_ms).then_some(Access::Probe),
         }
     }
 
     /// The members that may get an event which waits for its isolation.
-    pub(in crate::dispatcher) fn suitable_members(&self, id: TrackedId) -> Vec<MemberIdx> {
+    pub(crate) fn suitable_members(&self, id: TrackedId) -> Vec<MemberIdx> {
         let topic = self.get(id).topic;
         let restriction = self.payload(id).and_then(|event| self.types.restriction(topic, event));
         let members = self.candidates.iter().map(|candidate| candidate.member);
@@ -135,14 +135,14 @@ impl Scheduler {
 
     /// Whether another process is more than twice as old.
     fn is_young(&self, member: MemberIdx, route: Route) -> bool {
-        let age_ms = |it: &Candidate| self.step.now_ms.saturating_sub(it.since_ms);
+        let age_ms = |it: &Candidate| self.turn.now_ms.saturating_sub(it.since_ms);
         let own_ms = self.takers(route).find(|it| it.member == member).map_or(0, age_ms);
         self.takers(route).any(|other| 2 * own_ms < age_ms(other))
     }
 
     fn has_waited_for_others(&self, key: KeyId) -> bool {
         let history = self.table.key(key).first().and_then(|id| self.get(id).history());
-        let since_ms = self.step.now_ms.saturating_sub(OTHER_MEMBER_WAIT_MS);
+        let since_ms = self.turn.now_ms.saturating_sub(OTHER_MEMBER_WAIT_MS);
         history.is_some_and(|it| matches!(it.failures.next, NextAttempt::At(ms) if ms <= since_ms))
     }
 }

@@ -17,10 +17,10 @@ use bytes::Bytes;
 use tidings_types::limits::{GROUP_IN_FLIGHT_EVENTS_MAX, GROUP_ROWS_BYTES_MAX, ROW_READ_KEYS_MAX};
 
 use super::Scheduler;
-use crate::dispatcher::key_table::{AttemptKind, Queue};
-use crate::dispatcher::step::StepContext;
-use crate::dispatcher::store_reader::StoreReader;
-use crate::dispatcher::tracked_events::{KeyId, TrackedId};
+use crate::dispatcher::events::key_table::{AttemptKind, Queue};
+use crate::dispatcher::events::tracked_events::{KeyId, TrackedId};
+use crate::dispatcher::keyed_state::store_reader::StoreReader;
+use crate::dispatcher::turn::TurnContext;
 use crate::task::{StoreQuery, StoreResult};
 
 /// The keys that a class without ready keys gets in one read, ahead of the other classes.
@@ -88,29 +88,29 @@ impl Rows {
 
 impl Scheduler {
     /// Makes events wait for their rows from now on.
-    pub(in crate::dispatcher) fn require_rows(&mut self) {
+    pub(crate) fn require_rows(&mut self) {
         self.rows.get_or_insert_default();
     }
 
     /// The committed row of a key, if it is loaded.
-    pub(in crate::dispatcher) fn row(&self, hash: u64, key: &[u8]) -> Option<&Bytes> {
+    pub(crate) fn row(&self, hash: u64, key: &[u8]) -> Option<&Bytes> {
         self.rows.as_ref()?.get(hash, key)
     }
 
     /// The committed row of an event's key. `None` if the group is not stateful, or the row or the payload is
     /// not in memory.
-    pub(in crate::dispatcher) fn row_of(&self, id: TrackedId) -> Option<&Bytes> {
+    pub(crate) fn row_of(&self, id: TrackedId) -> Option<&Bytes> {
         self.rows.as_ref()?.get(self.key_hash(id), self.payload(id)?.key())
     }
 
     /// Locks a key, so that none of its events starts while its row is about to change.
-    pub(in crate::dispatcher) fn lock_key(&mut self, hash: u64) {
+    pub(crate) fn lock_key(&mut self, hash: u64) {
         self.rows.iter_mut().for_each(|rows| _ = rows.locked.insert(hash));
         self.place_hash(hash);
     }
 
     /// Holds back the first event of a locked key until the state of the group has room for these bytes.
-    pub(in crate::dispatcher) fn wait_for_room(&mut self, id: TrackedId, n_bytes: u64) {
+    pub(crate) fn wait_for_room(&mut self, id: TrackedId, n_bytes: u64) {
         let hash = self.key_hash(id);
         let order = self.get(id).order;
         if let Some((rows, order)) = self.rows.as_mut().zip(order) {
@@ -118,12 +118,12 @@ impl Scheduler {
         }
     }
 
-    pub(in crate::dispatcher) fn waits_for_room(&self) -> bool {
+    pub(crate) fn waits_for_room(&self) -> bool {
         self.rows.is_some() && !self.table.queues().is_empty(Queue::StateLimit)
     }
 
     /// Lets the oldest keys that wait for room start again, as far as their rows fit into these bytes.
-    pub(in crate::dispatcher) fn offer_room(&mut self, mut n_bytes: u64) {
+    pub(crate) fn offer_room(&mut self, mut n_bytes: u64) {
         for _ in 0..GROUP_IN_FLIGHT_EVENTS_MAX {
             if n_bytes == 0 {
                 return;
@@ -137,19 +137,19 @@ impl Scheduler {
     }
 
     /// Forgets the row of a locked key, which may have changed.
-    pub(in crate::dispatcher) fn forget_row(&mut self, hash: u64) {
+    pub(crate) fn forget_row(&mut self, hash: u64) {
         self.rows.iter_mut().for_each(|rows| rows.remove(hash));
     }
 
-    pub(in crate::dispatcher) fn unlock_key(&mut self, hash: u64) {
+    pub(crate) fn unlock_key(&mut self, hash: u64) {
         self.forget_row(hash);
         self.rows.iter_mut().for_each(|rows| _ = rows.locked.remove(&hash));
         self.place_hash(hash);
     }
 
     /// Whether a read of rows can start now.
-    pub(in crate::dispatcher) fn can_read_rows(&self, step: &StepContext<'_>) -> bool {
-        self.rows.as_ref().is_some_and(|rows| rows.reader.is_free(step))
+    pub(crate) fn can_read_rows(&self, turn: &TurnContext<'_>) -> bool {
+        self.rows.as_ref().is_some_and(|rows| rows.reader.is_free(turn))
     }
 
     /// Reads the rows of these locked keys and of the oldest keys that wait for their row, and the sizes of the entries
@@ -157,13 +157,13 @@ impl Scheduler {
     ///
     /// # Panics
     /// Unless a read [can start](Scheduler::can_read_rows).
-    pub(in crate::dispatcher) fn request_rows(
+    pub(crate) fn request_rows(
         &mut self,
         locked: Vec<(u64, Bytes)>,
         entries: Vec<Bytes>,
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) {
-        let rows = self.rows.as_ref().filter(|rows| rows.reader.is_free(step));
+        let rows = self.rows.as_ref().filter(|rows| rows.reader.is_free(turn));
         let rows = rows.expect("the caller has checked that a read can start");
         // Slow handlers can hold all the memory. Free workers then still get a few keys.
         let is_starved = self.table.queues().first_ready(AttemptKind::First).is_none();
@@ -186,13 +186,13 @@ impl Scheduler {
             && (!keys.is_empty() || !entries.is_empty())
         {
             rows.reading = hashes;
-            rows.reader.read(StoreQuery::Rows { keys, entries }, step);
+            rows.reader.read(StoreQuery::Rows { keys, entries }, turn);
         }
     }
 
     /// The first keys that wait for their rows in each class that has no ready key. The rows of other classes may fill the
     /// memory, or every read.
-    pub(in crate::dispatcher) fn keys_of_starved_classes(&self) -> Vec<KeyId> {
+    pub(crate) fn keys_of_starved_classes(&self) -> Vec<KeyId> {
         let queues = self.table.queues();
         if !queues.are_classes_used() {
             return Vec::new();
@@ -203,14 +203,14 @@ impl Scheduler {
     }
 
     /// Takes the result of a read, if it is the current read of rows. Then it returns the sizes of the entries.
-    pub(in crate::dispatcher) fn end_row_read(
+    pub(crate) fn end_row_read(
         &mut self,
         mut result: StoreResult,
-        step: &mut StepContext<'_>,
+        turn: &mut TurnContext<'_>,
     ) -> Option<Vec<u32>> {
         let entry_sizes = mem::take(&mut result.entry_sizes);
         let rows = self.rows.as_mut()?;
-        let found = rows.reader.end_read(result, step)?;
+        let found = rows.reader.end_read(result, turn)?;
         for (hash, (key, row)) in mem::take(&mut rows.reading).into_iter().zip(found) {
             if let Some(rows) = &mut self.rows
                 && (rows.is_locked(hash) || self.table.find_key(hash).is_some())
@@ -223,11 +223,11 @@ impl Scheduler {
     }
 
     /// When a read that has failed is repeated.
-    pub(in crate::dispatcher) fn row_wake_ms(&self) -> Option<u64> {
+    pub(crate) fn row_wake_ms(&self) -> Option<u64> {
         self.rows.as_ref().map(|rows| rows.reader.read_after_ms())
     }
 
-    pub(in crate::dispatcher) fn place_hash(&mut self, hash: u64) {
+    pub(crate) fn place_hash(&mut self, hash: u64) {
         if let Some(key) = self.table.find_key(hash) {
             self.place(key);
         }

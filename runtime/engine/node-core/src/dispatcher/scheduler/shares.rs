@@ -1,4 +1,4 @@
-//! Shares: puts each event into its [priority class](crate::dispatcher::priority_classes), and decides which class is next.
+//! Shares: puts each event into its [priority class](crate::dispatcher::fairness::priority_classes), and decides which class is next.
 //!
 //! A free worker goes to the class that has the fewest workers for its weight. So long jobs of one class never keep all
 //! workers, however rarely they start. Where that does not decide, as with one worker, the classes take turns.
@@ -9,11 +9,11 @@ use tidings_types::layout::records::Event;
 use tidings_types::timer::EXPIRY_TYPE;
 
 use super::Scheduler;
-use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_table::{AttemptKind, Queue};
-use crate::dispatcher::priority_classes::PriorityClass;
-use crate::dispatcher::tenants::TenantId;
-use crate::dispatcher::tracked_events::{KeyId, TrackedId};
+use crate::dispatcher::events::key_table::{AttemptKind, Queue};
+use crate::dispatcher::events::tracked_events::{KeyId, TrackedId};
+use crate::dispatcher::fairness::priority_classes::PriorityClass;
+use crate::dispatcher::fairness::tenants::TenantId;
+use crate::dispatcher::members::event_types::MemberIdx;
 
 impl Scheduler {
     /// Takes the priorities of the members. A deferred event keeps its class until it is read again.
@@ -64,7 +64,7 @@ impl Scheduler {
     }
 
     /// The classes in the order of their claims to the next batch with this kind of attempt.
-    pub(in crate::dispatcher) fn classes_by_claim(
+    pub(crate) fn classes_by_claim(
         &self,
         kind: AttemptKind,
     ) -> impl Iterator<Item = PriorityClass> + use<> {

@@ -4,7 +4,7 @@ use tidings_types::offset::TopicOffset;
 
 use super::Scheduler;
 use crate::backlog::WaitReason;
-use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::dispatcher::events::tracked_events::{Stage, TrackedId};
 use crate::work::{EventWait, UnsettledEvent, WaitCause};
 
 /// The keys of each queue, and of all queues, among which the oldest event is searched.
@@ -13,7 +13,7 @@ const KEYS_SEARCHED: usize = 10_000;
 
 impl Scheduler {
     /// Why an event waits, given that it does not run.
-    pub(in crate::dispatcher) fn wait_of(
+    pub(crate) fn wait_of(
         &self,
         UnsettledEvent { event, key_hash }: UnsettledEvent,
         is_quota_full: bool,
@@ -64,7 +64,7 @@ impl Scheduler {
     }
 
     /// About the oldest event that waits for something other than an event of its key.
-    pub(in crate::dispatcher) fn oldest_queued(&self) -> Option<TopicOffset> {
+    pub(crate) fn oldest_queued(&self) -> Option<TopicOffset> {
         let keys =
             self.all_queues().flat_map(|(_, queued)| queued.keys.iter().take(QUEUE_KEYS_SEARCHED));
         let firsts = keys.take(KEYS_SEARCHED).filter_map(|&(_, key)| self.table.key(key).first());

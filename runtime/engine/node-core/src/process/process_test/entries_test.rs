@@ -52,13 +52,13 @@ impl Subject {
             types: Default::default(),
             credential: None,
         };
-        node.step(Input::Request { request: command.into(), reply: 1 });
+        node.turn(Input::Request { request: command.into(), reply: 1 });
         let Some((1, Ok(CommandReply::Group(group)))) = node.reply() else { panic!("no group") };
         let handled = ["t.v1", EXPIRY_TYPE].into_iter().map(EventFilter::of_type).collect();
         let declaration = Declaration { handled: Some(handled), ..Declaration::default() };
-        node.step(Input::JoinGroup { group, declaration: Box::new(declaration), reply: 2 });
+        node.turn(Input::JoinGroup { group, declaration: Box::new(declaration), reply: 2 });
         assert!(matches!(node.reply(), Some((2, Ok(_)))));
-        node.step(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
+        node.turn(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
         let mut subject = Self { node, group, delivered: None, reads: Vec::new() };
         subject.run();
         subject
@@ -66,7 +66,7 @@ impl Subject {
 
     fn send(&mut self, input: NodeInput<u32>) {
         let mut out = Vec::new();
-        self.node.process.step(at(self.node.now), input, &mut out);
+        self.node.process.turn(at(self.node.now), input, &mut out);
         self.node.outputs.extend(out);
         self.node.write();
     }
@@ -75,7 +75,7 @@ impl Subject {
     fn run(&mut self) {
         for _ in 0..5 {
             self.node.now += Duration::from_millis(5);
-            self.node.step(Input::Wake);
+            self.node.turn(Input::Wake);
             while self.node.deliver() || self.take_output() {}
         }
     }
@@ -97,7 +97,7 @@ impl Subject {
                 self.send(NodeInput::TaskDone(result));
             }
             NodeOutput::Process(Output::Compress(job)) => {
-                self.node.step(Input::Compressed(job.run()))
+                self.node.turn(Input::Compressed(job.run()))
             }
             NodeOutput::Process(Output::Deliver { batch, deliveries, .. }) => {
                 self.delivered = Some((batch, deliveries));
@@ -114,7 +114,7 @@ impl Subject {
             NewEvent { id: "e", kind: "t.v1", key: KEY, time_ms: 0, headers: b"", payload: b"" };
         let permit = ByteGate::new(1 << 20).try_acquire(1).unwrap();
         self.node.batches.of(TOPIC).push_all(&[event], &[], permit, self.node.now);
-        self.node.step(Input::BatchReady(TOPIC));
+        self.node.turn(Input::BatchReady(TOPIC));
         self.run();
 
         let (batch, deliveries) = self.delivered.take().expect("the event is delivered");
@@ -130,7 +130,7 @@ impl Subject {
         change(&mut row);
         Arc::make_mut(report.outcomes[0].change.as_mut().unwrap()).row = Some(row.encode());
         let group = self.group;
-        self.node.step(Input::Member(member::Input::Report { group, worker: WORKER, report }));
+        self.node.turn(Input::Member(member::Input::Report { group, worker: WORKER, report }));
         self.run();
     }
 

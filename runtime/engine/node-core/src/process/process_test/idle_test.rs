@@ -24,7 +24,7 @@ impl Node {
         while self.deliver() {}
         while self.process.wake_at() <= end {
             self.now = self.now.max(self.process.wake_at());
-            self.step(Input::Wake);
+            self.turn(Input::Wake);
             while self.deliver() {}
             n_wakes += 1;
         }
@@ -39,23 +39,23 @@ impl Node {
             nonce: InstanceNonce::new([nonce; 16]),
             host: Some(InstanceHost { node: NODE, incarnation: host, client: None }),
         };
-        self.step(Input::Request { request: open.into(), reply: 3 });
+        self.turn(Input::Request { request: open.into(), reply: 3 });
         let Some((3, Ok(CommandReply::Instance { instance, incarnation }))) = self.reply() else {
             panic!("no instance")
         };
-        self.step(Input::LinkUp { peer: instance, version: ClusterVersion::FIRST });
+        self.turn(Input::LinkUp { peer: instance, version: ClusterVersion::FIRST });
         let join = Command::JoinGroup { group, node: instance, incarnation, n_removals: 0 };
-        self.step(Input::Request { request: join.into(), reply: 4 });
+        self.turn(Input::Request { request: join.into(), reply: 4 });
         assert!(matches!(self.reply(), Some((4, Ok(_)))));
 
         let mut member = Member::new(incarnation, 1);
         let mut out = Vec::<Output<()>>::new();
         member.start_session(self.now);
         member.service_up(self.now, group, Declaration::default(), &mut out);
-        member.step(self.now, member::Input::WorkerUp { group, worker: WORKER }, &mut out);
+        member.turn(self.now, member::Input::WorkerUp { group, worker: WORKER }, &mut out);
         while let Some((session, message)) = member.next_message() {
             let message = Message::ToLeader { session, message };
-            self.step(Input::Message { from: instance, message });
+            self.turn(Input::Message { from: instance, message });
         }
         instance
     }
@@ -73,7 +73,7 @@ fn lone_node_rests_between_its_inputs() {
     node.pass(Duration::from_secs(1));
     let n_wakes = node.pass(Duration::from_secs(5));
     assert!((9..=11).contains(&n_wakes), "{n_wakes} wake-ups");
-    node.step(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
+    node.turn(Input::Request { request: Command::Checkpoint.into(), reply: 7 });
     assert!(node.process.wake_at() <= node.now + TICK);
 }
 
@@ -85,7 +85,7 @@ fn idle_hosted_instance_stays_a_member_while_its_host_pings() {
     let instance = node.host(group, CURRENT, 1);
     node.pass(5 * MEMBER_TIMEOUT);
     assert_eq!(node.members(), [instance]);
-    node.step(Input::LinkDown(instance));
+    node.turn(Input::LinkDown(instance));
     node.pass(MEMBER_TIMEOUT + IDLE_PING_INTERVAL);
     assert_eq!(node.members(), []);
 

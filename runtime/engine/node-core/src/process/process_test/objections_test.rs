@@ -20,7 +20,7 @@ use super::{Node, TOPIC, WORKER};
 const GROUP: GroupId = GroupId::new(1);
 
 fn run(node: &mut Node, command: Command) {
-    node.step(Input::Request { request: command.into(), reply: 1 });
+    node.turn(Input::Request { request: command.into(), reply: 1 });
     assert!(matches!(node.reply(), Some((1, Ok(_)))));
 }
 

@@ -40,7 +40,7 @@ fn report(node: &mut Node, batch: BatchId, deliveries: &[Delivery], result: Deli
     let outcomes = vec![Outcome { topic, offset, epoch, attempt, result, duration, change: None }];
     let n_returned = deliveries.len() as u32 - 1;
     let report = BatchReport { batch, outcomes, n_returned, is_last: true, duration };
-    node.step(Input::Member(member::Input::Report { group: GROUP, worker: WORKER, report }));
+    node.turn(Input::Member(member::Input::Report { group: GROUP, worker: WORKER, report }));
 }
 
 fn request(delivery: &Delivery, action: StepAction) -> StepRequest {
@@ -48,7 +48,7 @@ fn request(delivery: &Delivery, action: StepAction) -> StepRequest {
 }
 
 fn ask(node: &mut Node, request: StepRequest) -> CommandResult {
-    node.step(Input::Request { request: request.into(), reply: 9 });
+    node.turn(Input::Request { request: request.into(), reply: 9 });
     while node.deliver() {}
     node.reply().unwrap().1
 }

@@ -15,7 +15,7 @@ fn without_heartbeats() -> (World, usize) {
 
 /// Runs until the leader has just applied the proposal.
 fn commit(world: &mut World, leader: usize, proposal: Proposal) {
-    world.step(leader, Input::Propose(vec![proposal]));
+    world.turn(leader, Input::Propose(vec![proposal]));
     let index = world.replica(leader).status().last_index;
     let is_applied = |_| {
         world.run_for(100);
@@ -46,9 +46,9 @@ fn a_command_is_announced_with_the_entry_that_is_in_flight_behind_it() {
     let (mut world, leader) = without_heartbeats();
     let mut has_waited = false;
     for round in 0..20 {
-        world.step(leader, Input::Propose(vec![create_topic(Token::new(100 + round))]));
+        world.turn(leader, Input::Propose(vec![create_topic(Token::new(100 + round))]));
         world.run_for(100 * round);
-        world.step(leader, Input::Propose(vec![create_topic(Token::new(200 + round))]));
+        world.turn(leader, Input::Propose(vec![create_topic(Token::new(200 + round))]));
         let index = world.replica(leader).status().last_index;
         let is_applied = |_| {
             has_waited |= world.replica(leader).wake_at().is_some();
@@ -72,7 +72,7 @@ fn events_are_announced_after_a_delay_or_by_the_next_entry_or_on_request() {
         let follower = world.replica((leader + 1) % 3).status();
         assert!(follower.commit < world.replica(leader).status().commit);
         if let Some(input) = input {
-            world.step(leader, input);
+            world.turn(leader, input);
             assert_eq!(world.replica(leader).wake_at(), None);
         }
         assert_followers_catch_up(&mut world);

@@ -8,7 +8,7 @@ fn loaded_world(seed: u64, n_nodes: u32, voters: &[u32]) -> World {
     let mut world = World::new(seed, n_nodes, voters);
     world.run_for(3_000 * MS);
     let leader = world.leader().unwrap_or_else(|| panic!("seed {seed}: there is no leader"));
-    world.step(leader, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(leader, Input::Propose(vec![create_topic(Token::new(1))]));
     for idx in 0..3 {
         world.after(100 * MS, SimEvent::Publish(idx));
     }
@@ -45,7 +45,7 @@ fn resumed_leader_acknowledges_nothing() {
         world.paused.remove(&old);
         let now = world.now();
         assert!(!world.replica(old).has_leader_lease(now), "seed {seed}");
-        world.step(old, Input::Propose(vec![command(Token::new(9_999), Command::Checkpoint)]));
+        world.turn(old, Input::Propose(vec![command(Token::new(9_999), Command::Checkpoint)]));
         world.run_for(1_000 * MS);
         // They are refused, or their result is unknown.
         let known_voters =
@@ -68,7 +68,7 @@ fn minority_acknowledges_nothing() {
         let n_outputs = world.outputs.len();
         for token in 0..50 {
             let proposal = command(Token::new(20_000 + token), Command::Checkpoint);
-            world.step(old, Input::Propose(vec![proposal]));
+            world.turn(old, Input::Propose(vec![proposal]));
             world.run_for(20 * MS);
             let now = world.now();
             assert!(token < 15 || !world.replica(old).has_leader_lease(now), "seed {seed}");
@@ -151,7 +151,7 @@ fn membership_changes_under_partition() {
             (MembershipStep::Gone, NodeId::new(removed as u32 + 1)),
         ];
         let token = Token::new(902);
-        world.step(old, Input::ChangeMembership { token, change: MembershipChange::new(steps) });
+        world.turn(old, Input::ChangeMembership { token, change: MembershipChange::new(steps) });
         let delay = world.below(30 * MS);
         world.run_for(delay);
         cut_off(&mut world, old);
@@ -161,7 +161,7 @@ fn membership_changes_under_partition() {
         // The node that is to be removed may lead by now.
         for _ in 0..5 {
             if world.leader() == Some(removed) {
-                world.step(removed, Input::TransferLeadership { to: NodeId::new(old as u32 + 1) });
+                world.turn(removed, Input::TransferLeadership { to: NodeId::new(old as u32 + 1) });
                 world.run_for(1_000 * MS);
             }
         }
@@ -180,7 +180,7 @@ fn membership_changes_under_partition() {
         let successor = (0..4).find(|&idx| idx != leader && idx != removed).unwrap();
         for _ in 0..5 {
             // A heartbeat can overtake an offer, which then does not count.
-            world.step(leader, Input::TransferLeadership { to: NodeId::new(successor as u32 + 1) });
+            world.turn(leader, Input::TransferLeadership { to: NodeId::new(successor as u32 + 1) });
             world.run_for(1_000 * MS);
         }
         assert_eq!(world.leader(), Some(successor), "seed {seed}");
@@ -211,7 +211,7 @@ fn replaced_voter_is_not_needed_any_more() {
         let steps = vec![(MembershipStep::Voter, NodeId::new(4)), (MembershipStep::Gone, gone)];
         // Larger than the tokens of published batches.
         let token = Token::new(1_000_000);
-        world.step(leader, Input::ChangeMembership { token, change: MembershipChange::new(steps) });
+        world.turn(leader, Input::ChangeMembership { token, change: MembershipChange::new(steps) });
         while !world.results.contains_key(&token.get()) {
             world.run_for(MS / 10);
         }
@@ -238,7 +238,7 @@ fn learner_gets_no_vote_before_it_has_the_log() {
     for sequence in world.clients[0].sequence..world.clients[0].sequence + 100 {
         let token = Token::new(1_000_000 + sequence);
         let large = batch_of(token, producer, sequence, &payload);
-        world.step(leader, Input::Propose(vec![large]));
+        world.turn(leader, Input::Propose(vec![large]));
         world.run_for(20 * MS);
     }
     world.cuts.clear();
@@ -359,12 +359,12 @@ fn transfer_hands_leadership_over() {
         let successor = (old + 1) % 3;
         let now = world.now();
         assert!(world.replica(old).has_leader_lease(now), "seed {seed}");
-        world.step(old, Input::TransferLeadership { to: NodeId::new(successor as u32 + 1) });
+        world.turn(old, Input::TransferLeadership { to: NodeId::new(successor as u32 + 1) });
         assert!(!world.replica(old).has_leader_lease(now), "seed {seed}");
         for _ in 0..5 {
             world.run_for(600 * MS);
             // A heartbeat can overtake an offer, which then does not count.
-            world.step(old, Input::TransferLeadership { to: NodeId::new(successor as u32 + 1) });
+            world.turn(old, Input::TransferLeadership { to: NodeId::new(successor as u32 + 1) });
         }
         assert_eq!(world.leader(), Some(successor), "seed {seed}");
         world.run_for(400 * MS);
@@ -372,7 +372,7 @@ fn transfer_hands_leadership_over() {
         assert!(world.replica(successor).has_leader_lease(now), "seed {seed}");
         world.crash(old);
         world.run_for(500 * MS);
-        world.step(successor, Input::TransferLeadership { to: NodeId::new(old as u32 + 1) });
+        world.turn(successor, Input::TransferLeadership { to: NodeId::new(old as u32 + 1) });
         world.run_for(3_000 * MS);
         let before = n_results(&world);
         let now = world.now();

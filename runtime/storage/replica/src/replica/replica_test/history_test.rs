@@ -12,7 +12,7 @@ pub(super) fn idle_world(seed: u64) -> (World, [usize; 3]) {
     let mut world = World::new(seed, 3, &[1, 2, 3]);
     world.run_for(3_000 * MS);
     let leader = world.leader().unwrap();
-    world.step(leader, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(leader, Input::Propose(vec![create_topic(Token::new(1))]));
     world.run_for(500 * MS);
     (world, [leader, (leader + 1) % 3, (leader + 2) % 3])
 }
@@ -21,7 +21,7 @@ pub(super) fn idle_world(seed: u64) -> (World, [usize; 3]) {
 fn publish_one(world: &mut World, client: usize) {
     let Client { producer, sequence, .. } = world.clients[client];
     let leader = world.leader().unwrap_or_else(|| panic!("seed {}: no leader", world.seed));
-    world.step(leader, Input::Propose(vec![batch(Token::new(9), producer, sequence)]));
+    world.turn(leader, Input::Propose(vec![batch(Token::new(9), producer, sequence)]));
     for _ in 0..1_000 {
         if sequence < world.clients[client].sequence {
             return;
@@ -88,7 +88,7 @@ fn node_that_has_cut_its_tail_waits_for_all_voters() {
 fn operator_can_go_on_without_the_awaited_node() {
     for seed in seeds(10) {
         let (mut world, [leader, damaged, behind]) = world_with_one_good_copy(seed);
-        world.step(damaged, Input::RecoverWithout(vec![id(leader)]));
+        world.turn(damaged, Input::RecoverWithout(vec![id(leader)]));
         world.run_for(3_000 * MS);
         publish_one(&mut world, 1);
         world.may_halt = true;
@@ -141,7 +141,7 @@ fn restored_node_elects_the_most_up_to_date_voter() {
 fn lone_node_continues_after_a_cut() {
     let mut world = World::new(1, 1, &[1]);
     world.run_for(50 * MS);
-    world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(0, Input::Propose(vec![create_topic(Token::new(1))]));
     world.run_for(50 * MS);
     publish_one(&mut world, 0);
     crash_with_flipped_bit(&mut world, 0);
@@ -159,8 +159,8 @@ fn lone_node_leads_after_a_cut_while_it_promotes_learners() {
         assert_eq!(change(&mut world, 900, &[(MembershipStep::Learner, node)]), Some(true));
     }
     let change = MembershipChange::new([1, 2].map(|idx| (MembershipStep::Voter, id(idx))).into());
-    world.step(0, Input::ChangeMembership { token: Token::new(901), change });
-    world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(0, Input::ChangeMembership { token: Token::new(901), change });
+    world.turn(0, Input::Propose(vec![create_topic(Token::new(1))]));
     let running = world.nodes[0].running.as_mut().unwrap();
     running.writer.write(std::mem::take(&mut running.jobs)).unwrap();
     crash_with_flipped_bit(&mut world, 0);
@@ -246,7 +246,7 @@ fn snapshot_does_not_replace_another_history() {
             let bytes =
                 snapshot_wire::encode(&SnapshotMessage { from, to, term, position, at, payload });
             let replica = &mut world.nodes[newest].running.as_mut().unwrap().replica;
-            replica.step(now, Input::Message { from, bytes }, &mut out);
+            replica.turn(now, Input::Message { from, bytes }, &mut out);
         }
         world.take(newest, out);
         assert_only_halted(&world, newest);
@@ -279,7 +279,7 @@ fn copy_of_a_lone_voter_does_not_overrule_its_cluster() {
     for (seed, n_learners) in seeds(3).flat_map(|seed| [(seed, 0), (seed, 1)]) {
         let mut world = World::new(seed, 3, &[1]);
         world.run_for(100 * MS);
-        world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+        world.turn(0, Input::Propose(vec![create_topic(Token::new(1))]));
         let mut copies = Vec::new();
         for node in [2, 3] {
             world.run_for(500 * MS);

@@ -33,7 +33,7 @@ fn place_of(disk: &MemoryDisk, payload: &str) -> u64 {
 fn lone_voter_that_has_lost_entries_leads_only_on_the_word_of_an_operator() {
     let mut world = world_of_two(&[1]);
     let change = MembershipChange::new(vec![(MembershipStep::Learner, id(1))]);
-    world.step(0, Input::ChangeMembership { token: Token::new(2), change });
+    world.turn(0, Input::ChangeMembership { token: Token::new(2), change });
     world.run_for(2_000 * MS);
     propose(&mut world, event("bob", "kept"));
     propose(&mut world, event("bob", "acknowledged"));
@@ -48,7 +48,7 @@ fn lone_voter_that_has_lost_entries_leads_only_on_the_word_of_an_operator() {
     assert_eq!(world.replica(0).standstill(), Some(&expected));
 
     world.may_halt = true;
-    world.step(0, Input::RecoverWithout(vec![id(1)]));
+    world.turn(0, Input::RecoverWithout(vec![id(1)]));
     world.run_for(3_000 * MS);
     assert_eq!(world.leader(), Some(0));
 }
@@ -69,7 +69,7 @@ fn longer_log_starts_after_the_checkpoint_of_a_peer_that_has_purged_its_hole() {
     assert!(world.replica(peer).reader().purged() > world.replica(damaged).reader().purged());
 
     cut_off(&mut world, peer);
-    world.step(damaged, Input::Propose(vec![event("bob", "uncommitted")]));
+    world.turn(damaged, Input::Propose(vec![event("bob", "uncommitted")]));
     world.run_for(50 * MS);
     world.crash_after(damaged, 0);
     world.cuts.clear();
@@ -127,7 +127,7 @@ fn start_all_with_repairs(world: &mut World) -> Vec<String> {
             });
             let mut out = Vec::new();
             for input in [StartInput::Tick { peers }].into_iter().chain(own) {
-                repair.step(world.now().mono, input, &mut out).unwrap();
+                repair.turn(world.now().mono, input, &mut out).unwrap();
             }
             world.take(idx, out);
             if repair.repaired().is_none() {

@@ -126,7 +126,7 @@ fn lone_node_flushes_again_once_its_damaged_rows_are_deleted() {
     world.run_for(10_000 * MS);
     assert!(world.replica(0).store().needs_repair());
     let remove = command(Token::new(2), Command::RemoveTopic { topic: TOPIC });
-    world.step(0, Input::Propose(vec![remove]));
+    world.turn(0, Input::Propose(vec![remove]));
     world.run_for(10_000 * MS);
     assert_healed(&world, 0);
     let before = world.replica(0).store().flushed();
@@ -148,7 +148,7 @@ fn new_node_joins_although_the_checkpoint_of_the_purge_is_damaged_everywhere() {
     let change = Input::ChangeMembership { token: Token::new(2), change: learner };
     world.run_for(1_000 * MS);
     (0..3).for_each(|idx| assert_healed(&world, idx));
-    world.step(world.leader().unwrap(), change);
+    world.turn(world.leader().unwrap(), change);
     world.run_for(3_000 * MS);
     assert_eq!((world.n_restored, rows(&world, 3)), (1, rows(&world, 0)));
 }
@@ -171,7 +171,7 @@ pub(super) fn start_with_repairs(world: &mut World, idx: usize) {
                 .map(|(_, from, bytes)| StartInput::Message { from: NodeId::new(from), bytes });
             let mut out = Vec::new();
             for input in [StartInput::Tick { peers: peers.clone() }].into_iter().chain(replies) {
-                repair.step(world.now().mono, input, &mut out).unwrap();
+                repair.turn(world.now().mono, input, &mut out).unwrap();
             }
             world.take(idx, out);
             world.run_for(20 * MS);
@@ -211,7 +211,7 @@ fn node_without_a_checkpoint_starts_from_a_later_one() {
         let mut world = world_with_rows(3);
         let idx = (world.leader().unwrap() + 1) % 3;
         schedule(&mut world, 160..165);
-        world.step(
+        world.turn(
             world.leader().unwrap(),
             Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]),
         );
@@ -219,14 +219,14 @@ fn node_without_a_checkpoint_starts_from_a_later_one() {
         world.crash(idx);
         if is_beyond_log {
             schedule(&mut world, 170..175);
-            world.step(
+            world.turn(
                 world.leader().unwrap(),
                 Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]),
             );
             world.run_for(200 * MS);
         }
         let to_newest = command(Token::new(3), Command::Purge { index: world.newest_checkpoint });
-        world.step(world.leader().unwrap(), Input::Propose(vec![to_newest]));
+        world.turn(world.leader().unwrap(), Input::Propose(vec![to_newest]));
         world.run_for(3_000 * MS);
         for peer in (0..3).filter(|&peer| peer != idx) {
             let disk = &world.nodes[peer].disk;

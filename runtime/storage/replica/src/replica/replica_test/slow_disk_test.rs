@@ -54,7 +54,7 @@ fn leader_whose_disk_hangs_hands_over_to_slow_followers() {
     let (mut world, [leader, ..]) = idle_world(1);
     world.slow_sync_us = 300 * MS;
     let producer = world.clients[0].producer;
-    world.step(leader, Input::Propose(vec![batch(Token::new(9), producer, 0)]));
+    world.turn(leader, Input::Propose(vec![batch(Token::new(9), producer, 0)]));
     world.run_for(50 * MS);
     hang(&mut world, leader);
     world.run_for(40_000 * MS);
@@ -66,7 +66,7 @@ fn flush_that_hangs_is_reported_although_the_log_is_fast() {
     let (mut world, leader) = world_with_topic(3, &[1, 2, 3]);
     let slow = (leader + 1) % 3;
     schedule(&mut world, 100..102);
-    world.step(leader, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
+    world.turn(leader, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
     let is_flushing = |world: &World| {
         let tasks = &world.nodes[slow].running.as_ref().unwrap().tasks;
         tasks.iter().any(|task| matches!(task, DiskTask::FlushStore))

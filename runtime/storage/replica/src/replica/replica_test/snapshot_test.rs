@@ -11,7 +11,7 @@ fn grow_state(world: &mut World) {
         let leader = world.leader().unwrap();
         let create =
             command(Token::new(5_000 + number), Command::CreateTopic { name, creator: None });
-        world.step(leader, Input::Propose(vec![create]));
+        world.turn(leader, Input::Propose(vec![create]));
         world.run_for(20 * MS);
     }
 }
@@ -23,7 +23,7 @@ pub(super) fn purge(world: &mut World) {
         let leader = world.leader().unwrap();
         let index = world.newest_checkpoint;
         let proposal = command(Token::new(7_000), command_of(index));
-        world.step(leader, Input::Propose(vec![proposal]));
+        world.turn(leader, Input::Propose(vec![proposal]));
         world.run_for(200 * MS);
     }
 }
@@ -33,7 +33,7 @@ fn purged_world(seed: u64) -> World {
     let mut world = World::new(seed, 4, &[1, 2, 3]);
     world.run_for(2_000 * MS);
     let leader = world.leader().unwrap();
-    world.step(leader, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(leader, Input::Propose(vec![create_topic(Token::new(1))]));
     world.run_for(100 * MS);
     grow_state(&mut world);
     for idx in 0..3 {
@@ -107,7 +107,7 @@ fn stale_snapshot_changes_nothing() {
         assert!(parts.len() > 20, "seed {seed}");
         for (from, to, bytes) in parts.iter().rev().chain(&parts) {
             let idx = to.get() as usize - 1;
-            world.step(idx, Input::Message { from: NodeId::new(*from), bytes: bytes.clone() });
+            world.turn(idx, Input::Message { from: NodeId::new(*from), bytes: bytes.clone() });
         }
         world.run_for(2_000 * MS);
         assert_eq!((world.n_restored, world.replica(3).state().applied()), (n_restored, applied));
@@ -127,12 +127,12 @@ fn snapshot_of_a_known_entry_commits_it() {
         let behind = (leader + 1) % 3;
         let third = (leader + 2) % 3;
         let last = |world: &World, idx: usize| world.replica(idx).status().last_index;
-        world.step(leader, Input::Propose(vec![create_topic(Token::new(1))]));
+        world.turn(leader, Input::Propose(vec![create_topic(Token::new(1))]));
         world.run_for(500 * MS);
         // Without the third node nothing is committed, so the follower learns of no commit.
         cut_off(&mut world, third);
         let checkpoint = command(Token::new(2), Command::Checkpoint);
-        world.step(leader, Input::Propose(vec![checkpoint]));
+        world.turn(leader, Input::Propose(vec![checkpoint]));
         let index = last(&world, leader);
         for _ in 0..100 {
             if last(&world, behind) == index {
@@ -146,7 +146,7 @@ fn snapshot_of_a_known_entry_commits_it() {
         world.run_for(1_000 * MS);
         assert_eq!(world.newest_checkpoint, index, "seed {seed}");
         let purge = command(Token::new(3), Command::Purge { index });
-        world.step(leader, Input::Propose(vec![purge]));
+        world.turn(leader, Input::Propose(vec![purge]));
         world.run_for(1_000 * MS);
         assert_eq!(world.leader(), Some(leader), "seed {seed}");
         assert!(world.replica(behind).status().commit < index, "seed {seed}");
@@ -175,15 +175,15 @@ fn snapshot_without_voters_is_installed() {
         let behind = (leader + 1) % 3;
         world.crash(behind);
         for proposal in [create_topic(Token::new(1)), command(Token::new(2), Command::Checkpoint)] {
-            world.step(leader, Input::Propose(vec![proposal]));
+            world.turn(leader, Input::Propose(vec![proposal]));
             world.run_for(200 * MS);
         }
         let index = world.newest_checkpoint;
         assert_eq!(change(&mut world, 10, &[(MembershipStep::Learner, 4)]), Some(true));
         assert_eq!(change(&mut world, 11, &[(MembershipStep::Voter, 4)]), Some(true));
-        world.step(leader, Input::Propose(vec![command(Token::new(3), Command::Purge { index })]));
+        world.turn(leader, Input::Propose(vec![command(Token::new(3), Command::Purge { index })]));
         world.run_for(500 * MS);
-        world.step(leader, Input::TransferLeadership { to: NodeId::new(4) });
+        world.turn(leader, Input::TransferLeadership { to: NodeId::new(4) });
         world.run_for(500 * MS);
         assert_eq!(world.leader(), Some(3), "seed {seed}");
         assert_eq!(change(&mut world, 12, &[(MembershipStep::Learner, 5)]), Some(true));
@@ -239,7 +239,7 @@ fn snapshot_is_sent_after_a_restart_that_follows_a_trim() {
         assert!(has_files(), "seed {seed}");
 
         let trim = command(Token::new(1), Command::Trim { retention: Retention::NONE });
-        world.step(leader, Input::Propose(vec![trim]));
+        world.turn(leader, Input::Propose(vec![trim]));
         (0..1_000).take_while(|_| has_files()).for_each(|_| world.run_for(MS / 10));
         assert!(!has_files(), "seed {seed}");
         drop(archive);
@@ -289,7 +289,7 @@ mod slow {
                         Token::new(8_000 + token),
                         Command::CreateTopic { name, creator: None },
                     );
-                    world.step(old, Input::Propose(vec![create]));
+                    world.turn(old, Input::Propose(vec![create]));
                     world.run_for(5 * MS);
                 }
                 world.run_for(4_000 * MS);

@@ -16,7 +16,7 @@ fn assert_says(world: &World, idx: usize, cause: StandstillCause, nodes: &[usize
 }
 
 fn propose(world: &mut World, idx: usize, proposed: Command) {
-    world.step(idx, Input::Propose(vec![command(Token::new(77), proposed)]));
+    world.turn(idx, Input::Propose(vec![command(Token::new(77), proposed)]));
 }
 
 /// Checks that a new entry reaches these nodes, and that none of them reports a standstill.
@@ -100,7 +100,7 @@ fn both_survivors_name_the_node_that_one_of_them_waits_for() {
     let (mut world, [leader, damaged, behind]) = world_with_one_good_copy(1);
     assert_says(&world, damaged, StandstillCause::Awaited, &[leader]);
     assert_says(&world, behind, StandstillCause::Awaited, &[leader]);
-    world.step(damaged, Input::RecoverWithout(vec![id(leader)]));
+    world.turn(damaged, Input::RecoverWithout(vec![id(leader)]));
     assert_commits(&mut world, &[damaged, behind]);
 }
 
@@ -200,7 +200,7 @@ fn follower_learns_that_it_is_the_one_with_the_full_disk() {
     for sequence in 0..5 {
         // A batch with an odd sequence has two events.
         let payload = vec![7; 200_000 >> (sequence % 2)];
-        world.step(
+        world.turn(
             leader,
             Input::Propose(vec![batch_of(Token::new(9), producer, sequence, &payload)]),
         );

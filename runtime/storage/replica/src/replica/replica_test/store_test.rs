@@ -12,7 +12,7 @@ pub(super) fn world_with_topic(n_nodes: u32, voters: &[u32]) -> (World, usize) {
     let mut world = World::new(1, n_nodes, voters);
     world.run_for(2_000 * MS);
     let leader = world.leader().unwrap();
-    world.step(leader, Input::Propose(vec![create_topic(Token::new(1))]));
+    world.turn(leader, Input::Propose(vec![create_topic(Token::new(1))]));
     world.run_for(100 * MS);
     (world, leader)
 }
@@ -35,7 +35,7 @@ pub(super) fn schedule(world: &mut World, numbers: std::ops::Range<u64>) {
         records.mark_scheduled();
         let records = records.finish(TOPIC, ProducerId::NONE, Sequence::new(0)).into();
         let proposal = command(Token::new(number), Command::Schedule { records });
-        world.step(world.leader().unwrap(), Input::Propose(vec![proposal]));
+        world.turn(world.leader().unwrap(), Input::Propose(vec![proposal]));
         world.run_for(20 * MS);
     }
 }
@@ -51,7 +51,7 @@ fn new_node_gets_the_rows_with_its_snapshot() {
     schedule(&mut world, 100..160);
     purge(&mut world);
     let change = MembershipChange::new(vec![(MembershipStep::Learner, NodeId::new(4))]);
-    world.step(leader, Input::ChangeMembership { token: Token::new(2), change });
+    world.turn(leader, Input::ChangeMembership { token: Token::new(2), change });
     let is_importing = |world: &World| world.nodes[3].disk.bytes("store/incoming.redb").is_some();
     let next = (160..300).find(|&number| {
         schedule(&mut world, number..number + 1);
@@ -102,7 +102,7 @@ fn check_accepts_a_node_that_has_stopped_between_the_rows_and_their_snapshot() {
     schedule(&mut world, 100..160);
     purge(&mut world);
     let change = MembershipChange::new(vec![(MembershipStep::Learner, NodeId::new(4))]);
-    world.step(leader, Input::ChangeMembership { token: Token::new(2), change });
+    world.turn(leader, Input::ChangeMembership { token: Token::new(2), change });
     let disk = world.nodes[3].disk.clone();
     for _ in (0..50_000).take_while(|_| disk.bytes(STORE_PATH).is_none()) {
         world.run_for(MS / 10);
@@ -117,7 +117,7 @@ fn start_from_an_older_checkpoint_has_the_same_rows_and_start_without_the_file_i
     let (mut world, _) = world_with_topic(1, &[1]);
     for first in [100, 110] {
         schedule(&mut world, first..first + 7);
-        world.step(0, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
+        world.turn(0, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
         world.run_for(100 * MS);
     }
     schedule(&mut world, 120..121);
@@ -162,13 +162,13 @@ fn replica_that_cannot_flush_takes_no_more_rows_until_it_can() {
         let disk = world.nodes[stuck].disk.clone();
         disk.plan(Fault::on(DiskCall::Write).of("store/").for_ever());
         schedule(&mut world, 100..103);
-        world.step(leader, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
+        world.turn(leader, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
         schedule(&mut world, 103..125);
         // That long, the leader waits for a follower that no commit needs.
         assert!(!world.results[&124]);
         world.run_for(5_000 * MS);
         schedule(&mut world, 125..150);
-        world.step(leader, Input::Propose(vec![create_topic(Token::new(3))]));
+        world.turn(leader, Input::Propose(vec![create_topic(Token::new(3))]));
         world.run_for(100 * MS);
         assert!(world.results[&3], "a proposal without rows must not wait");
         let n_bytes = world.replica(stuck).store().buffer_bytes();

@@ -19,7 +19,7 @@ pub(super) fn event(key: &str, payload: &str) -> Proposal {
 }
 
 pub(super) fn propose(world: &mut World, proposal: Proposal) {
-    world.step(world.leader().unwrap(), Input::Propose(vec![proposal]));
+    world.turn(world.leader().unwrap(), Input::Propose(vec![proposal]));
     world.run_for(40 * MS);
 }
 

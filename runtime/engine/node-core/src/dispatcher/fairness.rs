@@ -1,0 +1,10 @@
+//! Fairness: memory budgets, rate limits, tenants and priorities.
+
+#[cfg(test)]
+mod bounds_test;
+pub(super) mod budget;
+#[cfg(test)]
+mod priorities_test;
+pub(super) mod priority_classes;
+pub(super) mod tenants;
+pub(super) mod token_bucket;

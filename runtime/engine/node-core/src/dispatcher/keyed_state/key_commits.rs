@@ -1,0 +1,741 @@
+//! Key commits: validates the outcomes of a stateful group, and proposes them as key transactions.
+//!
+//! A worker handles the consecutive events of one key as a *run*, and reports one [`StateChange`] with the
+//! last of them. The run is proposed only if all of this holds:
+//!
+//! - The run is complete.
+//! - Its events are the next unsettled events of the key.
+//! - The committed row is the row that the first handler has seen.
+//! - The key has no other proposal.
+//! - Its row and its entries do not grow, or the group has [room](crate::dispatcher::keyed_state::state_room).
+//!
+//! Otherwise its events are delivered again, which uses no attempt. These rules do not depend on where and
+//! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
+//! and for a handler that succeeds while an operator changes its row. A failure counts whichever row it has seen.
+//!
+//! A key is [locked](Scheduler::lock_key) while it has an outcome, an edit or the removal of a cancelled timer that is
+//! not committed.
+//!
+//! A run that may replace entries is *measured* first: their sizes are read, so that the totals of the key stay exact.
+//! Its key is not due meanwhile. Nothing overtakes the first run of a key, so these sizes stay valid until it leaves.
+
+#![expect(clippy::disallowed_types, reason = "no decision depends on the order of the map")]
+
+use std::collections::{HashMap, VecDeque};
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tidings_core::message::CommandFailure;
+use tidings_core::worker_batches::{DeliveryResult, Outcome, StateChange};
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::erasure::ErasureScope;
+use tidings_types::id::Token;
+use tidings_types::key::key_hash;
+use tidings_types::layout::acks::AckKind;
+use tidings_types::layout::cancellation::CancelledTimer;
+use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::entries::store_key;
+use tidings_types::layout::entry_change::replaced_entries;
+use tidings_types::layout::key_transactions::{
+    KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
+};
+use tidings_types::layout::row::{MapTotals, Row, row_hash};
+use tidings_types::limits::{
+    GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, ROW_READ_ENTRIES_MAX, SECTION_BYTES_MAX,
+    TRANSACTION_BYTES_MAX,
+};
+use tidings_types::offset::GroupEpoch;
+use tidings_types::ownership::Ownership;
+
+use crate::dispatcher::events::tracked_events::{Stage, TrackedId};
+use crate::dispatcher::keyed_state::state_room::StateRoom;
+use crate::dispatcher::members::in_flight::MemberBatch;
+use crate::dispatcher::outcomes::outcome_queue::OutcomeQueue;
+use crate::dispatcher::outcomes::pending_proposals::{
+    LOST_PAUSE_MS, PendingProposal, Proposed, ProposedKey,
+};
+use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::turn::TurnContext;
+use crate::input::StateEdit;
+
+/// The maximum number of proposed sections of one group. Further outcomes wait, and share the next section.
+const SECTIONS_IN_FLIGHT_MAX: usize = 3;
+/// The longest pause after a lost section. The pause grows, because each try reads and encodes its rows again.
+const LOST_PAUSE_MAX_MS: u64 = 160;
+/// The maximum size of the transactions in one section.
+const TRANSACTIONS_BYTES_MAX: usize = SECTION_BYTES_MAX - KEY_TRANSACTIONS_HEADER_BYTES;
+/// The size up to which a section is filled. Only a single transaction makes a section larger. The log is one queue, so
+/// every publisher waits for the sections that a group has in flight.
+const SECTION_BYTES_TARGET: usize = 96 << 10;
+
+/// The outcomes and the edits of one group that are not committed.
+#[derive(Debug, Default)]
+pub(crate) struct KeyCommits {
+    /// The locked keys, by their hashes.
+    keys: HashMap<u64, HeldKey>,
+    /// The keys that need a verdict, oldest first.
+    due: VecDeque<u64>,
+    /// The keys that wait for a read of their entries' sizes.
+    unmeasured: VecDeque<Unmeasured>,
+    /// The keys in the current read, in the order of their entries.
+    measuring: Vec<Measuring>,
+    /// The size of all rows, entries and emitted events.
+    n_bytes: usize,
+    n_sections_in_flight: usize,
+    /// The time before which nothing is proposed.
+    propose_after_ms: u64,
+    /// Sections that were lost since a section was applied.
+    n_lost: u64,
+    pub(crate) room: StateRoom,
+    /// Present in a cell, whose log takes no edit of a moving key.
+    pub(crate) ownership: Option<Arc<Ownership>>,
+}
+
+#[derive(Debug, Default)]
+struct HeldKey {
+    /// The results of its events, in the order of their reports.
+    results: VecDeque<HeldResult>,
+    /// The edits of operators, which follow the results.
+    edits: VecDeque<(Token, StateEdit)>,
+    /// The timers that leave the row after the edits, once no handler of the key runs.
+    cancelled_timers: VecDeque<CancelledTimer>,
+    /// Whether the key had a row when the first edit was proposed. A repeated removal no longer finds that row.
+    had_row: bool,
+    /// Whether the log has refused its proposed run only for lack of room for an ask.
+    is_deferred: bool,
+}
+
+/// The result of an event in [`Stage::Reported`].
+#[derive(Debug)]
+struct HeldResult {
+    id: TrackedId,
+    delivery_id: u32,
+    batch: MemberBatch,
+    /// Its position in that batch.
+    position: usize,
+    result: DeliveryResult,
+    change: Option<Arc<StateChange>>,
+    /// The sizes of the first [entries that the change replaces](replaced_entries).
+    old_sizes: Vec<u32>,
+    /// The size of the result and the change.
+    n_bytes: usize,
+}
+
+/// A key whose first run lacks sizes.
+#[derive(Debug)]
+struct Unmeasured {
+    hash: u64,
+    /// The maps of its committed row.
+    maps: Vec<MapTotals>,
+}
+
+/// The part of one key in a read of sizes.
+#[derive(Debug)]
+struct Measuring {
+    hash: u64,
+    n_entries: usize,
+}
+
+/// How a key continues.
+enum Verdict {
+    Propose(KeyTransaction, Proposed),
+    /// The row of this key must be read first.
+    NeedsRow(Bytes),
+    /// The first run must be measured first. The committed row has these maps.
+    NeedsSizes(Vec<MapTotals>),
+    /// The scan has not reached its events, or the rest of its run is on its way.
+    Wait,
+    /// The first result is a failure, which needs no row.
+    Failure,
+    /// The first results do not count.
+    Redeliver {
+        n_events: usize,
+    },
+    /// The first results cannot be committed as they are.
+    Reject {
+        n_events: usize,
+    },
+    /// The first edit is impossible.
+    RefuseEdit,
+    /// The first cancelled timer cannot be removed.
+    KeepTimer,
+    /// The key has no result and no edit left.
+    Unlock,
+}
+
+impl KeyCommits {
+    /// Whether more events may be delivered.
+    pub(crate) const fn has_room(&self) -> bool {
+        self.n_bytes < GROUP_ROWS_BYTES_MAX
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        assert!(
+            self.n_sections_in_flight <= SECTIONS_IN_FLIGHT_MAX,
+            "the proposed sections stay within their limit"
+        );
+        assert!(
+            self.due.len()
+                + self.unmeasured.len()
+                + self.measuring.len()
+                + self.n_sections_in_flight
+                <= self.keys.len(),
+            "a locked key is due, is being measured, or is in one proposed section"
+        );
+        assert!(self.n_bytes == 0 || !self.keys.is_empty(), "only locked keys take memory");
+    }
+
+    /// When proposals that have to wait can be made.
+    pub(crate) fn wake_ms(&self) -> Option<u64> {
+        (!self.due.is_empty()).then_some(self.propose_after_ms)
+    }
+
+    /// The callers that wait for an edit.
+    pub(crate) fn callers(&self) -> Vec<Token> {
+        let edits = self.keys.values().flat_map(|held| &held.edits);
+        let mut tokens: Vec<_> = edits.map(|&(token, _)| token).collect();
+        tokens.sort_unstable();
+        tokens
+    }
+
+    /// Queues the edit of an operator.
+    pub(crate) fn add_edit(&mut self, token: Token, edit: StateEdit, scheduler: &mut Scheduler) {
+        self.n_bytes += edit.n_bytes();
+        self.hold(key_hash(&edit.key, ""), scheduler).edits.push_back((token, edit));
+    }
+
+    /// Queues the removal of a timer whose event is cancelled.
+    pub(crate) fn add_cancelled_timer(
+        &mut self,
+        timer: &CancelledTimer,
+        scheduler: &mut Scheduler,
+    ) {
+        let timers = &mut self.hold(key_hash(&timer.key, ""), scheduler).cancelled_timers;
+        if !timers.contains(timer) {
+            timers.push_back(timer.clone());
+        }
+    }
+
+    /// Drops the cancelled timers of erased keys, whose removal would write these keys into the log again.
+    pub(crate) fn forget_cancelled_timers(&mut self, scope: &ErasureScope) {
+        for digest in &scope.keys {
+            if let Some(held) = self.keys.get_mut(&digest.hash) {
+                held.cancelled_timers.retain(|it| !scope.has_topic(it.topic));
+            }
+        }
+    }
+
+    /// Lets the failed events of a key come again at no cost, because they have seen the row of a cancelled event.
+    pub(crate) fn void_failures(&mut self, hash: u64) {
+        let results = self.keys.get_mut(&hash).into_iter().flat_map(|it| &mut it.results);
+        for held in results.filter(|it| !it.result.is_success()) {
+            held.result = DeliveryResult::NotStarted;
+        }
+    }
+
+    fn hold(&mut self, hash: u64, scheduler: &mut Scheduler) -> &mut HeldKey {
+        self.keys.entry(hash).or_insert_with(|| {
+            scheduler.lock_key(hash);
+            self.due.push_back(hash);
+            HeldKey::default()
+        })
+    }
+
+    fn held(&mut self, hash: u64) -> &mut HeldKey {
+        self.keys.get_mut(&hash).expect("a key is held until it is unlocked")
+    }
+
+    fn take_result(&mut self, hash: u64) -> HeldResult {
+        let held = self.held(hash).results.pop_front().expect("the verdict has counted it");
+        self.n_bytes -= held.n_bytes;
+        held
+    }
+
+    /// Checks that the log has not left the first edit of a key out.
+    fn check_edit(&self, hash: u64) -> Result<(), CommandFailure> {
+        let key =
+            self.keys.get(&hash).and_then(|held| held.edits.front()).map(|(_, edit)| &edit.key);
+        match self.ownership.as_ref().zip(key).filter(|(ownership, key)| ownership.is_moving(key)) {
+            Some((ownership, key)) => ownership
+                .check_key(key)
+                .map_err(|foreign| CommandFailure::Refused(Refused::ForeignKey(foreign))),
+            None => Ok(()),
+        }
+    }
+
+    fn take_edit(&mut self, hash: u64) -> Token {
+        let (token, edit) = self.held(hash).edits.pop_front().expect("the verdict has seen it");
+        self.n_bytes -= edit.n_bytes();
+        token
+    }
+
+    /// Forgets the results whose events are settled. Returns whether there were any.
+    fn forget_settled(&mut self, hash: u64, scheduler: &Scheduler) -> bool {
+        let mut n_bytes = 0;
+        let results = &mut self.held(hash).results;
+        let n_before = results.len();
+        results.retain(|held| {
+            let is_open = scheduler.events().awaits_commit(held.id, held.delivery_id);
+            n_bytes += if is_open { 0 } else { held.n_bytes };
+            is_open
+        });
+        let has_forgotten = results.len() < n_before;
+        self.n_bytes -= n_bytes;
+        has_forgotten
+    }
+
+    fn unlock(&mut self, hash: u64, scheduler: &mut Scheduler) {
+        self.keys.remove(&hash);
+        scheduler.unlock_key(hash);
+    }
+}
+
+impl HeldKey {
+    /// The last result of its first run.
+    fn end_of_run(&mut self) -> &mut HeldResult {
+        self.results
+            .iter_mut()
+            .find(|held| held.change.is_some())
+            .expect("the verdict has seen a run")
+    }
+
+    fn verdict(&self, hash: u64, scheduler: &Scheduler) -> Verdict {
+        let Some(first) = self.results.front() else {
+            return match (self.edits.front(), self.cancelled_timers.front()) {
+                (Some((_, edit)), _) => edit_verdict(hash, edit, scheduler),
+                (None, Some(timer)) => timer_verdict(hash, timer, scheduler),
+                (None, None) => Verdict::Unlock,
+            };
+        };
+        // A cancelled event leaves a hole among the positions, and the row after it has its change.
+        let is_of_run = |&(position, held): &(usize, &HeldResult)| {
+            held.batch == first.batch && held.position == position && held.result.is_success()
+        };
+        let n_successes = (first.position..).zip(&self.results).take_while(is_of_run).count();
+        let last = self.results.range(..n_successes).position(|held| held.change.is_some());
+        let n_events = last.map_or(n_successes.max(1), |idx| idx + 1);
+        let run = self.results.range(..n_events);
+        let ids = run.clone().map(|held| held.id);
+        if ids.clone().any(|id| scheduler.get(id).order.is_none()) {
+            return if scheduler.is_full() {
+                Verdict::Redeliver { n_events }
+            } else {
+                Verdict::Wait
+            };
+        }
+        if !scheduler.are_next(ids) {
+            return Verdict::Redeliver { n_events };
+        }
+        if n_successes == 0 {
+            return Verdict::Failure;
+        }
+        let change = run.clone().next_back().and_then(|held| held.change.as_deref());
+        let Some(change) = change.filter(|change| change.n_events as usize == n_events) else {
+            // A large report comes in several messages.
+            let may_continue = change.is_none()
+                && n_events == self.results.len()
+                && scheduler.is_key_in_flight(hash);
+            return if may_continue { Verdict::Wait } else { Verdict::Reject { n_events } };
+        };
+        if !is_change_of(change, hash) {
+            return Verdict::Reject { n_events };
+        }
+        let Some(row) = scheduler.row(hash, &change.key) else {
+            return Verdict::NeedsRow(change.key.clone());
+        };
+        if row_hash(row) != change.seen {
+            return Verdict::Redeliver { n_events };
+        }
+        let old_sizes = run.clone().next_back().map_or(&[][..], |held| held.old_sizes.as_slice());
+        if !change.entries.maps.is_empty()
+            && let Ok(maps) = Row::maps_in(row.clone())
+            && old_sizes.len() < replaced_entries(&maps, &change.entries).count()
+        {
+            return Verdict::NeedsSizes(maps);
+        }
+        transaction_of(run, change, row, old_sizes, scheduler).map_or(
+            Verdict::Reject { n_events },
+            |it| {
+                let growth_bytes = it.growth_bytes();
+                Verdict::Propose(it, Proposed::Run { n_events, growth_bytes })
+            },
+        )
+    }
+}
+
+/// Whether the key of a change has this hash. An event without a key has the hash of its id, and no row.
+fn is_change_of(change: &StateChange, hash: u64) -> bool {
+    match change.key.len() {
+        0 => change.row.is_none(),
+        n_bytes => n_bytes <= KEY_BYTES_MAX && key_hash(&change.key, "") == hash,
+    }
+}
+
+/// The transaction of a run; `None` if the new row or its entries are invalid, or the transaction is too large. Our
+/// workers keep these rules, except that only a handler which runs alone knows the number of its key's maps.
+fn transaction_of<'a>(
+    run: impl Iterator<Item = &'a HeldResult>,
+    change: &StateChange,
+    old: &Bytes,
+    old_sizes: &[u32],
+    scheduler: &Scheduler,
+) -> Option<KeyTransaction> {
+    let StateChange { key, row, entries, .. } = change;
+    if entries.n_bytes(key) > TRANSACTION_BYTES_MAX {
+        return None;
+    }
+    let write = match row {
+        Some(row) => Some(RowWrite::with_entries(key, old, row.clone(), entries, old_sizes).ok()?),
+        None if entries.is_empty() => None,
+        None => return None,
+    };
+    let mut events = Vec::new();
+    let mut emitted = Vec::new();
+    for held in run {
+        let tracked = scheduler.get(held.id);
+        events.push(SettledEvent {
+            position: tracked.address(),
+            type_hash: tracked.type_hash,
+            kind: match held.result {
+                DeliveryResult::Ignored => AckKind::Ignored,
+                DeliveryResult::Skipped { .. } => AckKind::Skipped,
+                _ => AckKind::Handled,
+            },
+        });
+        if let DeliveryResult::DoneEmitting(sections) = &held.result {
+            emitted.extend_from_slice(sections);
+        }
+    }
+    let transaction = KeyTransaction { key: key.clone(), events, write, emitted };
+    (transaction.uncompressed_bytes() <= TRANSACTIONS_BYTES_MAX).then_some(transaction)
+}
+
+fn edit_verdict(hash: u64, edit: &StateEdit, scheduler: &Scheduler) -> Verdict {
+    let key = edit.key.clone();
+    let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
+    let write =
+        Row::parse(old.clone()).and_then(|row| RowWrite::new(old, edit.apply(row).encode()));
+    let Ok(write) = write else { return Verdict::RefuseEdit };
+    if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
+        return Verdict::RefuseEdit;
+    }
+    let transaction =
+        KeyTransaction { key, events: Vec::new(), write: Some(write), emitted: Vec::new() };
+    Verdict::Propose(transaction, Proposed::Edit { had_row: !old.is_empty() })
+}
+
+fn timer_verdict(hash: u64, cancelled: &CancelledTimer, scheduler: &Scheduler) -> Verdict {
+    // A handler that has seen the row before this change would have to run again.
+    if scheduler.is_key_in_flight(hash) {
+        return Verdict::Wait;
+    }
+    let key = cancelled.key.clone();
+    let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
+    // The row is written even if it no longer has the timer, because that ends the removal in the replicated state.
+    let write = Row::parse(old.clone()).and_then(|mut row| {
+        row.timers.retain(|timer| !cancelled.timer.is_same_as(timer));
+        RowWrite::new(old, row.encode())
+    });
+    let Ok(write) = write else { return Verdict::KeepTimer };
+    let transaction =
+        KeyTransaction { key, events: Vec::new(), write: Some(write), emitted: Vec::new() };
+    Verdict::Propose(transaction, Proposed::TimerRemoval)
+}
+
+/// A section that is being filled.
+#[derive(Default)]
+struct OpenSection {
+    transactions: Vec<KeyTransaction>,
+    keys: Vec<ProposedKey>,
+    n_bytes: usize,
+}
+
+impl OpenSection {
+    /// Whether the transaction fits into this section. Edits share no section with outcomes, because a full disk still
+    /// takes removals.
+    fn has_room_for(&self, transaction: &KeyTransaction) -> bool {
+        self.transactions.first().is_none_or(|first| {
+            self.n_bytes + transaction.uncompressed_bytes() <= SECTION_BYTES_TARGET
+                && first.events.is_empty() == transaction.events.is_empty()
+        })
+    }
+
+    fn add(&mut self, key: ProposedKey, transaction: KeyTransaction) {
+        self.n_bytes += transaction.uncompressed_bytes();
+        self.transactions.push(transaction);
+        self.keys.push(key);
+    }
+}
+
+/// The work that is left after [`KeyCommits::propose`].
+#[derive(Default)]
+pub(crate) struct Rest {
+    /// The keys whose rows must be read, with their hashes.
+    pub(crate) unread: Vec<(u64, Bytes)>,
+    /// The failures whose events are the next ones of their keys now. They count like any failure.
+    pub(crate) failures: Vec<(TrackedId, DeliveryResult)>,
+}
+
+impl KeyCommits {
+    /// Keeps the outcome of an event in flight until it can be validated. Takes its change.
+    pub(crate) fn add_outcome(
+        &mut self,
+        id: TrackedId,
+        batch: MemberBatch,
+        outcome: &mut Outcome,
+        scheduler: &mut Scheduler,
+    ) {
+        let result = outcome.result.clone();
+        let delivery_id = scheduler.get(id).delivery_id;
+        let change = outcome.change.take();
+        let n_bytes = result.n_bytes() + change.as_deref().map_or(0, StateChange::n_bytes);
+        let position = scheduler.get(id).position.expect("an event in flight is in a batch");
+        let position = position.position();
+        let held = HeldResult {
+            id,
+            delivery_id,
+            batch,
+            position,
+            result,
+            change,
+            old_sizes: Vec::new(),
+            n_bytes,
+        };
+        self.n_bytes += n_bytes;
+        self.hold(scheduler.key_hash(id), scheduler).results.push_back(held);
+        scheduler.await_commit(id, Stage::Reported);
+    }
+
+    /// Proposes the transactions that are valid.
+    pub(crate) fn propose(
+        &mut self,
+        scheduler: &mut Scheduler,
+        outcome_queue: &mut OutcomeQueue,
+        turn: &mut TurnContext<'_>,
+    ) -> Rest {
+        let mut section = OpenSection::default();
+        let mut rest = Rest::default();
+        let mut waiting = Vec::new();
+        while self.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX
+            && turn.now_ms >= self.propose_after_ms
+            && let Some(hash) = self.due.pop_front()
+        {
+            self.forget_settled(hash, scheduler);
+            match self.held(hash).verdict(hash, scheduler) {
+                Verdict::Propose(_, Proposed::Run { n_events, growth_bytes })
+                    if !self.room.allows(growth_bytes) =>
+                {
+                    self.wait_for_room(hash, n_events, growth_bytes, scheduler);
+                }
+                Verdict::Propose(transaction, proposed) if section.has_room_for(&transaction) => {
+                    self.room.proposed(proposed.growth_bytes());
+                    section.add(ProposedKey { hash, proposed }, transaction);
+                    continue;
+                }
+                Verdict::NeedsRow(key) => {
+                    rest.unread.push((hash, key));
+                    waiting.push(hash);
+                    continue;
+                }
+                Verdict::NeedsSizes(maps) => {
+                    self.unmeasured.push_back(Unmeasured { hash, maps });
+                    continue;
+                }
+                Verdict::Wait => {
+                    waiting.push(hash);
+                    continue;
+                }
+                Verdict::Unlock => {
+                    self.unlock(hash, scheduler);
+                    continue;
+                }
+                Verdict::Propose(..) => {
+                    self.propose_section(mem::take(&mut section), outcome_queue.epoch(), turn);
+                }
+                Verdict::Failure => {
+                    let HeldResult { id, result, .. } = self.take_result(hash);
+                    rest.failures.push((id, result));
+                }
+                Verdict::Redeliver { n_events } => {
+                    (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
+                }
+                Verdict::Reject { n_events } => {
+                    self.reject(hash, n_events, scheduler, outcome_queue, turn);
+                }
+                Verdict::KeepTimer => drop(self.held(hash).cancelled_timers.pop_front()),
+                Verdict::RefuseEdit => {
+                    let failure = CommandFailure::Refused(Refused::Malformed);
+                    turn.out.replies.push((self.take_edit(hash), Err(failure)));
+                }
+            }
+            // The key needs another verdict.
+            self.due.push_front(hash);
+        }
+        self.due.extend(waiting);
+        self.propose_section(section, outcome_queue.epoch(), turn);
+        rest
+    }
+
+    /// The store keys of the entries whose sizes the next read has to find. That read must start now.
+    pub(crate) fn start_measuring(&mut self) -> Vec<Bytes> {
+        let mut store_keys = Vec::new();
+        while store_keys.len() < ROW_READ_ENTRIES_MAX
+            && let Some(Unmeasured { hash, maps }) = self.unmeasured.pop_front()
+        {
+            let n_before = store_keys.len();
+            let HeldResult { change, old_sizes, .. } = self.held(hash).end_of_run();
+            let change = change.as_deref().expect("a run ends with its change");
+            let missing = replaced_entries(&maps, &change.entries).skip(old_sizes.len());
+            for (map, name) in missing.take(ROW_READ_ENTRIES_MAX - n_before) {
+                store_keys.push(store_key(&change.key, map, name.as_bytes()));
+            }
+            self.measuring.push(Measuring { hash, n_entries: store_keys.len() - n_before });
+        }
+        store_keys
+    }
+
+    /// Takes the sizes of the first entries of that read. The next verdict asks for the others again.
+    pub(crate) fn end_measuring(&mut self, sizes: Vec<u32>) {
+        let mut sizes = sizes.into_iter();
+        for Measuring { hash, n_entries } in mem::take(&mut self.measuring) {
+            self.held(hash).end_of_run().old_sizes.extend(sizes.by_ref().take(n_entries));
+            // This reverses the keys, so the keys that a large run has crowded out of this read precede it in the next.
+            self.due.push_front(hash);
+        }
+    }
+
+    /// Drops the first results of a key. Their events are delivered again when its row may grow.
+    fn wait_for_room(
+        &mut self,
+        hash: u64,
+        n_events: usize,
+        n_bytes: u64,
+        scheduler: &mut Scheduler,
+    ) {
+        let first = self.held(hash).results.front().expect("the verdict has counted it").id;
+        scheduler.wait_for_room(first, n_bytes);
+        (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
+    }
+
+    /// Delivers the first events of a key again, each alone, which shows the event that is at fault.
+    fn reject(
+        &mut self,
+        hash: u64,
+        n_events: usize,
+        scheduler: &mut Scheduler,
+        outcome_queue: &mut OutcomeQueue,
+        turn: &TurnContext<'_>,
+    ) {
+        for _ in 0..n_events {
+            let HeldResult { id, change, .. } = self.take_result(hash);
+            if scheduler.get(id).must_run_alone() && change.is_some_and(|it| it.n_events == 1) {
+                let message = "the new state or the emitted events cannot be stored";
+                outcome_queue.dead_letter(
+                    id,
+                    DeadReason::Fatal,
+                    message,
+                    Vec::new(),
+                    scheduler,
+                    turn,
+                );
+            } else {
+                scheduler.change_history(id, |history| history.must_run_alone = true);
+                scheduler.requeue(id);
+            }
+        }
+    }
+
+    fn propose_section(
+        &mut self,
+        section: OpenSection,
+        epoch: GroupEpoch,
+        turn: &mut TurnContext<'_>,
+    ) {
+        let OpenSection { transactions, keys, .. } = section;
+        if !keys.is_empty() {
+            let body = KeyTransactions { group: turn.group, epoch, transactions }.encode();
+            self.n_sections_in_flight += 1;
+            turn.propose(PendingProposal::Keys { epoch, keys }, body);
+        }
+    }
+
+    /// Notes that the log had no room for an ask of this key. That is no fault of its events, so they are delivered
+    /// again, and then wait as after any objection of the leader.
+    pub(crate) fn defer(&mut self, hash: u64) {
+        if let Some(held) = self.keys.get_mut(&hash) {
+            held.is_deferred = true;
+        }
+    }
+
+    /// Takes the reply that a section was applied. Its effects came before, so the events of its accepted transactions
+    /// are settled.
+    ///
+    /// If the epoch has changed, the other transactions are validated again. That also repeats an edit that was
+    /// applied just before the change, which is harmless: its key has stayed locked.
+    pub(crate) fn proposal_applied(
+        &mut self,
+        epoch: GroupEpoch,
+        keys: Vec<ProposedKey>,
+        scheduler: &mut Scheduler,
+        outcome_queue: &mut OutcomeQueue,
+        turn: &mut TurnContext<'_>,
+    ) {
+        self.n_sections_in_flight -= 1;
+        self.n_lost = 0;
+        let is_current = epoch == outcome_queue.epoch();
+        for ProposedKey { hash, proposed } in keys {
+            self.room.ended(proposed.growth_bytes());
+            let has_settled = self.forget_settled(hash, scheduler);
+            let is_deferred = mem::take(&mut self.held(hash).is_deferred);
+            match proposed {
+                Proposed::Run { n_events, .. } if is_current && !has_settled => {
+                    if is_deferred {
+                        (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
+                    } else {
+                        self.reject(hash, n_events, scheduler, outcome_queue, turn);
+                    }
+                }
+                Proposed::Edit { had_row } if is_current => {
+                    let had_row = mem::take(&mut self.held(hash).had_row) || had_row;
+                    let reply =
+                        self.check_edit(hash).map(|()| CommandReply::StateEdited { had_row });
+                    turn.out.replies.push((self.take_edit(hash), reply));
+                }
+                Proposed::Edit { had_row } => self.held(hash).had_row |= had_row,
+                Proposed::TimerRemoval if is_current => {
+                    self.held(hash).cancelled_timers.pop_front();
+                }
+                Proposed::Run { .. } | Proposed::TimerRemoval => {}
+            }
+            let HeldKey { results, edits, cancelled_timers, .. } = self.held(hash);
+            if results.is_empty() && edits.is_empty() && cancelled_timers.is_empty() {
+                self.unlock(hash, scheduler);
+            } else {
+                scheduler.forget_row(hash);
+                self.due.push_back(hash);
+            }
+        }
+    }
+
+    /// Takes the reply that a section was not proposed. Its keys are validated again after a pause.
+    pub(crate) fn proposal_lost(
+        &mut self,
+        keys: &[ProposedKey],
+        scheduler: &mut Scheduler,
+        now_ms: u64,
+    ) {
+        self.n_sections_in_flight -= 1;
+        self.n_lost += 1;
+        self.propose_after_ms = now_ms + LOST_PAUSE_MAX_MS.min(self.n_lost * LOST_PAUSE_MS);
+        for &ProposedKey { hash, proposed } in keys {
+            self.room.ended(proposed.growth_bytes());
+            scheduler.forget_row(hash);
+            self.due.push_back(hash);
+        }
+    }
+}
