@@ -354,7 +354,7 @@ impl Replicated {
         };
         let mut effects = Vec::new();
         world.apply(&entry(SectionKind::Command, &create.encode()), &mut effects);
-        let group = world.state.groups().next().expect("just made").id;
+        let group = world.state.groups().all().next().expect("just made").id;
         let join = Command::JoinGroup {
             group,
             node: NODE,
@@ -362,7 +362,10 @@ impl Replicated {
             n_removals: 0,
         };
         world.apply(&entry(SectionKind::Command, &join.encode()), &mut effects);
-        assert!(world.state.topics().all(|topic| topic.id == TOPIC), "the first topic is number 1");
+        assert!(
+            world.state.topics().all().all(|topic| topic.id == TOPIC),
+            "the first topic is number 1"
+        );
         Self { group, founding: effects, ..world }
     }
 

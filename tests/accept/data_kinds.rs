@@ -291,7 +291,11 @@ impl Shop {
     fn disk_usage(&self) -> Vec<(String, u64)> {
         let export = StateExport::decode(self.node.get("/v1/backup/state").unwrap().body).unwrap();
         let state = StateMachine::decode(&export.state).unwrap();
-        state.disk_usage().map(|(holder, n_bytes)| (holder_text(&state, holder), n_bytes)).collect()
+        state
+            .disk()
+            .usage()
+            .map(|(holder, n_bytes)| (holder_text(&state, holder), n_bytes))
+            .collect()
     }
 
     fn plant(&self, kind: DataKind, customer: &str) {
@@ -333,7 +337,7 @@ impl Shop {
 }
 
 fn holder_text(state: &StateMachine, holder: Holder) -> String {
-    let group_name = |group| state.groups().find(|it| it.id == group).unwrap().name;
+    let group_name = |group| state.groups().all().find(|it| it.id == group).unwrap().name;
     match holder {
         Holder::Events(topic) => format!("events of {}", state.topic_name(topic).unwrap()),
         Holder::Scheduled(topic) => {

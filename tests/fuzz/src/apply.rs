@@ -32,5 +32,5 @@ pub fn run(bytes: &[u8]) {
     assert_eq!(one.digest(), other.digest());
     let restored = StateMachine::decode(&one.encode());
     assert_eq!(restored.as_ref(), Ok(&one));
-    assert_eq!(one.group_snapshots(), other.group_snapshots());
+    assert_eq!(one.groups().snapshots(), other.groups().snapshots());
 }

@@ -77,7 +77,7 @@ pub fn run(bytes: &[u8]) {
     platform.command(Command::ReportCrash { events: vec![poison_event] });
     platform.command(Command::SetPaused { group: AUDIT, is_paused: false });
     let audit = |platform: &Platform| {
-        platform.state().groups().find(|it| it.id == AUDIT).expect("the group exists")
+        platform.state().groups().all().find(|it| it.id == AUDIT).expect("the group exists")
     };
     let is_settled =
         |platform: &Platform| audit(platform).subscriptions.iter().all(|it| it.lag == 0);

@@ -23,7 +23,8 @@ pub(crate) async fn run(link: &Link) {
 }
 
 async fn greet(link: &Link) -> Result<(), LinkError> {
-    let (id, is_admitted) = link.read(|state| (state.link().id, state.link().is_admitted)).await?;
+    let (id, is_admitted) =
+        link.read(|state| (state.cells().link().id, state.cells().link().is_admitted)).await?;
     let cell = link.cell;
     if !is_admitted {
         check_others(link, id).await?;

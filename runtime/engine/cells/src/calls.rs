@@ -46,7 +46,7 @@ async fn answer(link: &Link, channel: Channel, call: Call) -> Result<(), LinkErr
         // The next owner begins to read after this call, so it gets a new copy.
         (None, Channel::Partition(partition)) => {
             if !link
-                .read(move |state| state.ownership().is_some_and(|it| it.owns(partition)))
+                .read(move |state| state.cells().ownership().is_some_and(|it| it.owns(partition)))
                 .await?
             {
                 link.send(channel, &Message::Call(call)).await?;

@@ -136,13 +136,16 @@ impl Link {
     /// If the node or the broker does not answer.
     pub async fn flush_ticket_answers(&self) -> Result<(), LinkError> {
         let cells = self.cells().await?;
-        let last_note = self.read(|state| state.link().last_note()).await?;
+        let last_note = self.read(|state| state.cells().link().last_note()).await?;
         loop {
             // A forged ticket can name a cell that does not exist.
             let channels: Vec<_> = cells.iter().copied().map(Channel::Cell).collect();
             let has_answer = move |state: &StateMachine| {
-                let mut notes =
-                    state.link().notes_after(0).take_while(|(number, _)| *number <= last_note);
+                let mut notes = state
+                    .cells()
+                    .link()
+                    .notes_after(0)
+                    .take_while(|(number, _)| *number <= last_note);
                 notes.any(|(_, it)| {
                     matches!(it.note, Note::TicketAnswer { .. }) && channels.contains(&it.to)
                 })
@@ -160,7 +163,7 @@ impl Link {
     /// If the node or the broker does not answer.
     pub async fn cells(&self) -> Result<Vec<u16>, LinkError> {
         let mut cells = self.broker.cells().await?;
-        let retired = self.read(|state| state.link().retired.clone()).await?;
+        let retired = self.read(|state| state.cells().link().retired.clone()).await?;
         cells.retain(|number| !retired.contains(number));
         Ok(cells)
     }

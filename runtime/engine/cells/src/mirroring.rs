@@ -91,7 +91,8 @@ async fn follow_cells(link: &Link, topics: &BTreeSet<TopicId>) {
 async fn topics_with_room(link: &Link, topics: &BTreeSet<TopicId>) -> BTreeMap<TopicName, TopicId> {
     let without_room = loop {
         let wanted = topics.clone();
-        let found = link.read(move |state| state.mirrors_without_room(wanted.into_iter())).await;
+        let found =
+            link.read(move |state| state.cells().mirrors_without_room(wanted.into_iter())).await;
         if let Ok(found) = found {
             break found;
         }
@@ -199,8 +200,8 @@ impl Follower<'_> {
         let names = topics.clone();
         let stored = link.read(move |state| {
             let cursors =
-                names.into_iter().map(|(name, topic)| (name, state.mirror_cursors(topic)));
-            (cursors.collect::<BTreeMap<_, _>>(), state.last_erasure_entry())
+                names.into_iter().map(|(name, topic)| (name, state.cells().mirror_cursors(topic)));
+            (cursors.collect::<BTreeMap<_, _>>(), state.erasures().last_erasure_entry())
         });
         let (mut cursors, last_erasure) = stored.await?;
         if cursors.values().all(BTreeMap::is_empty) {

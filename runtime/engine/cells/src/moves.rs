@@ -104,7 +104,7 @@ struct Chosen {
 }
 
 fn choose(state: &StateMachine, cell: u16, to: u16, choice: Choice) -> Result<Chosen, MoveRefused> {
-    if let Some(outgoing) = &state.moves().outgoing {
+    if let Some(outgoing) = &state.moves().table().outgoing {
         let moving: BTreeSet<_> = outgoing.epochs.keys().copied().collect();
         let is_same = match &choice {
             Choice::Partitions(partitions) => partitions.is_subset(&moving),
@@ -120,14 +120,18 @@ fn choose(state: &StateMachine, cell: u16, to: u16, choice: Choice) -> Result<Ch
     let partitions = match choice {
         Choice::Partitions(partitions) => partitions,
         Choice::Count(count) => {
-            let owned: Vec<_> =
-                state.ownership().into_iter().flat_map(|it| it.with_role(Role::Owned)).collect();
+            let owned: Vec<_> = state
+                .cells()
+                .ownership()
+                .into_iter()
+                .flat_map(|it| it.with_role(Role::Owned))
+                .collect();
             if owned.len() < usize::from(count) {
                 return Err(MoveRefused::TooFew { cell, n_owned: owned.len() as u16 });
             }
             owned.into_iter().rev().take(count.into()).collect()
         }
     };
-    let offer = state.offer_of(to, &partitions)?;
+    let offer = state.moves().offer_of(to, &partitions)?;
     Ok(Chosen { partitions, offer: Some(offer) })
 }

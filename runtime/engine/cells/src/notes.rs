@@ -104,13 +104,13 @@ pub(crate) async fn run(link: &Link) {
 async fn read(link: &Link, after: u64) -> Result<Unconfirmed, LinkError> {
     let query = move |state: &StateMachine| {
         let mut by_channel = BTreeMap::<_, Vec<_>>::new();
-        for (number, note) in state.link().notes_after(after) {
+        for (number, note) in state.cells().link().notes_after(after) {
             by_channel
                 .entry(note.to)
                 .or_default()
                 .push(NumberedNote { number, outgoing: Arc::clone(note) });
         }
-        Unconfirmed { last_note: state.link().last_note(), by_channel }
+        Unconfirmed { last_note: state.cells().link().last_note(), by_channel }
     };
     Ok(link.read(query).await?)
 }

@@ -257,9 +257,9 @@ impl Receiving<'_> {
                     owned.map(|(partition, it)| (Channel::Partition(partition), it.epoch)).collect()
                 };
                 let with_cursor =
-                    |(channel, epoch)| (channel, (epoch, state.link().cursor(channel)));
+                    |(channel, epoch)| (channel, (epoch, state.cells().link().cursor(channel)));
                 let channels: BTreeMap<_, _> = channels.into_iter().map(with_cursor).collect();
-                (layout, state.erased_keys(), channels)
+                (layout, state.erasures().erased_keys(), channels)
             })
             .await
         };

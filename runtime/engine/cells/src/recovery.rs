@@ -71,7 +71,7 @@ pub(crate) async fn begin<'a>(
     to_sender: &'a watch::Sender<Option<Arc<LostEvents>>>,
 ) -> Option<impl Future<Output = ()> + 'a> {
     let recovery =
-        link.persist(Part::Recovery, || link.read(|it| it.link().recovery.clone())).await?;
+        link.persist(Part::Recovery, || link.read(|it| it.cells().link().recovery.clone())).await?;
     info!("this cell was restored; searching the broker for what it has sent since its backup");
     let found = link.persist(Part::Recovery, || confirm(link, &recovery)).await;
     if found.is_incomplete {
@@ -130,7 +130,7 @@ async fn find_gone_causes(
     if emitted.is_empty() {
         return Ok(gone);
     }
-    let erased = link.read(StateMachine::erased_keys).await?;
+    let erased = link.read(|state| state.erasures().erased_keys()).await?;
     let causes: HashSet<_> = emitted.values().copied().collect();
     for Searched { partition, offsets, released } in searched {
         if released.is_empty() && erased.is_empty() {
@@ -380,7 +380,8 @@ impl Replay<'_> {
             return Ok(true);
         }
         let are_settled = self.link.read(move |state| {
-            let floors = state.group_ids().flat_map(|group| state.floors_of(group));
+            let floors =
+                state.groups().ids().flat_map(|group| state.subscriptions().floors_of(group));
             floors
                 .into_iter()
                 .all(|(topic, floor)| goal.get(&topic).is_none_or(|end| floor >= *end))
@@ -391,19 +392,25 @@ impl Replay<'_> {
     async fn has_read_channels(&self) -> Result<bool, LinkError> {
         // The partitions that have moved here since the backup have lost events too.
         let is_unpacking = |state: &StateMachine| {
-            state.moves().incoming.as_ref().is_some_and(|it| it.phase == IncomingPhase::Unpacking)
+            state
+                .moves()
+                .table()
+                .incoming
+                .as_ref()
+                .is_some_and(|it| it.phase == IncomingPhase::Unpacking)
         };
         let has_read_moves = *self.link.has_read_moves.borrow();
         if !has_read_moves || self.link.read(is_unpacking).await? {
             return Ok(false);
         }
         let behind = self.link.read(|state| {
-            let ends = state.link().recovery.iter().flat_map(|it| it.ends.iter().flatten());
-            let owned = ends
-                .filter(|(partition, _)| state.ownership().is_some_and(|it| it.owns(**partition)));
+            let ends = state.cells().link().recovery.iter().flat_map(|it| it.ends.iter().flatten());
+            let owned = ends.filter(|(partition, _)| {
+                state.cells().ownership().is_some_and(|it| it.owns(**partition))
+            });
             let cursors = owned.map(|(&partition, &end)| {
                 let channel = Channel::Partition(partition);
-                (channel, state.link().cursor(channel).next, end)
+                (channel, state.cells().link().cursor(channel).next, end)
             });
             cursors
                 .filter(|(_, next, end)| next < end)

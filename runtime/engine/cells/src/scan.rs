@@ -168,7 +168,7 @@ pub(crate) async fn find_start(
 }
 
 async fn retained_start(host: &dyn Host, topic: TopicId) -> Result<Offset, HostError> {
-    read(host, move |state| state.retained_start(topic).unwrap_or_default()).await
+    read(host, move |state| state.retention().retained_start(topic).unwrap_or_default()).await
 }
 
 const fn place_of(block: &Block) -> LogPlace {

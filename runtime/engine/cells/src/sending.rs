@@ -58,8 +58,8 @@ struct Sending<'a> {
 pub(crate) async fn run(link: &Link, inputs: Inputs) {
     let stored = || {
         link.read(|state| Sent {
-            floors: state.sent_floors(),
-            partitions: (*state.link().sent).clone(),
+            floors: state.cells().sent_floors(),
+            partitions: (*state.cells().link().sent).clone(),
         })
     };
     let sent = link.persist(Part::Scan, stored).await;

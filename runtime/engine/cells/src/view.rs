@@ -15,11 +15,11 @@ pub(crate) struct Layout {
     pub(crate) ownership: Arc<Ownership>,
     pub(crate) eras: Eras,
     pub(crate) topics: BTreeMap<TopicId, TopicName>,
-    /// See [`StateMachine::is_mirroring`].
+    /// See [`tidings_state_machine::CellQueries::is_mirroring`].
     pub(crate) mirrored: BTreeSet<TopicId>,
     /// Those of them that no longer have a read model.
     pub(crate) unread_mirrors: BTreeSet<TopicId>,
-    /// See [`StateMachine::is_cell_running`].
+    /// See [`tidings_state_machine::CellQueries::is_running`].
     pub(crate) is_running: bool,
     pub(crate) last_erasure: LogIndex,
     pub(crate) is_recovering: bool,
@@ -56,31 +56,31 @@ pub(crate) struct Progress {
 impl Progress {
     /// `None` unless the cluster is a cell.
     pub(crate) fn of(state: &StateMachine) -> Option<Self> {
-        let outgoing = state.moves().outgoing.as_ref();
-        let incoming = state.moves().incoming.as_ref();
-        let shared = state.shared_topics().map(|(id, _)| id);
-        let mirrored: BTreeSet<_> = shared.filter(|&it| state.is_mirroring(it)).collect();
+        let outgoing = state.moves().table().outgoing.as_ref();
+        let incoming = state.moves().table().incoming.as_ref();
+        let shared = state.cells().shared_topics().map(|(id, _)| id);
+        let mirrored: BTreeSet<_> = shared.filter(|&it| state.cells().is_mirroring(it)).collect();
         let layout = Layout {
-            ownership: Arc::clone(state.ownership()?),
-            eras: state.link().eras.clone(),
-            topics: state.shared_topics().map(|(id, name)| (id, name.clone())).collect(),
+            ownership: Arc::clone(state.cells().ownership()?),
+            eras: state.cells().link().eras.clone(),
+            topics: state.cells().shared_topics().map(|(id, name)| (id, name.clone())).collect(),
             unread_mirrors: mirrored
                 .iter()
                 .copied()
-                .filter(|&it| !state.has_read_model(it))
+                .filter(|&it| !state.cells().has_read_model(it))
                 .collect(),
             mirrored,
-            is_running: state.is_cell_running(),
-            last_erasure: state.last_erasure_entry(),
-            is_recovering: state.link().recovery.is_some(),
+            is_running: state.cells().is_running(),
+            last_erasure: state.erasures().last_erasure_entry(),
+            is_recovering: state.cells().link().recovery.is_some(),
             outgoing: outgoing.map(|it| OutgoingMove { to: it.to, started_at: it.started_at }),
             incoming: incoming.map(|it| IncomingMove { attempt: it.attempt, phase: it.phase }),
         };
         Some(Self {
             applied: state.applied(),
-            ends: layout.topics.keys().map(|&topic| (topic, state.topic_end(topic))).collect(),
-            indirect: state.link().indirect.clone(),
-            last_note: state.link().last_note(),
+            ends: layout.topics.keys().map(|&topic| (topic, state.topics().end(topic))).collect(),
+            indirect: state.cells().link().indirect.clone(),
+            last_note: state.cells().link().last_note(),
             layout: Arc::new(layout),
         })
     }

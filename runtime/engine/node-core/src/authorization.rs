@@ -124,7 +124,7 @@ impl<'a> Principal<'a> {
     /// Checks that the instance may be a member of a group, with all topics that the group reads now.
     pub(crate) fn check_membership(&self, group: GroupId) -> Result<(), Refused> {
         let (name, topics) =
-            self.state.group_topics(group).ok_or(Refused::NoSuchGroup { group })?;
+            self.state.groups().topics_of(group).ok_or(Refused::NoSuchGroup { group })?;
         self.check_group(name, topics.filter_map(|topic| self.state.topic_name(topic)))
     }
 
@@ -228,7 +228,8 @@ impl<'a> Principal<'a> {
             // An instance names the events that have made it hang. It could as well crash with them.
             Command::ReportCrash { events } if (1..=HUNG_EVENTS_MAX).contains(&events.len()) => {
                 events.iter().try_for_each(|event| {
-                    if self.state.has_joined(event.group, self.process.node) != Some(true) {
+                    if self.state.groups().has_joined(event.group, self.process.node) != Some(true)
+                    {
                         return Err(Forbidden::Command.into());
                     }
                     self.check_membership(event.group)
@@ -268,7 +269,7 @@ impl<'a> Principal<'a> {
         let service = service_of(group.as_str()).0;
         let is_sibling =
             |name: &&GroupName| *name != group && service_of(name.as_str()).0 == service;
-        let n_siblings = self.state.group_names().filter(is_sibling).count();
+        let n_siblings = self.state.groups().names().filter(is_sibling).count();
         if n_siblings < CREDENTIAL_INSTANCES_MAX {
             Ok(())
         } else {
@@ -289,7 +290,7 @@ impl<'a> Principal<'a> {
             // The log refuses a topic that was removed. It must not get a topic that is being created.
             match self.state.topic_name(topic) {
                 Some(name) => self.check_publish(name)?,
-                None if self.state.was_topic_removed(topic) => {}
+                None if self.state.topics().was_removed(topic) => {}
                 None => return Err(Refused::Malformed),
             }
         }
@@ -297,7 +298,7 @@ impl<'a> Principal<'a> {
         if caller.is_some_and(|caller| caller != self.credential.as_str()) {
             return Err(Refused::Malformed);
         }
-        match emitters.into_iter().find(|it| self.state.is_foreign_group(it, self.permissions)) {
+        match emitters.into_iter().find(|it| self.state.groups().is_foreign(it, self.permissions)) {
             Some(group) => {
                 Err(Forbidden::Emitter { credential: self.credential.clone(), group }.into())
             }
@@ -350,7 +351,7 @@ impl<'a> Principal<'a> {
     /// command to join. An instance that has lost its permission may still speak of the group, and so may an instance
     /// whose group was deleted.
     fn check_involved(&self, group: GroupId) -> Result<(), BadMessage> {
-        match self.state.has_joined(group, self.process.node) {
+        match self.state.groups().has_joined(group, self.process.node) {
             Some(false) => Err(BadMessage::ForeignGroup { group }),
             Some(true) | None => Ok(()),
         }

@@ -34,14 +34,14 @@ impl CellParts {
     /// Wakes the link if these effects give it work. `state` includes the effects.
     pub(crate) fn apply_effects(&self, effects: &[Effect], state: &StateMachine) {
         let concerns_link = |effect: &Effect| match effect {
-            Effect::Accepted(accepted) => state.is_shared(accepted.offset_range.topic),
+            Effect::Accepted(accepted) => state.cells().is_shared(accepted.offset_range.topic),
             Effect::CellChanged
             | Effect::Erased(_)
             | Effect::GroupChanged(_)
             | Effect::GroupRemoved { .. } => true,
             _ => false,
         };
-        if state.ownership().is_some() && effects.iter().any(concerns_link) {
+        if state.cells().ownership().is_some() && effects.iter().any(concerns_link) {
             self.changes.send_replace(());
         }
     }

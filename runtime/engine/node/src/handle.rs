@@ -203,7 +203,7 @@ impl NodeHandle {
         let cluster = self.cluster_id();
         let wall_ms = self.wall_ms();
         let state = self.read_state(|state| Box::new(state.clone())).await?;
-        let encode = move || state.retractions(cluster, wall_ms).encode();
+        let encode = move || state.restore().retractions(cluster, wall_ms).encode();
         self.core().spawn_blocking(encode).await.map_err(|_| CallError::Stopped)
     }
 
@@ -218,7 +218,8 @@ impl NodeHandle {
         self.read_state(move |state| {
             let find = |(group, topic): &(GroupName, TopicName)| {
                 let topic = state.topic_id(topic).and_then(|topic| state.topic(topic))?;
-                let unsettled = state.unsettled(state.group(group)?.id, topic.id)?;
+                let unsettled =
+                    state.subscriptions().unsettled(state.group(group)?.id, topic.id)?;
                 Some(Progress { end: topic.end, unsettled })
             };
             subscriptions.iter().map(find).collect()

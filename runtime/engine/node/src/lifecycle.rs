@@ -728,7 +728,7 @@ fn check_membership(options: &NodeOptions, replica: &ReplicaCore) -> Result<(), 
 
 /// Checks that the data and the services of this node suit its cell, or its topics at a broker.
 fn check_topic_store(options: &NodeOptions, state: &StateMachine) -> Result<(), StartError> {
-    state.check_cell(options.cell.as_ref())?;
+    state.cells().check_cell(options.cell.as_ref())?;
     let Some(store) = options.store.as_deref() else { return Ok(()) };
     if let Some(topic) = stored_here(store, state) {
         return Err(StartError::StoredHere { topic: topic.into() });
@@ -749,7 +749,7 @@ fn system(what: &'static str, error: &dyn std::error::Error) -> StartError {
 /// A topic of the store that services have read from the log before. All of its events would go to the
 /// store, and its services would get the emitted events twice.
 fn stored_here(store: &dyn TopicStore, state: &StateMachine) -> Option<TopicName> {
-    let groups = state.groups().filter(|group| bridge_name(group.name.as_str()).is_none());
+    let groups = state.groups().all().filter(|group| bridge_name(group.name.as_str()).is_none());
     let read = groups.flat_map(|group| group.subscriptions).filter_map(|it| state.topic(it.topic));
     read.map(|topic| topic.name).find(|name| store.address_of(name).is_some())
 }

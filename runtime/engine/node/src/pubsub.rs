@@ -291,10 +291,13 @@ impl Role for NodeRole {
         let parts = &self.node.parts;
         self.waiters.sweep(now.mono, state);
         parts.replica.cluster_time.update(replica.cluster_ms(now), now.mono);
-        parts.metrics.scheduled_events.set(i64::try_from(state.n_scheduled()).unwrap_or(i64::MAX));
+        parts
+            .metrics
+            .scheduled_events
+            .set(i64::try_from(state.scheduled().n_events()).unwrap_or(i64::MAX));
         parts.metrics.current_fsync_seconds.set(replica.sync_time().as_secs_f64());
         self.node.condition().set_disk_outlier(replica.disk_speed().is_outlier());
-        parts.catalog.topics.set_limits(state.full_schedules(), state.disk_shares());
+        parts.catalog.topics.set_limits(state.scheduled().full(), state.disk().disk_shares());
     }
 
     fn deliver_some(&mut self, now: TurnTime) -> bool {

@@ -178,7 +178,7 @@ pub(crate) fn group_position(
     let topics: Vec<_> = group.subscriptions.iter().map(position).collect();
     let mut behind = behind_broker.iter().filter_map(|name| state.topic_id(name));
     if behind.any(|topic| topics.iter().any(|position| position.topic == topic))
-        || is_read_model && topics.iter().any(|it| state.is_mirror_incomplete(it.topic))
+        || is_read_model && topics.iter().any(|it| state.cells().is_mirror_incomplete(it.topic))
     {
         return None;
     }

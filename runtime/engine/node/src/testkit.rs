@@ -194,7 +194,8 @@ impl TestCore {
     /// # Panics
     /// If the node does not reply.
     pub async fn checkpoints(&self) -> Vec<LogIndex> {
-        let checkpoints = self.handle.read_state(|state| state.checkpoints().collect()).await;
+        let checkpoints =
+            self.handle.read_state(|state| state.retention().checkpoints().collect()).await;
         checkpoints.unwrap_or_else(|error| panic!("checkpoints: {error}"))
     }
 

@@ -66,13 +66,13 @@ impl LinkView {
 impl CellFacts {
     /// `None` unless the cluster is a cell.
     pub(crate) fn of(state: &StateMachine) -> Option<Self> {
-        let link = state.link();
-        let tenures = state.ownership()?.tenures();
+        let link = state.cells().link();
+        let tenures = state.cells().ownership()?.tenures();
         let owned = tenures
             .filter(|(_, it)| matches!(it.role, Role::Arriving | Role::Owned | Role::Frozen));
         let number = state.cell()?.number;
         Some(Self {
-            settings: state.cell_settings()?,
+            settings: state.cells().settings()?,
             state: match &link.recovery {
                 _ if link.retired.contains(&number) => CellState::Retired,
                 Some(recovery) if recovery.ends.is_none() => CellState::Searching,
@@ -82,7 +82,7 @@ impl CellFacts {
             },
             partitions: owned.map(|(partition, _)| partition).collect(),
             moves: moves_of(state, number),
-            is_moving: state.check_no_move().is_err(),
+            is_moving: state.moves().check_no_move().is_err(),
             last_recovery: link.last_recovery.clone(),
         })
     }
@@ -140,7 +140,7 @@ impl CellFacts {
 
 /// The moves of the cell with this number: the one away from it, those whose data it still deletes, and the one to it.
 fn moves_of(state: &StateMachine, number: u16) -> Vec<MoveInfo> {
-    let Moves { outgoing, incoming, releases, .. } = state.moves();
+    let Moves { outgoing, incoming, releases, .. } = state.moves().table();
     let mut moves = Vec::from_iter(outgoing.as_ref().map(|it| MoveInfo {
         from: number,
         to: it.to,
@@ -155,7 +155,7 @@ fn moves_of(state: &StateMachine, number: u16) -> Vec<MoveInfo> {
     }));
     for (&to, release) in releases.iter() {
         let is_vacated = |(&partition, &epoch): (&u16, &u32)| {
-            let tenure = state.ownership()?.tenure(partition)?;
+            let tenure = state.cells().ownership()?.tenure(partition)?;
             let is_moving = outgoing.as_ref().is_some_and(|it| it.epochs.contains_key(&partition));
             (tenure.role == Role::Vacated && tenure.epoch == epoch && !is_moving)
                 .then_some(partition)

@@ -36,7 +36,11 @@ impl Credentials<'_> {
     pub async fn list(self) -> Result<Vec<CredentialInfo>, CallError> {
         let wall_ms = self.node.wall_ms();
         let query = move |state: &StateMachine| {
-            state.credentials().filter_map(|(name, _)| describe(state, name, wall_ms)).collect()
+            state
+                .access()
+                .credentials()
+                .filter_map(|(name, _)| describe(state, name, wall_ms))
+                .collect()
         };
         self.node.read_state(query).await
     }
@@ -156,7 +160,10 @@ fn describe(state: &StateMachine, name: &CredentialName, wall_ms: u64) -> Option
         issued_at: time_text(*issued_ms),
         expires_at: expiry.map(|expiry| time_text(expiry.at_ms)),
         old_secret_expires_at: old_expires_ms.map(time_text),
-        instances: state.instances().filter(|(_, it)| it.credential.as_ref() == Some(name)).count()
-            as u64,
+        instances: state
+            .access()
+            .instances()
+            .filter(|(_, it)| it.credential.as_ref() == Some(name))
+            .count() as u64,
     })
 }

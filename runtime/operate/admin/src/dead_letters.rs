@@ -137,12 +137,12 @@ impl DeadLetters<'_> {
         let offset = self.reader.offset_at(id, topic_id, position).await?.ok_or_else(no_event)?;
         let query = move |state: &StateMachine| {
             // `None` if the event was settled before.
-            let attempts = match state.event_state(id, topic_id, offset) {
+            let attempts = match state.subscriptions().event_state(id, topic_id, offset) {
                 EventState::Unknown => return None,
                 EventState::Waiting { attempts, .. } => Some(attempts),
                 EventState::Settled | EventState::Redriven => None,
             };
-            Some((attempts, state.redriven(id, topic_id, offset).cloned()))
+            Some((attempts, state.dead_letters().redriven(id, topic_id, offset).cloned()))
         };
         let (attempts, redriven) = self.node.read_state(query).await?.ok_or_else(no_event)?;
         let records = match redriven {

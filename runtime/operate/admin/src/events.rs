@@ -88,7 +88,12 @@ impl Events<'_> {
             None => (format!("offset {end} of topic {topic}, which ends at {},", view.end), None),
             Some(other) => {
                 let what = format!("the position in topic {topic} of cluster {other:.32}");
-                (what, self.node.read_state(move |state| state.common_end(&other, view.id)).await?)
+                (
+                    what,
+                    self.node
+                        .read_state(move |state| state.restore().common_end(&other, view.id))
+                        .await?,
+                )
             }
         };
         if end <= common_end.unwrap_or_default() {
@@ -113,7 +118,12 @@ impl Events<'_> {
         };
         let wanted = topic.map_or((Unbounded, Unbounded), |it| (Included(it), Included(it)));
         let topics = self.node.read_state(move |state| {
-            state.scheduled().range(wanted).map(|(&topic, &totals)| (topic, totals)).collect()
+            state
+                .scheduled()
+                .topics()
+                .range(wanted)
+                .map(|(&topic, &totals)| (topic, totals))
+                .collect()
         });
         let topics: BTreeMap<_, _> = topics.await?;
         let n_all: u64 = topics.values().map(|totals| totals.n_events).sum();

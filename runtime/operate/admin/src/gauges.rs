@@ -125,7 +125,7 @@ impl Gauges<'_> {
     }
 
     async fn refresh_topics(self) {
-        let query = |state: &StateMachine| state.topics().collect::<Vec<_>>();
+        let query = |state: &StateMachine| state.topics().all().collect::<Vec<_>>();
         let Ok(topics) = self.node.read_state(query).await else { return };
         let ends = topics.into_iter().filter_map(|topic| {
             Some((topic.name.to_string(), self.reader.shown_offset(topic.id, topic.end)?.get()))

@@ -192,7 +192,7 @@ impl Groups<'_> {
         let what = format!("subscription of {name} to {topic}");
         let info = info.ok_or(FindError::NotFound { what })?;
         if let Some(pattern) =
-            self.node.read_state(move |it| it.pattern_for(group, topic_id)).await?
+            self.node.read_state(move |it| it.patterns().pattern_for(group, topic_id)).await?
         {
             return Err(CommandError::Refused(Refused::MatchesPattern { pattern }).into());
         } else if is_in_use {
@@ -206,7 +206,7 @@ impl Groups<'_> {
     }
 
     pub(crate) async fn views(self) -> Result<Vec<GroupView>, CallError> {
-        self.node.read_state(|state| state.groups().collect()).await
+        self.node.read_state(|state| state.groups().all().collect()).await
     }
 
     /// Finds a group by name. A broadcast service has a group on each node; its plain
@@ -217,7 +217,7 @@ impl Groups<'_> {
             if let Some(group) = state.group(&wanted) {
                 return vec![group];
             }
-            state.groups_named(wanted.as_str()).filter_map(|id| state.group_by_id(id)).collect()
+            state.groups().named(wanted.as_str()).filter_map(|id| state.group_by_id(id)).collect()
         };
         let mut found = self.node.read_state(query).await?;
         if found.len() == 1 {
@@ -242,7 +242,11 @@ impl Groups<'_> {
             .node
             .read_state(move |state| {
                 let details = |&id| {
-                    (last_error(state, id), pattern_scope(state, id), state.request_totals(id))
+                    (
+                        last_error(state, id),
+                        pattern_scope(state, id),
+                        state.asks().request_totals(id),
+                    )
                 };
                 ids.iter().map(details).collect::<Vec<_>>()
             })
@@ -435,11 +439,15 @@ impl Groups<'_> {
 
 /// The error of an event that is retrying.
 fn last_error(state: &StateMachine, group: GroupId) -> Option<String> {
-    state.failing(group).map(|event| event.message).find(|message| !message.is_empty())
+    state
+        .subscriptions()
+        .failing(group)
+        .map(|event| event.message)
+        .find(|message| !message.is_empty())
 }
 
 fn pattern_scope(state: &StateMachine, group: GroupId) -> Option<PatternScopeInfo> {
-    let scope = state.pattern_scope(group)?;
+    let scope = state.patterns().scope(group)?;
     Some(PatternScopeInfo {
         credentials: scope.credentials.into_iter().map(String::from).collect(),
         allowed: scope.allowed.into_iter().map(String::from).collect(),

@@ -135,7 +135,7 @@ impl KeyedStates<'_> {
         self,
         search: impl FnOnce(&OpenAsks) -> T + Send + 'static,
     ) -> Result<T, FindError> {
-        let asks = self.node.read_state(StateMachine::open_asks).await?;
+        let asks = self.node.read_state(|state| state.asks().open()).await?;
         let found = self.node.core().spawn_blocking(move || search(&asks));
         Ok(found.await.map_err(|_| CallError::Stopped)?)
     }
@@ -286,7 +286,8 @@ impl KeyedStates<'_> {
     /// Fails if another cell has the state of the key.
     async fn check_owner(self, group: GroupId, key: &str) -> Result<(), FindError> {
         let key = key.to_owned();
-        let checked = self.node.read_state(move |state| state.check_key(group, key.as_bytes()));
+        let checked =
+            self.node.read_state(move |state| state.cells().check_key(group, key.as_bytes()));
         Ok(checked.await?.map_err(|it| CommandError::Refused(Refused::ForeignKey(it)))?)
     }
 
@@ -308,7 +309,9 @@ impl KeyedStates<'_> {
         let event = format!("{topic}@{}", offset.get());
         let exists = self.node.read_state(move |state: &StateMachine| {
             let topic = state.topic_id(&read);
-            topic.is_some_and(|topic| state.event_state(id, topic, offset) != EventState::Unknown)
+            topic.is_some_and(|topic| {
+                state.subscriptions().event_state(id, topic, offset) != EventState::Unknown
+            })
         });
         if !exists.await.map_err(FindError::from)? {
             let what = format!("event {event} in the topics of service {name}");

@@ -40,12 +40,12 @@ impl FoundSchedule {
         schedule: &CronSchedule,
         wall_ms: u64,
     ) -> Self {
-        let group = schedule.definition.group.and_then(|group| state.group_topics(group));
+        let group = schedule.definition.group.and_then(|group| state.groups().topics_of(group));
         Self {
             name: name.clone(),
             schedule: schedule.clone(),
             group: group.map(|(name, _)| name.to_string()),
-            is_pending: state.awaits_last_tick(schedule),
+            is_pending: state.cron().awaits_last_tick(schedule),
             is_late: is_late(state, schedule, wall_ms),
         }
     }
@@ -73,7 +73,7 @@ impl Schedules<'_> {
     pub async fn list(self) -> Result<Vec<ScheduleInfo>, CallError> {
         let wall_ms = self.node.wall_ms();
         let all = self.node.read_state(move |state| {
-            let schedules = state.cron_schedules().iter();
+            let schedules = state.cron().schedules().iter();
             schedules
                 .map(|(name, schedule)| FoundSchedule::new(state, name, schedule, wall_ms))
                 .collect::<Vec<_>>()
@@ -89,7 +89,7 @@ impl Schedules<'_> {
         let wanted = name.clone();
         let wall_ms = self.node.wall_ms();
         let found = self.node.read_state(move |state| {
-            let (name, schedule) = state.cron_schedules().get_key_value(&wanted)?;
+            let (name, schedule) = state.cron().schedules().get_key_value(&wanted)?;
             Some(FoundSchedule::new(state, name, schedule, wall_ms))
         });
         let missing = || FindError::NotFound { what: format!("schedule {name}") };

@@ -50,7 +50,7 @@ impl Schemas<'_> {
             }
             None => {
                 let state = self.node.read_state(StateMachine::clone).await?;
-                let listed = state.topics().filter(|topic| !topic.name.is_internal());
+                let listed = state.topics().all().filter(|topic| !topic.name.is_internal());
                 let names: BTreeSet<_> = listed.map(|it| it.name.shown().to_owned()).collect();
                 names.iter().filter_map(|name| types_of(&state, name)).collect()
             }
@@ -134,8 +134,8 @@ impl Schemas<'_> {
 
 /// The name and the event types of a topic. A topic at a broker may exist only as copies.
 fn types_of(state: &StateMachine, topic: &str) -> Option<(String, TopicTypes)> {
-    let id = state.topics_shown_as(topic).next()?;
-    Some((topic.to_owned(), state.topic_types(id)))
+    let id = state.topics().shown_as(topic).next()?;
+    Some((topic.to_owned(), state.topics().types(id)))
 }
 
 /// The text of the keyword `x-key`, which has one pointer or a list.

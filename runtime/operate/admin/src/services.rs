@@ -159,11 +159,12 @@ impl Services<'_> {
         let name = group.to_owned();
         let mut calls = calls.to_vec();
         let query = move |state: &StateMachine| {
-            let group = state.groups_named(&name).next();
+            let group = state.groups().named(&name).next();
             let mut workers = BTreeSet::new();
             calls.retain(|call| {
                 let TopicOffset { topic, offset } = call.event;
-                let found = group.map(|group| state.event_state(group, topic, offset));
+                let found =
+                    group.map(|group| state.subscriptions().event_state(group, topic, offset));
                 matches!(found, Some(EventState::Waiting { .. } | EventState::Redriven))
                     && workers.insert(call.worker.clone())
             });

@@ -151,10 +151,12 @@ impl Health<'_> {
                 cluster: identity.cluster.to_string(),
                 cluster_version: state.version().get(),
                 cell,
-                restored: state.restored_from().map(|(cluster, known_until)| RestoredInfo {
-                    from_cluster: cluster.to_owned(),
-                    erasures_known_until: time_text(known_until.erasures_ms),
-                    revocations_known_until: time_text(known_until.revocations_ms),
+                restored: state.restore().restored_from().map(|(cluster, known_until)| {
+                    RestoredInfo {
+                        from_cluster: cluster.to_owned(),
+                        erasures_known_until: time_text(known_until.erasures_ms),
+                        revocations_known_until: time_text(known_until.revocations_ms),
+                    }
                 }),
                 incarnation: identity.incarnation.get(),
                 checks,
@@ -171,8 +173,8 @@ impl Health<'_> {
                 disk_space: disk_space_state(log.space),
                 uptime_ms: millis(uptime),
                 data_dir: data_dir.display().to_string(),
-                topics: state.topics().filter(|it| !it.name.is_audit()).count() as u64,
-                groups: state.group_ids().len() as u64,
+                topics: state.topics().all().filter(|it| !it.name.is_audit()).count() as u64,
+                groups: state.groups().ids().len() as u64,
             }
         };
         self.reports.replica(query).await
@@ -204,7 +206,7 @@ impl Health<'_> {
         problems.extend(loss_problems(&self.losses().await?, self.node.cluster_ms()));
         drop_explained(&mut problems);
         problems.extend(self.node.read_state(disk::used_up_shares).await?);
-        let full = self.node.read_state(|state| state.full_schedules().clone()).await?;
+        let full = self.node.read_state(|state| state.scheduled().full().clone()).await?;
         problems
             .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));
         let wall_ms = self.node.wall_ms();
@@ -212,9 +214,9 @@ impl Health<'_> {
         problems.extend(self.node.read_state(move |it| schedules_ahead(it, wall_ms)).await?);
         problems.extend(self.node.read_state(move |it| expiring_credentials(it, wall_ms)).await?);
         problems.extend(self.duplicate_window_problems().await?);
-        let loads = self.node.read_state(StateMachine::caller_loads).await?;
+        let loads = self.node.read_state(|state| state.requests().caller_loads()).await?;
         problems.extend(loads.iter().filter_map(requests_full));
-        let loads = self.node.read_state(StateMachine::step_loads).await?;
+        let loads = self.node.read_state(|state| state.steps().loads()).await?;
         problems.extend(loads.iter().filter_map(steps_full));
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
         let mut cell = None;
@@ -243,13 +245,16 @@ impl Health<'_> {
     }
 
     async fn losses(self) -> Result<Vec<LossRecord>, CallError> {
-        self.node.read_state(|state| state.losses().cloned().collect()).await
+        self.node.read_state(|state| state.losses().newest_first().cloned().collect()).await
     }
 
     async fn retention_problems(self, groups: &[GroupInfo]) -> Result<Vec<ProblemInfo>, CallError> {
         let cluster = self.reports.retention();
         let now_ms = self.node.cluster_ms();
-        let held = self.node.read_state(move |state| state.held_back(&cluster, now_ms)).await?;
+        let held = self
+            .node
+            .read_state(move |state| state.retention().held_back(&cluster, now_ms))
+            .await?;
         let group = |name: &str| groups.iter().find(|group| group.name == name);
         let held = held.iter().filter_map(|held| {
             let topic = self.reader.topic_text(held.topic);
@@ -265,7 +270,8 @@ impl Health<'_> {
 
     async fn replay_problems(self, groups: &[GroupInfo]) -> Result<Vec<ProblemInfo>, CallError> {
         let since_ms = self.node.wall_ms().saturating_sub(millis(MISSED_SHOWN_FOR));
-        let replays = self.node.read_state(move |state| state.repeating_replays(since_ms)).await?;
+        let replays =
+            self.node.read_state(move |state| state.replays().repeating(since_ms)).await?;
         let problems = replays.iter().filter_map(|replay| {
             let name = self.reports.group_text(replay.group);
             let group = groups.iter().find(|group| group.name == name)?;
@@ -279,10 +285,11 @@ impl Health<'_> {
         let now_ms = self.node.cluster_ms();
         let wall_ms = self.node.wall_ms();
         let query = move |state: &StateMachine| {
-            let replies = state.shortened_reply_windows(now_ms).into_iter().min_by_key(|it| it.1);
+            let replies =
+                state.requests().shortened_reply_windows(now_ms).into_iter().min_by_key(|it| it.1);
             (
-                state.shortened_duplicate_windows(now_ms),
-                state.topics_with_forgotten_ids(wall_ms),
+                state.duplicates().shortened_windows(now_ms),
+                state.duplicates().topics_with_forgotten_ids(wall_ms),
                 replies,
             )
         };
@@ -360,8 +367,8 @@ impl Health<'_> {
     ) -> Result<(Vec<TopicView>, Vec<GroupView>), CallError> {
         let query = |state: &StateMachine| {
             // The audit topic is no traffic of the application, so it is shown only on request.
-            let topics = state.topics().filter(|it| !it.name.is_audit());
-            (topics.collect::<Vec<_>>(), state.groups().collect::<Vec<_>>())
+            let topics = state.topics().all().filter(|it| !it.name.is_audit());
+            (topics.collect::<Vec<_>>(), state.groups().all().collect::<Vec<_>>())
         };
         let (topics, groups) = self.node.read_state(query).await?;
         let handled = |group: &GroupView| view.delivery(group.name.as_str()).handled_per_second;

@@ -100,10 +100,10 @@ impl Topics<'_> {
         let cluster = self.reports.retention();
         let now_ms = self.node.cluster_ms();
         let query = move |state: &StateMachine| {
-            if retention.drops && state.is_timer_topic(topic) {
+            if retention.drops && state.topics().is_timer_topic(topic) {
                 Err(CommandError::Refused(Refused::DropsTimers))
             } else {
-                Ok(state.expired_with(topic, retention, &cluster, now_ms))
+                Ok(state.retention().expired_with(topic, retention, &cluster, now_ms))
             }
         };
         let expired = self.node.read_state(query).await??;
@@ -134,11 +134,11 @@ impl Topics<'_> {
         if !dry_run {
             self.node.run(Command::RemoveTopic { topic }).await?;
         } else if let Some(group) =
-            self.node.read_state(move |it| it.group_that_needs(topic)).await?
+            self.node.read_state(move |it| it.topics().group_that_needs(topic)).await?
         {
             return Err(CommandError::Refused(Refused::TopicInUse { topic, group }).into());
         } else if let Err(refused) =
-            self.node.read_state(move |it| it.check_no_schedule(topic)).await?
+            self.node.read_state(move |it| it.cron().check_no_schedule(topic)).await?
         {
             return Err(CommandError::Refused(refused.into()).into());
         }
@@ -155,8 +155,8 @@ impl Topics<'_> {
         let name = topic.name.clone();
         let what = format!("topic {}", topic.name);
         let query = move |state: &StateMachine| {
-            let readers = state.readers_by_name(name.as_str()).into_iter();
-            readers.filter_map(|group| Some(state.group_topics(group)?.0.clone())).collect()
+            let readers = state.topics().readers_by_name(name.as_str()).into_iter();
+            readers.filter_map(|group| Some(state.groups().topics_of(group)?.0.clone())).collect()
         };
         let mut readers: Vec<GroupName> = self.node.read_state(query).await?;
         readers.retain(|group| !self.reader.only_forwards(group, topic.name.as_str()));
@@ -219,6 +219,6 @@ const fn overrun_policy(retention: &TopicRetention) -> OverrunPolicy {
 
 /// The topic of a group that is [shown](TopicName::shown) with this name, also if the group does not read it any more.
 pub(crate) fn topic_of(state: &StateMachine, group: GroupId, name: &TopicName) -> Option<TopicId> {
-    let is_read = |&topic: &TopicId| state.readers(topic).any(|reader| reader == group);
-    state.topics_shown_as(name.as_str()).find(is_read).or_else(|| state.topic_id(name))
+    let is_read = |&topic: &TopicId| state.topics().readers(topic).any(|reader| reader == group);
+    state.topics().shown_as(name.as_str()).find(is_read).or_else(|| state.topic_id(name))
 }

@@ -153,7 +153,7 @@ impl Work<'_> {
         limit: usize,
     ) -> Result<Vec<Item>, FindError> {
         let query = move |state: &StateMachine| {
-            let failing = state.failing(group);
+            let failing = state.subscriptions().failing(group);
             let resting =
                 failing.filter(|it| !running.contains(&TopicOffset::new(it.topic, it.offset)));
             resting.take(limit).collect::<Vec<_>>()
@@ -201,11 +201,12 @@ impl Work<'_> {
         // A success counts only if it is committed, and if no cancellation was committed before it.
         let query = move |state: &StateMachine| {
             let is_done = |attempt: &AttemptRecord| {
-                state.event_state(group, attempt.topic, attempt.offset) == EventState::Settled
-                    && state.cancellation_of(group, attempt.event()).is_none()
+                state.subscriptions().event_state(group, attempt.topic, attempt.offset)
+                    == EventState::Settled
+                    && state.cancellations().of_event(group, attempt.event()).is_none()
             };
             let done: Vec<_> = attempts.into_iter().filter(is_done).collect();
-            let cancellations = state.cancellations(group).take(limit);
+            let cancellations = state.cancellations().of_group(group).take(limit);
             let cancelled: Vec<_> =
                 cancellations.map(|it| (it.event, it.cancelled_ms, it.steps.clone())).collect();
             (done, cancelled)
@@ -247,8 +248,9 @@ impl Work<'_> {
         let event = match self.reader.event_at(topic, offset).await {
             Ok(Some(event)) => Some(event),
             Ok(None) | Err(ReadError::BelowStart { .. }) => {
-                let query =
-                    move |state: &StateMachine| state.redriven(group, topic, offset).cloned();
+                let query = move |state: &StateMachine| {
+                    state.dead_letters().redriven(group, topic, offset).cloned()
+                };
                 self.node.read_state(query).await?.and_then(only_event)
             }
             Err(error) => return Err(error.into()),
@@ -303,7 +305,7 @@ impl Work<'_> {
     ) -> Result<Vec<Item>, FindError> {
         let query = move |state: &StateMachine| {
             for item in &mut items {
-                item.set_steps(state.steps_of(group, item.event));
+                item.set_steps(state.steps().of_event(group, item.event));
             }
             items
         };
@@ -320,7 +322,7 @@ fn counts(
     let GroupView { subscriptions, n_dead, .. } = state.group_by_id(group)?;
     let mut n_unsettled: u64 = subscriptions.iter().map(|it| it.lag).sum();
     let mut n_retrying: u64 = subscriptions.iter().map(|it| it.n_failed as u64).sum();
-    for redriven in state.redriven_events(group) {
+    for redriven in state.dead_letters().redriven_events(group) {
         let is_running = running.contains(&TopicOffset::new(redriven.topic, redriven.offset));
         n_unsettled += 1;
         n_retrying =
@@ -328,7 +330,7 @@ fn counts(
     }
     let mut n_running = 0;
     for &TopicOffset { topic, offset } in running {
-        match state.event_state(group, topic, offset) {
+        match state.subscriptions().event_state(group, topic, offset) {
             EventState::Waiting { attempts, .. } => {
                 n_running += 1;
                 n_retrying = n_retrying.saturating_sub(u64::from(attempts > 0));
@@ -353,15 +355,19 @@ fn first_waiting(
     limit: usize,
 ) -> Vec<TopicOffset> {
     let is_waiting = |event: &TopicOffset| {
-        let event_state = state.event_state(group, event.topic, event.offset);
+        let event_state = state.subscriptions().event_state(group, event.topic, event.offset);
         !running.contains(event) && matches!(event_state, EventState::Waiting { attempts: 0, .. })
     };
-    let redriven = state.redriven_events(group).into_iter().filter(|it| it.failures.attempts == 0);
+    let redriven = state
+        .dead_letters()
+        .redriven_events(group)
+        .into_iter()
+        .filter(|it| it.failures.attempts == 0);
     let redriven = redriven.map(|it| TopicOffset::new(it.topic, it.offset));
     let redriven = redriven.filter(|event| !running.contains(event));
     let mut ranked: Vec<(usize, TopicOffset)> = redriven.take(limit).enumerate().collect();
-    for topic in state.group_topics(group).into_iter().flat_map(|(_, topics)| topics) {
-        let ranges = state.unsettled(group, topic).unwrap_or_default().into_iter();
+    for topic in state.groups().topics_of(group).into_iter().flat_map(|(_, topics)| topics) {
+        let ranges = state.subscriptions().unsettled(group, topic).unwrap_or_default().into_iter();
         let offsets = ranges.flat_map(|it| (0..u64::from(it.len)).map(move |n| it.start.plus(n)));
         let events = offsets.take(PASSED_EVENTS_MAX).map(|offset| TopicOffset::new(topic, offset));
         ranked.extend(events.filter(is_waiting).take(limit).enumerate());

@@ -148,7 +148,7 @@ impl Caller {
         let forbidden = node.read_state(move |state| {
             let permissions = &state.credential(&credential)?.permissions;
             let group =
-                groups.into_iter().find(|group| state.is_foreign_group(group, permissions))?;
+                groups.into_iter().find(|group| state.groups().is_foreign(group, permissions))?;
             Some(Forbidden::Emitter { credential, group })
         });
         forbidden

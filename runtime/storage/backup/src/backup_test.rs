@@ -154,7 +154,7 @@ impl Node {
         let command = Command::Erase {
             scope: ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None },
             through: state.applied(),
-            cut: ErasureCut { last_scheduled: state.last_scheduled_sequence(), wall_ms: 0 },
+            cut: ErasureCut { last_scheduled: state.scheduled().last_sequence(), wall_ms: 0 },
             is_urgent: false,
         };
         meanwhile(self);
@@ -165,7 +165,7 @@ impl Node {
     /// first of these. The node then stops, because its files were never wiped as it has reported.
     fn erase_until_forgetting(&mut self, key: &str) {
         let last = self.replica.state().applied();
-        while self.replica.state().last_forgotten_erasure() <= last {
+        while self.replica.state().erasures().last_forgotten_erasure() <= last {
             let wiped = [(NODE, self.replica.state().applied())].into();
             self.command(Command::ReportWipes { wiped });
             let others = (0..400_u32).map(|n| KeyDigest::of(&n.to_le_bytes()));
@@ -181,7 +181,8 @@ impl Node {
 
     /// Adds an export with this wall time to a directory that has only exports.
     fn export(&self, disk: &MemoryDisk, wall_ms: u64) {
-        let retractions = self.replica.state().retractions(self.cluster.to_string(), wall_ms);
+        let retractions =
+            self.replica.state().restore().retractions(self.cluster.to_string(), wall_ms);
         add_export(disk, &retractions.encode()).unwrap();
     }
 
@@ -195,7 +196,7 @@ impl Node {
 
     fn purge(&mut self) {
         self.command(Command::Checkpoint);
-        let index = self.replica.state().checkpoints().last().unwrap();
+        let index = self.replica.state().retention().checkpoints().last().unwrap();
         self.command(Command::Purge { index });
     }
 
@@ -203,7 +204,7 @@ impl Node {
     fn content(&self) -> (Vec<RetainedEvent>, WriteBatch) {
         let reader = self.replica.reader();
         let mut content = Vec::new();
-        for (topic, events) in self.replica.state().retained() {
+        for (topic, events) in self.replica.state().retention().retained() {
             for offset in (events.start.get()..events.end.get()).map(Offset::new) {
                 let event = reader.read(topic, offset, 1).unwrap()[0].event(offset);
                 content.extend(event.map(|event| RetainedEvent {
@@ -264,7 +265,7 @@ impl Source for Node {
         }
         if self.n_purges > 0
             && topic == TOPIC
-            && events.start == self.replica.state().retained_start(topic).unwrap()
+            && events.start == self.replica.state().retention().retained_start(topic).unwrap()
         {
             self.n_purges -= 1;
             self.publish("filler", 40);
@@ -643,6 +644,7 @@ fn backup_does_not_inherit_the_old_versions_of_a_compacted_topic() {
     let sizes = node
         .replica
         .state()
+        .retention()
         .due_archived_sizes(|topic, offsets| Some(archive.size_of(topic, offsets)));
     node.command(Command::ShrinkTopics(sizes));
     node.backup(&backups, KEEP_ONE).unwrap();
@@ -671,7 +673,7 @@ fn a_later_erasure_applies_only_up_to_its_own_position() {
     let (mut new, retracted) = restored_with(&backups, &exports);
     assert_eq!(retracted.erased, [(DataKind::Events, 2), (DataKind::ScheduledEvents, 1)].into());
     assert_eq!(["a0", "a1", "b0"].map(|id| new.n_events_with_id(id)), [1, 0, 1]);
-    assert_eq!(new.replica.state().n_scheduled(), 2);
+    assert_eq!(new.replica.state().scheduled().n_events(), 2);
     new.publish("a", 2);
     assert_eq!(new.n_events_with_id("a1"), 1, "the index of the erasure is used again");
 }
@@ -693,7 +695,7 @@ fn a_restore_tells_from_when_on_erasures_are_missing() {
     let (new, retracted) = restored_with(&backups, &once);
     let known = KnownUntil { erasures_ms: NOW.wall_ms, revocations_ms: 4_000 };
     assert_eq!(retracted.known_until, known);
-    assert_eq!(new.replica.state().restored_from().unwrap().1, known);
+    assert_eq!(new.replica.state().restore().restored_from().unwrap().1, known);
     assert_eq!(["a0", "a1", "a2"].map(|id| new.n_events_with_id(id)), [1, 1, 0]);
 
     node.export(&often, 4_000);
@@ -744,7 +746,8 @@ fn exports_leave_with_the_backups_that_they_follow_unless_they_are_damaged() {
     let mut node = Node::with_events();
     let backups = MemoryDisk::new();
     node.backup(&backups, KEEP_ONE).unwrap();
-    let bytes = node.replica.state().retractions(node.cluster.to_string(), 2_000).encode();
+    let bytes =
+        node.replica.state().restore().retractions(node.cluster.to_string(), 2_000).encode();
     backups.make_dir(EXPORTS).unwrap();
     for (name, bytes) in [("cut.export", &bytes[1..]), ("whole.export", &bytes[..])] {
         small_file::replace(&backups, EXPORTS, name, &[bytes]).unwrap();

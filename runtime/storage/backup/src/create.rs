@@ -91,7 +91,7 @@ pub fn create<S: Source>(
         let (export, state) = copy.take_state_with_rows(source, before)?;
         if let Some(TopicOffset { topic, offset: first }) = gap {
             let topic_text = topic_text(&state, topic);
-            if state.retained_start(topic).is_some_and(|start| start <= first) {
+            if state.retention().retained_start(topic).is_some_and(|start| start <= first) {
                 return Err(BackupError::MissingEvents { topic: topic_text, first }.into());
             } else if n_passes > PASSES_MAX {
                 return Err(BackupError::TooSlow { topic: topic_text, n_passes: PASSES_MAX }.into());
@@ -195,7 +195,8 @@ impl Backup<'_, '_> {
             topic.retention.compacts
                 && 2 * topic.n_events < files.iter().map(|it| it.n_events).sum::<u64>()
         };
-        let shrunk: BTreeSet<_> = state.topics().filter(has_shrunk).map(|topic| topic.id).collect();
+        let shrunk: BTreeSet<_> =
+            state.topics().all().filter(has_shrunk).map(|topic| topic.id).collect();
         self.files = self.files.iter().filter(|file| !shrunk.contains(&file.topic)).collect();
     }
 
@@ -204,11 +205,14 @@ impl Backup<'_, '_> {
     fn apply_erasures(&mut self, state: &StateMachine) -> Result<(), BackupError> {
         let files = std::mem::take(&mut self.files);
         let applied = std::mem::replace(&mut self.applied, state.applied());
-        if applied < state.last_forgotten_erasure() {
+        if applied < state.erasures().last_forgotten_erasure() {
             return Ok(());
         }
-        let filter: ErasureFilter = state.erasures_after(applied).collect();
-        for &name in state.retained().flat_map(|(topic, events)| files.overlapping(topic, &events))
+        let filter: ErasureFilter = state.erasures().after(applied).collect();
+        for &name in state
+            .retention()
+            .retained()
+            .flat_map(|(topic, events)| files.overlapping(topic, &events))
         {
             if !self.directory.may_have_erased_events(name, &filter) {
                 self.files.add(name);
@@ -239,12 +243,12 @@ impl Backup<'_, '_> {
         state: &StateMachine,
     ) -> Result<Option<TopicOffset>, S::Error> {
         // The events may come from a node that has not applied the newest erasures yet.
-        let filter: ErasureFilter = state.erasures().iter().collect();
+        let filter: ErasureFilter = state.erasures().pending().iter().collect();
         let mut gap = None;
         let mut n_files = 0;
         let n_bytes = self.all_bytes() + self.missing_bytes(state);
         self.save_progress(export, state)?;
-        for (topic, events) in state.retained() {
+        for (topic, events) in state.retention().retained() {
             let mut next = self.files.first_missing(topic, events.start);
             while next < events.end {
                 match source.events(export.cluster, topic, next..events.end)? {
@@ -291,7 +295,7 @@ impl Backup<'_, '_> {
 
     /// An estimate of the bytes of events that the directory lacks, by the average size of each topic's events.
     fn missing_bytes(&self, state: &StateMachine) -> u64 {
-        let missing = state.topics().map(|topic| {
+        let missing = state.topics().all().map(|topic| {
             let first = self.files.first_missing(topic.id, topic.start).min(topic.end);
             topic.n_bytes / topic.end.since(topic.start).max(1) * topic.end.since(first)
         });
@@ -299,8 +303,10 @@ impl Backup<'_, '_> {
     }
 
     fn manifest(&self, export: &StateExport, state: &StateMachine) -> Manifest {
-        let files =
-            state.retained().flat_map(|(topic, events)| self.files.overlapping(topic, &events));
+        let files = state
+            .retention()
+            .retained()
+            .flat_map(|(topic, events)| self.files.overlapping(topic, &events));
         Manifest {
             version: state.version(),
             cluster: export.cluster.to_string(),

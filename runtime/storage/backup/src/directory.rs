@@ -171,6 +171,7 @@ impl BackupDirectory {
         })?;
         let files: ArchiveSet = manifest.files().collect();
         let gap = state
+            .retention()
             .retained()
             .find(|(topic, events)| files.first_missing(*topic, events.start) < events.end);
         match gap {

@@ -55,7 +55,9 @@ impl Later {
                 break;
             }
             match directory.read_state(name.number, &manifest) {
-                Ok(state) => self.found.push(state.retractions(manifest.cluster, manifest.time_ms)),
+                Ok(state) => {
+                    self.found.push(state.restore().retractions(manifest.cluster, manifest.time_ms))
+                }
                 Err(error) => self.unusable.push(error),
             }
         }

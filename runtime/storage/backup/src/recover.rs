@@ -80,7 +80,7 @@ impl Survivor {
 
     /// All topics. Events from the end of a topic on are lost, if the cluster had any.
     pub fn topics(&self) -> impl Iterator<Item = TopicView> {
-        self.state.topics()
+        self.state.topics().all()
     }
 
     /// Copies the state, its rows and its events into the directory of a new node. It applies the erasures and
@@ -100,7 +100,7 @@ impl Survivor {
         let mut later =
             Later::new(self.identity.cluster.to_string(), self.state.applied(), wall_ms);
         directories.iter().try_for_each(|directory| later.search(directory))?;
-        let files = self.state.retained().flat_map(|(topic, mut events)| {
+        let files = self.state.retention().retained().flat_map(|(topic, mut events)| {
             std::iter::from_fn(move || {
                 let first = Some(events.start).filter(|_| !events.is_empty())?;
                 let file =

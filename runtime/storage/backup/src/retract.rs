@@ -51,7 +51,7 @@ impl<'a> Retractor<'a> {
         wall_ms: u64,
     ) -> Result<Self, BackupError> {
         let mut effects = Vec::new();
-        let missed = state.missed(later.wall_ms, later.found);
+        let missed = state.restore().missed(later.wall_ms, later.found);
         let mut state = state.for_new_cluster(&later.cluster, wall_ms, &mut effects);
         let retracted = Retracted {
             n_erasures: missed.erasures().len() as u64,
@@ -113,7 +113,7 @@ impl<'a> Retractor<'a> {
     fn erase_rows(&mut self) -> Result<(), BackupError> {
         // The store refuses reads until it knows that its rows are not ahead of the state.
         self.store.apply(EntryId { index: self.state.applied(), term: Term::ZERO }, []);
-        for table in self.state.tables_with_keys() {
+        for table in self.state.erasures().tables_with_keys() {
             let mut next = Some(Bytes::new());
             while let Some(start) = next {
                 next = self.erase_page(table, start)?;

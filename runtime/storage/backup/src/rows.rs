@@ -113,7 +113,8 @@ impl<'a> RowCopy<'a> {
     ) -> Result<bool, S::Error> {
         // Rows that were deleted while an earlier backup ran are still in its files, and may have been erased.
         let is_inherited = self.state.is_none();
-        let may_have_erased_rows = self.read_at < self.last_write.min(state.last_erased_entry());
+        let may_have_erased_rows =
+            self.read_at < self.last_write.min(state.erasures().last_erased_entry());
         if !export.continues || is_inherited && may_have_erased_rows {
             self.clear();
         }

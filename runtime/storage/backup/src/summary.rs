@@ -27,18 +27,18 @@ pub struct Summary {
 impl Summary {
     pub(crate) fn of(state: &StateMachine) -> Self {
         let (broadcast, groups): (Vec<_>, Vec<_>) =
-            state.groups().partition(|it| it.name.owner().is_some());
+            state.groups().all().partition(|it| it.name.owner().is_some());
         // As in the status, the audit topic is not counted among the topics of the application.
-        let topics = || state.topics().filter(|topic| !topic.name.is_audit());
+        let topics = || state.topics().all().filter(|topic| !topic.name.is_audit());
         Self {
             topics: topics().count() as u64,
             events: topics().map(|topic| topic.n_events).sum(),
-            bytes: state.topics().map(|topic| topic.n_bytes).sum(),
+            bytes: state.topics().all().map(|topic| topic.n_bytes).sum(),
             groups: groups.len() as u64,
             broadcast_groups: broadcast.len() as u64,
             dead_letters: groups.iter().map(|group| group.n_dead as u64).sum(),
-            scheduled_events: state.n_scheduled(),
-            credentials: state.credentials().count() as u64,
+            scheduled_events: state.scheduled().n_events(),
+            credentials: state.access().credentials().count() as u64,
         }
     }
 }

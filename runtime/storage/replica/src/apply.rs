@@ -78,7 +78,7 @@ impl Applier {
 
     /// Lets the readers of a log hide the events of all erasures after the entry `wiped`.
     pub(crate) fn filter_reads(&self, log: &Log, wiped: LogIndex) {
-        log.set_erasures(self.state.erasures_after(wiped).collect());
+        log.set_erasures(self.state.erasures().after(wiped).collect());
     }
 
     /// Takes all effects since the last call, in log order.
@@ -108,8 +108,9 @@ impl Applier {
 
 /// The events that the archive must keep for a state.
 pub(crate) fn topic_starts(state: &StateMachine) -> TopicStarts {
-    let starts = state.retained().map(|(topic, events)| (topic, events.start)).collect();
-    TopicStarts { starts, last_topic: state.last_topic_id() }
+    let starts =
+        state.retention().retained().map(|(topic, events)| (topic, events.start)).collect();
+    TopicStarts { starts, last_topic: state.topics().last_id() }
 }
 
 const fn as_write(effect: &Effect) -> Option<&StoreWrite> {

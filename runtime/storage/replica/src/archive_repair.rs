@@ -81,7 +81,7 @@ impl ArchiveRepair {
         cluster: ClusterFacts<'_>,
         out: &mut Vec<Output>,
     ) {
-        let forgotten = cluster.state.last_forgotten_erasure();
+        let forgotten = cluster.state.erasures().last_forgotten_erasure();
         // The patch may have events of an erasure that is forgotten by now, and nothing could identify them.
         if self.job.take_if(|job| job.patch.is_some() && job.forgotten != forgotten).is_some() {
             self.search.want(None);
@@ -89,7 +89,7 @@ impl ArchiveRepair {
         let Some(job) = &mut self.job else { return self.begin(now, forgotten, out) };
         let Some(patch) = &mut job.patch else { return };
         let topic = job.suspect.topic();
-        for offsets in cluster.state.given_up(topic) {
+        for offsets in cluster.state.losses().given_up(topic) {
             job.has_given_up |= patch.give_up(&offsets);
         }
         while !patch.is_full()
@@ -104,7 +104,7 @@ impl ArchiveRepair {
         }
         self.search.want(None);
         if let Some(patch) = job.patch.take_if(|patch| patch.is_worth_writing()) {
-            let erasures = cluster.state.erasures_after(LogIndex::ZERO).collect();
+            let erasures = cluster.state.erasures().after(LogIndex::ZERO).collect();
             out.push(Output::Run(DiskTask::MendArchive { patch, erasures }));
         } else {
             self.end_without_copy(now, cluster);
@@ -172,7 +172,8 @@ impl ArchiveRepair {
     fn end_without_copy(&mut self, now: Duration, cluster: ClusterFacts<'_>) {
         let Some(Job { suspect, patch: Some(patch), silent, .. }) = self.job.take() else { return };
         let topic = suspect.topic();
-        let start = cluster.state.retained_start(topic).unwrap_or(Offset::new(u64::MAX));
+        let start =
+            cluster.state.retention().retained_start(topic).unwrap_or(Offset::new(u64::MAX));
         let retained = patch.holes().iter().map(|hole| hole.start.max(start)..hole.end);
         let mut lost: Vec<_> = retained.filter(|hole| !hole.is_empty()).collect();
         if cluster.is_leader {

@@ -36,6 +36,7 @@ pub fn check_directory(stopped: ReadOnlyLog) -> Result<(), OpenError> {
         return Err(Damage::StoreAhead { index }.into());
     }
     reader.archive().trim(topic_starts(state));
-    let checked = state.retained().try_for_each(|(topic, it)| reader.verify_retained(topic, it));
+    let checked =
+        state.retention().retained().try_for_each(|(topic, it)| reader.verify_retained(topic, it));
     checked.map_err(OpenError::Incomplete)
 }

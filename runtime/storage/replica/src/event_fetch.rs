@@ -35,7 +35,7 @@ pub(crate) enum FetchStep {
 impl EventFetch {
     pub(crate) fn new(state: &StateMachine) -> Self {
         Self {
-            missing: state.retained().collect(),
+            missing: state.retention().retained().collect(),
             blocks: Vec::new(),
             blocks_bytes: 0,
             n_received_bytes: 0,

@@ -150,7 +150,7 @@ impl Replica {
             clock: ClusterClock::new(applier.state().ts_ms(), now),
             retention: options.retention,
             version_max: options.version_max.max(applier.state().version()),
-            forgotten_at_start: applier.state().last_forgotten_erasure(),
+            forgotten_at_start: applier.state().erasures().last_forgotten_erasure(),
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max)
                 .with_gathering(options.gathers_sections),
@@ -187,7 +187,7 @@ impl Replica {
             return Err(OpenError::StoreLost(error));
         }
         replica.reader.archive().trim(topic_starts(replica.state()));
-        replica.reader.archive().suspect_missing_events(replica.state().retained());
+        replica.reader.archive().suspect_missing_events(replica.state().retention().retained());
         replica.consensus.begin_turn(now.mono);
         replica.consensus.settle_recovery(out);
         if replica.consensus.is_lone_voter() {

@@ -147,20 +147,20 @@ impl RowRepair {
 /// The tables that have rows according to the totals of the state. `None` during a move, whose rows come before their
 /// totals.
 fn used_tables(state: &StateMachine) -> Option<UsedTables> {
-    state.check_no_move().ok()?;
+    state.moves().check_no_move().ok()?;
     let mut tables = Vec::new();
-    for group in state.groups() {
+    for group in state.groups().all() {
         let totals = group.state.unwrap_or_default();
         let counts = [
             (Table::State(group.id), totals.n_keys),
             (Table::Timers(group.id), totals.n_timers),
             (Table::Entries(group.id), totals.n_entries),
             (Table::DeadLetters(group.id), group.n_dead as u64),
-            (Table::Asks(group.id), state.n_kept_asks(group.id)),
+            (Table::Asks(group.id), state.asks().n_kept(group.id)),
         ];
         tables.extend(counts.into_iter().filter(|&(_, n_rows)| n_rows > 0).map(|(table, _)| table));
     }
-    for &topic in state.scheduled().keys() {
+    for &topic in state.scheduled().topics().keys() {
         tables.extend([Table::Scheduled(topic), Table::ScheduledIds(topic)]);
     }
     Some(UsedTables { applied: state.applied(), tables })

@@ -93,7 +93,8 @@ impl SnapshotTransfers {
         }
         let task = match (sender.take_request(), sender.next_read()) {
             (Some(Wanted::Events { topic, events }), _) => {
-                let start = state.retained_start(topic).unwrap_or(Offset::new(u64::MAX));
+                let start =
+                    state.retention().retained_start(topic).unwrap_or(Offset::new(u64::MAX));
                 let trimmed = events.start..start.min(events.end);
                 if !trimmed.is_empty() {
                     return out.push(to_follower(consensus, sender, 0, gap(topic, &trimmed)));

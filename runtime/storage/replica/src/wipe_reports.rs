@@ -84,11 +84,11 @@ impl WipeReports {
         let reports = std::mem::take(&mut self.by_node);
         let wiped_by = |node| {
             let reported = reports.get(&node).map(|report| report.wiped).unwrap_or_default();
-            (node, state.wiped(node).max(reported.min(last)))
+            (node, state.erasures().wiped(node).max(reported.min(last)))
         };
         let wiped = members.map(wiped_by).collect();
         let lacks_entries = reports.values().any(|report| last < report.needed);
-        (lacks_entries || state.is_wipe_report_due(&wiped, now_ms)).then(|| {
+        (lacks_entries || state.erasures().is_wipe_report_due(&wiped, now_ms)).then(|| {
             self.awaited = last.next();
             Command::ReportWipes { wiped }
         })

@@ -114,13 +114,13 @@ impl WipeSchedule {
 
     /// Notes whether a wipe of this node is due at this cluster time.
     pub(crate) fn tick(&mut self, state: &StateMachine, node: NodeId, now_ms: u64) {
-        let last = state.last_erased_entry();
+        let last = state.erasures().last_erased_entry();
         let due_ms = match self.due {
             _ if last <= self.wiped => u64::MAX,
             // The others believe that the bytes are gone, but this directory is an old copy.
-            _ if self.wiped < state.wiped(node) => 0,
+            _ if self.wiped < state.erasures().wiped(node) => 0,
             Some((due_ms, computed_at)) if computed_at == last => due_ms,
-            _ => state.wipe_due_ms(self.wiped, self.delay),
+            _ => state.erasures().wipe_due_ms(self.wiped, self.delay),
         };
         self.due = Some((due_ms, last));
         self.due_for = match due_ms {

@@ -16,15 +16,15 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::naive_test::records;
-use crate::producers::{Producers, SequenceCheck};
-use crate::quota::FAILED_MESSAGE_BYTES_MAX;
-use crate::schedule::{HANDLERS_FACTOR, ScheduledTotals};
 use crate::state::StateMachine;
+use crate::state::duplicates::producers::{Producers, SequenceCheck};
+use crate::state::groups::quota::FAILED_MESSAGE_BYTES_MAX;
+use crate::state::scheduled::table::{HANDLERS_FACTOR, ScheduledTotals};
+use crate::state::subscriptions::queries::EventState;
 use crate::support_test::{
     GROUP, TOPIC, ack, apply, command, create_group, event_state, events_size, filters, names,
     with_events,
 };
-use crate::view::EventState;
 
 /// A failed attempt must count even if the quota has no room for its error text. Settling events
 /// must release their quota.
@@ -91,7 +91,7 @@ fn number_of_event_types_is_limited() {
         assert_eq!(declare(&mut state, &name, add(names("new", 1))), Err(Refused::TooManyTypes));
     }
     assert_eq!(declare(&mut state, "group", add(names("new", 1))), Err(Refused::TooManyTypes));
-    assert_eq!(state.groups().count(), ALL_TYPES_MAX / GROUP_TYPES_MAX);
+    assert_eq!(state.groups().all().count(), ALL_TYPES_MAX / GROUP_TYPES_MAX);
     declare(&mut state, "group-0", replace(names("new", GROUP_TYPES_MAX))).unwrap();
     let forget =
         Command::ForgetType { group: GROUP, filters: filters("topic", ["new-7"]), n_unsettled: 0 };
@@ -152,7 +152,7 @@ fn number_of_topics_is_limited() {
     }
     let refused = create_group(&mut state, "group", &names("new", 2));
     assert_eq!(refused, Err(Refused::TooManyTopics));
-    assert_eq!((state.topics().count(), state.groups().count()), (TOPICS_MAX - 1, 0));
+    assert_eq!((state.topics().all().count(), state.groups().all().count()), (TOPICS_MAX - 1, 0));
     // A repeated topic counts once.
     let twice = ["new".to_owned(), "new".to_owned(), "topic-7".to_owned()];
     assert_eq!(create_group(&mut state, "group", &twice), Ok(CommandReply::Group(GROUP)));
@@ -197,7 +197,7 @@ fn quota_of_scheduled_events_is_per_topic() {
     assert_eq!(schedule(&mut state, TOPIC), Ok(CommandReply::Scheduled(Vec::new())));
     assert_eq!(schedule(&mut state, TOPIC), Err(Refused::ScheduleFull));
     assert_eq!(schedule(&mut state, other), Ok(CommandReply::Scheduled(Vec::new())));
-    assert!(StateMachine::decode(&state.encode()).unwrap().full_schedules().iter().eq([&TOPIC]));
+    assert!(StateMachine::decode(&state.encode()).unwrap().scheduled().full().iter().eq([&TOPIC]));
 
     let event = only_event(scheduled(TOPIC)).unwrap();
     let event = ScheduledRef::new(TOPIC, ScheduleKey { at_ms: 0, sequence: 2 }, &event);
@@ -207,7 +207,10 @@ fn quota_of_scheduled_events_is_per_topic() {
     };
     assert_eq!(remove(&mut state, vec![event.clone(); 3]), Err(Refused::Malformed));
     assert_eq!(remove(&mut state, vec![event]), Ok(CommandReply::Done));
-    assert_eq!((state.scheduled()[&TOPIC], state.full_schedules().len()), (nearly_full, 0));
+    assert_eq!(
+        (state.scheduled().topics()[&TOPIC], state.scheduled().full().len()),
+        (nearly_full, 0)
+    );
 }
 
 /// The reaction to a dead letter must not be a way around the quota of scheduled events.
@@ -240,7 +243,7 @@ fn scheduled_events_of_reactions_are_limited() {
         )
         .unwrap();
         assert_eq!(
-            (event_state(&state, offset.get()), state.n_scheduled()),
+            (event_state(&state, offset.get()), state.scheduled().n_events()),
             (EventState::Settled, 2)
         );
     }
@@ -273,7 +276,7 @@ mod slow {
             apply(&mut state, SectionKind::Acks, &acks.encode());
         }
         let position = |state: &StateMachine| {
-            let subscription = state.groups().next().unwrap().subscriptions[0];
+            let subscription = state.groups().all().next().unwrap().subscriptions[0];
             (subscription.floor.get(), subscription.lag)
         };
         assert_eq!(position(&state), (0, N_GAPS));
@@ -297,7 +300,7 @@ mod slow {
             create_group(&mut state, &name, &[]).unwrap();
         }
         let refused = create_group(&mut state, "group", &names("topic", 1));
-        assert_eq!((refused, state.topics().count()), (Err(Refused::TooManyGroups), 0));
+        assert_eq!((refused, state.topics().all().count()), (Err(Refused::TooManyGroups), 0));
         assert!(create_group(&mut state, "group-3", &names("topic", 1)).is_ok());
     }
 
@@ -307,7 +310,10 @@ mod slow {
         let mut state = StateMachine::new();
         let topics = names("topic", GROUP_SUBSCRIPTIONS_MAX + 1);
         let refused = create_group(&mut state, "group", &topics);
-        assert_eq!((refused, state.topics().count()), (Err(Refused::TooManySubscriptions), 0));
+        assert_eq!(
+            (refused, state.topics().all().count()),
+            (Err(Refused::TooManySubscriptions), 0)
+        );
         let n_full = ALL_SUBSCRIPTIONS_MAX / GROUP_SUBSCRIPTIONS_MAX;
         for name in names("group", n_full) {
             create_group(&mut state, &name, &topics[1..]).unwrap();

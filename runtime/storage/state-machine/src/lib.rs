@@ -20,236 +20,60 @@
 //!
 //! The `README.md` of this crate explains duplicates, replies, asks, dead letters, steps, schemas and retention.
 
-// In reading order; each module uses only the modules above it.
-mod chunked_map;
-
-mod agenda;
-
-mod tally;
-
-mod cursor;
-
-mod quota;
-
-mod replay;
-
-mod exceptions;
-
-mod subscription;
-
-mod step_table;
-
-mod dead_letters;
-
-mod spans;
-
-mod topics;
-
-mod purge_points;
-
-mod producers;
-
-mod sources;
-
-mod notes;
-
-mod move_table;
-
-mod link;
-
-mod erasures;
-
-mod erased_keys;
-
-mod ancestry;
-
-mod share_sizes;
-
-mod id_table;
-
-mod id_generation;
-
-mod appended_ids;
-
-mod request_table;
-
-mod kept_ask;
-
-mod ask_table;
-
-mod complete_asks;
-
-mod recent_ids;
-
-mod schedule;
-
-mod cron;
-
-mod totals;
-
-mod large_states;
-
-mod losses;
-
-mod balances;
-
-mod cancellations;
-
-mod group;
-
-mod readers;
-
-mod instances;
-
-mod hand_overs;
-
-mod schemas;
-
-mod state;
-
-mod cells;
-
-mod mirrors;
-
-mod moves;
-
-mod shares;
-
-mod places;
-
-mod pattern_scope;
-
-mod retention;
-
-mod garbage;
-
-mod archived_sizes;
-
-mod disk_usage;
-
-mod overdraft;
-
-mod steps;
-
-mod asks;
-
-mod requests;
-
-mod objections;
-
-mod wipes;
-
-mod checkpoint;
-
-mod retractions;
-
 mod apply;
-
-mod view;
-
-#[cfg(test)]
-mod naive_test;
-
-#[cfg(test)]
-mod model_test;
-
-#[cfg(test)]
-mod support_test;
-
 #[cfg(test)]
 mod bounds_test;
-
-#[cfg(test)]
-mod dead_letters_test;
-
+mod collections;
 #[cfg(test)]
 mod faults_test;
-
 #[cfg(test)]
-mod duplicates_test;
-
+mod model_test;
 #[cfg(test)]
-mod sources_test;
-
+mod naive_test;
+mod state;
 #[cfg(test)]
-mod cancellations_test;
-
-#[cfg(test)]
-mod cells_test;
-
-#[cfg(test)]
-mod moves_test;
-
-#[cfg(test)]
-mod requests_test;
-
-#[cfg(test)]
-mod asks_test;
-
-#[cfg(test)]
-mod steps_test;
-
-#[cfg(test)]
-mod retention_test;
-
-#[cfg(test)]
-mod keyed_state_test;
-
-#[cfg(test)]
-mod replay_test;
-
-#[cfg(test)]
-mod replay_model_test;
-
-#[cfg(test)]
-mod exceptions_test;
-
-#[cfg(test)]
-mod schemas_test;
-
-#[cfg(test)]
-mod disk_usage_test;
-
-#[cfg(test)]
-mod shares_test;
-
-#[cfg(test)]
-mod cron_test;
-
-#[cfg(test)]
-mod patterns_test;
-
-#[cfg(test)]
-mod wipes_test;
-
+mod support_test;
 #[cfg(test)]
 mod versions_test;
 
-pub use ancestry::KnownUntil;
 pub use apply::ApplyError;
-pub use apply::retract::Revocations;
-pub use asks::{AskView, OpenAsk, OpenAsks, QueuedView, RequestTotals};
-pub use cancellations::{CancellableHandlers, Cancellation};
-pub use checkpoint::DecodeError;
-pub use cron::{CronSchedule, LastTick};
-pub use erased_keys::ErasedKeys;
-pub use instances::{Credentials, Instance};
-pub use large_states::LargeState;
-pub use link::{Eras, LinkState, MIRROR_CURSORS_MAX, Recovery};
-pub use losses::{Loss, LossCause, LossRecord};
-pub use move_table::{Incoming, IncomingPhase, Moves, Outgoing, OutgoingPhase};
-pub use notes::OutgoingNote;
-pub use objections::Objection;
-pub use pattern_scope::PatternScopeView;
-
-pub use replay::{RepeatingReplay, SilenceRefused};
-pub use request_table::CallerLoad;
-pub use requests::remote::request_name;
-pub use retention::{Expired, HeldBack};
-pub use retractions::{Missed, Retractions};
-pub use schedule::ScheduledTotals;
-pub use sources::Source;
 pub use state::StateMachine;
-pub use steps::StepLoad;
-pub use totals::StateTotals;
-pub use view::{EventState, GroupView, RetryingEventView, SubscriptionView, TopicView};
+pub use state::access::queries::AccessQueries;
+pub use state::access::table::{Credentials, Instance};
+pub use state::asks::objections::Objection;
+pub use state::asks::queries::{AskQueries, AskView, OpenAsk, OpenAsks, QueuedView, RequestTotals};
+pub use state::cancellations::queries::CancellationQueries;
+pub use state::cancellations::table::{CancellableHandlers, Cancellation};
+pub use state::cells::link::{Eras, LinkState, MIRROR_CURSORS_MAX, Recovery};
+pub use state::cells::notes::OutgoingNote;
+pub use state::cells::queries::CellQueries;
+pub use state::checkpoint::DecodeError;
+pub use state::cron::queries::CronQueries;
+pub use state::cron::table::{CronSchedule, LastTick};
+pub use state::dead_letters::queries::DeadLetterQueries;
+pub use state::disk::queries::DiskQueries;
+pub use state::duplicates::queries::DuplicateQueries;
+pub use state::erasures::erased_keys::ErasedKeys;
+pub use state::erasures::queries::ErasureQueries;
+pub use state::groups::queries::{GroupQueries, GroupView, SubscriptionView};
+pub use state::keyed_state::large_states::LargeState;
+pub use state::keyed_state::totals::StateTotals;
+pub use state::losses::queries::LossQueries;
+pub use state::losses::table::{Loss, LossCause, LossRecord};
+pub use state::moves::queries::MoveQueries;
+pub use state::moves::table::{Incoming, IncomingPhase, Moves, Outgoing, OutgoingPhase};
+pub use state::patterns::queries::{PatternQueries, PatternScopeView};
+pub use state::replays::marks::{RepeatingReplay, SilenceRefused};
+pub use state::replays::queries::ReplayQueries;
+pub use state::requests::queries::{RequestQueries, request_name};
+pub use state::requests::table::CallerLoad;
+pub use state::restore::ancestry::KnownUntil;
+pub use state::restore::queries::RestoreQueries;
+pub use state::restore::retract::Revocations;
+pub use state::restore::retractions::{Missed, Retractions};
+pub use state::retention::queries::{Expired, HeldBack, RetentionQueries};
+pub use state::scheduled::table::{Schedule, ScheduledTotals};
+pub use state::sources::table::{Source, Sources};
+pub use state::steps::queries::{StepLoad, StepQueries};
+pub use state::subscriptions::queries::{EventState, RetryingEventView, SubscriptionQueries};
+pub use state::topics::queries::{TopicQueries, TopicView};

@@ -855,7 +855,7 @@ fn compare_doctored(
         assert_eq!(&others, model.effects());
         let stored = dead_letters.iter().map(|((group, _), row)| (*group, row.clone()));
         assert_eq!(stored.collect::<Vec<_>>(), model.read_dead(0).1);
-        assert_eq!(state.group_snapshots(), model.snapshots());
+        assert_eq!(state.groups().snapshots(), model.snapshots());
         model.compare_views(&state);
         for effect in &effects {
             if let Effect::Accepted(accepted) = effect {
@@ -1073,7 +1073,7 @@ mod slow {
                 write_dead_letters(&mut rows, effect);
             });
             n_edited += rows.values().filter(|row| row.original.is_some()).count();
-            n_purged += state.topics().filter(|topic| topic.start > Offset::ZERO).count();
+            n_purged += state.topics().all().filter(|topic| topic.start > Offset::ZERO).count();
         }
         assert!(n_purged > 20, "too few trims deleted events: {n_purged}");
         assert!(seen["Redriven"] > 20, "too few dead letters were redriven: {seen:#?}");

@@ -29,9 +29,11 @@ use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::retention::{Retention, TopicRetention};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-use crate::schedule::ScheduledTotals;
 use crate::state::StateMachine;
-use crate::view::{EventState, GroupView, SubscriptionView, TopicView};
+use crate::state::groups::queries::{GroupView, SubscriptionView};
+use crate::state::scheduled::table::ScheduledTotals;
+use crate::state::subscriptions::queries::EventState;
+use crate::state::topics::queries::TopicView;
 
 const HOUR_MS: u64 = 3_600_000;
 const DUPLICATE_WINDOW_MS: u64 = 600_000;
@@ -1308,30 +1310,31 @@ impl Model {
                 retention: self.retention.get(&id).copied().unwrap_or_default(),
             })
             .collect();
-        assert_eq!(state.topics().collect::<Vec<_>>(), topics);
+        assert_eq!(state.topics().all().collect::<Vec<_>>(), topics);
         let mut scheduled = BTreeMap::<_, ScheduledTotals>::new();
         for event in self.scheduled() {
             let totals = scheduled.entry(event.topic).or_default();
             totals.n_events += 1;
             totals.n_bytes += event.n_bytes();
         }
-        assert_eq!(*state.scheduled(), scheduled);
-        assert_eq!(state.n_scheduled(), self.scheduled().count() as u64);
+        assert_eq!(*state.scheduled().topics(), scheduled);
+        assert_eq!(state.scheduled().n_events(), self.scheduled().count() as u64);
         let mut checkpoints = self.checkpoints();
         checkpoints.reverse();
-        assert_eq!(state.checkpoints().collect::<Vec<_>>(), checkpoints);
+        assert_eq!(state.retention().checkpoints().collect::<Vec<_>>(), checkpoints);
         for topic in topics {
             assert_eq!(state.topic_id(&topic.name), Some(topic.id));
             assert_eq!(state.topic(topic.id), Some(topic));
         }
         let views: Vec<_> = self.existing().map(|(id, group)| self.view(id, group)).collect();
-        assert_eq!(state.groups().collect::<Vec<_>>(), views);
+        assert_eq!(state.groups().all().collect::<Vec<_>>(), views);
         for (id, group) in self.existing() {
             assert_eq!(state.group(&group.name).unwrap().id, id);
             for topic in 1..=4 {
                 for offset in 0..14 {
                     let event_ref = (TopicId::new(topic), offset);
-                    let event_state = state.event_state(id, event_ref.0, Offset::new(offset));
+                    let event_state =
+                        state.subscriptions().event_state(id, event_ref.0, Offset::new(offset));
                     assert_eq!(event_state, self.event_state(group, event_ref));
                 }
             }

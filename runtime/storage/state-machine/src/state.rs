@@ -1,39 +1,62 @@
 //! The replicated state that all applied entries have produced.
+//!
+//! Each module below is one feature. Its root applies the feature's commands, `table` holds its data, and `queries`
+//! reads it, as in `state.requests().answer(..)`. A table knows nothing of [`StateMachine`], while commands and queries
+//! may use other features.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+pub(crate) mod access;
+pub(crate) mod asks;
+pub(crate) mod cancellations;
+pub(crate) mod cells;
+pub(crate) mod checkpoint;
+pub(crate) mod cron;
+pub(crate) mod dead_letters;
+pub(crate) mod disk;
+pub(crate) mod duplicates;
+pub(crate) mod erasures;
+pub(crate) mod groups;
+pub(crate) mod keyed_state;
+pub(crate) mod losses;
+pub(crate) mod moves;
+pub(crate) mod patterns;
+pub(crate) mod replays;
+pub(crate) mod requests;
+pub(crate) mod restore;
+pub(crate) mod retention;
+pub(crate) mod scheduled;
+pub(crate) mod sources;
+pub(crate) mod steps;
+pub(crate) mod subscriptions;
+pub(crate) mod topics;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::credential::Permissions;
 use tidings_types::disk_share::DiskShares;
-use tidings_types::effect::{GroupSnapshot, Refused};
-use tidings_types::erasure::{Erasure, ErasureScope};
-use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
+use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::name::GroupName;
-use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::offset::LogIndex;
 use tidings_types::version::ClusterVersion;
 
-use crate::ancestry::{Ancestry, KnownUntil};
-use crate::ask_table::AskTable;
-use crate::cron::CronTable;
-use crate::erased_keys::ErasedKeys;
-use crate::erasures::Erasures;
-use crate::group::{Group, Groups};
-use crate::instances::{Credentials, Instance};
-use crate::link::LinkState;
-use crate::losses::{LossRecord, Losses};
-use crate::producers::Producers;
-use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
-use crate::quota::Quota;
-use crate::readers::Readers;
-use crate::recent_ids::RecentIds;
-use crate::request_table::RequestTable;
-use crate::schedule::{Schedule, ScheduledTotals};
-use crate::schemas::Schemas;
-use crate::sources::{Source, Sources};
-use crate::topics::Topics;
+use crate::state::access::table::{Credentials, Instance};
+use crate::state::asks::table::AskTable;
+use crate::state::cells::link::LinkState;
+use crate::state::cron::table::CronTable;
+use crate::state::duplicates::producers::Producers;
+use crate::state::duplicates::recent_ids::RecentIds;
+use crate::state::erasures::table::Erasures;
+use crate::state::groups::quota::Quota;
+use crate::state::groups::table::Groups;
+use crate::state::losses::table::Losses;
+use crate::state::requests::table::RequestTable;
+use crate::state::restore::ancestry::Ancestry;
+use crate::state::retention::purge_points::PurgePoints;
+use crate::state::scheduled::table::Schedule;
+use crate::state::sources::table::Sources;
+use crate::state::topics::readers::Readers;
+use crate::state::topics::schemas::Schemas;
+use crate::state::topics::table::Topics;
 
 /// The state machine. Equal entries in equal order give equal states.
 ///
@@ -110,133 +133,14 @@ impl StateMachine {
         self.ts_ms
     }
 
-    /// How far back duplicates are recognized at this cluster time, for the topics in which that is less than the
-    /// [`DUPLICATE_WINDOW`](tidings_types::limits::DUPLICATE_WINDOW).
-    pub fn shortened_duplicate_windows(&self, now_ms: u64) -> Vec<(TopicId, Duration)> {
-        let shortened = self.recent_ids.shortened_windows(now_ms);
-        shortened.filter(|&(topic, _)| self.topics.get(topic).is_some()).collect()
+    /// The totals of scheduled events. The events are in the store.
+    pub const fn scheduled(&self) -> &Schedule {
+        &self.schedule
     }
 
-    /// An upper bound for the size of the remembered ids of appended and scheduled events. Each checkpoint has them all.
-    pub const fn id_bytes(&self) -> u64 {
-        self.recent_ids.checkpoint_bytes() as u64
-    }
-
-    /// The topics with scheduled events after this wall time whose ids had to make room for other ids.
-    pub fn topics_with_forgotten_ids(&self, wall_ms: u64) -> Vec<TopicId> {
-        let topics = self.recent_ids.with_forgotten_waits(wall_ms);
-        topics.filter(|topic| self.scheduled().contains_key(topic)).collect()
-    }
-
-    /// The offset below which a topic has the same events as in the cluster with this id. `None` unless this cluster
-    /// was restored or recovered from that cluster.
-    pub fn common_end(&self, cluster: &str, topic: TopicId) -> Option<Offset> {
-        let ancestry = self.ancestry.as_ref().filter(|it| it.cluster == cluster)?;
-        Some(ancestry.ends.get(&topic).copied().unwrap_or_default())
-    }
-
-    /// The id of the cluster from which this cluster was restored or recovered, and how far its retractions are known.
-    pub fn restored_from(&self) -> Option<(&str, KnownUntil)> {
-        self.ancestry.as_ref().map(|it| (it.cluster.as_str(), it.known_until))
-    }
-
-    /// The keys whose old events the readers of sources must leave out. Only a restore or a recovery adds any.
-    pub fn erased_keys(&self) -> ErasedKeys {
-        self.ancestry.as_ref().map(|it| it.erased_keys.clone()).unwrap_or_default()
-    }
-
-    /// The position up to which the events of a source are stored; 0 for an unknown source.
-    pub fn source_position(&self, source: &str) -> u64 {
-        self.sources.get(source).map_or(0, |it| it.position)
-    }
-
-    /// The position of a source with its bookmarks.
-    pub fn source(&self, name: &str) -> Source {
-        self.sources.get(name).cloned().unwrap_or_default()
-    }
-
-    /// Whether this group exists, and these permissions do not cover it.
-    pub fn is_foreign_group(&self, group: &GroupName, permissions: &Permissions) -> bool {
-        !permissions.may_join(group) && self.group_ids.contains_key(group)
-    }
-
-    /// The epoch of a new group.
-    pub(crate) fn first_epoch(&self) -> GroupEpoch {
-        self.ancestry.as_ref().map_or(GroupEpoch::FIRST, |it| it.first_epoch)
-    }
-
-    /// Everything the dispatcher needs to start serving all groups.
-    pub fn group_snapshots(&self) -> Vec<GroupSnapshot> {
-        let snapshot = |(&id, group): (&GroupId, &Arc<Group>)| group.snapshot(id, &self.topics);
-        self.groups.iter().map(snapshot).collect()
-    }
-
-    /// The entries up to which a purge is possible, oldest first: the last Checkpoint entries.
-    pub fn checkpoints(&self) -> impl Iterator<Item = LogIndex> {
-        self.purge_points.iter().map(|point| point.index)
-    }
-
-    /// The last entry that replicas may delete.
-    pub const fn purged(&self) -> LogIndex {
-        self.purged
-    }
-
-    /// The events that every replica must have, for each topic.
-    pub fn retained(&self) -> impl Iterator<Item = (TopicId, Range<Offset>)> {
-        self.topics.iter().map(|(id, topic)| (id, topic.start..topic.end))
-    }
-
-    /// The first event of a topic that every replica must have. `None` if the topic does not exist.
-    pub fn retained_start(&self, topic: TopicId) -> Option<Offset> {
-        self.topics.get(topic).map(|found| found.start)
-    }
-
-    /// The last losses of unhandled events, the newest first.
-    pub fn losses(&self) -> impl Iterator<Item = &LossRecord> {
-        self.losses.newest_first()
-    }
-
-    /// The offsets of a topic that an operator has given up, because no node had a good copy of their events.
-    pub fn given_up(&self, topic: TopicId) -> impl Iterator<Item = Range<Offset>> {
-        self.losses.given_up(topic)
-    }
-
-    /// The erasures whose bytes some node may still have, oldest first.
-    pub fn erasures(&self) -> &[Arc<Erasure>] {
-        &self.erasures.pending
-    }
-
-    /// Checks that the table of erasures has room for a further erasure.
-    ///
-    /// # Errors
-    /// If the pending erasures leave no room for an erasure with this scope.
-    pub fn check_erasure_room(&self, scope: &ErasureScope) -> Result<(), Refused> {
-        self.erasures.check_room(scope)
-    }
-
-    /// The last id that a topic has got. Ids are never used again.
-    pub const fn last_topic_id(&self) -> TopicId {
-        self.topics.last_id()
-    }
-
-    /// Number of scheduled events.
-    pub const fn n_scheduled(&self) -> u64 {
-        self.schedule.n_events()
-    }
-
-    /// The sequence of the event that was scheduled last.
-    pub const fn last_scheduled_sequence(&self) -> u64 {
-        self.schedule.last_sequence()
-    }
-
-    /// The topics that have scheduled events. The events are in the store.
-    pub const fn scheduled(&self) -> &BTreeMap<TopicId, ScheduledTotals> {
-        self.schedule.topics()
-    }
-
-    /// The topics whose scheduled events have used up their quota.
-    pub const fn full_schedules(&self) -> &BTreeSet<TopicId> {
-        self.schedule.full()
+    /// The positions in sources outside the cluster.
+    pub const fn sources(&self) -> &Sources {
+        &self.sources
     }
 
     /// Checks in debug builds that the parts of the state agree. It reads all groups, so it runs only at Checkpoint
@@ -268,22 +172,16 @@ impl StateMachine {
             Readers::new(&self.groups),
             "the readers mirror the subscriptions"
         );
-        let n_scheduled: u64 = self.scheduled().values().map(|totals| totals.n_events).sum();
-        assert_eq!(self.n_scheduled(), n_scheduled, "each scheduled event counts for one topic");
+        let n_scheduled: u64 =
+            self.scheduled().topics().values().map(|totals| totals.n_events).sum();
+        assert_eq!(
+            self.scheduled().n_events(),
+            n_scheduled,
+            "each scheduled event counts for one topic"
+        );
         assert!(
             self.cron.all().values().all(|it| self.topics.get(it.definition.topic).is_some()),
             "the topic of a cron schedule exists"
         );
-    }
-
-    /// The log after the last applied entry.
-    pub(crate) fn purge_point(&self) -> PurgePoint {
-        let ends = self.topics.iter().map(|(topic, found)| TopicEnd {
-            topic,
-            offset: found.end,
-            n_bytes: found.spans.end_bytes(),
-        });
-        let ends = Arc::new(ends.collect());
-        PurgePoint { index: self.applied, ts_ms: self.ts_ms, log_bytes: self.log_bytes, ends }
     }
 }

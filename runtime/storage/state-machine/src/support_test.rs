@@ -15,7 +15,7 @@ use tidings_types::store::StoreWrite;
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
-use crate::view::EventState;
+use crate::state::subscriptions::queries::EventState;
 
 pub(super) const GROUP: GroupId = GroupId::new(1);
 pub(super) const TOPIC: TopicId = TopicId::new(1);
@@ -137,5 +137,5 @@ pub(super) fn ack(state: &mut StateMachine, start: u64, len: u32) {
 }
 
 pub(super) fn event_state(state: &StateMachine, offset: u64) -> EventState {
-    state.event_state(GROUP, TOPIC, Offset::new(offset))
+    state.subscriptions().event_state(GROUP, TOPIC, Offset::new(offset))
 }

@@ -21,7 +21,7 @@ fn a_command_is_refused_below_its_version() {
     let mut state = StateMachine { version: ClusterVersion::new(0), ..StateMachine::new() };
     let refused = Refused::NeedsUpgrade { needed: ClusterVersion::FIRST };
     assert_eq!(command(&mut state, create_topic()), Err(refused));
-    assert_eq!(state.topics().count(), 0);
+    assert_eq!(state.topics().all().count(), 0);
 }
 
 /// A former leader may have proposed a lower version.

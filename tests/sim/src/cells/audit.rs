@@ -57,7 +57,7 @@ pub(super) fn check_data(world: &World) -> Verdict {
     for cluster in &world.clusters {
         check_rows(cluster)?;
         // An ask waits for late answers after its deadline.
-        let n_asks = cluster.log.state.request_totals(cluster.bank()).n_open_asks;
+        let n_asks = cluster.log.state.asks().request_totals(cluster.bank()).n_open_asks;
         ensure(n_asks == 0 || world.env.stats.lost_answers > 0, "I57", || {
             format!("cell {} has {n_asks} open asks", cluster.number)
         })?;
@@ -81,23 +81,26 @@ pub(super) fn check_data(world: &World) -> Verdict {
 
 fn check_idle(cluster: &Cluster) -> Verdict {
     let state = &cluster.log.state;
-    let link = state.link();
+    let link = state.cells().link();
     let has_ended = |has_ended, what: &str| {
         ensure(has_ended, "I59", || {
             let failures = cluster.link().map(|link| link.status().borrow().failures.clone());
             format!("cell {} {what}; its link reports {failures:?}", cluster.number)
         })
     };
-    has_ended(cluster.is_up() && state.is_cell_running(), "does not run")?;
+    has_ended(cluster.is_up() && state.cells().is_running(), "does not run")?;
     has_ended(link.recovery.is_none(), "still recovers")?;
-    let Moves { outgoing, incoming, .. } = state.moves();
+    let Moves { outgoing, incoming, .. } = state.moves().table();
     let phases = (outgoing.as_ref().map(|it| it.phase), incoming.as_ref().map(|it| it.phase));
-    has_ended(state.check_no_move().is_ok(), &format!("still moves partitions: {phases:?}"))?;
-    let mut tenures = state.ownership().into_iter().flat_map(|it| it.tenures());
+    has_ended(
+        state.moves().check_no_move().is_ok(),
+        &format!("still moves partitions: {phases:?}"),
+    )?;
+    let mut tenures = state.cells().ownership().into_iter().flat_map(|it| it.tenures());
     let are_direct = tenures.all(|(_, it)| it.role != Role::Owned || it.is_direct());
     has_ended(are_direct, "has partitions that are not direct")?;
     has_ended(link.notes_after(0).next().is_none(), "has unconfirmed notes")?;
-    for group in state.groups() {
+    for group in state.groups().all() {
         let is_settled = group.n_redriven == 0 && group.subscriptions.iter().all(|it| it.lag == 0);
         has_ended(is_settled, &format!("has unsettled events of {}", group.name))?;
     }
@@ -111,7 +114,7 @@ fn check_read_models(world: &World) -> Verdict {
     world.clusters.iter().for_each(|it| of_owners.append(&mut ids_by_key(it, false)));
     for cluster in &world.clusters {
         let topic = cluster.log.topic(TOPICS[0]);
-        ensure(!cluster.log.state.is_mirror_incomplete(topic), "I63", || {
+        ensure(!cluster.log.state.cells().is_mirror_incomplete(topic), "I63", || {
             format!("the read model of cell {} never catches up", cluster.number)
         })?;
         let mut of_model = ids_by_key(cluster, true);
@@ -134,7 +137,7 @@ fn check_read_models(world: &World) -> Verdict {
 /// out, because not all cells erase them.
 fn ids_by_key(cluster: &Cluster, is_for_read_model: bool) -> BTreeMap<Bytes, Vec<String>> {
     let log = &cluster.log;
-    let ownership = Arc::clone(log.state.ownership().expect("it runs as a cell"));
+    let ownership = Arc::clone(log.state.cells().ownership().expect("it runs as a cell"));
     let filter = CellFilter { ownership, is_for_read_model };
     let mut ids = BTreeMap::<_, Vec<_>>::new();
     let of_topic = |name: &&str| log.blocks_from(log.topic(name), Offset::ZERO);
@@ -195,10 +198,11 @@ fn check_rows(cluster: &Cluster) -> Verdict {
     let bank = cluster.bank();
     let keys = accounts(cluster).map(|(key, _)| key.clone());
     for key in keys.chain(dead_letters(cluster).map(|(key, _)| key)) {
-        let is_own = log.state.check_key(bank, &key).is_ok();
+        let is_own = log.state.cells().check_key(bank, &key).is_ok();
         ensure(is_own, "I56", || format!("cell {number} has a row of the foreign key {key:?}"))?;
     }
-    let mut counted = StateTotals { n_bytes: log.state.ask_bytes(bank), ..StateTotals::default() };
+    let mut counted =
+        StateTotals { n_bytes: log.state.asks().n_bytes(bank), ..StateTotals::default() };
     for (key, row) in log.rows(Table::State(bank)) {
         let entries =
             log.scan(Table::Entries(bank), &keys_of_key(key), usize::MAX, usize::MAX).rows;

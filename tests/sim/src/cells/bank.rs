@@ -326,7 +326,7 @@ impl Attempt<'_> {
     fn step_or_failure(&mut self, back_off_ms: u64) -> Option<Section> {
         let id = self.event.id();
         let GroupSnapshot { group, epoch, .. } = *self.group;
-        if self.log.state.steps_of(group, self.position).is_empty() {
+        if self.log.state.steps().of_event(group, self.position).is_empty() {
             if self.ledger.with_step.contains(id) {
                 self.env.violate("I58", format!("the recorded step of {id} runs again"));
             }

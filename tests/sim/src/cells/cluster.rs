@@ -98,20 +98,20 @@ impl Cluster {
 
     pub(super) fn bank(&self) -> GroupId {
         let name = GroupName::new(BANK).expect("it is a valid name");
-        self.log.state.stateful_group(&name).expect("each cell begins with its services")
+        self.log.state.groups().stateful(&name).expect("each cell begins with its services")
     }
 
     /// Whether it handles the events of a partition, or will when it is up again.
     pub(super) fn owns(&self, partition: u16) -> bool {
         let state = &self.log.state;
-        let role = state.ownership().and_then(|it| it.tenure(partition)).map(|it| it.role);
+        let role = state.cells().ownership().and_then(|it| it.tenure(partition)).map(|it| it.role);
         !self.is_lost
-            && state.is_cell_running()
+            && state.cells().is_running()
             && matches!(role, Some(Role::Arriving | Role::Owned))
     }
 
     pub(super) fn partitions_with(&self, role: Role) -> Vec<u16> {
-        self.log.state.ownership().iter().flat_map(|it| it.with_role(role)).collect()
+        self.log.state.cells().ownership().iter().flat_map(|it| it.with_role(role)).collect()
     }
 
     pub(super) fn begin_term(&mut self) {
@@ -239,7 +239,9 @@ impl Cluster {
         }
         self.answer_callers(env, ledger);
         let is_news = |effect: &Effect| match effect {
-            Effect::Accepted(accepted) => self.log.state.is_shared(accepted.offset_range.topic),
+            Effect::Accepted(accepted) => {
+                self.log.state.cells().is_shared(accepted.offset_range.topic)
+            }
             Effect::CellChanged
             | Effect::Erased(_)
             | Effect::GroupChanged(_)
@@ -310,7 +312,8 @@ impl Cluster {
             let position = TopicOffset::new(topic, accepted.offset_range.first.plus(idx));
             let id = event.id();
             env.note(|| {
-                let partition = self.log.state.ownership().map(|it| it.partition_of(&event));
+                let partition =
+                    self.log.state.cells().ownership().map(|it| it.partition_of(&event));
                 let way = if event.is_from_broker() { "receives" } else { "stores" };
                 format!(
                     "cell {}   {way} {id} of partition {partition:?} at {topic}/{}",
@@ -348,7 +351,7 @@ impl Cluster {
         let CellLog { state, callers, .. } = &mut self.log;
         callers.retain(|&position, request| {
             let id = request.id();
-            let Some(answer) = state.answer(bank, position, IdHash::of(id), None) else {
+            let Some(answer) = state.requests().answer(bank, position, IdHash::of(id), None) else {
                 return true;
             };
             env.note(|| format!("cell {}   answers {id} with {answer:?}", self.number));

@@ -72,7 +72,7 @@ pub(super) struct Turn<'a> {
 impl Dispatcher {
     pub(super) fn new(log: &CellLog) -> Self {
         let mut dispatcher = Self { groups: BTreeMap::new(), busy_until: BTreeMap::new() };
-        log.state.group_snapshots().iter().for_each(|it| dispatcher.apply_snapshot(it));
+        log.state.groups().snapshots().iter().for_each(|it| dispatcher.apply_snapshot(it));
         dispatcher
     }
 
@@ -162,7 +162,9 @@ impl Group {
                 for offset in
                     (block.offsets().start.max(*next).get()..block.end().get()).map(Offset::new)
                 {
-                    if turn.log.state.n_settled(group, topic, offset..offset.next()) != Some(0) {
+                    if turn.log.state.subscriptions().n_settled(group, topic, offset..offset.next())
+                        != Some(0)
+                    {
                         continue;
                     }
                     match block.event(offset) {
@@ -206,7 +208,8 @@ impl Group {
             if !seen.insert(job) || !is_free(job) {
                 continue;
             }
-            let state = turn.log.state.event_state(group, position.topic, position.offset);
+            let state =
+                turn.log.state.subscriptions().event_state(group, position.topic, position.offset);
             let (n_failures, due_ms) = match state {
                 EventState::Waiting { attempts, next, .. } => (attempts, next.due_ms()),
                 EventState::Redriven => (0, Some(0)),
@@ -286,11 +289,11 @@ impl Turn<'_> {
 fn advance_asks(is_free: impl Fn(Job) -> bool, turn: &mut Turn<'_>) {
     let state = &turn.log.state;
     let wall_ms = turn.env.wall_ms();
-    for ask in state.due_asks(wall_ms).filter(|it| is_free(Job::Ask(it.ask))) {
+    for ask in state.asks().due(wall_ms).filter(|it| is_free(Job::Ask(it.ask))) {
         turn.proposals.push((Some(Job::Ask(ask.ask)), deliver_answers(&ask).into()));
     }
-    for ask in state.asks_with_queue().filter(|it| is_free(Job::Ask(it.ask))) {
-        let request = state.queued_requests(ask.ask).next().expect("it has a queue");
+    for ask in state.asks().with_queue().filter(|it| is_free(Job::Ask(it.ask))) {
+        let request = state.asks().queued_requests(ask.ask).next().expect("it has a queue");
         let place = Some(AskPlace { number: 1, idx: request.idx });
         let address = ReplyAddress { group: BANK, caller: None, asked_ms: wall_ms, ask: place };
         let event = NewEvent {
@@ -303,10 +306,10 @@ fn advance_asks(is_free: impl Fn(Job) -> bool, turn: &mut Turn<'_>) {
         let command = Command::SendRequests { ask: ask.ask, end: request.idx + 1, sections };
         turn.proposals.push((Some(Job::Ask(ask.ask)), command.into()));
     }
-    if state.has_expired_tickets(wall_ms) && is_free(Job::Tickets) {
+    if state.requests().has_expired_tickets(wall_ms) && is_free(Job::Tickets) {
         turn.proposals.push((Some(Job::Tickets), Command::ExpireTickets { wall_ms }.into()));
     }
-    if let Some(deadline_ms) = state.next_deadline_ms(wall_ms) {
+    if let Some(deadline_ms) = state.asks().next_deadline_ms(wall_ms) {
         turn.has_reached_wall(deadline_ms);
     }
 }

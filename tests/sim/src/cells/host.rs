@@ -165,8 +165,9 @@ impl Host for SimHost {
     /// The call is a key, which its owner returns.
     fn answer(&self, call: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
-            let owns = self
-                .read(|log, _| log.state.ownership().is_some_and(|it| it.check_key(&call).is_ok()));
+            let owns = self.read(|log, _| {
+                log.state.cells().ownership().is_some_and(|it| it.check_key(&call).is_ok())
+            });
             (owns.await == Ok(true)).then_some(call)
         })
     }

@@ -185,7 +185,7 @@ fn restore(world: &mut World, cell: u16) {
     cluster.backups.truncate(env.rng.between(1, cluster.backups.len() as u64) as usize);
     let mut log = cluster.backups.last().expect("the cell had a backup").clone();
     env.note(|| format!("cell {cell} is restored from @{}", log.state.applied()));
-    let is_recovering = |log: &CellLog| log.state.link().recovery.is_some();
+    let is_recovering = |log: &CellLog| log.state.cells().link().recovery.is_some();
     let crossed = moved_between(&log, &cluster.log);
     env.stats.restores += 1;
     env.stats.restores_in_recovery += u64::from(is_recovering(&cluster.log) || is_recovering(&log));
@@ -197,8 +197,8 @@ fn restore(world: &mut World, cell: u16) {
     env.stats.unsent_at_restores += ledger.forgive(cell, &surviving);
 
     let wall_ms = env.wall_ms();
-    let retractions = cluster.log.state.retractions("lost".to_owned(), wall_ms);
-    let missed = log.state.missed(wall_ms, vec![retractions]);
+    let retractions = cluster.log.state.restore().retractions("lost".to_owned(), wall_ms);
+    let missed = log.state.restore().missed(wall_ms, vec![retractions]);
     let mut effects = Vec::new();
     log.state = log.state.for_new_cluster("lost", wall_ms, &mut effects);
     log.state.erase_missed(&missed, &mut effects);
@@ -223,7 +223,7 @@ fn restore(world: &mut World, cell: u16) {
 /// The partitions that have moved, or were released, between a backup and the end of its cell.
 fn moved_between(backup: &CellLog, end: &CellLog) -> Vec<u16> {
     let [before, after] =
-        [backup, end].map(|log| log.state.ownership().expect("it is a cell").tenures());
+        [backup, end].map(|log| log.state.cells().ownership().expect("it is a cell").tenures());
     let moved = before.zip(after).filter(|((_, before), (_, after))| {
         before.epoch != after.epoch || after.role == Role::Frozen
     });

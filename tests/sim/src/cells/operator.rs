@@ -45,7 +45,7 @@ pub(super) fn deploy_read_models(sim: &Sim) {
 }
 
 fn start_read_model(CellParts { cluster, env, ledger }: CellParts<'_>) {
-    if cluster.is_up() && !cluster.log.state.has_read_model(cluster.log.topic(TOPICS[0])) {
+    if cluster.is_up() && !cluster.log.state.cells().has_read_model(cluster.log.topic(TOPICS[0])) {
         let command = Command::CreateGroup {
             name: GroupName::new(READ_MODEL).expect("it is a valid name"),
             topics: TOPICS.map(|name| TopicName::new(name).expect("it is a valid name")).into(),
@@ -105,8 +105,10 @@ fn erase_everywhere(sim: &Sim) {
     let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
     let env = &mut world.env;
     env.stats.erasures += 1;
-    for cluster in
-        world.clusters.iter_mut().filter(|it| it.is_up() && it.log.state.check_no_move().is_ok())
+    for cluster in world
+        .clusters
+        .iter_mut()
+        .filter(|it| it.is_up() && it.log.state.moves().check_no_move().is_ok())
     {
         let erased = cluster.log.events().filter(|(at, event)| scope.contains(at.topic, event));
         let events = erased.map(|(position, _)| position).collect();

@@ -38,7 +38,7 @@ pub(super) async fn run(sim: Sim) {
         nodes::stop(&sim, cell);
         sim.with_cell(cell, |it| {
             it.cluster.checkpoint(it.env, it.ledger);
-            let report = it.cluster.log.state.link().last_recovery.as_ref();
+            let report = it.cluster.log.state.cells().link().last_recovery.as_ref();
             it.env.stats.left_out += report.map_or(0, |report| report.n_left_out);
             it.env.stats.not_emitted_again += report.map_or(0, |report| report.n_missing);
         });

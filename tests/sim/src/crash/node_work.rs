@@ -141,7 +141,7 @@ pub(crate) fn step(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
             if step % 16 == 14 {
                 node.command(command(Command::Trim { retention: Retention::NONE })).map(drop)?;
             }
-            let newest = node.replica().state().checkpoints().last();
+            let newest = node.replica().state().retention().checkpoints().last();
             if let Some(index) = newest.filter(|_| step > 12) {
                 node.command(command(Command::Purge { index })).map(drop)?;
             }

@@ -55,8 +55,8 @@ impl CrashSubject for WipeSubject {
         let known = self.promises.state.clone();
         let rows = self.promises.rows.clone();
         let mut node = Node::open(&mut self.promises, disk, self.starts.open(disk)?)?;
-        let erased = known.last_erased_entry();
-        if node.replica().state().last_erased_entry() < erased {
+        let erased = known.erasures().last_erased_entry();
+        if node.replica().state().erasures().last_erased_entry() < erased {
             return Err(Stop::wrong("the erasure is lost"));
         }
         compare(&node, disk)?;
@@ -96,7 +96,7 @@ fn fill(node: &mut Node<'_>) -> Result<(), Stop> {
     execute(node, publish(0))?;
     execute(node, Command::Checkpoint)?;
     node.write_checkpoint()?;
-    let index = node.replica().state().checkpoints().last().unwrap_or_default();
+    let index = node.replica().state().retention().checkpoints().last().unwrap_or_default();
     execute(node, Command::Purge { index })?;
     execute(node, publish(1))?;
     execute(node, Command::RemoveTopic { topic: REMOVED_TOPIC })
@@ -127,7 +127,7 @@ fn execute(node: &mut Node<'_>, command: Command) -> Result<(), Stop> {
 /// Runs the node until no erasure is pending. Only a failing disk may prevent that.
 fn wipe(node: &mut Node<'_>, disk: &MemoryDisk) -> Result<(), Stop> {
     for _ in 0..TICKS_MAX {
-        if node.replica().state().erasures().is_empty() {
+        if node.replica().state().erasures().pending().is_empty() {
             return compare(node, disk);
         }
         node.input(Input::Wake)?;
@@ -140,7 +140,7 @@ fn wipe(node: &mut Node<'_>, disk: &MemoryDisk) -> Result<(), Stop> {
 fn compare(node: &Node<'_>, disk: &MemoryDisk) -> Result<(), Stop> {
     let state = node.replica().state();
     let reader = node.replica().reader();
-    let is_erased = state.last_erased_entry() > LogIndex::ZERO;
+    let is_erased = state.erasures().last_erased_entry() > LogIndex::ZERO;
     let end = state.topic(TOPIC).map_or(0, |topic| topic.end.get());
     for (offset, key) in (0..end).map(Offset::new).zip(KEYS.into_iter().cycle()) {
         let event = reader.read_disk(TOPIC, offset, 1)?.first().and_then(|it| it.event(offset));

@@ -44,7 +44,7 @@ impl Simulation {
             let mut scrubber = Scrubber::open(reader.clone()).ok()?;
             scrubber.begin().ok()?;
             while scrubber.is_running() && scrubber.step(0).is_ok() {}
-            for (topic, offsets) in replica.state().retained() {
+            for (topic, offsets) in replica.state().retention().retained() {
                 reader.check_retained(topic, offsets);
             }
             let suspects = reader.archive().suspects();

@@ -427,7 +427,7 @@ impl Simulation {
 
     /// Describes the asks that the leader has yet to sweep, once all events are settled.
     pub(crate) fn unswept(&self, leader: usize) -> Option<String> {
-        let n_kept = self.node(leader).replica()?.state().n_kept_asks(STATEFUL_GROUP);
+        let n_kept = self.node(leader).replica()?.state().asks().n_kept(STATEFUL_GROUP);
         let needed = self.asking.model.kept();
         (n_kept > needed.len() as u64)
             .then(|| format!("I47: the leader keeps {n_kept} asks, but needs only {needed:?}"))
@@ -438,7 +438,7 @@ impl Simulation {
         let Some(replica) = self.node(at).replica() else { return Ok(()) };
         let state = replica.state();
         let id = self.id(at);
-        let open = [STATEFUL_GROUP, ASKED_GROUP].map(|group| state.request_totals(group));
+        let open = [STATEFUL_GROUP, ASKED_GROUP].map(|group| state.asks().request_totals(group));
         if open.iter().any(|it| it.n_open_asks > 0 || it.n_open_tickets > 0) {
             return Err(format!("I47: {id} still has {open:?}"));
         }
@@ -448,7 +448,7 @@ impl Simulation {
         let ids = rows.iter().filter_map(|(key, _)| key.first_chunk().copied());
         // The index of complete asks is under the id 0.
         let stored: BTreeSet<_> = ids.map(u64::from_be_bytes).filter(|&ask| ask > 0).collect();
-        let n_records = state.n_kept_asks(STATEFUL_GROUP);
+        let n_records = state.asks().n_kept(STATEFUL_GROUP);
         let kept = self.asking.model.kept();
         if stored != kept || n_records != kept.len() as u64 {
             return Err(format!(
@@ -456,7 +456,7 @@ impl Simulation {
             ));
         }
         let n_bytes: u64 = rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
-        let n_counted = state.ask_bytes(STATEFUL_GROUP);
+        let n_counted = state.asks().n_bytes(STATEFUL_GROUP);
         // The erasure of an asked key does not lower the size with which its ask counts.
         let may_count_more = !kept.is_empty() && self.asking.model.has_erased_requests();
         if n_counted < n_bytes || (n_counted > n_bytes && !may_count_more) {

@@ -88,7 +88,7 @@ impl Simulation {
     pub(crate) fn copy(&mut self, at: usize) {
         let n_topics = self.plan.n_topics as usize;
         let node = self.node_mut(at);
-        if node.replica().is_some_and(|it| it.state().topics().count() >= n_topics) {
+        if node.replica().is_some_and(|it| it.state().topics().all().count() >= n_topics) {
             node.copy = node.disk.as_ref().map(SimDisk::copy);
         }
     }

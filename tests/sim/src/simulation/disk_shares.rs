@@ -119,14 +119,16 @@ impl Simulation {
     /// Whether a replica lets the state of the stateful group grow no further.
     pub(crate) fn is_state_at_its_share(&self) -> bool {
         let mut replicas = self.nodes.iter().filter_map(|node| node.replica());
-        replicas.any(|it| it.state().disk_shares().used_up.contains(&Holder::State(STATEFUL_GROUP)))
+        replicas.any(|it| {
+            it.state().disk().disk_shares().used_up.contains(&Holder::State(STATEFUL_GROUP))
+        })
     }
 
     /// A node knows the decision that it has applied, and an instance knows that of a leader.
     fn known_shares(&self, at: usize) -> DiskShares {
         let leader = || self.nodes.iter().find(|node| node.leads())?.replica();
         let replica = self.node(at).replica().or_else(leader);
-        replica.map(|replica| replica.state().disk_shares().clone()).unwrap_or_default()
+        replica.map(|replica| replica.state().disk().disk_shares().clone()).unwrap_or_default()
     }
 
     /// Describes the backlog that a shortage has left. Once there is none, the disks get their space back.
@@ -140,7 +142,11 @@ impl Simulation {
                     >= scaled_limits(shortage.free_bytes).overdraft_bytes / 3;
             let has_full_state = shares.used_up.contains(&Holder::State(STATEFUL_GROUP));
             let has_full_dead_letters = self.node(leader).replica().is_some_and(|replica| {
-                replica.state().groups().any(|it| it.dead_letter_bytes >= DEAD_LETTER_BYTES_MIN)
+                replica
+                    .state()
+                    .groups()
+                    .all()
+                    .any(|it| it.dead_letter_bytes >= DEAD_LETTER_BYTES_MIN)
             });
             if !is_overdrawn && !has_full_state && !has_full_dead_letters {
                 return Some(format!("I45: a backlog is not worked off with {shares:?}: {lag}"));

@@ -70,7 +70,7 @@ impl Erasures {
 
     /// The events of the erasures that a replica has applied, up to the entry `last`.
     fn erased(&self, replica: &Replica, last: LogIndex) -> impl Iterator<Item = &StoredEvent> {
-        let erasures = replica.state().erasures_after(LogIndex::ZERO);
+        let erasures = replica.state().erasures().after(LogIndex::ZERO);
         erasures
             .filter(move |it| it.index <= last)
             .flat_map(|it| self.events(&it.scope, it.through))
@@ -91,7 +91,10 @@ impl Simulation {
         let Some(state) = self.leading_replica().map(Replica::state) else { return };
         let is_open = |event: &&StoredEvent| {
             let Place { topic, offset } = event.place();
-            state.readers(event.topic).any(|it| !self.settled.contains(&(it.get(), topic, offset)))
+            state
+                .topics()
+                .readers(event.topic)
+                .any(|it| !self.settled.contains(&(it.get(), topic, offset)))
         };
         let first_open = self.erasures.events(&scope, state.applied()).find(is_open);
         let through = first_open.map_or(state.applied(), |it| LogIndex::new(it.index.get() - 1));
@@ -112,7 +115,7 @@ impl Simulation {
         let Some(replica) = self.node(at).replica().filter(|_| self.plan.erases) else { return };
         let start = self.node(at).start;
         let wiped = replica.wiped();
-        let now = (start, replica.state().last_erased_entry(), wiped);
+        let now = (start, replica.state().erasures().last_erased_entry(), wiped);
         let before = self.erasures.checked.insert(at, now).unwrap_or_default();
         if before != now {
             self.require(self.check_reads(at));
@@ -140,8 +143,8 @@ impl Simulation {
             let replica = self.node(at).replica()?;
             let state = replica.state();
             let wiped = replica.wiped();
-            let last = state.last_erased_entry();
-            let n_pending = state.erasures().len();
+            let last = state.erasures().last_erased_entry();
+            let n_pending = state.erasures().pending().len();
             (wiped < last || n_pending > 0).then(|| {
                 format!(
                     "I44: {} has wiped {wiped} of {last}, and {n_pending} erasures are pending",

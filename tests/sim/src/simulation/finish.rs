@@ -156,7 +156,7 @@ impl Simulation {
     pub(crate) fn undelivered(&self, leader: usize) -> Option<String> {
         let replica = self.node(leader).replica()?;
         if self.plan.is_served() {
-            for group in replica.state().groups() {
+            for group in replica.state().groups().all() {
                 for subscription in &group.subscriptions {
                     if subscription.lag > 0 {
                         return Some(self.lag_text(
@@ -220,14 +220,14 @@ impl Simulation {
     fn check_jobs_ended(&self, at: usize) -> Result<(), String> {
         let replica = self.node(at).replica().filter(|_| self.plan.workload.job_percent > 0);
         let Some(replica) = replica else { return Ok(()) };
-        let loads = replica.state().step_loads();
+        let loads = replica.state().steps().loads();
         if !loads.is_empty() {
             return Err(format!(
                 "I51: all events are settled, and {} keeps {loads:?}",
                 self.id(at)
             ));
         }
-        for group in replica.state().groups() {
+        for group in replica.state().groups().all() {
             for row in dead_letters(replica, &group).map_err(|why| why.to_string())? {
                 let event = GroupEvent { group: group.id, topic: row.topic, offset: row.offset };
                 self.jobs.check_dead_letter(event, &row.steps)?;
@@ -265,7 +265,7 @@ impl Simulation {
         let index = state.applied().get();
         let digest = state.digest();
         let mut seen = vec![HistoryEvent::Digest { node, index, digest }];
-        for group in state.groups().collect::<Vec<_>>() {
+        for group in state.groups().all().collect::<Vec<_>>() {
             let id = group.id.get();
             for subscription in &group.subscriptions {
                 let topic = subscription.topic.get();

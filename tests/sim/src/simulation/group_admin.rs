@@ -28,7 +28,8 @@ impl Simulation {
             1..4 => Command::SetPaused { group, is_paused: false },
             _ => {
                 let Some(replica) = self.leading_replica() else { return };
-                let failing: Vec<_> = replica.state().failing(group).take(EVENTS_MAX).collect();
+                let failing: Vec<_> =
+                    replica.state().subscriptions().failing(group).take(EVENTS_MAX).collect();
                 if self.admin.n_requests().is_multiple_of(3) {
                     let Some(event) = failing.first() else { return };
                     let place = TopicOffset::new(event.topic, event.offset);

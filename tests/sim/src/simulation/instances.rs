@@ -78,7 +78,7 @@ impl Simulation {
                 continue;
             };
             if let Some(ProcessId { node: id, incarnation }) =
-                state.find_instance(&credential, nonce)
+                state.access().find_instance(&credential, nonce)
             {
                 self.stats.instances += 1;
                 self.stats.reused_ids += u64::from(!self.instances.ids.insert(id));
@@ -203,9 +203,9 @@ impl Simulation {
     pub(crate) fn check_members_are_open(&mut self, at: usize) {
         let Some(state) = self.node(at).replica().map(|it| it.state()) else { return };
         let is_closed = |&(_, ProcessId { node: member, incarnation }): &(GroupId, ProcessId)| {
-            member.is_instance() && !state.is_open(ProcessId { node: member, incarnation })
+            member.is_instance() && !state.access().is_open(ProcessId { node: member, incarnation })
         };
-        let closed = state.memberships().find(is_closed);
+        let closed = state.groups().memberships().find(is_closed);
         if let Some((group, ProcessId { node: member, .. })) = closed {
             self.fail(format!(
                 "{member} is closed, but {} has it as a member of {group}",
@@ -249,15 +249,18 @@ impl Simulation {
     /// Describes a record that the leader still has of an instance, after all instances have ended.
     pub(crate) fn unclosed(&self, leader: usize) -> Option<String> {
         let state = self.node(leader).replica().filter(|_| self.instances.is_closing)?.state();
-        if let Some((id, _)) = state.instances().next() {
+        if let Some((id, _)) = state.access().instances().next() {
             return Some(format!("{id} is still open"));
         }
-        if let Some(group) = state.group_names().find(|group| group.owner().is_some()) {
+        if let Some(group) = state.groups().names().find(|group| group.owner().is_some()) {
             return Some(format!("the group {group} has outlived its instance"));
         }
         self.admin.groups().iter().find_map(|&group| {
-            let id =
-                self.instances.ids.iter().find(|&&id| state.has_joined(group, id) == Some(true))?;
+            let id = self
+                .instances
+                .ids
+                .iter()
+                .find(|&&id| state.groups().has_joined(group, id) == Some(true))?;
             Some(format!("{group} has a record of {id}, which is closed"))
         })
     }

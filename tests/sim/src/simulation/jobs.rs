@@ -221,7 +221,7 @@ impl Simulation {
     pub(crate) fn check_steps_ended(&mut self, at: usize, event: GroupEvent) {
         let Some(replica) = self.node(at).replica() else { return };
         let GroupEvent { group, topic, offset } = event;
-        let steps = replica.state().steps_of(group, TopicOffset::new(topic, offset));
+        let steps = replica.state().steps().of_event(group, TopicOffset::new(topic, offset));
         if !steps.is_empty() {
             let what = format!("I51: {} has settled {event:?}, and keeps {steps:?}", self.id(at));
             self.fail(what);

@@ -199,7 +199,7 @@ impl Simulation {
             (!Store::is_written(store)).then(|| "it is writing".to_owned()),
         ];
         let missing = || {
-            let mut retained = replica.state().retained();
+            let mut retained = replica.state().retention().retained();
             retained.find_map(|(topic, offsets)| reader.verify_retained(topic, offsets).err())
         };
         errors.into_iter().flatten().next().or_else(|| missing().map(|error| error.to_string()))

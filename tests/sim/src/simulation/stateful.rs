@@ -302,7 +302,7 @@ impl Simulation {
         let Some(replica) = self.node(at).replica() else { return };
         let totals = replica.state().group(&group_name(0)).and_then(|group| group.state);
         // The rows of asks have a check of their own.
-        let ask_bytes = replica.state().ask_bytes(STATEFUL_GROUP);
+        let ask_bytes = replica.state().asks().n_bytes(STATEFUL_GROUP);
         let totals = totals.map(|it| StateTotals { n_bytes: it.n_bytes - ask_bytes, ..it });
         let scan = |table: fn(GroupId) -> Table| {
             let read =

@@ -69,7 +69,11 @@ impl Arrivals {
             cell,
             epochs: incoming.epochs.clone(),
             translation: Arc::clone(&incoming.translation),
-            erased: Erased { keys: state.erased_keys(), began_ms: incoming.began_ms, catalog },
+            erased: Erased {
+                keys: state.erasures().erased_keys(),
+                began_ms: incoming.began_ms,
+                catalog,
+            },
         }
     }
 

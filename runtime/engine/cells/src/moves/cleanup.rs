@@ -31,7 +31,11 @@ pub(crate) async fn run(link: &Link) {
 async fn clean(link: &Link) -> Result<(), MoveError> {
     let (catalog, partitions, revision) = link
         .read(|state| {
-            (state.move_catalog(), state.vacated_partitions(), state.moves().clean_revision)
+            (
+                state.moves().catalog(),
+                state.moves().vacated_partitions(),
+                state.moves().table().clean_revision,
+            )
         })
         .await?;
     if partitions.is_empty() {

@@ -64,7 +64,7 @@ pub(crate) async fn run(link: &Link) {
 /// Brings the outgoing move to its end.
 async fn drive(link: &Link) -> Result<(), MoveError> {
     link.host.catch_up().await?;
-    let Some(outgoing) = link.read(|state| state.moves().outgoing.clone()).await? else {
+    let Some(outgoing) = link.read(|state| state.moves().table().outgoing.clone()).await? else {
         return Ok(());
     };
     if outgoing.phase == OutgoingPhase::Released && hand_over(link, outgoing.to).await? {
@@ -85,7 +85,7 @@ async fn drive(link: &Link) -> Result<(), MoveError> {
 /// Tells the receiver that the released partitions are its own, and ends the move. `false`: it lacks their data.
 async fn hand_over(link: &Link, to: u16) -> Result<bool, MoveError> {
     link.host.catch_up().await?;
-    let release = link.read(move |state| state.moves().releases.get(&to).cloned()).await?;
+    let release = link.read(move |state| state.moves().table().releases.get(&to).cloned()).await?;
     let release = release.ok_or(HostError::Refused(Refused::CellChanged))?;
     // The marks come first, or a restore of this cell could lead to two owners.
     let mark = Message::Released(release.clone());
@@ -112,14 +112,14 @@ struct Prospect {
 
 impl Prospect {
     fn of(state: &StateMachine, from: u16) -> Result<Self, MoveRefused> {
-        let moves = state.moves();
+        let moves = state.moves().table();
         let outgoing = moves.outgoing.as_ref().ok_or(MoveRefused::NoMove { cell: from })?;
         // Only this cell can leave out the events that its handlers emit again.
-        if state.link().recovery.is_some() && outgoing.phase < OutgoingPhase::Released {
+        if state.cells().link().recovery.is_some() && outgoing.phase < OutgoingPhase::Released {
             return Err(MoveRefused::NotReady { cell: from });
         }
         let is_frozen = outgoing.phase > OutgoingPhase::Copying;
-        let catalog = if is_frozen { (*outgoing.catalog).clone() } else { state.move_catalog() };
+        let catalog = if is_frozen { (*outgoing.catalog).clone() } else { state.moves().catalog() };
         Ok(Self {
             to: outgoing.to,
             offer: Offer {
@@ -159,7 +159,7 @@ impl<'a> Export<'a> {
         run_command(link, MoveCommand::BeginExport { attempt, catalog: offer.catalog.clone() })
             .await?;
         link.host.catch_up().await?;
-        let outgoing = link.read(|state| state.moves().outgoing.clone()).await?;
+        let outgoing = link.read(|state| state.moves().table().outgoing.clone()).await?;
         let outgoing =
             outgoing.filter(|it| it.attempt == Some(attempt) && it.epochs == offer.epochs);
         let outgoing = outgoing.ok_or(HostError::Refused(Refused::CellChanged))?;
@@ -296,7 +296,7 @@ impl<'a> Export<'a> {
 
     /// The move, if this is still its attempt.
     async fn current(&mut self) -> Result<Arc<Outgoing>, HostError> {
-        let outgoing = self.link.read(|state| state.moves().outgoing.clone()).await?;
+        let outgoing = self.link.read(|state| state.moves().table().outgoing.clone()).await?;
         outgoing.filter(|it| it.attempt == Some(self.attempt)).ok_or(Refused::CellChanged.into())
     }
 
@@ -322,7 +322,7 @@ impl<'a> Export<'a> {
             }
             let reason = "the move waits for the queued requests of asks".to_owned();
             let has_queue =
-                self.link.read(|state| state.asks_with_queue().next().is_some()).await?;
+                self.link.read(|state| state.asks().with_queue().next().is_some()).await?;
             if has_queue {
                 self.link.set_failure(Part::Export, Some(reason));
                 sleep(RETRY_PAUSE).await;
@@ -336,7 +336,7 @@ impl<'a> Export<'a> {
         self.send_journal().await?;
         let outgoing = Arc::clone(&self.outgoing);
         let erased = Erased {
-            keys: link.read(StateMachine::erased_keys).await?,
+            keys: link.read(|state| state.erasures().erased_keys()).await?,
             began_ms: outgoing.began_ms,
             catalog: Arc::clone(&outgoing.catalog),
         };
@@ -397,10 +397,12 @@ async fn read_taken(link: &Link) -> Result<BTreeSet<TopicOffset>, MoveError> {
 pub(crate) async fn disown(link: &Link, releases: Vec<Release>) -> Result<(), HostError> {
     let (catalog, partitions) = link
         .read(move |state| {
-            let is_in_doubt = state.link().recovery.as_ref().is_some_and(|it| it.ends.is_none());
+            let is_in_doubt =
+                state.cells().link().recovery.as_ref().is_some_and(|it| it.ends.is_none());
             let releases = releases.iter().filter(|_| is_in_doubt);
-            let partitions = releases.flat_map(|it| state.coming_epochs(&it.epochs).into_keys());
-            (state.move_catalog(), partitions.collect::<BTreeSet<_>>())
+            let partitions =
+                releases.flat_map(|it| state.moves().coming_epochs(&it.epochs).into_keys());
+            (state.moves().catalog(), partitions.collect::<BTreeSet<_>>())
         })
         .await?;
     if partitions.is_empty() {

@@ -103,10 +103,16 @@ impl History {
         let starts = link.read(move |state| {
             let start_of = |&topic: &TopicId| {
                 let has_history = shared.is_shared(topic) && !is_open_only;
-                let floors =
-                    shared.groups.keys().filter_map(|&it| state.floors_of(it).remove(&topic));
-                let start = if has_history { state.retained_start(topic) } else { floors.min() };
-                (topic, start.unwrap_or_else(|| state.topic_end(topic)))
+                let floors = shared
+                    .groups
+                    .keys()
+                    .filter_map(|&it| state.subscriptions().floors_of(it).remove(&topic));
+                let start = if has_history {
+                    state.retention().retained_start(topic)
+                } else {
+                    floors.min()
+                };
+                (topic, start.unwrap_or_else(|| state.topics().end(topic)))
             };
             shared.topics.keys().map(start_of).collect::<BTreeMap<_, _>>()
         });
@@ -138,8 +144,8 @@ impl History {
         let catalog = Arc::clone(&self.catalog);
         let (ends, ownership) = link
             .read(move |state| {
-                let ends = catalog.topics.keys().map(|&topic| (topic, state.topic_end(topic)));
-                (ends.collect::<BTreeMap<_, _>>(), state.ownership().cloned())
+                let ends = catalog.topics.keys().map(|&topic| (topic, state.topics().end(topic)));
+                (ends.collect::<BTreeMap<_, _>>(), state.cells().ownership().cloned())
             })
             .await?;
         self.scan.extend_to(&ends);
@@ -252,10 +258,10 @@ fn n_in_batch<'a>(spots: impl Iterator<Item = &'a Spot>) -> usize {
 
 fn statuses(state: &StateMachine, spots: &[Spot]) -> Vec<Status> {
     let status = |&Spot { position, type_hash, .. }: &Spot| {
-        if state.is_open_anywhere(position) {
+        if state.moves().is_open_anywhere(position) {
             Status::Open
         } else {
-            Status::Settled(state.settled_fate(position, type_hash))
+            Status::Settled(state.moves().settled_fate(position, type_hash))
         }
     };
     spots.iter().map(status).collect()

@@ -51,7 +51,7 @@ pub async fn end_import(link: &Link, from: u16) -> Result<ImportEnd, MoveError> 
         return Err(MoveRefused::NotReady { cell }.into());
     }
     link.host.catch_up().await?;
-    let incoming = link.read(|state| state.moves().incoming.clone()).await?;
+    let incoming = link.read(|state| state.moves().table().incoming.clone()).await?;
     let incoming =
         incoming.filter(|it| it.from == from).ok_or(MoveRefused::NoMove { cell: from })?;
     let release = match incoming.phase {
@@ -63,7 +63,7 @@ pub async fn end_import(link: &Link, from: u16) -> Result<ImportEnd, MoveError> 
     let message =
         release.map_or(MoveMessage::GiveUp { attempt: incoming.attempt }, MoveMessage::End);
     call(link, cell, message).await?;
-    let coming = link.read(move |state| state.coming_epochs(&incoming.epochs)).await?;
+    let coming = link.read(move |state| state.moves().coming_epochs(&incoming.epochs)).await?;
     Ok(if coming.is_empty() { ImportEnd::TakenOver } else { ImportEnd::Dropped })
 }
 
@@ -93,7 +93,7 @@ pub(crate) async fn run(link: &Link) {
 
 async fn read_channel(link: &Link) {
     let channel = Channel::Moves(link.cell.number);
-    let stored = || link.read(move |state| state.link().cursor(channel).next);
+    let stored = || link.read(move |state| state.cells().link().cursor(channel).next);
     let mut readings = follow(link, channel, link.persist(Part::Import, stored).await);
     let mut backlog_end = None;
     while let Some(reading) = readings.next().await {
@@ -178,7 +178,8 @@ impl Reception<'_> {
             MoveMessage::End(release) => self.end(release).await,
             MoveMessage::Inquiry { epochs } => self.tell(epochs.clone()).await,
             &MoveMessage::GiveUp { attempt } => {
-                let incoming = self.link.read(|state| state.moves().incoming.clone()).await?;
+                let incoming =
+                    self.link.read(|state| state.moves().table().incoming.clone()).await?;
                 if incoming
                     .is_some_and(|it| it.attempt == attempt && it.phase < IncomingPhase::Unpacking)
                 {
@@ -191,7 +192,7 @@ impl Reception<'_> {
 
     /// The present attempt, if it is one of the sender.
     async fn incoming(self) -> Result<Option<Arc<Incoming>>, MoveError> {
-        let incoming = self.link.read(|state| state.moves().incoming.clone()).await?;
+        let incoming = self.link.read(|state| state.moves().table().incoming.clone()).await?;
         Ok(incoming.filter(|it| it.from == self.from))
     }
 
@@ -201,19 +202,19 @@ impl Reception<'_> {
         let checked = self.link.read(move |state| {
             let is_busy =
                 |it: &Arc<Incoming>| it.from != offer.from || it.phase == IncomingPhase::Unpacking;
-            if state.link().recovery.is_some() {
+            if state.cells().link().recovery.is_some() {
                 return Err(MoveRefused::NotReady { cell });
-            } else if state.moves().incoming.as_ref().is_some_and(is_busy) {
+            } else if state.moves().table().incoming.as_ref().is_some_and(is_busy) {
                 return Err(MoveRefused::Busy { cell });
             }
-            let coming = state.coming_epochs(&offer.epochs);
+            let coming = state.moves().coming_epochs(&offer.epochs);
             if let Some(&partition) = offer.epochs.keys().find(|it| !coming.contains_key(*it)) {
                 return Err(MoveRefused::NotOwned { cell: offer.from, partition });
             }
-            state.translate_offer(&offer)?;
-            state.check_move_handlers(&load)?;
-            state.check_move_retention(&load)?;
-            state.check_move_room(&load, spare_bytes)
+            state.moves().translate_offer(&offer)?;
+            state.moves().check_handlers(&load)?;
+            state.moves().check_retention(&load)?;
+            state.moves().check_room(&load, spare_bytes)
         });
         checked.await??;
         Ok(MoveReply::Accepted)
@@ -229,8 +230,12 @@ impl Reception<'_> {
         let epochs = offer.epochs.clone();
         let (coming, incoming, is_recovering) = link
             .read(move |state| {
-                let is_recovering = state.link().recovery.is_some();
-                (state.coming_epochs(&epochs), state.moves().incoming.clone(), is_recovering)
+                let is_recovering = state.cells().link().recovery.is_some();
+                (
+                    state.moves().coming_epochs(&epochs),
+                    state.moves().table().incoming.clone(),
+                    is_recovering,
+                )
             })
             .await?;
         if coming.is_empty() {
@@ -253,7 +258,11 @@ impl Reception<'_> {
         loop {
             let coming = coming.clone();
             let are_clean = move |state: &StateMachine| {
-                state.vacated_partitions().iter().all(|partition| !coming.contains_key(partition))
+                state
+                    .moves()
+                    .vacated_partitions()
+                    .iter()
+                    .all(|partition| !coming.contains_key(partition))
             };
             if link.read(are_clean).await? {
                 break;
@@ -300,7 +309,7 @@ impl Reception<'_> {
 
     async fn end(self, release: &Release) -> Result<MoveReply, MoveError> {
         let Self { link, from, .. } = self;
-        let incoming = link.read(|state| state.moves().incoming.clone()).await?;
+        let incoming = link.read(|state| state.moves().table().incoming.clone()).await?;
         // This cell passes on the mark of a sender that is gone.
         let from =
             incoming.as_ref().filter(|_| from == link.cell.number).map_or(from, |it| it.from);
@@ -310,7 +319,7 @@ impl Reception<'_> {
             return Ok(MoveReply::Done);
         }
         let epochs = release.epochs.clone();
-        let coming = link.read(move |state| state.coming_epochs(&epochs)).await?;
+        let coming = link.read(move |state| state.moves().coming_epochs(&epochs)).await?;
         Ok(if coming.is_empty() { MoveReply::Done } else { MoveReply::Lost })
     }
 
@@ -318,7 +327,7 @@ impl Reception<'_> {
     async fn tell(self, epochs: BTreeMap<u16, u32>) -> Result<MoveReply, MoveError> {
         let Self { link, from: to, .. } = self;
         link.host.catch_up().await?;
-        let moves = link.read(|state| state.moves().clone()).await?;
+        let moves = link.read(|state| state.moves().table().clone()).await?;
         let has_all = |all: &BTreeMap<u16, u32>| {
             epochs.iter().all(|(partition, epoch)| all.get(partition) == Some(epoch))
         };
@@ -342,7 +351,7 @@ struct CurrentImport {
 async fn current(link: &Link) -> Result<Option<CurrentImport>, MoveError> {
     let cell = link.cell;
     let query = move |state: &StateMachine| {
-        let incoming = state.moves().incoming.clone()?;
+        let incoming = state.moves().table().incoming.clone()?;
         let arrivals = Arrivals::new(state, cell, &incoming);
         Some(CurrentImport { incoming, arrivals })
     };
@@ -420,7 +429,8 @@ async fn watch_sender(link: &Link) {
     loop {
         link.until(|it| it.incoming.is_some_and(|it| it.phase < IncomingPhase::Unpacking)).await;
         sleep(interval).await;
-        let Ok(Some(incoming)) = link.read(|state| state.moves().incoming.clone()).await else {
+        let Ok(Some(incoming)) = link.read(|state| state.moves().table().incoming.clone()).await
+        else {
             continue;
         };
         let now = Some((incoming.attempt, incoming.next_part));
@@ -446,7 +456,7 @@ async fn watch_sender(link: &Link) {
 
 /// Tells operators if an attempt lacks parts, although its sender has ended the move.
 async fn report_if_incomplete(link: &Link, attempt: u64) {
-    let incoming = link.read(|state| state.moves().incoming.clone()).await.ok().flatten();
+    let incoming = link.read(|state| state.moves().table().incoming.clone()).await.ok().flatten();
     let incomplete =
         incoming.filter(|it| it.attempt == attempt && it.phase < IncomingPhase::Complete);
     if let Some(Incoming { from, .. }) = incomplete.as_deref() {

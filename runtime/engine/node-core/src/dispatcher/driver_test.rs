@@ -271,7 +271,7 @@ impl World {
         self.topics = vec![users, orders];
         self.mails = mails;
         self.emits_to = mails;
-        self.groups = self.state.groups().map(|group| group.id).collect();
+        self.groups = self.state.groups().all().map(|group| group.id).collect();
     }
 
     /// The same with several processes. Messages take time, and leases expire.
@@ -323,7 +323,7 @@ impl World {
 
     /// The process knows its number of removals.
     pub(super) fn join(&mut self, group: GroupId, node: NodeId, incarnation: u64) {
-        let snapshots = self.state.group_snapshots();
+        let snapshots = self.state.groups().snapshots();
         let removals =
             snapshots.into_iter().filter(|of| of.group == group).flat_map(|of| of.removals);
         let incarnation = Incarnation::new(incarnation);
@@ -674,7 +674,7 @@ impl World {
     ) {
         assert!(self.is_leading, "delivered without leading");
         assert!(!self.draining.contains(&group), "delivered while draining");
-        let is_paused = self.state.groups().any(|found| found.id == group && found.is_paused);
+        let is_paused = self.state.groups().all().any(|found| found.id == group && found.is_paused);
         assert!(!is_paused, "delivered while paused");
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()));
         let sizes = deliveries.iter().map(|delivery| delivery.event.encoded_bytes());
@@ -704,7 +704,7 @@ impl World {
         let seen = (group, d.topic, d.offset);
         let key_hash = d.event.key_hash;
         let mut is_redriven = false;
-        match self.state.event_state(group, d.topic, d.offset) {
+        match self.state.subscriptions().event_state(group, d.topic, d.offset) {
             EventState::Waiting { attempts, next, .. } => {
                 assert_eq!(d.attempt, attempts + 1, "{seen:?}");
                 assert!(
@@ -727,7 +727,7 @@ impl World {
         for &TopicOffset { topic, offset } in self.keys[&key_hash].iter().take_while(is_earlier) {
             let other = (group, topic, offset);
             let is_here = self.in_flight.get(&other).is_some_and(|out| out.batch == batch);
-            let event_state = self.state.event_state(group, topic, offset);
+            let event_state = self.state.subscriptions().event_state(group, topic, offset);
             let is_settled = !matches!(event_state, EventState::Waiting { .. });
             assert!(
                 is_here || is_settled || self.succeeded.contains(&other),
@@ -972,8 +972,10 @@ impl World {
         let end = self.state.topic(topic).unwrap().end.get();
         let offset = Offset::new(self.rng.below(end.max(1)));
         let seen = (group, topic, offset);
-        let is_open =
-            matches!(self.state.event_state(group, topic, offset), EventState::Waiting { .. });
+        let is_open = matches!(
+            self.state.subscriptions().event_state(group, topic, offset),
+            EventState::Waiting { .. }
+        );
         // As long as no member is removed, no other worker can have an event that is in flight
         // here.
         let is_out = self.in_flight.contains_key(&seen) && !self.may_repeat;
@@ -1007,7 +1009,7 @@ impl World {
         at: u64,
         _key: &str,
     ) {
-        let snapshots = self.state.group_snapshots();
+        let snapshots = self.state.groups().snapshots();
         let snapshot = snapshots.iter().find(|snapshot| snapshot.group == group).unwrap();
         let failed_attempt = FailedAttempt {
             offset: Offset::new(at),
@@ -1037,7 +1039,7 @@ impl World {
         // A replica leads only after it has applied all earlier terms.
         self.apply_late();
         self.is_leading = true;
-        let snapshots = self.state.group_snapshots();
+        let snapshots = self.state.groups().snapshots();
         self.failure_detector.start_leading(self.now(), &snapshots);
         self.wake_detector_later();
         self.turn(|it, now| it.start_leading(now, &snapshots));
@@ -1402,7 +1404,7 @@ impl World {
         for (node, process) in &self.processes {
             assert!(process.member.is_idle(), "{node} still keeps committed outcomes");
         }
-        for group in self.state.groups() {
+        for group in self.state.groups().all() {
             let observed = self.dispatcher.observe(group.id).unwrap();
             for subscription in &group.subscriptions {
                 assert_eq!(subscription.lag, 0, "{subscription:?} {observed:?}");

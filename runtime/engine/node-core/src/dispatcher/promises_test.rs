@@ -96,7 +96,7 @@ fn seek_back(world: &mut World, group: GroupId, topic: TopicId) {
         return;
     }
     world.n_seeks += 1;
-    let view = world.state.groups().find(|view| view.id == group).unwrap();
+    let view = world.state.groups().all().find(|view| view.id == group).unwrap();
     let is_it = |subscription: &&SubscriptionView| subscription.topic == topic;
     let floor = view.subscriptions.iter().find(is_it).unwrap().floor;
     let to = Offset::new(world.rng.below(floor.get() + 1));
@@ -112,8 +112,11 @@ fn redrive(world: &mut World) {
 /// An operator retries events before their back-off has ended.
 fn retry_now(world: &mut World) {
     let group = world.groups[world.rng.below(2) as usize];
-    let events =
-        world.state.failing(group).map(|failing| TopicOffset::new(failing.topic, failing.offset));
+    let events = world
+        .state
+        .subscriptions()
+        .failing(group)
+        .map(|failing| TopicOffset::new(failing.topic, failing.offset));
     let events: Vec<_> = events.take(3).collect();
     world.command(Command::RetryNow { group, events });
 }

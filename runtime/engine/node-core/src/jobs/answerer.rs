@@ -67,15 +67,15 @@ impl Job for Answerer {
             return;
         }
         self.seen = Some(state.applied());
-        self.next_ms = state.next_deadline_ms(now.wall_ms);
+        self.next_ms = state.asks().next_deadline_ms(now.wall_ms);
         self.retry_at = None;
-        if !self.is_expiring && state.has_expired_tickets(now.wall_ms) {
+        if !self.is_expiring && state.requests().has_expired_tickets(now.wall_ms) {
             self.is_expiring = true;
             let command = Command::ExpireTickets { wall_ms: now.wall_ms };
             out.proposals.push((JobWork::ExpireTickets, command.into()));
         }
         self.deliver(cx, out);
-        if state.asks_with_queue().next().is_some() {
+        if state.asks().with_queue().next().is_some() {
             if now.mono >= self.send_at && (cx.append_bytes_max == 0 || !self.send(cx, out)) {
                 self.send_at = now.mono + TICK;
             }
@@ -116,7 +116,7 @@ impl Answerer {
         let held = cx.dispatcher.held_keys();
         let mut deliveries = BTreeMap::new();
         let mut n_bytes = 0;
-        for ask in state.due_asks(now.wall_ms) {
+        for ask in state.asks().due(now.wall_ms) {
             if n_bytes >= STEP_BYTES || self.delivering.len() >= DELIVERING_MAX {
                 break;
             }
@@ -147,7 +147,7 @@ impl Answerer {
     /// others are on their way.
     fn send(&mut self, cx: &JobContext<'_>, out: &mut JobOutput) -> bool {
         let held = cx.dispatcher.held_keys();
-        for ask in cx.state.asks_with_queue() {
+        for ask in cx.state.asks().with_queue() {
             if self.sending.len() >= SENDING_MAX {
                 break;
             }
@@ -197,14 +197,14 @@ fn next_requests(
     let mut sections = BTreeMap::new();
     let mut n_bytes = 0;
     let mut end = None;
-    for QueuedView { idx, topic, group, key_hash, event } in state.queued_requests(ask.ask) {
+    for QueuedView { idx, topic, group, key_hash, event } in state.asks().queued_requests(ask.ask) {
         n_bytes += event.encoded_bytes() + ID_BYTES + ask.event.headers.len();
         if end.is_some() && n_bytes > STEP_BYTES {
             break;
         }
         if let Some(group) = group {
             if held.contains_in(topic, key_hash)
-                || state.disk_shares().check_topic(topic, EventTiming::Immediate).is_err()
+                || state.disk().disk_shares().check_topic(topic, EventTiming::Immediate).is_err()
             {
                 break;
             }

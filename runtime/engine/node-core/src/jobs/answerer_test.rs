@@ -235,8 +235,8 @@ impl Leader {
         assert!((0..100).any(|_| !self.sweep_with(|_| {})), "the sweeper keeps reading");
         let rows = self.rows(Table::Asks(ORDERS));
         let n_bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
-        assert_eq!(self.state.ask_bytes(ORDERS), n_bytes as u64);
-        self.state.n_kept_asks(ORDERS)
+        assert_eq!(self.state.asks().n_bytes(ORDERS), n_bytes as u64);
+        self.state.asks().n_kept(ORDERS)
     }
 
     fn rows(&self, table: Table) -> Vec<(Bytes, Bytes)> {

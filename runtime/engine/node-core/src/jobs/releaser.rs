@@ -126,7 +126,7 @@ impl Releaser {
 
     /// Expects a due event in each topic with scheduled events, until the next read has looked.
     fn suspect_all(&mut self, state: &StateMachine) {
-        state.scheduled().keys().for_each(|&topic| self.expect(topic, ScheduleKey::MIN));
+        state.scheduled().topics().keys().for_each(|&topic| self.expect(topic, ScheduleKey::MIN));
     }
 
     /// Notes that the topic can have an event with this key.

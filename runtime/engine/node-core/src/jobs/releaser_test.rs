@@ -154,7 +154,10 @@ impl Leader {
     }
 
     fn assert_empty(&self) {
-        assert_eq!((self.state.n_scheduled(), self.state.scheduled().len()), (0, 0));
+        assert_eq!(
+            (self.state.scheduled().n_events(), self.state.scheduled().topics().len()),
+            (0, 0)
+        );
         for table in [A, B].map(Table::Scheduled).into_iter().chain([A, B].map(Table::ScheduledIds))
         {
             assert_eq!(self.store.scan(table, &KeyRange::ALL, 1, 1).unwrap().value.rows, []);

@@ -63,7 +63,7 @@ impl Sweeper {
     /// Starts a term, in which nothing is known about the events that were settled before.
     pub(super) fn new(state: &StateMachine) -> Self {
         let mut sweeper = Self::default();
-        for group in state.groups_with_complete_asks() {
+        for group in state.asks().groups_with_complete_asks() {
             sweeper.groups.entry(group).or_default().add(ALL_OFFSETS);
         }
         sweeper
@@ -84,7 +84,7 @@ impl Sweeper {
                 Effect::SeekApplied(snapshot) => (snapshot.group, None, ALL_OFFSETS),
                 _ => continue,
             };
-            let of_asks = state.topic_of_complete_asks(group);
+            let of_asks = state.asks().topic_of_complete_asks(group);
             if of_asks.is_some_and(|of_asks| topic.is_none_or(|topic| topic == of_asks)) {
                 self.groups.entry(group).or_default().add(offsets);
             }
@@ -95,16 +95,16 @@ impl Sweeper {
     fn next_read(&mut self, now: Duration, state: &StateMachine) -> Option<AskRead> {
         self.groups.retain(|&group, due| {
             now < due.paused_until
-                || (!due.ranges.is_empty() && state.topic_of_complete_asks(group).is_some())
+                || (!due.ranges.is_empty() && state.asks().topic_of_complete_asks(group).is_some())
         });
         let ready = self.groups.iter_mut().filter(|(_, due)| now >= due.paused_until);
         let (&group, due) = ready.min_by_key(|(_, due)| due.paused_until)?;
-        let topic = state.topic_of_complete_asks(group)?;
+        let topic = state.asks().topic_of_complete_asks(group)?;
         let first = (0..READ_ROWS_MAX).map_while(|_| due.ranges.pop_first());
         let offsets: VecDeque<_> = first.map(|(start, end)| start..end).collect();
         let read_at = state.applied();
         self.running = Some(Sweep { group, topic, read_at, offsets: offsets.clone() });
-        let has_dead_letters = state.has_dead_letters(group, topic);
+        let has_dead_letters = state.dead_letters().has_any(group, topic);
         Some(AskRead { group, topic, offsets, has_dead_letters })
     }
 
@@ -117,7 +117,10 @@ impl Sweeper {
         // An event that is due again may have become a dead letter during the read. A later sweep decides about it.
         let is_unneeded = |&offset: &Offset| {
             !due.contains(offset)
-                && matches!(cx.state.event_state(group, topic, offset), EventState::Settled)
+                && matches!(
+                    cx.state.subscriptions().event_state(group, topic, offset),
+                    EventState::Settled
+                )
         };
         asks.retain(|ask| ask.events.iter().all(is_unneeded));
         if asks.is_empty() {

@@ -48,7 +48,7 @@ pub(crate) struct Ticker {
 impl Job for Ticker {
     fn due(&self, cx: &JobContext<'_>) -> Option<Duration> {
         let JobContext { now, state, dispatcher, .. } = *cx;
-        let able = state.cron_schedules().values().filter(|it| self.can_tick(it, state));
+        let able = state.cron().schedules().values().filter(|it| self.can_tick(it, state));
         let differs = changed(state, dispatcher).next().is_some()
             || undeclared(state, dispatcher).next().is_some();
         let review = differs.then(|| self.review_at.saturating_sub(now.mono));
@@ -71,9 +71,10 @@ impl Job for Ticker {
 
 impl Ticker {
     fn can_tick(&self, schedule: &CronSchedule, state: &StateMachine) -> bool {
-        !state.awaits_last_tick(schedule)
-            && state.makes_ticks(&schedule.definition)
+        !state.cron().awaits_last_tick(schedule)
+            && state.cron().makes_ticks(&schedule.definition)
             && state
+                .disk()
                 .disk_shares()
                 .check_topic(schedule.definition.topic, EventTiming::Immediate)
                 .is_ok()
@@ -81,7 +82,7 @@ impl Ticker {
     }
 
     fn propose_ticks(&mut self, wall_ms: u64, state: &StateMachine, out: &mut JobOutput) {
-        let schedules = state.cron_schedules().iter();
+        let schedules = state.cron().schedules().iter();
         let mut due: Vec<_> =
             schedules.filter(|(_, it)| it.next_ms <= wall_ms && self.can_tick(it, state)).collect();
         due.sort_by_key(|(_, schedule)| schedule.next_ms);
@@ -115,7 +116,7 @@ fn undeclared<'a>(
     state: &'a StateMachine,
     dispatcher: &'a Dispatcher,
 ) -> impl Iterator<Item = &'a ScheduleName> {
-    state.cron_schedules().iter().filter_map(|(name, schedule)| {
+    state.cron().schedules().iter().filter_map(|(name, schedule)| {
         let versions = dispatcher.declared_schedules(schedule.definition.group?)?;
         versions.iter().all(|version| !version.contains_key(name.short())).then_some(name)
     })
@@ -132,7 +133,7 @@ fn changed<'a>(
         let declared: BTreeMap<_, _> = versions.iter().copied().flatten().collect();
         declared.into_iter().filter_map(move |(short, timing)| {
             let (name, definition) = of_service(state, group, short, timing).ok()?;
-            let stored = state.cron_schedules().get(&name).map(|it| &it.definition.timing);
+            let stored = state.cron().schedules().get(&name).map(|it| &it.definition.timing);
             let is_current = stored.is_some() && versions.iter().any(|it| it.get(short) == stored);
             (!is_current).then_some(ScheduleRequest::Set { name, definition })
         })
@@ -149,15 +150,15 @@ pub(crate) fn plan(
         ScheduleRequest::Declare { group, schedules } => missing(state, group, &schedules)?,
         ScheduleRequest::Set { name, definition } => vec![(name, definition)],
         ScheduleRequest::Run { name } => {
-            let schedule = state.cron_schedule(&name)?;
-            state.check_tick(&schedule.definition).map_err(Refused::ForeignKey)?;
+            let schedule = state.cron().schedule(&name)?;
+            state.cron().check_tick(&schedule.definition).map_err(Refused::ForeignKey)?;
             return Ok(Some(extra_tick(&name, schedule, wall_ms)?));
         }
     };
     let mut schedules = Vec::new();
     for (name, definition) in definitions {
         // The clock of an earlier leader may have been ahead.
-        let last = state.cron_schedules().get(&name).and_then(|it| it.last);
+        let last = state.cron().schedules().get(&name).and_then(|it| it.last);
         let after_ms = last.map_or(wall_ms, |last| last.due_ms.max(wall_ms));
         let first_ms = parse_named(&name, &definition.timing)?.next_after(after_ms);
         let first_ms = first_ms.ok_or_else(|| never_due(&name))?;
@@ -175,7 +176,7 @@ fn missing(
     let mut missing = Vec::new();
     for (short, timing) in schedules {
         let (name, definition) = of_service(state, group, short, timing)?;
-        match state.cron_schedules().get(&name) {
+        match state.cron().schedules().get(&name) {
             Some(stored) if stored.definition.timing == *timing => {}
             Some(_) => drop(parse_named(&name, timing)?),
             None => missing.push((name, definition)),
@@ -190,7 +191,7 @@ fn of_service(
     short: &ScheduleName,
     timing: &Timing,
 ) -> Result<(ScheduleName, Definition), Refused> {
-    let (group_name, _) = state.group_topics(group).ok_or(Refused::NoSuchGroup { group })?;
+    let (group_name, _) = state.groups().topics_of(group).ok_or(Refused::NoSuchGroup { group })?;
     let name = ScheduleName::of(Some(group_name), short.as_str())?;
     let topic = group_name.tick_topic().ok().and_then(|topic| state.topic_id(&topic));
     let topic = topic.ok_or(Refused::Malformed)?;

@@ -46,7 +46,7 @@ impl<R> NodeProcess<R> {
         let DeliveryResult::DoneEmitting(sections) = &*result else { return };
         let room_bytes = || self.replica.state_room_bytes(group);
         if let Err(objection) =
-            self.replica.state().check_success(group, event, sections, room_bytes)
+            self.replica.state().asks().check_success(group, event, sections, room_bytes)
         {
             let is_temporary = objection.is_temporary();
             *result = DeliveryResult::Retry {

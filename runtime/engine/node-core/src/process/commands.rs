@@ -53,7 +53,11 @@ impl<R> NodeProcess<R> {
             }
             // Each start of a service declares this, and few starts change it.
             LeaderRequest::Propose(Command::DeclareCancellable { group, handled, cancellable })
-                if self.replica.state().has_declared_cancellable(group, &handled, &cancellable) =>
+                if self.replica.state().cancellations().has_declared_cancellable(
+                    group,
+                    &handled,
+                    &cancellable,
+                ) =>
             {
                 self.reply(now, token, Ok(CommandReply::Done), out);
             }

@@ -269,10 +269,11 @@ impl<R> NodeProcess<R> {
         self.delivery.leave_former_at = None;
         let ProcessId { node, incarnation: current } = self.process.id();
         let state = self.replica.state();
-        let former = state.memberships().filter(|&(_, ProcessId { node: member, incarnation })| {
-            state.instance(member).is_some_and(|it| it.host.is_none())
-                || (member == node && incarnation < current)
-        });
+        let former =
+            state.groups().memberships().filter(|&(_, ProcessId { node: member, incarnation })| {
+                state.instance(member).is_some_and(|it| it.host.is_none())
+                    || (member == node && incarnation < current)
+            });
         for (group, ProcessId { node, incarnation }) in former.collect::<Vec<_>>() {
             self.propose_command(Command::LeaveGroup { group, node, incarnation });
         }

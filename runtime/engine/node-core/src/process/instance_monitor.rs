@@ -119,10 +119,12 @@ impl InstanceMonitor {
             let before = self.n_silent_checks.get(&process).copied().unwrap_or_default();
             (process, if self.linked.contains(&process.node) { 0 } else { before + 1 })
         };
-        let open =
-            state.instances().map(|(node, it)| ProcessId { node, incarnation: it.incarnation });
+        let open = state
+            .access()
+            .instances()
+            .map(|(node, it)| ProcessId { node, incarnation: it.incarnation });
         self.n_silent_checks = open.map(count).collect();
-        self.crash_reports.retain(|&process, _| state.is_open(process));
+        self.crash_reports.retain(|&process, _| state.access().is_open(process));
         let silent = self.n_silent_checks.iter();
         let silent = silent.filter(|&(process, &n_checks)| {
             is_gone(process.node, n_checks * CHECK_INTERVAL, leader, state)
@@ -134,8 +136,12 @@ impl InstanceMonitor {
         let is_forbidden = |&(group, ProcessId { node, .. }): &(GroupId, ProcessId)| {
             Principal::of(state, node).is_some_and(|it| it.check_membership(group).is_err())
         };
-        self.barred =
-            state.memberships().filter(is_forbidden).map(|(_, member)| member.node).collect();
+        self.barred = state
+            .groups()
+            .memberships()
+            .filter(is_forbidden)
+            .map(|(_, member)| member.node)
+            .collect();
         closes.collect()
     }
 }
@@ -147,7 +153,8 @@ fn is_gone(id: NodeId, silent: Duration, leader: ProcessId, state: &StateMachine
         Some(host) if host.node == leader.node && host.incarnation < leader.incarnation => true,
         // The failure detector knows when its member lease has expired.
         Some(_) => {
-            silent > HOSTED_SILENT_MAX && state.memberships().all(|(_, member)| member.node != id)
+            silent > HOSTED_SILENT_MAX
+                && state.groups().memberships().all(|(_, member)| member.node != id)
         }
         None => false,
     }

@@ -142,7 +142,7 @@ impl<R> NodeProcess<R> {
         }
         let mut hosted = BTreeSet::new();
         let mut busy = BTreeSet::new();
-        for (group, member) in self.replica.state().memberships() {
+        for (group, member) in self.replica.state().groups().memberships() {
             if self.host_of(member.node) == Some(sender) && self.is_heard(member.node) {
                 hosted.insert(member);
                 if self.delivery.dispatcher.awaits_report(group, member.node) {

@@ -284,7 +284,7 @@ fn deleted_group_does_not_stop_the_others() {
         node.turn(Input::Wake);
         while node.deliver() {}
     }
-    assert!(node.process.replica().state().group_topics(group).is_none());
+    assert!(node.process.replica().state().groups().topics_of(group).is_none());
     node.process
         .call_process(now, &mut out, |process, out| process.leader_found(now, Leader::This, out));
     node.outputs.extend(out);

@@ -35,7 +35,7 @@ impl<R> NodeProcess<R> {
         let StepRequest { group, event, attempt, .. } = *call.request;
         let token = call.token;
         let state = self.replica.state();
-        let attempt_state = if state.can_have_steps(group, event) {
+        let attempt_state = if state.steps().can_have_steps(group, event) {
             self.delivery.dispatcher.attempt_state(call.sender, &call.request)
         } else {
             AttemptState::Fenced
@@ -61,7 +61,7 @@ impl<R> NodeProcess<R> {
                 Some(refusal(StepRefused::Fenced))
             }
             StepAction::Open { identity } => {
-                let opened = state.open_steps(group, event, identity);
+                let opened = state.steps().open(group, event, identity);
                 Some(opened.map_or_else(refusal, |it| Ok(CommandReply::StepsOpened(Box::new(it)))))
             }
             StepAction::Record { step, event_bytes } => {
@@ -76,7 +76,7 @@ impl<R> NodeProcess<R> {
 
     /// Proposes a record. Returns its result instead if that needs no entry.
     fn propose_step(&mut self, caller: Token, record: StepRecord) -> Option<CommandResult> {
-        match self.replica.state().check_step(&record) {
+        match self.replica.state().steps().check(&record) {
             Ok(None) => {}
             Ok(Some(reply)) => return Some(Ok(reply)),
             Err(refused) => return Some(refusal(refused)),
@@ -114,10 +114,10 @@ impl<R> NodeProcess<R> {
     pub(super) fn mark_steps(&self, message: &mut ToMember) {
         let state = self.replica.state();
         if let ToMember::Deliver { group, deliveries, .. } = message
-            && state.has_steps(*group)
+            && state.steps().has_steps(*group)
         {
             for delivery in deliveries {
-                delivery.has_steps = !state.steps_of(*group, delivery.address()).is_empty();
+                delivery.has_steps = !state.steps().of_event(*group, delivery.address()).is_empty();
             }
         }
     }

@@ -32,8 +32,11 @@ impl<R> NodeProcess<R> {
     ) -> Result<(), ShareExceeded> {
         let state = self.replica.state();
         // An instance may name any group that does not exist. It emits nothing, and must not be remembered.
-        let counts = n_events > 0 && emitter.is_none_or(|it| state.group_topics(it).is_some());
-        let Some(rate) = state.publish_rate(credential).filter(|_| counts) else { return Ok(()) };
+        let counts =
+            n_events > 0 && emitter.is_none_or(|it| state.groups().topics_of(it).is_some());
+        let Some(rate) = state.access().publish_rate(credential).filter(|_| counts) else {
+            return Ok(());
+        };
         let counted = self.publish_rates.count(now.mono, credential, rate, n_events, emitter);
         self.throttle_groups();
         out.extend(
@@ -54,7 +57,7 @@ impl<R> NodeProcess<R> {
     ) -> Option<Message> {
         let state = self.replica.state();
         let credential = state.instance(from)?.credential.as_ref()?;
-        let credential = state.publish_rate(credential).map(|_| credential.clone())?;
+        let credential = state.access().publish_rate(credential).map(|_| credential.clone())?;
         let mut count = |n_events, emitter| {
             self.count_published(now, &credential, n_events, emitter, out).err()
         };
@@ -90,7 +93,7 @@ impl<R> NodeProcess<R> {
     /// Releases the groups whose credentials have room again.
     pub(super) fn advance_publish_rates(&mut self, now: TurnTime) {
         let state = self.replica.state();
-        self.publish_rates.advance(now.mono, |credential| state.publish_rate(credential));
+        self.publish_rates.advance(now.mono, |credential| state.access().publish_rate(credential));
         self.throttle_groups();
     }
 

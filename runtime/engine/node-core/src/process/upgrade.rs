@@ -18,7 +18,7 @@ impl<R> NodeProcess<R> {
             && now.mono >= self.cluster.raise_version_at
             && let Some(version) = self.next_version()
             // An older program stops at the command even if it is refused, so no node could go back.
-            && self.replica.state().check_version_may_rise().is_ok()
+            && self.replica.state().moves().check_version_may_rise().is_ok()
         {
             self.cluster.raise_version_at = now.mono + REPEAT_INTERVAL;
             self.propose_command(Command::RaiseVersion(version));

@@ -50,7 +50,7 @@ pub struct EventOwner {
 impl EventOwner {
     /// The owner for the credential with this name; `None` if the credential does not exist.
     pub fn find(state: &StateMachine, name: &CredentialName) -> Option<Self> {
-        let credential = Arc::clone(state.shared_credentials().get(name)?);
+        let credential = Arc::clone(state.access().shared_credentials().get(name)?);
         Some(Self { name: name.clone(), credential })
     }
 

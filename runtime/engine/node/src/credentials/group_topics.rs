@@ -19,7 +19,8 @@ impl GroupTopics {
     /// Reads the topics of a group from the state, and keeps them. A group that does not exist has none, and takes no
     /// memory.
     pub(crate) fn read(&self, group: GroupName, state: &StateMachine) -> Arc<[TopicName]> {
-        let Some((_, ids)) = state.group(&group).and_then(|it| state.group_topics(it.id)) else {
+        let Some((_, ids)) = state.group(&group).and_then(|it| state.groups().topics_of(it.id))
+        else {
             return Arc::from(Vec::new());
         };
         let topics: Arc<[TopicName]> = ids.filter_map(|id| state.topic_name(id).cloned()).collect();

@@ -21,7 +21,7 @@ pub(crate) struct CredentialTable(watch::Sender<Arc<Credentials>>);
 impl CredentialTable {
     /// Takes the credentials from the replicated state. This is cheap if nothing has changed.
     pub(crate) fn update(&self, state: &StateMachine) {
-        let newest = state.shared_credentials();
+        let newest = state.access().shared_credentials();
         if !Arc::ptr_eq(&self.0.borrow(), newest) {
             self.0.send_replace(Arc::clone(newest));
         }

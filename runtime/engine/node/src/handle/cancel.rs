@@ -137,8 +137,9 @@ impl ServerParts {
         }
         // A settled event needs no entry, so no caller can fill the log with requests that change nothing.
         let is_cancelled_already = move |state: &StateMachine| {
-            let is_settled = state.event_state(group, at.topic, offset) == EventState::Settled;
-            is_settled.then(|| state.cancellation_of(group, at).is_some())
+            let is_settled =
+                state.subscriptions().event_state(group, at.topic, offset) == EventState::Settled;
+            is_settled.then(|| state.cancellations().of_event(group, at).is_some())
         };
         if let Some(is_cancelled) = self.query(is_cancelled_already).await? {
             result.add_events(is_cancelled.into(), false);
@@ -258,7 +259,7 @@ impl ServerParts {
     ) -> Result<Option<Event>, CancelError> {
         let TopicOffset { topic, offset } = at;
         if let Some(records) =
-            self.query(move |it| it.redriven(group, topic, offset).cloned()).await?
+            self.query(move |it| it.dead_letters().redriven(group, topic, offset).cloned()).await?
         {
             return Ok(only_event(records));
         }
@@ -304,9 +305,13 @@ impl ServerParts {
         let group = scope.group;
         let keys = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
         self.query(move |state| {
-            let own = state.redriven_in(&keys).into_iter().filter(|&(of, _)| of == group);
+            let own =
+                state.dead_letters().redriven_in(&keys).into_iter().filter(|&(of, _)| of == group);
             let with_event = |(_, at): (GroupId, TopicOffset)| {
-                Some((at, only_event(state.redriven(group, at.topic, at.offset)?.clone())?))
+                Some((
+                    at,
+                    only_event(state.dead_letters().redriven(group, at.topic, at.offset)?.clone())?,
+                ))
             };
             own.filter_map(with_event).collect()
         })
@@ -318,7 +323,10 @@ impl ServerParts {
         let Span { topic: id, end, .. } = topic.span;
         let mut unsettled = Vec::new();
         if topic.n_unsettled > 0 {
-            unsettled = self.query(move |it| it.unsettled(group, id)).await?.unwrap_or_default();
+            unsettled = self
+                .query(move |it| it.subscriptions().unsettled(group, id))
+                .await?
+                .unwrap_or_default();
         }
         let ranges =
             unsettled.into_iter().map(|it| it.start..it.start.plus(it.len.into()).min(end));
@@ -418,7 +426,7 @@ impl Scope {
         }
         Ok(Self {
             group: group.id,
-            handlers: state.cancellable_handlers(group.id).filter(|_| !is_operator),
+            handlers: state.cancellations().cancellable_handlers(group.id).filter(|_| !is_operator),
             topics,
             has_redriven: group.n_redriven > 0,
         })
@@ -449,8 +457,9 @@ impl ReadTopic {
             ownership: Arc::clone(ownership),
             is_for_read_model: group_name.owner().is_some(),
         };
-        let cell_filter = state.ownership().filter(|_| state.is_shared(topic)).map(filter);
-        let follows_shared = group_name.is_own_topic(&name) && state.is_divided(group);
+        let cell_filter =
+            state.cells().ownership().filter(|_| state.cells().is_shared(topic)).map(filter);
+        let follows_shared = group_name.is_own_topic(&name) && state.cells().is_divided(group);
         Some(Self {
             span: Span::of(state, topic)?,
             n_unsettled,

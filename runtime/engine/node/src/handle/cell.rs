@@ -125,11 +125,13 @@ impl NodeHandle {
         if let Some(settings) = settings {
             self.run(Command::Cell(CellCommand::Join { settings, seed })).await?;
             // The log may share more topics than these settings name.
-            self.catalog().cell.send_replace(self.read_state(|state| state.cell_settings()).await?);
+            self.catalog()
+                .cell
+                .send_replace(self.read_state(|state| state.cells().settings()).await?);
             return Ok(());
         }
         self.catch_up().await?;
-        let checked = self.read_state(|state| state.check_cell(None)).await?;
+        let checked = self.read_state(|state| state.cells().check_cell(None)).await?;
         checked.map_err(|conflict| Refused::Cell(Box::new(conflict)).into())
     }
 }

@@ -231,8 +231,9 @@ impl ServerParts {
 
     /// Whether this cell owns a partition.
     pub(crate) async fn owns(&self, partition: u16) -> bool {
-        let owns =
-            move |state: &StateMachine| state.ownership().is_some_and(|it| it.owns(partition));
+        let owns = move |state: &StateMachine| {
+            state.cells().ownership().is_some_and(|it| it.owns(partition))
+        };
         self.replica.read_state(owns).await == Ok(true)
     }
 }
@@ -266,7 +267,7 @@ impl NodeHandle {
     /// Returns whether all answers have come and are recorded.
     async fn ask_for_retirements(&self) -> bool {
         let answers = self.parts.call_other_cells(&RetiredCells).await;
-        let known = self.read_state(|state| state.link().retired.clone()).await;
+        let known = self.read_state(|state| state.cells().link().retired.clone()).await;
         let Some((answers, known)) = answers.ok().zip(known.ok()) else { return false };
         let mut is_complete = answers.iter().all(Result::is_ok);
         let retired: BTreeSet<u16> = answers.into_iter().flatten().flatten().collect();
@@ -368,7 +369,7 @@ impl NodeHandle {
         } else if let Some((Barrier, reply)) = request.parse() {
             reply.encode(&self.cell_number())
         } else if let Some((RetiredCells, reply)) = request.parse() {
-            reply.encode(&self.read_state(|state| state.link().retired.clone()).await.ok()?)
+            reply.encode(&self.read_state(|state| state.cells().link().retired.clone()).await.ok()?)
         } else {
             // Only the admin knows whether its RPC may go to the next owner.
             return parts.peers.admin.get()?(request).await;

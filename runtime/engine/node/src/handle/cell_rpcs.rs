@@ -70,7 +70,7 @@ impl NamedEvent {
     /// Names an event, unless its position is the one at which the groups of this cell handle it.
     pub(super) fn unless_handled_here(state: &StateMachine, stored: &StoredEvent) -> Option<Self> {
         let StoredEvent { topic, offset, place, event, .. } = stored;
-        let ownership = state.ownership().filter(|_| state.is_shared(*topic))?;
+        let ownership = state.cells().ownership().filter(|_| state.cells().is_shared(*topic))?;
         let tenure = ownership.tenure_of(event);
         let filter = CellFilter { ownership: Arc::clone(ownership), is_for_read_model: false };
         if tenure.role == Role::Owned && filter.accepts(event, *place) {
@@ -83,13 +83,13 @@ impl NamedEvent {
             key: Bytes::copy_from_slice(event.key()),
             id: event.id().to_owned(),
             sender: is_sent.then_some(ownership.cell.number),
-            serial: state.link().eras.serial(*place, *offset),
+            serial: state.cells().link().eras.serial(*place, *offset),
         })
     }
 
     /// Whether the owner has got the event. An RPC overtakes an event whose pack the broker has lost.
     pub(super) fn has_arrived(&self, state: &StateMachine) -> bool {
-        let marks = state.link().cursor(Channel::Partition(self.partition)).marks;
+        let marks = state.cells().link().cursor(Channel::Partition(self.partition)).marks;
         self.sender.is_none_or(|cell| marks.get(&cell).is_some_and(|mark| *mark >= self.serial))
     }
 }

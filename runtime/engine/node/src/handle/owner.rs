@@ -88,7 +88,13 @@ impl ServerParts {
                     return None;
                 }
             };
-            Some(state.check_key(state.stateful_group(query.group())?, key).err()?.partition)
+            Some(
+                state
+                    .cells()
+                    .check_key(state.groups().stateful(query.group())?, key)
+                    .err()?
+                    .partition,
+            )
         };
         self.replica.read_state(find).await.map_err(ReadStateError::unavailable)
     }
@@ -133,7 +139,8 @@ impl ServerParts {
         let mut next = offset;
         loop {
             changes.mark_unchanged();
-            let ownership = self.replica.read_state(|state| state.ownership().cloned()).await?;
+            let ownership =
+                self.replica.read_state(|state| state.cells().ownership().cloned()).await?;
             let Some(ownership) = ownership else { return Ok(end) };
             let filter = CellFilter { ownership, is_for_read_model: true };
             let from = next;

@@ -61,7 +61,8 @@ impl Cluster for ServerParts {
         let here = move || {
             let group = group.clone();
             let topic = topic.clone();
-            self.replica.read_state(move |state| state.find_subscription(&group, &topic).is_some())
+            self.replica
+                .read_state(move |state| state.subscriptions().find(&group, &topic).is_some())
         };
         Box::pin(async move {
             if here().await? {
@@ -160,7 +161,7 @@ impl ServerParts {
     ) -> Result<(), CommandError> {
         let name = group.clone();
         let read = move |state: &StateMachine| {
-            state.group(&name).map(|group| (state.n_kept_asks(group.id) > 0, group))
+            state.group(&name).map(|group| (state.asks().n_kept(group.id) > 0, group))
         };
         let Some((has_asks, known)) = self.replica.read_state(read).await? else { return Ok(()) };
         let has_timers = known.state.is_some_and(|totals| totals.n_timers > 0);

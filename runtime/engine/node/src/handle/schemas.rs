@@ -80,7 +80,7 @@ impl NodeHandle {
             Ok(rules) => return Ok(rules),
             Err(generation) => generation,
         };
-        let types = self.read_state(move |state| state.topic_types(topic)).await;
+        let types = self.read_state(move |state| state.topics().types(topic)).await;
         let types = types.map_err(|error| match error {
             CallError::Stopped => PublishError::Stopping,
             CallError::NoAnswer { .. } => PublishError::Unavailable,

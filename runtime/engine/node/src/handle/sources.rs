@@ -103,7 +103,7 @@ impl NodeHandle {
     pub async fn source(&self, name: &str) -> Result<Source, CommandError> {
         self.catch_up().await?;
         let name = name.to_owned();
-        Ok(self.read_state(move |state| state.source(&name)).await?)
+        Ok(self.read_state(move |state| state.sources().get_or_default(&name)).await?)
     }
 
     /// The id of a topic. A new topic counts towards the shares of the outbox whose relay has this name.
@@ -128,7 +128,7 @@ impl NodeHandle {
     /// # Errors
     /// If the node has stopped or does not answer.
     pub async fn erased_keys(&self) -> Result<ErasedKeys, CommandError> {
-        Ok(self.read_state(|state| state.erased_keys()).await?)
+        Ok(self.read_state(|state| state.erasures().erased_keys()).await?)
     }
 
     /// The keys that were erased after this entry; with `None`, all erased keys that the cluster remembers.
@@ -141,9 +141,9 @@ impl NodeHandle {
     ) -> Result<ErasedKeys, CommandError> {
         // A clone of the state is cheap, and the keys are collected without the PubSub actor.
         let state = self.read_state(move |state| {
-            state.has_erased_after(index).then(|| Box::new(state.clone()))
+            state.erasures().has_erased_after(index).then(|| Box::new(state.clone()))
         });
-        Ok(state.await?.map(|state| state.keys_erased_after(index)).unwrap_or_default())
+        Ok(state.await?.map(|state| state.erasures().keys_erased_after(index)).unwrap_or_default())
     }
 
     /// Records, for operators, that a group has emitted these stored events through a source, and not with its acks.

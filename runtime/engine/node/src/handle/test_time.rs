@@ -93,7 +93,7 @@ impl NodeHandle {
         if let Some(source) = test_mode.source.get() {
             // In this order, the check sees all that the handlers of the stored events have written to the source.
             let name = source.name().to_owned();
-            let position = self.read_state(move |state| state.source_position(&name)).await?;
+            let position = self.read_state(move |state| state.sources().position(&name)).await?;
             let next = skip(Duration::ZERO).await?;
             if next.after.is_zero() {
                 return Ok((next, None));

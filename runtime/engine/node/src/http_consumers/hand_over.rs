@@ -62,10 +62,10 @@ async fn settled_hand_overs(node: &NodeHandle, consumer: &Consumer) -> Vec<Settl
     let find = move |state: &StateMachine| {
         let own_group = state.group(&name).map(|group| group.id);
         let mut settled = Vec::new();
-        for (group, &event) in state.handed_over() {
+        for (group, &event) in state.groups().handed_over() {
             if Some(group) == own_group
                 && event.client == client
-                && !state.can_have_steps(group, event.event)
+                && !state.steps().can_have_steps(group, event.event)
                 && let Some(topic) = state.topic_name(event.event.topic)
             {
                 let offset = event.event.offset.get();
@@ -100,7 +100,8 @@ pub(super) fn runs_handlers(node: &NodeHandle) -> bool {
 
 /// Whether events of this lease wait for their client, as far as this node knows.
 pub(super) async fn is_handed_over(node: &NodeHandle, lease: u64) -> bool {
-    let has_it = move |state: &StateMachine| state.handed_over().any(|(_, it)| it.lease == lease);
+    let has_it =
+        move |state: &StateMachine| state.groups().handed_over().any(|(_, it)| it.lease == lease);
     node.read_state(has_it).await == Ok(true)
 }
 
@@ -126,7 +127,7 @@ async fn try_to_end(
 ) -> Result<(), CommandError> {
     node.catch_up().await?;
     let choose = move |state: &StateMachine| {
-        let chosen = state.handed_over().filter(|&(group, event)| is_chosen(group, event));
+        let chosen = state.groups().handed_over().filter(|&(group, event)| is_chosen(group, event));
         chosen.map(|(group, &event)| (group, event)).collect::<Vec<_>>()
     };
     let mut chosen = node.read_state(choose).await?;

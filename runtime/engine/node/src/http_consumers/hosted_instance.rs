@@ -156,7 +156,8 @@ async fn run(
 async fn refused(node: &NodeHandle, process: ProcessId) {
     let is_valid = move |state: &StateMachine| {
         let credential = state.instance(process.node).and_then(|it| it.credential.as_ref());
-        state.is_open(process) && credential.is_none_or(|name| state.credential(name).is_some())
+        state.access().is_open(process)
+            && credential.is_none_or(|name| state.credential(name).is_some())
     };
     while !matches!(node.read_state(is_valid).await, Ok(false) | Err(CallError::Stopped)) {
         beat::wait(SystemClock.now(), CHECK_INTERVAL).await;

@@ -33,7 +33,8 @@ pub(super) async fn hosts(
     client: u64,
 ) -> Result<Vec<NodeId>, CommandError> {
     let find = move |state: &StateMachine| {
-        let own = state.instances().filter(|(_, instance)| instance.credential == credential);
+        let own =
+            state.access().instances().filter(|(_, instance)| instance.credential == credential);
         let hosted = own.filter_map(|(_, instance)| Some((instance.incarnation, instance.host?)));
         hosted.filter(|(_, host)| host.client == Some(client)).collect::<Vec<_>>()
     };

@@ -129,7 +129,7 @@ fn view(
 ) -> ClusterView {
     let state = replica.state();
     topics.retain(|name| permissions.may_use(name));
-    for (group, read) in groups.iter().filter_map(|&group| state.group_topics(group)) {
+    for (group, read) in groups.iter().filter_map(|&group| state.groups().topics_of(group)) {
         let names = read.filter_map(|topic| state.topic_name(topic));
         topics.extend(names.filter(|name| permissions.may_consume(group, name)).cloned());
     }
@@ -141,18 +141,18 @@ fn view(
         |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_publish(name));
     let may_use =
         |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_use(name));
-    let mut disk_shares = state.disk_shares().clone();
+    let mut disk_shares = state.disk().disk_shares().clone();
     disk_shares
         .used_up
         .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_use(id)));
     disk_shares.overdrafts.retain(|group, _| permissions.may_join(group));
-    let mut cell = state.cell_settings();
+    let mut cell = state.cells().settings();
     cell.iter_mut().for_each(|it| it.topics.retain(|name| permissions.may_use(name)));
     ClusterView {
         cell,
         nodes: replica.members().into_keys().collect(),
 
-        full_schedules: state.full_schedules().iter().copied().filter(may_publish).collect(),
+        full_schedules: state.scheduled().full().iter().copied().filter(may_publish).collect(),
         disk_shares,
         topics: topics.into_iter().filter_map(describe).collect(),
     }

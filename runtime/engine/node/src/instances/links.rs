@@ -207,7 +207,8 @@ impl InstanceLinks {
     pub(crate) fn sweep(&self, state: &StateMachine) -> Vec<Arc<InstanceLink>> {
         let mut entries = self.lock();
         entries.retain(|&node, entry| {
-            entry.is_up || state.is_open(ProcessId { node, incarnation: entry.link.incarnation })
+            entry.is_up
+                || state.access().is_open(ProcessId { node, incarnation: entry.link.incarnation })
         });
         entries.values().filter(|it| it.is_up).map(|it| Arc::clone(&it.link)).collect()
     }

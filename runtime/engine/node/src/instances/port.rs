@@ -152,7 +152,7 @@ async fn look_up(port: &Port, applicant: &Applicant) -> Result<(Admission, Verif
         let verifiers: Vec<_> = credential.iter().flat_map(|it| it.verifiers(wall_ms)).collect();
         (
             verifiers,
-            replica.state().find_instance(&name, nonce),
+            replica.state().access().find_instance(&name, nonce),
             replica.members().into_keys().collect(),
         )
     };

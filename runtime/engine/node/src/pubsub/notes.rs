@@ -62,8 +62,9 @@ impl NodeRole {
     /// node has missed are pending in its state.
     fn note_snapshot(&self, state: &StateMachine) {
         self.read_names();
-        if !state.erasures().is_empty() {
-            let is_erased = |hash| state.erasures().iter().any(|it| it.scope.has_key_hash(hash));
+        if !state.erasures().pending().is_empty() {
+            let is_erased =
+                |hash| state.erasures().pending().iter().any(|it| it.scope.has_key_hash(hash));
             self.forget_erased(&is_erased);
         }
     }
@@ -72,10 +73,13 @@ impl NodeRole {
     /// Later changes follow as effects.
     pub(crate) fn read_names(&self) {
         let state = self.core.replica().state();
-        self.node.catalog().topics.replace(state.topics().map(|topic| (topic.name, topic.id)));
+        self.node
+            .catalog()
+            .topics
+            .replace(state.topics().all().map(|topic| (topic.name, topic.id)));
         self.node.parts.invalidate_caches();
         self.node.parts.credentials.update(state);
-        for group in state.groups() {
+        for group in state.groups().all() {
             self.node.catalog().groups.insert(group.id, &group.name);
             self.node.parts.bridges.set_paused(group.name.as_str(), group.is_paused);
         }

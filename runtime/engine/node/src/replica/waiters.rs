@@ -20,19 +20,23 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The end of a wait, or else the event for which it goes on.
 fn check(wait: &Wait, state: &StateMachine) -> Result<WaitEnd, TopicOffset> {
-    let Some((group, topic)) = state.find_subscription(&wait.group, &wait.topic) else {
+    let Some((group, topic)) = state.subscriptions().find(&wait.group, &wait.topic) else {
         return Ok(WaitEnd::NotSubscribed);
     };
     match wait.goal {
         Goal::Subscribed => Ok(WaitEnd::Reached),
-        Goal::Settled(offset) => match state.event_state(group, topic, offset) {
+        Goal::Settled(offset) => match state.subscriptions().event_state(group, topic, offset) {
             EventState::Settled => Ok(WaitEnd::Reached),
             _ => Err(TopicOffset { topic, offset }),
         },
         Goal::Answered { offset, id, ref caller } => {
             let caller = caller.as_ref().map(CredentialName::as_str);
             let request = TopicOffset { topic, offset };
-            state.answer(group, request, id, caller).map(WaitEnd::Answered).ok_or(request)
+            state
+                .requests()
+                .answer(group, request, id, caller)
+                .map(WaitEnd::Answered)
+                .ok_or(request)
         }
     }
 }

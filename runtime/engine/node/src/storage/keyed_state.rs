@@ -42,7 +42,7 @@ impl Lookup {
         query: Arc<StoreQuery>,
         state: &StateMachine,
     ) -> Result<Self, ReadStateError> {
-        let group = state.stateful_group(query.group()).ok_or(ReadStateError::NotStateful)?;
+        let group = state.groups().stateful(query.group()).ok_or(ReadStateError::NotStateful)?;
         Ok(Self { group, query })
     }
 

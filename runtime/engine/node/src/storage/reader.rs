@@ -119,9 +119,11 @@ impl EventReader {
     ) -> Result<UnsettledOfType, CallError> {
         let query = move |core: &Replica| {
             let topics =
-                core.state().group_topics(group).into_iter().flat_map(|(_, topics)| topics);
+                core.state().groups().topics_of(group).into_iter().flat_map(|(_, topics)| topics);
             topics
-                .filter_map(|topic| Some((topic, core.state().unsettled(group, topic)?)))
+                .filter_map(|topic| {
+                    Some((topic, core.state().subscriptions().unsettled(group, topic)?))
+                })
                 .collect::<Vec<_>>()
         };
         let mut n_events = 0;
@@ -360,7 +362,7 @@ impl EventReader {
         };
         let mut retained_start = None;
         if let Err(tidings_log::ReadError::Purged { .. }) = result {
-            let query = move |core: &Replica| core.state().retained_start(topic);
+            let query = move |core: &Replica| core.state().retention().retained_start(topic);
             retained_start = self.replica.inspect_replica(query).await?;
         }
         result.map_err(|error| read_error(self.topic_text(topic), retained_start, error))

@@ -94,7 +94,7 @@ async fn check_retained(files: &Files, reader: &Reader) {
 
 /// The topics of which this node lacks retained events, each with all its retained offsets.
 async fn incomplete_topics(files: &Files, reader: &Reader) -> Vec<(TopicId, Range<Offset>)> {
-    let topics = files.replica.read_state(|state| state.retained().collect());
+    let topics = files.replica.read_state(|state| state.retention().retained().collect());
     let mut topics: Vec<_> = topics.await.unwrap_or_default();
     topics.retain(|(topic, offsets)| !reader.has_retained(*topic, offsets.clone()));
     topics

@@ -92,7 +92,7 @@ impl Cells<'_> {
 
     /// Whether this cell may get the events of other cells for its read models.
     pub(crate) async fn has_mirrors(self) -> bool {
-        self.node.read_state(|state| state.has_mirrors()).await.unwrap_or(true)
+        self.node.read_state(|state| state.cells().has_mirrors()).await.unwrap_or(true)
     }
 
     /// Carries out a request, and records it if it is a change. `None` leaves it to the next owner of its key.

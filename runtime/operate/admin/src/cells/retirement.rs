@@ -34,7 +34,8 @@ impl Cells<'_> {
         let RetireRequest { cell, dry_run, .. } = request;
         let own = self.own_cell().await?;
         let all = self.all_holdings().await?;
-        let is_retired = self.node.read_state(move |state| state.link().retired.contains(&cell));
+        let is_retired =
+            self.node.read_state(move |state| state.cells().link().retired.contains(&cell));
         let mut notes = Vec::new();
         if !is_retired.await.map_err(FindError::from)? {
             notes = self.check_retirement(request, own, &all).await?;
@@ -117,7 +118,8 @@ impl Cells<'_> {
         if !reasons.is_empty() {
             return Err(RetireError::Needed { cell, reasons: reasons.join("; ") });
         }
-        let own_topics = state.topics().filter(|it| it.n_events > 0 && !state.is_shared(it.id));
+        let own_topics =
+            state.topics().all().filter(|it| it.n_events > 0 && !state.cells().is_shared(it.id));
         let notes = own_topics.filter(|it| !it.name.is_internal()).map(|it| {
             format!(
                 "Its topic {} ends with it, and has {}.",
@@ -145,12 +147,12 @@ impl Cells<'_> {
 /// All that a cell still has or does, each as a clause.
 fn reasons_to_stay(state: &StateMachine) -> Vec<String> {
     let owned: Vec<_> =
-        state.ownership().into_iter().flat_map(|it| it.with_role(Role::Owned)).collect();
+        state.cells().ownership().into_iter().flat_map(|it| it.with_role(Role::Owned)).collect();
     if !owned.is_empty() {
         return vec![format!("it owns the partitions {}", ranges_text(&owned))];
-    } else if state.check_no_move().is_err() {
+    } else if state.moves().check_no_move().is_err() {
         return vec!["partitions are moving to or from it".to_owned()];
-    } else if state.link().recovery.is_some() {
+    } else if state.cells().link().recovery.is_some() {
         return vec!["it was restored, and has not caught up".to_owned()];
     }
     let mut reasons = Vec::new();
@@ -160,18 +162,18 @@ fn reasons_to_stay(state: &StateMachine) -> Vec<String> {
     };
     add(
         "it",
-        state.link().notes_after(0).count() as u64,
+        state.cells().link().notes_after(0).count() as u64,
         "unconfirmed answer",
         "unconfirmed answers",
     );
     add(
         "it",
-        state.n_awaited_requests() as u64,
+        state.requests().n_awaited() as u64,
         "open request or ticket",
         "open requests or tickets",
     );
-    add("it", state.n_scheduled(), "scheduled event", "scheduled events");
-    for group in state.groups().filter(|it| it.name.owner().is_none()) {
+    add("it", state.scheduled().n_events(), "scheduled event", "scheduled events");
+    for group in state.groups().all().filter(|it| it.name.owner().is_none()) {
         if group.name.as_str() == SENDER_GROUP {
             add(
                 "it",
@@ -183,7 +185,7 @@ fn reasons_to_stay(state: &StateMachine) -> Vec<String> {
         }
         let service = format!("its service {}", group.name);
         // The events of shared topics are for their owners.
-        let own = group.subscriptions.iter().filter(|it| !state.is_shared(it.topic));
+        let own = group.subscriptions.iter().filter(|it| !state.cells().is_shared(it.topic));
         add(&service, own.map(|it| it.lag).sum(), "unhandled event", "unhandled events");
         add(
             &service,
@@ -193,7 +195,8 @@ fn reasons_to_stay(state: &StateMachine) -> Vec<String> {
         );
         add(&service, (group.n_dead + group.n_redriven) as u64, "dead letter", "dead letters");
     }
-    let ticking = state.cron_schedules().iter().filter(|(_, it)| state.makes_ticks(&it.definition));
+    let ticking =
+        state.cron().schedules().iter().filter(|(_, it)| state.cron().makes_ticks(&it.definition));
     reasons.extend(ticking.map(|(name, _)| format!("it makes the ticks of the schedule {name}")));
     reasons
 }

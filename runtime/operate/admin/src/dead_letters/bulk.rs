@@ -219,11 +219,15 @@ impl DeadLetters<'_> {
             }
             BulkAction::Redrive => {
                 // Rows that do not fit into the window would only fill the log.
-                let room = self.node.read_state(move |state| state.redrive_room(group)).await?;
+                let room = self
+                    .node
+                    .read_state(move |state| state.dead_letters().redrive_room(group))
+                    .await?;
                 let mut room = room.ok_or(CommandError::from(Refused::NoSuchGroup { group }))?;
                 room.n_bytes = room.n_bytes.min(DEAD_LETTER_BYTES_MAX as u64);
                 let (fitting, _) = rows.split_at(room.n_fitting(rows));
-                let step_bytes = self.node.read_state(move |it| it.free_step_bytes(group)).await?;
+                let step_bytes =
+                    self.node.read_state(move |it| it.steps().free_bytes(group)).await?;
                 let (fitting, _) = fitting.split_at(n_with_room_for_steps(fitting, step_bytes));
                 if fitting.is_empty() {
                     return Ok(0);

@@ -25,10 +25,11 @@ impl Erasures<'_> {
         let query = |replica: &Replica| (replica.state().clone(), replica.members());
         let (state, members) = self.reports.replica(query).await?;
         let selected =
-            state.erasures().iter().filter(|it| id.is_none_or(|id| id == it.index.get()));
+            state.erasures().pending().iter().filter(|it| id.is_none_or(|id| id == it.index.get()));
         let (listed, n_all) = first_and_count(selected, LISTED_MAX);
         let erasures = listed.iter().map(|erasure| {
-            let waiting_for = members.keys().filter(|&&node| !state.has_wiped(node, erasure));
+            let waiting_for =
+                members.keys().filter(|&&node| !state.erasures().has_wiped(node, erasure));
             PendingErasureInfo {
                 id: erasure.index.get(),
                 keys: erasure.scope.keys.len() as u64,
@@ -65,7 +66,10 @@ impl Erasures<'_> {
     pub(crate) async fn check_wipes(self) -> Result<Option<ProblemInfo>, CallError> {
         let due_ms = self.node.cluster_ms().saturating_sub(millis(self.reports.wipe_within()));
         let count = move |state: &StateMachine| {
-            (state.erasures().len(), state.erasures().partition_point(|it| it.ts_ms < due_ms))
+            (
+                state.erasures().pending().len(),
+                state.erasures().pending().partition_point(|it| it.ts_ms < due_ms),
+            )
         };
         let (n_pending, n_overdue) = self.node.read_state(count).await?;
         self.metrics.erasures_pending.set(n_pending as i64);

@@ -62,7 +62,7 @@ impl Eraser {
         self: &Arc<Self>,
         cut: &StateMachine,
     ) -> Result<(), FindError> {
-        for &topic in cut.scheduled().keys() {
+        for &topic in cut.scheduled().topics().keys() {
             if self.scope.has_topic(topic) {
                 self.take_scheduled(topic, cut).await?;
             }
@@ -72,7 +72,8 @@ impl Eraser {
 
     /// Takes the dead letters of the events that the keys had at the moment of the state `cut`.
     pub(super) async fn take_all_dead_letters(&self, cut: &StateMachine) -> Result<(), FindError> {
-        let groups: Vec<_> = cut.groups().filter(|it| it.n_dead > 0).map(|it| it.id).collect();
+        let groups: Vec<_> =
+            cut.groups().all().filter(|it| it.n_dead > 0).map(|it| it.id).collect();
         for group in groups {
             self.take_dead_letters(group, cut).await?;
         }
@@ -82,7 +83,7 @@ impl Eraser {
     /// Takes the complete asks of the keys, and the requests to them in other complete asks. The hold lets no further
     /// ask with these keys become complete, so [`Command::Erase`] finds all others in memory.
     pub(super) async fn take_all_complete_asks(&self, cut: &StateMachine) -> Result<(), FindError> {
-        let groups: Vec<_> = cut.groups_with_complete_asks().collect();
+        let groups: Vec<_> = cut.asks().groups_with_complete_asks().collect();
         for group in groups {
             self.take_complete_asks(group, cut).await?;
         }
@@ -126,7 +127,7 @@ impl Eraser {
             for (key, value) in rows {
                 let (ScheduledRef { id, key, .. }, event) =
                     ScheduledRef::parse_row(topic, &key, value).map_err(unreadable)?;
-                if key.sequence <= cut.last_scheduled_sequence()
+                if key.sequence <= cut.scheduled().last_sequence()
                     && self.scope.contains(topic, &event)
                 {
                     self.count(Found::in_topic(DataKind::ScheduledEvents, topic), 1);

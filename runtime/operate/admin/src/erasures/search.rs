@@ -56,7 +56,7 @@ impl BacklogSearch {
         state: &StateMachine,
     ) -> Result<Unhandled, ReadError> {
         let mut backlogs: BTreeMap<TopicId, Vec<_>> = BTreeMap::new();
-        for group in state.groups() {
+        for group in state.groups().all() {
             for read in group
                 .subscriptions
                 .iter()
@@ -66,7 +66,7 @@ impl BacklogSearch {
             }
         }
         let lag_max = backlogs.values().flatten().map(|&(_, lag)| lag).max().unwrap_or_default();
-        let mut unhandled = state.redriven_in(&eraser.scope);
+        let mut unhandled = state.dead_letters().redriven_in(&eraser.scope);
         let mut reach = 0;
         loop {
             reach += DELIVERY_REACH;
@@ -93,6 +93,7 @@ impl Eraser {
     /// Reads all retained events of the topics.
     pub(super) async fn count_events(&self, state: &StateMachine) -> Result<(), ReadError> {
         let retained = state
+            .retention()
             .retained()
             .filter(|(topic, events)| self.scope.has_topic(*topic) && !events.is_empty());
         for (topic, events) in retained.collect::<Vec<_>>() {
@@ -111,7 +112,7 @@ impl Eraser {
         let has_reports = |topic| {
             state.topic_name(topic).and_then(DataKind::of_topic) == Some(DataKind::RefusalReports)
         };
-        let retained = state.retained().filter(|(topic, events)| {
+        let retained = state.retention().retained().filter(|(topic, events)| {
             self.scope.has_topic(*topic) && has_reports(*topic) && !events.is_empty()
         });
         let mut found = Vec::new();
@@ -184,11 +185,12 @@ impl Eraser {
 
 /// The first `n_max` events of a topic that a group has not settled.
 fn first_unsettled(state: &StateMachine, group: GroupId, topic: TopicId, mut n_max: u64) -> Ranges {
-    let ranges = state.unsettled(group, topic).into_iter().flatten().map_while(|range| {
-        let n_events = n_max.min(range.len.into());
-        n_max -= n_events;
-        (n_events > 0).then(|| range.start..range.start.plus(n_events))
-    });
+    let ranges =
+        state.subscriptions().unsettled(group, topic).into_iter().flatten().map_while(|range| {
+            let n_events = n_max.min(range.len.into());
+            n_max -= n_events;
+            (n_events > 0).then(|| range.start..range.start.plus(n_events))
+        });
     ranges.collect()
 }
 

@@ -68,7 +68,8 @@ fn refusal_topics(
         names.any(|name| bridge.topics.iter().any(|pattern| matches(pattern, name.shown())))
     };
     let is_concerned = |group: &str| bridges.get(group).is_none_or(feeds_selected);
-    let topics = state.topics().filter(|it| it.name.refusing_bridge().is_some_and(is_concerned));
+    let topics =
+        state.topics().all().filter(|it| it.name.refusing_bridge().is_some_and(is_concerned));
     topics.map(|topic| topic.id).collect()
 }
 
@@ -76,7 +77,7 @@ fn refusal_topics(
 pub(super) fn stateful_groups(scope: &ErasureScope, state: &StateMachine) -> Vec<GroupView> {
     let is_selected =
         |group: &GroupView| timer_topic(group, state).is_some_and(|it| scope.has_topic(it));
-    state.groups().filter(is_selected).collect()
+    state.groups().all().filter(is_selected).collect()
 }
 
 fn topics_of(
@@ -86,19 +87,20 @@ fn topics_of(
 ) -> Result<BTreeSet<TopicId>, FindError> {
     let [topic_patterns, group_patterns] =
         [&request.topics, &request.groups].map(|list| list.as_deref().unwrap_or_default());
-    let topics = select("topic", topic_patterns, unknown, state.topics(), |pattern, topic| {
-        matches(pattern, topic.name.shown())
-    })?;
+    let topics =
+        select("topic", topic_patterns, unknown, state.topics().all(), |pattern, topic| {
+            matches(pattern, topic.name.shown())
+        })?;
     let mut topics: BTreeSet<_> = topics.iter().map(|topic| topic.id).collect();
     let mut groups =
-        select("service", group_patterns, unknown, state.groups(), |pattern, group| {
+        select("service", group_patterns, unknown, state.groups().all(), |pattern, group| {
             matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
         })?;
     if request.topics.is_none() {
         topics.extend(groups.iter().flat_map(|group| read_topics(group, state)));
     } else if request.groups.is_none() {
         let reads = |group: &GroupView| read_topics(group, state).any(|it| topics.contains(&it));
-        groups.extend(state.groups().filter(reads));
+        groups.extend(state.groups().all().filter(reads));
     }
     topics.extend(groups.iter().filter_map(|group| timer_topic(group, state)));
     Ok(topics)
@@ -128,7 +130,7 @@ fn matches(pattern: &str, name: &str) -> bool {
 
 /// The topics that a group reads or has read.
 fn read_topics(group: &GroupView, state: &StateMachine) -> impl Iterator<Item = TopicId> {
-    group.subscriptions.iter().map(|it| it.topic).chain(state.left_topics(group.id))
+    group.subscriptions.iter().map(|it| it.topic).chain(state.groups().left_topics(group.id))
 }
 
 fn timer_topic(group: &GroupView, state: &StateMachine) -> Option<TopicId> {

@@ -54,10 +54,10 @@ type Cut = (Box<StateMachine>, KeyHold);
 impl Eraser {
     pub(super) async fn run_steps(self: &Arc<Self>) -> Result<EraseInfo, EraseError> {
         let state = self.state().await?;
-        state.check_erasure_room(&self.scope).map_err(|it| FindError::Command(it.into()))?;
+        state.erasures().check_room(&self.scope).map_err(|it| FindError::Command(it.into()))?;
         if !self.request.dry_run {
             // The log would refuse it too, but only after some of its data is gone.
-            let no_move = state.check_no_move().map_err(Refused::from);
+            let no_move = state.moves().check_no_move().map_err(Refused::from);
             no_move.map_err(|it| FindError::Command(it.into()))?;
         }
         if self.counts_events() {
@@ -151,7 +151,7 @@ impl Eraser {
             scope: self.scope.clone(),
             through: cut.applied(),
             cut: ErasureCut {
-                last_scheduled: cut.last_scheduled_sequence(),
+                last_scheduled: cut.scheduled().last_sequence(),
                 wall_ms: self.admin.node.wall_ms(),
             },
             is_urgent: self.request.wipe_now,
@@ -174,14 +174,14 @@ impl Eraser {
                 // They leave with their states, and are counted there.
                 DataKind::Entries => {}
                 DataKind::Requests => {
-                    for (group, TopicOffset { topic, .. }) in cut.requests_in(&self.scope) {
+                    for (group, TopicOffset { topic, .. }) in cut.requests().in_scope(&self.scope) {
                         self.count(Found::in_subscription(kind, topic, group), 1);
                     }
                 }
                 // Steps end with their events, which the cut has settled. Only a dry run finds any.
                 DataKind::Steps => self.count_steps(cut),
                 DataKind::Asks => {
-                    for (group, n_found) in cut.asks_in(&self.scope) {
+                    for (group, n_found) in cut.asks().in_scope(&self.scope) {
                         self.count(Found::in_group(kind, group), n_found);
                     }
                     self.take_all_complete_asks(cut).await?;
@@ -201,7 +201,7 @@ impl Eraser {
     }
 
     async fn take_schedules(&self, cut: &StateMachine) -> Result<(), FindError> {
-        for (name, schedule) in cut.cron_schedules() {
+        for (name, schedule) in cut.cron().schedules() {
             let definition = &schedule.definition;
             // The schedule of a service is a part of its code.
             if definition.group.is_none()
@@ -224,7 +224,7 @@ impl Eraser {
 
     /// Counts the events that have steps.
     fn count_steps(&self, state: &StateMachine) {
-        for (group, TopicOffset { topic, .. }) in state.with_steps_in(&self.scope) {
+        for (group, TopicOffset { topic, .. }) in state.steps().with_steps_in(&self.scope) {
             self.count(Found::in_subscription(DataKind::Steps, topic, group), 1);
         }
     }
@@ -262,7 +262,8 @@ impl Eraser {
         unknown_keys: Vec<UnknownKeyInfo>,
     ) -> EraseInfo {
         let Self { admin, scope, .. } = self;
-        let selected = state.topics().filter(|it| scope.has_topic(it.id) && !it.name.is_internal());
+        let selected =
+            state.topics().all().filter(|it| scope.has_topic(it.id) && !it.name.is_internal());
         let topics: BTreeSet<_> = selected.map(|topic| topic.name.shown().to_owned()).collect();
         let at_broker = copies_at_brokers(admin.reports.node().bridges.into_values(), &topics);
         let wipe_by_ms =

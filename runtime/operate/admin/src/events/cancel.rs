@@ -144,7 +144,7 @@ fn plan(
         found.is_some_and(|(credential, topic)| credential.permissions.may_publish(topic))
     };
     let owner = credential.and_then(|name| EventOwner::find(state, name));
-    let topics = state.scheduled().keys().copied();
+    let topics = state.scheduled().topics().keys().copied();
     topics
         .filter(|&topic| only.is_none_or(|only| only == topic) && may_cancel(topic))
         .map(|topic| ScheduledId {

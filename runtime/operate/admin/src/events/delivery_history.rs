@@ -151,7 +151,7 @@ impl Deliveries<'_> {
     ) -> Result<(), FindError> {
         let StoredEvent { topic, offset, .. } = *found;
         let query = move |state: &StateMachine| {
-            state.ownership().filter(|_| state.is_shared(topic)).cloned()
+            state.cells().ownership().filter(|_| state.cells().is_shared(topic)).cloned()
         };
         let Some(ownership) = self.node.read_state(query).await? else { return Ok(()) };
         let tenure = ownership.tenure_of(&found.event);
@@ -427,10 +427,18 @@ pub(super) fn delivery_state(state: &EventState) -> DeliveryState {
 /// How a group settled an event, according to the replicated state.
 pub(super) fn settled_as(state: &StateMachine, group: GroupId, stored: &StoredEvent) -> SettledAs {
     let StoredEvent { topic, offset, place, ref event, .. } = *stored;
-    if state.cell_filter_of(group, topic).is_some_and(|filter| !filter.accepts(event, place)) {
+    if state
+        .groups()
+        .cell_filter_of(group, topic)
+        .is_some_and(|filter| !filter.accepts(event, place))
+    {
         return SettledAs::OtherCell;
     }
-    match state.exception_of(group, TopicOffset::new(topic, offset), event.type_hash()) {
+    match state.subscriptions().exception_of(
+        group,
+        TopicOffset::new(topic, offset),
+        event.type_hash(),
+    ) {
         None => SettledAs::Handled,
         Some(Exception::Skipped) => SettledAs::Skipped,
         Some(Exception::Ignored) => SettledAs::Ignored,
@@ -472,24 +480,24 @@ struct Cancelled {
 fn recorded(state: &StateMachine, stored: &StoredEvent) -> Vec<Recorded> {
     let event = TopicOffset::new(stored.topic, stored.offset);
     let of_group = |group| {
-        let event_state = state.event_state(group, event.topic, event.offset);
+        let event_state = state.subscriptions().event_state(group, event.topic, event.offset);
         Some(Recorded {
             group,
-            name: state.group_topics(group)?.0.to_string(),
+            name: state.groups().topics_of(group)?.0.to_string(),
             settled_as: match event_state {
                 EventState::Settled => Some(settled_as(state, group, stored)),
                 _ => None,
             },
             state: event_state,
-            steps: state.steps_of(group, event).to_vec(),
-            cancelled: state.cancellation_of(group, event).map(|it| Cancelled {
+            steps: state.steps().of_event(group, event).to_vec(),
+            cancelled: state.cancellations().of_event(group, event).map(|it| Cancelled {
                 at_ms: it.cancelled_ms,
                 by: it.by.as_ref().map(|name| name.as_str().to_owned()),
                 steps: it.steps.clone(),
             }),
         })
     };
-    state.readers(event.topic).filter_map(of_group).collect()
+    state.topics().readers(event.topic).filter_map(of_group).collect()
 }
 
 fn attempts_of(group: GroupId, recorded: &[AttemptRecord]) -> Vec<AttemptInfo> {

@@ -115,12 +115,15 @@ fn group_states(
     let of_group = |id| {
         Some(GroupStates {
             group: state.group_by_id(id)?,
-            states: offsets.iter().map(|&it| (it, state.event_state(id, topic, it))).collect(),
+            states: offsets
+                .iter()
+                .map(|&it| (it, state.subscriptions().event_state(id, topic, it)))
+                .collect(),
             outcomes: events
                 .iter()
                 .map(|event| (event.offset, settled_as(state, id, event)))
                 .collect(),
         })
     };
-    state.readers(topic).filter_map(of_group).collect()
+    state.topics().readers(topic).filter_map(of_group).collect()
 }

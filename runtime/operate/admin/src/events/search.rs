@@ -108,7 +108,7 @@ impl Events<'_> {
     /// The retained events of all topics that have any.
     pub(crate) async fn spans(self) -> Result<Vec<Span>, CallError> {
         let query = |state: &StateMachine| {
-            let filled = state.retained().filter(|(_, events)| !events.is_empty());
+            let filled = state.retention().retained().filter(|(_, events)| !events.is_empty());
             filled
                 .map(|(topic, events)| Span { topic, start: events.start, end: events.end })
                 .collect()

@@ -56,7 +56,7 @@ impl Groups<'_> {
         let id = group.id;
         let query = move |state: &StateMachine| {
             let working = jobs.into_iter().filter(|&(event, active_ms)| {
-                let last_step = state.steps_of(id, event).last();
+                let last_step = state.steps().of_event(id, event).last();
                 let step_ms = last_step.map(|it| it.started_ms.saturating_add(it.duration_ms));
                 active_ms.max(step_ms).is_some_and(|ms| now_ms.saturating_sub(ms) < QUIET_MAX_MS)
             });

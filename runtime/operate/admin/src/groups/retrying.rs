@@ -39,7 +39,8 @@ impl Groups<'_> {
         max: usize,
     ) -> Result<(Vec<RetryingEventInfo>, usize), FindError> {
         let group = self.find(group).await?.id;
-        let query = move |state: &StateMachine| first_and_count(state.failing(group), max);
+        let query =
+            move |state: &StateMachine| first_and_count(state.subscriptions().failing(group), max);
         let (failing, n_all) = self.node.read_state(query).await?;
         let mut events = Vec::with_capacity(failing.len());
         for view in failing {
@@ -81,7 +82,9 @@ impl Groups<'_> {
 
     async fn retrying_offsets(self, group: GroupId) -> Result<Vec<TopicOffset>, CallError> {
         let offset_of = |view: RetryingEventView| TopicOffset::new(view.topic, view.offset);
-        self.node.read_state(move |state| state.failing(group).map(offset_of).collect()).await
+        self.node
+            .read_state(move |state| state.subscriptions().failing(group).map(offset_of).collect())
+            .await
     }
 
     /// The log offsets of the retrying events at these positions.

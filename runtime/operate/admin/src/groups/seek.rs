@@ -281,9 +281,10 @@ impl Seeks<'_> {
             .await
             .map_err(FindError::from)?;
         let query = move |state: &StateMachine| {
-            let settled = |events| state.n_settled(group, topic, events).unwrap_or_default();
+            let settled =
+                |events| state.subscriptions().n_settled(group, topic, events).unwrap_or_default();
             let n_dead_letters =
-                count.totals.n_rows + state.n_redriven_from(group, topic, to) as u64;
+                count.totals.n_rows + state.dead_letters().n_redriven_from(group, topic, to) as u64;
             let n_before = to.get().saturating_sub(start.get());
             (settled(to..end), n_before.saturating_sub(settled(start..to)), n_dead_letters)
         };
@@ -323,9 +324,9 @@ impl Seeks<'_> {
         let totals =
             group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
         let id = group.id;
-        let query = move |state: &StateMachine| state.handles_own_events(id);
+        let query = move |state: &StateMachine| state.groups().handles_own_events(id);
         if self.node.read_state(query).await.map_err(FindError::from)? {
-            let query = move |state: &StateMachine| state.can_replay_all(id);
+            let query = move |state: &StateMachine| state.replays().can_replay_all(id);
             if !self.node.read_state(query).await.map_err(FindError::from)? {
                 return Err(SeekError::CannotBeReset { group: name.to_string() });
             }
@@ -384,7 +385,8 @@ impl Seeks<'_> {
         to: TopicOffset,
         emits: ReplayEmits,
     ) -> Result<u64, SeekError> {
-        let query = move |state: &StateMachine| state.n_silent_after_seek(group, to, emits);
+        let query =
+            move |state: &StateMachine| state.replays().n_silent_after_seek(group, to, emits);
         let counted = self.node.read_state(query).await.map_err(FindError::from)?;
         counted.map_err(|refused| match refused {
             SilenceRefused::Asks => SeekError::Asks { group: name.to_string() },

@@ -165,8 +165,8 @@ pub(crate) fn unlisted_topics(
 /// Stateful groups that read an ordinary topic, although the cells divide their keys.
 pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
     let describe = |id| {
-        let (group, topics) = state.group_topics(id)?;
-        let unshared = topics.filter(|&it| !state.is_shared(it));
+        let (group, topics) = state.groups().topics_of(id)?;
+        let unshared = topics.filter(|&it| !state.cells().is_shared(it));
         let unshared: Vec<_> = unshared.filter_map(|it| state.topic_name(it)).collect();
         let topic = unshared.iter().find(|it| !group.is_own_topic(it))?;
         unshared.iter().any(|it| group.is_timer_topic(it)).then(|| ProblemInfo {
@@ -179,5 +179,5 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
             ..problem(Severity::Warning, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
         })
     };
-    state.group_ids().filter(|&id| state.is_divided(id)).filter_map(describe).collect()
+    state.groups().ids().filter(|&id| state.cells().is_divided(id)).filter_map(describe).collect()
 }

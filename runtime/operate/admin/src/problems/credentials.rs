@@ -40,7 +40,7 @@ pub(crate) fn refused_service(refused: &RefusedService) -> ProblemInfo {
 /// One problem for all credentials that expire soon, and one for all that have expired.
 pub(crate) fn expiring_credentials(state: &StateMachine, wall_ms: u64) -> Vec<ProblemInfo> {
     let mut due = Vec::new();
-    for (name, credential) in state.credentials() {
+    for (name, credential) in state.access().credentials() {
         if let Some(expiry) = credential.expiry.filter(|&expiry| is_near(expiry, wall_ms)) {
             due.push(Due { name, at_ms: expiry.at_ms });
         }

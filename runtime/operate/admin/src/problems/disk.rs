@@ -32,7 +32,7 @@ pub(crate) struct Holding {
 impl Holding {
     /// The holders that use the most disk space, the largest first.
     pub(crate) fn largest(state: &StateMachine) -> Vec<Self> {
-        let mut usage: Vec<_> = state.disk_usage().collect();
+        let mut usage: Vec<_> = state.disk().usage().collect();
         usage.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
         let holdings =
             usage.into_iter().filter_map(|(holder, n_bytes)| Self::new(state, holder, n_bytes));
@@ -45,7 +45,7 @@ impl Holding {
                 state.topic_name(topic)?.to_string()
             }
             Holder::State(group) | Holder::DeadLetters(group) => {
-                state.group_topics(group)?.0.to_string()
+                state.groups().topics_of(group)?.0.to_string()
             }
         };
         Some(Self { holder, name, n_bytes })
@@ -163,16 +163,17 @@ pub(crate) fn flushes_slow(node: &str, flush_time: Duration) -> ProblemInfo {
 
 /// One problem for each share that is used up, with its largest holder. The problem of a full disk replaces them.
 pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
-    let shares = state.disk_shares();
+    let shares = state.disk().disk_shares();
     let used_up =
-        state.disk_usage().filter(|(it, _)| !shares.is_disk_full && shares.used_up.contains(it));
+        state.disk().usage().filter(|(it, _)| !shares.is_disk_full && shares.used_up.contains(it));
     let mut used_up: Vec<_> = used_up.collect();
     let mut owners = BTreeSet::new();
     used_up.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
-    used_up.retain(|&(holder, _)| state.share_owner(holder).is_none_or(|it| owners.insert(it)));
+    used_up
+        .retain(|&(holder, _)| state.disk().share_owner(holder).is_none_or(|it| owners.insert(it)));
     let describe = |(holder, n_bytes)| {
         let mut problem = used_up_share(&Holding::new(state, holder, n_bytes)?, shares.share_bytes);
-        if let Some(owner) = state.share_owner(holder) {
+        if let Some(owner) = state.disk().share_owner(holder) {
             problem.detail += &format!(
                 " All topics that the credential {owner} has created under its prefix have this share together."
             );
@@ -187,7 +188,7 @@ pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
 
 /// A sentence about the groups whose handlers wait instead of emitting to full topics, if there are any.
 fn overdrawn_groups(state: &StateMachine) -> String {
-    let overdrafts = &state.disk_shares().overdrafts;
+    let overdrafts = &state.disk().disk_shares().overdrafts;
     if overdrafts.is_empty() {
         return String::new();
     }

@@ -27,6 +27,7 @@ pub(crate) fn with_own_errors(
 fn first_error(state: &StateMachine, group: &str, is_paused: bool) -> Option<String> {
     let group = state.group(&GroupName::new(group).ok()?)?;
     state
+        .subscriptions()
         .failing(group.id)
         .take(SEARCHED_EVENTS_MAX)
         .filter(|event| (event.next == NextAttempt::Paused) == is_paused)

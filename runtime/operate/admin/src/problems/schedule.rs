@@ -33,19 +33,22 @@ pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
 /// Whether a tick is long overdue, although its group has settled the last tick.
 pub(crate) fn is_late(state: &StateMachine, schedule: &CronSchedule, wall_ms: u64) -> bool {
     wall_ms > schedule.next_ms + LATE_MS
-        && !state.awaits_last_tick(schedule)
-        && state.makes_ticks(&schedule.definition)
+        && !state.cron().awaits_last_tick(schedule)
+        && state.cron().makes_ticks(&schedule.definition)
 }
 
 /// The cron schedules whose tick is long overdue.
 pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<ProblemInfo> {
-    let own = state.cron_schedules().iter().filter(|(_, it)| state.makes_ticks(&it.definition));
+    let own =
+        state.cron().schedules().iter().filter(|(_, it)| state.cron().makes_ticks(&it.definition));
     let overdue = own.filter(|(_, it)| wall_ms > it.next_ms + LATE_MS);
     let describe = |(name, schedule): (&ScheduleName, &CronSchedule)| {
-        let room =
-            state.disk_shares().check_topic(schedule.definition.topic, EventTiming::Immediate);
+        let room = state
+            .disk()
+            .disk_shares()
+            .check_topic(schedule.definition.topic, EventTiming::Immediate);
         let cause = match room {
-            _ if state.awaits_last_tick(schedule) => {
+            _ if state.cron().awaits_last_tick(schedule) => {
                 "its service has not finished the last tick".to_owned()
             }
             Err(refused) => refused.to_string(),
@@ -53,8 +56,10 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
                 "there is no leader, or its disk is full, or its log lines name an error".to_owned()
             }
         };
-        let group =
-            schedule.definition.group.and_then(|it| Some(state.group_topics(it)?.0.to_string()));
+        let group = schedule
+            .definition
+            .group
+            .and_then(|it| Some(state.groups().topics_of(it)?.0.to_string()));
         ProblemInfo {
             detail: format!(
                 "Its tick is not published, because {cause}. Afterwards, one tick stands for all missed times."
@@ -90,7 +95,8 @@ pub(crate) fn schedules_ahead(state: &StateMachine, wall_ms: u64) -> Vec<Problem
         )
     };
     state
-        .cron_schedules()
+        .cron()
+        .schedules()
         .iter()
         .filter(|(_, it)| is_ahead(it))
         .take(SCHEDULES_SHOWN_MAX)

@@ -105,7 +105,7 @@ impl Topics<'_> {
             Some(LossFacts {
                 topic: topic.id,
                 retained: topic.start..topic.end,
-                losses: state.losses_within(topic.id, &offsets),
+                losses: state.losses().within(topic.id, &offsets),
                 members: replica.members().into_keys().collect(),
             })
         };

@@ -81,13 +81,13 @@ impl OpenInstance {
     ) -> Vec<Self> {
         let mut groups = BTreeMap::<NodeId, Vec<String>>::new();
         for group in scope.group_ids(state) {
-            for member in state.members(group).filter(|member| member.is_instance()) {
-                let name = state.group_topics(group).map(|(name, _)| name.to_string());
+            for member in state.groups().members(group).filter(|member| member.is_instance()) {
+                let name = state.groups().topics_of(group).map(|(name, _)| name.to_string());
                 groups.entry(member).or_default().extend(name);
             }
         }
         match scope {
-            Scope::Everything => ids.extend(state.instances().map(|(id, _)| id)),
+            Scope::Everything => ids.extend(state.access().instances().map(|(id, _)| id)),
             Scope::Groups(_) | Scope::Topic(_) => ids.extend(groups.keys()),
         }
         let open = ids.into_iter().filter_map(|id| Some((id, state.instance(id)?)));

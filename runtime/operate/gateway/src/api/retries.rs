@@ -145,5 +145,7 @@ async fn duplicate_window(
     asked: Option<GroupName>,
 ) -> Option<Duration> {
     let now_ms = node.cluster_ms();
-    node.read_state(move |state| state.duplicate_window(topic, asked.as_ref(), now_ms)).await.ok()
+    node.read_state(move |state| state.duplicates().window(topic, asked.as_ref(), now_ms))
+        .await
+        .ok()
 }

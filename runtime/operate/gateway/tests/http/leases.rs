@@ -131,7 +131,8 @@ fn a_node_with_clients_follows_a_group_that_is_created_again() {
     let (lease, _) = leased(&served.post(LEASE, ONE_EVENT));
     let node = served.admin.node();
     node.core().block_on(async {
-        let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
+        let membership =
+            node.read_state(|state| state.groups().memberships().next()).await.unwrap();
         let (group, ProcessId { node: member, incarnation }) = membership.unwrap();
         // The node joins again soon after each removal.
         let leave = Command::LeaveGroup { group, node: member, incarnation };
@@ -279,7 +280,8 @@ fn a_removal_from_the_group_ends_the_leases_of_a_node() {
     let node = nodes[0].admin.node();
     node.core().block_on(async {
         node.catch_up().await.unwrap();
-        let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
+        let membership =
+            node.read_state(|state| state.groups().memberships().next()).await.unwrap();
         let (group, ProcessId { node: member, incarnation }) = membership.unwrap();
         node.run(Command::LeaveGroup { group, node: member, incarnation }).await.unwrap();
     });

@@ -142,7 +142,7 @@ impl OtherKey {
 /// Returns `None` if the topic is not known yet, or the node does not answer.
 async fn readers_of(bridge: &Bridge, node: &NodeHandle) -> Option<Vec<TopicReader>> {
     let topic = node.publisher().known_topic(&bridge.topic())?;
-    node.read_state(move |state| state.topic_types(topic).readers).await.ok()
+    node.read_state(move |state| state.topics().types(topic).readers).await.ok()
 }
 
 fn list<'a>(types: impl Iterator<Item = &'a String>) -> String {

@@ -66,7 +66,8 @@ async fn copy<R: Reader>(
     let topic = node.publisher().topic(&bridge.topic()).await?;
     node.publisher().add_publisher(topic, bridge.group().as_str());
     let name = bridge.source();
-    let found = node.read_state(move |state| (state.source(&name), readable(state, topic)));
+    let found = node
+        .read_state(move |state| (state.sources().get_or_default(&name), readable(state, topic)));
     let (source, partitions) = found.await.map_err(CommandError::from)?;
     let mut changed = pin!(wait_for_change(node, topic, partitions.clone()));
     let Some(partitions) = partitions else { return changed.await };
@@ -111,8 +112,10 @@ async fn copy<R: Reader>(
 
 /// The partitions that the entrance of a topic has to read. `None` while the cell may not read it at all.
 fn readable(state: &StateMachine, topic: TopicId) -> Option<Vec<u16>> {
-    let ownership =
-        state.ownership().filter(|_| state.is_cell_running() && state.is_shared(topic))?;
+    let ownership = state
+        .cells()
+        .ownership()
+        .filter(|_| state.cells().is_running() && state.cells().is_shared(topic))?;
     Some(ownership.with_role(Role::Owned).collect())
 }
 

@@ -98,7 +98,7 @@ async fn check_emitters(
     let name = credential.clone();
     let foreign = node.read_state(move |state| {
         let permissions = &state.credential(&name)?.permissions;
-        claimed.retain(|group| state.is_foreign_group(group, permissions));
+        claimed.retain(|group| state.groups().is_foreign(group, permissions));
         Some(claimed)
     });
     // Without the credential, the check of their topics makes the rows wait.

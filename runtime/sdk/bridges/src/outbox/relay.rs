@@ -67,8 +67,8 @@ pub(super) async fn connect<'a>(
     outbox: &'a Outbox,
     node: &NodeHandle,
 ) -> Result<Database<'a>, Failure> {
-    let ancestor =
-        node.read_state(|state| state.restored_from().map(|(cluster, _)| cluster.to_owned()));
+    let ancestor = node
+        .read_state(|state| state.restore().restored_from().map(|(cluster, _)| cluster.to_owned()));
     let ancestor = ancestor.await.map_err(CommandError::from)?;
     Ok(Database::connect(outbox, &node.cluster_id(), ancestor.as_deref()).await?)
 }

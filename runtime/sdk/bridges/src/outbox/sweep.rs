@@ -58,8 +58,9 @@ async fn last_erased_entry(node: &NodeHandle) -> Option<LogIndex> {
     if !node.is_leader() {
         return None;
     }
-    let last =
-        node.read_state(|state| state.has_erased_after(None).then_some(state.last_erased_entry()));
+    let last = node.read_state(|state| {
+        state.erasures().has_erased_after(None).then_some(state.erasures().last_erased_entry())
+    });
     last.await.ok().flatten()
 }
 
@@ -71,7 +72,7 @@ async fn sweep(outbox: &Outbox, node: &NodeHandle, through: LogIndex) -> Result<
         return Ok(());
     }
     let erased = Erased::after(erased_through, node, &database).await?;
-    let forgotten = node.read_state(|state| state.last_forgotten_erasure());
+    let forgotten = node.read_state(|state| state.erasures().last_forgotten_erasure());
     let forgotten = forgotten.await.map_err(CommandError::from)?;
     if let Some(reached) = erased_through.filter(|&reached| reached < forgotten) {
         let warning = format!(

@@ -29,7 +29,7 @@ impl Copies {
     pub(super) async fn skip(&self, node: &NodeHandle, group: GroupId) -> Result<(), CommandError> {
         self.remember_poison_events(node, group).await?;
         let topics = node.read_state(move |state| {
-            let subscriptions = state.groups().filter(|it| it.id == group);
+            let subscriptions = state.groups().all().filter(|it| it.id == group);
             let subscriptions = subscriptions.flat_map(|it| it.subscriptions);
             subscriptions.filter_map(|it| state.topic(it.topic)).collect::<Vec<_>>()
         });
@@ -57,7 +57,7 @@ impl Copies {
         group: GroupId,
     ) -> Result<(), CallError> {
         node.wait_for_crash_report().await;
-        let snapshots = node.read_state(|state| state.group_snapshots()).await?;
+        let snapshots = node.read_state(|state| state.groups().snapshots()).await?;
         let Some(snapshot) = snapshots.into_iter().find(|it| it.group == group) else {
             return Ok(());
         };

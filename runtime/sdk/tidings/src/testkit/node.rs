@@ -256,10 +256,9 @@ impl TestNode {
 
     /// Panics if there is no group with this name. A node that cannot catch up does not know the groups, and passes.
     async fn assert_group_exists(&self, group: &str) {
-        let names = self
-            .core
-            .handle
-            .read_state(|state| state.group_names().map(ToString::to_string).collect::<Vec<_>>());
+        let names = self.core.handle.read_state(|state| {
+            state.groups().names().map(ToString::to_string).collect::<Vec<_>>()
+        });
         if let (Ok(()), Ok(names)) = (self.core.handle.catch_up().await, names.await) {
             assert!(
                 names.iter().any(|name| name == group),

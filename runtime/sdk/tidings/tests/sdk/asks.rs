@@ -364,7 +364,7 @@ async fn wait_for_asks(node: &TestNode, n_open: u64, n_complete: u64) {
     for _ in 0..600 {
         let counted = node.handle().read_state(|state| {
             let group = state.group(&orders())?.id;
-            Some((state.request_totals(group).n_open_asks, state.n_kept_asks(group)))
+            Some((state.asks().request_totals(group).n_open_asks, state.asks().n_kept(group)))
         });
         if counted.await.expect("the node runs") == Some((n_open, n_open + n_complete)) {
             return;

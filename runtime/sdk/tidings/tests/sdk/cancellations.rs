@@ -235,7 +235,8 @@ async fn a_cancelled_timer_leaves_its_row() {
     node.publish(job(2, Script::Finish)).await;
     node.wait_until_settled(JOBS).await;
     assert_eq!(calls.all(), [1, 0, 2]);
-    let totals = node.handle().read_state(|state| state.groups().find_map(|it| it.state)).await;
+    let totals =
+        node.handle().read_state(|state| state.groups().all().find_map(|it| it.state)).await;
     assert_eq!(totals.unwrap().unwrap().n_timers, 0);
 }
 
@@ -257,7 +258,8 @@ async fn a_timer_that_is_cancelled_in_a_replay_leaves_its_row() {
     node.publish(job(2, Script::Finish)).await;
     node.wait_until_settled(JOBS).await;
     assert_eq!(calls.all(), [1, 0, 2]);
-    let totals = node.handle().read_state(|state| state.groups().find_map(|it| it.state)).await;
+    let totals =
+        node.handle().read_state(|state| state.groups().all().find_map(|it| it.state)).await;
     assert_eq!(totals.unwrap().unwrap().n_timers, 0);
 }
 

@@ -361,8 +361,12 @@ async fn an_answer_survives_a_restart_and_reaches_a_new_node() {
     assert_eq!(cluster.ask("tickets", drawn(Script::Reply).with_id("a")).await, 1);
     let node = cluster.node(1);
     node.core().command(Command::Checkpoint).await.unwrap();
-    let index =
-        node.handle().read_state(|state| state.checkpoints().last()).await.unwrap().unwrap();
+    let index = node
+        .handle()
+        .read_state(|state| state.retention().checkpoints().last())
+        .await
+        .unwrap()
+        .unwrap();
     node.core().command(Command::Purge { index }).await.unwrap();
     sleep(1.secs()).await;
     cluster.crash(1).await;

@@ -142,7 +142,7 @@ async fn kill_leaders_for_a_year(cluster: &mut TestCluster) -> u64 {
     loop {
         cluster.wait_until_settled(GROUP).await;
         let node = cluster.node(cluster.leader().await).handle().clone();
-        let next = node.read_state(|it| it.cron_schedules().values().map(|it| it.next_ms).min());
+        let next = node.read_state(|it| it.cron().schedules().values().map(|it| it.next_ms).min());
         let due_ms = next.await.unwrap().unwrap();
         if due_ms >= END_MS {
             return n_kills;

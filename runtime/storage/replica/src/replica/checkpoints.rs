@@ -50,7 +50,7 @@ impl Replica {
     fn kept_checkpoints(&self, now: TurnTime) -> Vec<LogIndex> {
         let purged = self.consensus.log().purged().index;
         let steps = self.checkpoints.purge_steps(purged, self.wanted_purge(now));
-        self.state().checkpoints().chain([purged]).chain(steps).collect()
+        self.state().retention().checkpoints().chain([purged]).chain(steps).collect()
     }
 
     fn write_checkpoint(&mut self, keep: Vec<LogIndex>, out: &mut Vec<Output>) {
@@ -89,7 +89,7 @@ impl Replica {
         }
         let has_obsolete_files = self.reader.archive().has_obsolete_files();
         out.extend(self.archive.start(next, has_obsolete_files, now.mono).map(Output::Run));
-        let horizons = || self.applier.state().compaction_horizons();
+        let horizons = || self.applier.state().retention().compaction_horizons();
         out.extend(self.archive.compact(horizons, now.mono).map(Output::Run));
     }
 }

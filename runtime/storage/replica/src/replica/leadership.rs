@@ -54,7 +54,7 @@ impl Replica {
             self.is_leader = true;
             // The clock already includes entries of earlier terms that this turn has applied.
             self.clock.set_leader(true, now);
-            let groups = self.applier.state().group_snapshots();
+            let groups = self.applier.state().groups().snapshots();
             let term = self.consensus.term();
             out.push(Output::RoleChanged { is_leader: true, term, groups });
         }

@@ -743,7 +743,7 @@ struct StoredBatch {
 /// All batches of the topic, as a reader of this replica sees them.
 fn stored(replica: &Replica) -> Vec<StoredBatch> {
     let reader = replica.reader();
-    let start = replica.state().topics().find(|topic| topic.id == TOPIC);
+    let start = replica.state().topics().all().find(|topic| topic.id == TOPIC);
     let mut from = start.map_or(0, |topic| topic.start.get());
     let mut batches = Vec::new();
     loop {
@@ -784,7 +784,7 @@ fn check(world: &World, nodes: &[usize]) {
         assert_eq!(state.digest(), states[0].digest(), "seed {seed}: states differ");
     }
     for &idx in nodes {
-        let topic = states[0].topics().find(|topic| topic.id == TOPIC);
+        let topic = states[0].topics().all().find(|topic| topic.id == TOPIC);
         let start = topic.map_or(Offset::ZERO, |topic| topic.start);
         let mut batches = BTreeMap::new();
         for StoredBatch { producer, sequence, offset_range } in stored(world.replica(idx)) {
@@ -999,7 +999,7 @@ fn checkpoint_is_made_after_a_change_and_used_at_the_next_start() {
     assert!(world.replica(0).state().ts_ms() > 0);
     world.run_for(50 * MS);
     assert_ne!(world.replica(0).state().digest(), digest, "the new term's entry is applied");
-    assert_eq!(world.replica(0).state().topics().count(), 1);
+    assert_eq!(world.replica(0).state().topics().all().count(), 1);
 }
 
 /// Whether a lone node keeps space for a checkpoint. The question ends that reserve.

@@ -35,14 +35,15 @@ const SHRINK_INTERVAL: Duration = Duration::from_secs(1);
 impl Replica {
     /// The bytes by which the state of a group may grow. Only a leader knows that.
     pub fn state_room_bytes(&self, group: GroupId) -> u64 {
-        self.state().state_room_bytes(group, self.majority.spare_bytes)
+        self.state().disk().state_room_bytes(group, self.majority.spare_bytes)
     }
 
     /// Reserves the space that remembered ids add to the next checkpoint, and to a step of a purge.
     pub(super) fn reserve_space(&self) {
-        let id_bytes = self.state().id_bytes();
+        let id_bytes = self.state().duplicates().id_bytes();
         // The state of a restored cluster also counts the entries of the cluster before it.
-        let step_bytes = self.state().largest_purge_step_bytes().min(self.reader.log_bytes());
+        let step_bytes =
+            self.state().retention().largest_purge_step_bytes().min(self.reader.log_bytes());
         self.reader.raise_reserve_for_checkpoint(id_bytes);
         self.reader.reserve_for_purge(further_purge_bytes(step_bytes, id_bytes));
     }
@@ -83,7 +84,7 @@ impl Replica {
         self.check_shares(now.mono);
         let n_bytes = bytes_towards_checkpoint(
             self.consensus.log().bytes_since_checkpoint(),
-            self.state().id_bytes(),
+            self.state().duplicates().id_bytes(),
             self.spare_bytes(),
         );
         if self.checkpoints.is_due(self.applier.changed(), n_bytes, now.mono) {
@@ -111,9 +112,9 @@ impl Replica {
         if self.reader.lacks_descriptor() {
             return;
         }
-        if self.proposed_shares.as_ref().is_none_or(|it| it == self.state().disk_shares()) {
+        if self.proposed_shares.as_ref().is_none_or(|it| it == self.state().disk().disk_shares()) {
             let limits = (self.share_limits)(self.majority.spare_bytes);
-            self.proposed_shares = self.state().due_disk_shares(limits);
+            self.proposed_shares = self.state().disk().due_disk_shares(limits);
             if let Some(shares) = self.proposed_shares.clone() {
                 self.proposals.admit_own(Command::SetDiskShares(shares), now);
             }
@@ -125,7 +126,7 @@ impl Replica {
     fn follow_archive(&mut self, now: TurnTime) {
         let state = self.applier.state();
         let archive = self.reader.archive();
-        let sizes = state.due_archived_sizes(|topic, offsets| {
+        let sizes = state.retention().due_archived_sizes(|topic, offsets| {
             let is_archived = offsets.end <= archive.first_missing(topic, offsets.start);
             is_archived.then(|| archive.size_of(topic, offsets))
         });
@@ -138,7 +139,7 @@ impl Replica {
         let interval = self.retention.archive_after / 2;
         self.checkpoints.check_retention_within(interval);
         if interval < CHECKPOINT_INTERVAL
-            && state.lacks_purge_point(interval, self.clock.read_ms(now))
+            && state.retention().lacks_purge_point(interval, self.clock.read_ms(now))
             && self.checkpoints.is_due(state.applied(), u64::MAX, now.mono)
         {
             self.proposals.admit_own(Command::Checkpoint, now.mono);
@@ -150,13 +151,14 @@ impl Replica {
         let state = self.applier.state();
         let retention = self.retention;
         let now_ms = self.clock.read_ms(now);
-        if !state.expired(&retention, now_ms).is_empty() {
+        if !state.retention().expired(&retention, now_ms).is_empty() {
             self.proposals.admit_own(Command::Trim { retention }, now.mono);
         }
         // Otherwise a quarter of the log may be garbage.
         let is_low = self.spare_bytes() < DISK_LOW_BYTES.max(self.reader.log_bytes() / 4);
-        let by_age = state.due_archiving(retention.archive_after, now_ms, self.spare_bytes());
-        if let Some(index) = state.due_purge(&retention, now_ms, is_low).max(by_age) {
+        let by_age =
+            state.retention().due_archiving(retention.archive_after, now_ms, self.spare_bytes());
+        if let Some(index) = state.retention().due_purge(&retention, now_ms, is_low).max(by_age) {
             self.proposals.admit_own(Command::Purge { index }, now.mono);
         } else if is_low && self.proposals.n_bytes() == 0 {
             self.checkpoints.check_retention_soon();

@@ -31,7 +31,7 @@ impl Replica {
             self.wipes.start(through, Some(damaged));
         }
         let has_retirement = self.wipes.is_running() || !self.wipe_reports.is_empty();
-        if state.last_erased_entry() == LogIndex::ZERO && !has_retirement {
+        if state.erasures().last_erased_entry() == LogIndex::ZERO && !has_retirement {
             return;
         }
         self.wipes.tick(state, self.node, now_ms);
@@ -47,7 +47,7 @@ impl Replica {
             if let Some(command) = self.wipe_reports.due_command(state, members, last, now_ms) {
                 self.proposals.admit_own(command, now.mono);
             }
-        } else if state.wiped(self.node) < report.wiped || last < report.needed {
+        } else if state.erasures().wiped(self.node) < report.wiped || last < report.needed {
             let leader = self.consensus.leader().filter(|&leader| leader != self.node);
             out.extend(leader.map(|to| Output::Send { to, bytes: report.encode() }));
         }
@@ -100,15 +100,15 @@ impl Replica {
         let for_wipe = needed.and_then(|needed| self.checkpoints.first_from(needed));
         let damaged = self.checkpoint_repair.needed();
         let for_repair = damaged.and_then(|damaged| self.checkpoints.first_from(damaged));
-        self.state().purged().max(for_wipe.max(for_repair).unwrap_or_default())
+        self.state().retention().purged().max(for_wipe.max(for_repair).unwrap_or_default())
     }
 
     /// Checks that a later state still has all erasures that these files need. It forgets an erasure only after all
     /// members have wiped it, so only an old copy of a directory can fail.
     pub(super) fn check_erasures(&self, state: &StateMachine) -> Result<(), Damage> {
         let clean = self.wiped().max(self.forgotten_at_start);
-        let index = state.last_forgotten_erasure();
-        let is_missed = clean < index && clean < state.wiped(self.node);
+        let index = state.erasures().last_forgotten_erasure();
+        let is_missed = clean < index && clean < state.erasures().wiped(self.node);
         if is_missed { Err(Damage::ErasureMissed { index }) } else { Ok(()) }
     }
 }

@@ -14,7 +14,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::key_transactions::KeyTransactions;
 use tidings_types::layout::records::Records;
 
-use super::command;
+use crate::apply::command;
 use crate::state::StateMachine;
 
 /// The time after an erasure for which sections that store nothing are searched for its keys.

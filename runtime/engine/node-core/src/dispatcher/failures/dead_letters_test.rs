@@ -44,7 +44,7 @@ impl World {
 
     /// Whether the event is settled and no dead letter.
     pub(crate) fn is_acked(&self, group: GroupId, topic: TopicId, offset: Offset) -> bool {
-        self.state.event_state(group, topic, offset) == EventState::Settled
+        self.state.subscriptions().event_state(group, topic, offset) == EventState::Settled
             && !self.is_dead(group, topic, offset)
     }
 

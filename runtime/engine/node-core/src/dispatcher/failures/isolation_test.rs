@@ -45,7 +45,7 @@ impl Case {
     }
 
     fn n_crashes(&self) -> u32 {
-        let snapshots = self.world.state.group_snapshots();
+        let snapshots = self.world.state.groups().snapshots();
         let snapshot = snapshots.iter().find(|it| it.group == self.group).unwrap();
         snapshot.poison_events.first().map_or(0, |event| event.n_crashes)
     }

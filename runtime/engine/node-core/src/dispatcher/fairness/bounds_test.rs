@@ -114,7 +114,7 @@ fn transactions_that_cannot_be_published_become_dead_letters() {
     let dead_letters: Vec<_> = world.dead_letters(world.groups[0]).collect();
     assert!(dead_letters.len() > 50);
     assert!(dead_letters.iter().all(|dead_letter| dead_letter.reason == DeadReason::Fatal));
-    let view = world.state.groups().next().unwrap();
+    let view = world.state.groups().all().next().unwrap();
     assert_eq!(view.subscriptions[0].lag, 0);
 }
 
@@ -248,7 +248,7 @@ mod slow {
             let paused = Notice::Paused { group, reason: PauseReason::TooManyBlocked };
             assert!(world.notices.contains(&paused));
             let subscription =
-                world.state.groups().find(|view| view.id == group).unwrap().subscriptions[0];
+                world.state.groups().all().find(|view| view.id == group).unwrap().subscriptions[0];
             let n_others = subscription.n_acked_above + subscription.floor.get();
             assert!(n_others > N_TRACKED_MAX / 2, "{subscription:?}");
         }

@@ -455,11 +455,12 @@ fn poison_event_keeps_its_attempts_across_leaders() {
         let until_ms = world.now_ms + 61_000;
         world.run(|world| {
             until_ms <= world.now_ms || {
-                let event_state = world.state.event_state(group, topic, Offset::ZERO);
+                let event_state =
+                    world.state.subscriptions().event_state(group, topic, Offset::ZERO);
                 matches!(event_state, EventState::Waiting { attempts, .. } if n <= attempts)
             }
         });
-        let event_state = world.state.event_state(group, topic, Offset::ZERO);
+        let event_state = world.state.subscriptions().event_state(group, topic, Offset::ZERO);
         assert!(matches!(event_state, EventState::Waiting { attempts, .. } if attempts == n));
         world.run_without_log();
         world.apply_proposals(usize::MAX);
@@ -467,14 +468,14 @@ fn poison_event_keeps_its_attempts_across_leaders() {
         world.follow();
         world.lead();
     }
-    let behind = world.state.event_state(group, topic, Offset::new(2));
+    let behind = world.state.subscriptions().event_state(group, topic, Offset::new(2));
     assert!(matches!(behind, EventState::Waiting { attempts: 0, .. }), "{behind:?}");
     world.dead_letter_percent = 100;
     let until_ms = world.now_ms + 120_000;
     world.run(|world| until_ms <= world.now_ms);
     assert!(world.is_dead(group, topic, Offset::ZERO));
     assert_ne!(
-        world.state.event_state(group, topic, Offset::new(2)),
+        world.state.subscriptions().event_state(group, topic, Offset::new(2)),
         behind,
         "later events of its key are delivered"
     );
@@ -877,7 +878,8 @@ fn dead_letter_is_proposed_without_a_reaction_that_is_too_large() {
         world.reply_to_read(false);
     }
     let mut batch = ResumeBatch { n_reported: 1, ..resume_batch(group, topic, 0, 1) };
-    batch.events[0].attempt = 1 + world.state.failing(group).next().unwrap().attempts;
+    batch.events[0].attempt =
+        1 + world.state.subscriptions().failing(group).next().unwrap().attempts;
     batch.events[0].result = Some(DeliveryResult::Reacted(vec![vec![0; ENTRY_BYTES_MAX].into()]));
     let now = world.clocks();
     let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };

@@ -16,7 +16,7 @@ fn world() -> World {
 /// Settles everything, and returns the offsets that the first group has started.
 fn finish(world: &mut World) -> Vec<u64> {
     world.run(|_| false);
-    assert!(world.state.groups().flat_map(|it| it.subscriptions).all(|it| it.lag == 0));
+    assert!(world.state.groups().all().flat_map(|it| it.subscriptions).all(|it| it.lag == 0));
     assert!(!world.notices.iter().any(|notice| matches!(notice, Notice::Paused { .. })));
     let started = world.started.iter().filter(|seen| seen.0 == world.groups[0]);
     started.map(|seen| seen.2.get()).collect()

@@ -146,7 +146,7 @@ impl Subject {
     }
 
     fn totals(&self) -> StateTotals {
-        self.node.process.replica().state().groups().next().unwrap().state.unwrap()
+        self.node.process.replica().state().groups().all().next().unwrap().state.unwrap()
     }
 
     /// The number of entries in the store. Checks that the row and the totals of the group agree with them.

@@ -61,7 +61,13 @@ impl Node {
     }
 
     fn members(&self) -> Vec<NodeId> {
-        self.process.replica().state().memberships().map(|(_, member)| member.node).collect()
+        self.process
+            .replica()
+            .state()
+            .groups()
+            .memberships()
+            .map(|(_, member)| member.node)
+            .collect()
     }
 }
 

@@ -95,8 +95,9 @@ fn an_opening_waits_for_the_earlier_event_of_its_key_and_hurries_its_ack() {
     let (batch, first) = next_batch(&mut node);
     report(&mut node, batch, &first, DeliveryResult::Done);
     let (_, second) = next_batch(&mut node);
-    let is_unsettled =
-        |node: &Node| node.process.replica().state().can_have_steps(GROUP, first[0].address());
+    let is_unsettled = |node: &Node| {
+        node.process.replica().state().steps().can_have_steps(GROUP, first[0].address())
+    };
     assert!(is_unsettled(&node));
     assert!(ask(&mut node, request(&second[0], OPEN)).is_ok());
     assert!(!is_unsettled(&node));

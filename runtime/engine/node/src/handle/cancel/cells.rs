@@ -111,7 +111,7 @@ impl ServerParts {
         let event = Arc::new(event);
         let wanted = Arc::clone(&event);
         let find = move |state: &StateMachine| {
-            let (group, topic) = state.find_subscription(&name, &wanted.topic)?;
+            let (group, topic) = state.subscriptions().find(&name, &wanted.topic)?;
             // The number of unsettled events only saves a query if it is 0.
             Some((group, ReadTopic::of(state, &name, group, topic, 1)?))
                 .filter(|_| wanted.has_arrived(state))
@@ -162,7 +162,7 @@ impl ServerParts {
     async fn indirect_partition(&self, key: &str) -> Result<Option<u16>, CancelError> {
         let key = key.to_owned();
         self.query(move |state| {
-            let ownership = state.ownership()?;
+            let ownership = state.cells().ownership()?;
             let partition = ownership.cell.partition_of(key.as_bytes());
             let is_direct = ownership.owns(partition) && ownership.tenure(partition)?.is_direct();
             (!is_direct).then_some(partition)

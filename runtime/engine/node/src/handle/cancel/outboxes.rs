@@ -105,8 +105,9 @@ impl ServerParts {
             here = self.cancel_scheduled_in_cell(request.clone()).await;
         }
         let name = request.topic.clone();
-        let is_shared =
-            self.query(move |state| state.topic_id(&name).is_some_and(|it| state.is_shared(it)));
+        let is_shared = self.query(move |state| {
+            state.topic_id(&name).is_some_and(|it| state.cells().is_shared(it))
+        });
         if !is_shared.await? || here.as_ref().is_ok_and(|it| it.count > 0) {
             return here;
         }

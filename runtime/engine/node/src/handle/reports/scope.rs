@@ -33,8 +33,10 @@ impl Scope {
     /// The groups within the scope that exist.
     pub fn group_ids(&self, state: &StateMachine) -> BTreeSet<GroupId> {
         match self {
-            Self::Everything => state.group_ids().collect(),
-            Self::Groups(names) => names.iter().flat_map(|name| state.groups_named(name)).collect(),
+            Self::Everything => state.groups().ids().collect(),
+            Self::Groups(names) => {
+                names.iter().flat_map(|name| state.groups().named(name)).collect()
+            }
             Self::Topic(_) => BTreeSet::new(),
         }
     }

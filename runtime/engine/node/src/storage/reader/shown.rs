@@ -86,7 +86,9 @@ impl EventReader {
             return Ok(Some((offset.into(), None)));
         }
         // The log may no longer have a redriven event.
-        let query = move |core: &Replica| core.state().redriven(group, topic, offset).cloned();
+        let query = move |core: &Replica| {
+            core.state().dead_letters().redriven(group, topic, offset).cloned()
+        };
         let event = match self.replica.inspect_replica(query).await? {
             Some(records) => only_event(records),
             None => self.event_at(topic, offset).await?,
@@ -106,7 +108,8 @@ impl EventReader {
             return Ok((position.partition == 0).then_some(position.offset));
         }
         let query = move |core: &Replica| {
-            let retrying = core.state().failing(group).filter(|it| it.topic == topic);
+            let retrying =
+                core.state().subscriptions().failing(group).filter(|it| it.topic == topic);
             Some((retrying.map(|it| it.offset).collect::<Vec<_>>(), Span::of(core.state(), topic)?))
         };
         let Some((retrying, span)) = self.replica.inspect_replica(query).await? else {
@@ -134,7 +137,8 @@ impl EventReader {
         else {
             return Ok(vec![found.clone()]);
         };
-        let query = |core: &Replica| core.state().topics().filter(|it| it.name.is_copy()).collect();
+        let query =
+            |core: &Replica| core.state().topics().all().filter(|it| it.name.is_copy()).collect();
         let copies: Vec<TopicView> = self.replica.inspect_replica(query).await?;
         // A dead letter on its way to the store has the id of its event.
         let failed_in =

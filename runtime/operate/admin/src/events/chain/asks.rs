@@ -24,8 +24,10 @@ impl Chains<'_> {
         let Some(address) = stored.event.reply_address() else { return Ok(None) };
         let group = address.group.to_owned();
         let position = TopicOffset::new(stored.topic, stored.offset);
-        let deadline_ms =
-            self.node.read_state(move |state| state.ticket_deadline_ms(position)).await?;
+        let deadline_ms = self
+            .node
+            .read_state(move |state| state.requests().ticket_deadline_ms(position))
+            .await?;
         Ok(Some(ChainRequestInfo { group, ticket_expires_at: deadline_ms.map(time_text) }))
     }
 

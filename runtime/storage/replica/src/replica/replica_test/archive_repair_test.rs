@@ -191,7 +191,7 @@ fn without_erasures(state: &StateMachine, now_ms: u64) -> StateMachine {
     let later_ms = now_ms + 30 * 24 * 3_600_000;
     let data = entry.finish(NodeId::new(1), later_ms, later_ms);
     later.apply(state.applied().next(), &data, &mut Vec::new()).unwrap();
-    assert!(later.last_forgotten_erasure() > state.last_forgotten_erasure());
+    assert!(later.erasures().last_forgotten_erasure() > state.erasures().last_forgotten_erasure());
     later
 }
 

@@ -304,7 +304,7 @@ mod slow {
                 world.run_for(2_000 * MS);
                 check(&world, &[0, 1, 2]);
                 let lost = |name: &str| name.starts_with("lost-");
-                let mut topics = world.replica(old).state().topics();
+                let mut topics = world.replica(old).state().topics().all();
                 assert!(!topics.any(|topic| lost(topic.name.as_ref())), "seed {seed}");
                 n_restored += world.n_restored;
             }

@@ -51,7 +51,7 @@ pub(super) fn erase(world: &mut World, is_urgent: bool) {
 }
 
 pub(super) fn n_pending(world: &World) -> usize {
-    world.replica(world.leader().unwrap()).state().erasures().len()
+    world.replica(world.leader().unwrap()).state().erasures().pending().len()
 }
 
 pub(super) fn offsets(world: &World, idx: usize) -> Vec<u64> {

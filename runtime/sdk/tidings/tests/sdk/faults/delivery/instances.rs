@@ -66,14 +66,17 @@ impl Platform {
         let node = self.node().handle();
         node.catch_up().await.expect("there is a leader");
         let read = node.read_state(|it| {
-            (it.instances().count(), it.group_names().map(ToString::to_string).collect())
+            (
+                it.access().instances().count(),
+                it.groups().names().map(ToString::to_string).collect(),
+            )
         });
         read.await.expect("the node runs")
     }
 
     /// The number of unsettled events that are blamed for a crash.
     pub(super) async fn n_blamed(&self) -> usize {
-        let read = self.node().handle().read_state(|state| state.group_snapshots()).await;
+        let read = self.node().handle().read_state(|state| state.groups().snapshots()).await;
         read.expect("the node runs").iter().map(|group| group.poison_events.len()).sum()
     }
 }

@@ -1,0 +1,293 @@
+//! Queries about open and complete asks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tidings_types::ask::ANSWERS_TYPE_PREFIX;
+use tidings_types::erasure::ErasureScope;
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::complete_ask::HashedKey;
+use tidings_types::layout::headers::{self, CAUSE};
+use tidings_types::name::GroupName;
+use tidings_types::offset::TopicOffset;
+use tidings_types::store::KeyRange;
+
+use crate::collections::chunked_map::ChunkedMap;
+use crate::state::StateMachine;
+use crate::state::asks::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk};
+use crate::state::requests::table::AskId;
+
+/// The most asks that are listed for one key.
+const LISTED_ASKS_MAX: usize = 100;
+
+/// An ask of which not every answer is in an event yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpenAsk {
+    pub ask: u64,
+    /// The type of its first request.
+    pub request_type: String,
+    /// The id of the event whose handler has asked.
+    pub cause_id: String,
+    pub n_requests: u32,
+    /// The requests that have an answer, in time or late.
+    pub n_answered: u32,
+    pub deadline_ms: u64,
+    /// Whether its deadline has ended it, so that further answers are late.
+    pub has_ended: bool,
+    /// The groups that owe an answer.
+    pub awaited_groups: Vec<GroupName>,
+}
+
+/// The open work between a group and others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestTotals {
+    /// The [open asks](OpenAsk) of its keys.
+    pub n_open_asks: u64,
+    /// The requests to the group whose handlers have taken a ticket that nobody has answered.
+    pub n_open_tickets: u64,
+    /// The size of the rows of its complete asks, whose events are unsettled or dead letters, or were just handled.
+    pub answer_bytes: u64,
+    /// The memory of its open asks.
+    pub ask_memory_bytes: u64,
+    /// The memory from which its handlers wait if they ask. Handlers that work for another ask have more.
+    pub ask_memory_bytes_max: u64,
+}
+
+/// An open ask, as the leader needs it for its next event or its queued requests.
+#[derive(Clone, Debug)]
+pub struct AskView<'a> {
+    pub ask: u64,
+    pub group: GroupId,
+    /// The timer topic of the group.
+    pub topic: TopicId,
+    pub key_hash: u64,
+    /// Its event, without a payload. The time is the deadline.
+    pub event: NewEvent<'a>,
+    pub n_requests: u32,
+    /// The requests without an answer.
+    pub n_awaited: u32,
+    /// `None` until it has ended. Then the numbers of the late answers that are in no event yet.
+    pub late: Option<Range<u32>>,
+    items: &'a [Item],
+}
+
+impl AskView<'_> {
+    /// The key that asks, and the keys that it asks.
+    pub fn keys(&self) -> impl Iterator<Item = HashedKey> {
+        let asker = HashedKey { topic: self.topic, hash: self.key_hash };
+        self.items.iter().map(Item::key).chain([asker])
+    }
+}
+
+/// A queued request of an ask.
+#[derive(Clone, Debug)]
+pub struct QueuedView<'a> {
+    pub idx: u32,
+    pub topic: TopicId,
+    /// The group that is asked; `None` if it no longer reads the topic.
+    pub group: Option<&'a GroupName>,
+    pub key_hash: u64,
+    /// The request with only its own headers, and without an id and a time.
+    pub event: NewEvent<'a>,
+}
+
+/// The open asks at one moment. A search visits all of them, so it belongs on another thread than that of the replica.
+#[derive(Debug)]
+pub struct OpenAsks {
+    asks: ChunkedMap<Arc<KeptAsk>>,
+    group_names: BTreeMap<GroupId, GroupName>,
+}
+
+impl OpenAsks {
+    /// The oldest open asks of a key, at most 100.
+    pub fn of_key(&self, group: GroupId, key: &[u8]) -> Vec<OpenAsk> {
+        let own = self.iter().filter(|ask| ask.group == group && ask.event.key == key);
+        own.map(|ask| self.describe_one(ask)).take(LISTED_ASKS_MAX).collect()
+    }
+
+    /// [`Self::of_key`] for the first keys of a range that have open asks.
+    pub fn by_key(
+        &self,
+        group: GroupId,
+        keys: &KeyRange,
+        n_keys_max: usize,
+    ) -> BTreeMap<Bytes, Vec<OpenAsk>> {
+        let mut found = BTreeMap::<&Bytes, Vec<&KeptAsk>>::new();
+        for ask in self.iter() {
+            if ask.group == group && keys.contains(&ask.event.key) {
+                found.entry(&ask.event.key).or_default().push(ask);
+                if found.len() > n_keys_max {
+                    found.pop_last();
+                }
+            }
+        }
+        let describe = |(key, asks): (&Bytes, Vec<&KeptAsk>)| {
+            let asks = asks.into_iter().map(|ask| self.describe_one(ask));
+            (key.clone(), asks.take(LISTED_ASKS_MAX).collect())
+        };
+        found.into_iter().map(describe).collect()
+    }
+
+    fn describe_one(&self, ask: &KeptAsk) -> OpenAsk {
+        let view = view_of(ask);
+        let event = view.event;
+        let awaited = ask.items.iter().filter(|it| it.is_awaited()).map(|it| it.group);
+        let awaited = BTreeSet::from_iter(awaited).into_iter();
+        let request_type = event.kind.strip_prefix(ANSWERS_TYPE_PREFIX).unwrap_or_default();
+        let cause_id = headers::find(event.headers, CAUSE).unwrap_or_default();
+        OpenAsk {
+            ask: view.ask,
+            request_type: request_type.to_owned(),
+            cause_id: String::from_utf8_lossy(cause_id).into_owned(),
+            n_requests: view.n_requests,
+            n_answered: view.n_requests - view.n_awaited,
+            deadline_ms: event.time_ms,
+            has_ended: view.late.is_some(),
+            awaited_groups: awaited.filter_map(|id| self.group_names.get(&id).cloned()).collect(),
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &KeptAsk> {
+        self.asks.iter().map(|(_, ask)| Arc::as_ref(ask))
+    }
+}
+
+/// Queries about open and complete asks.
+#[derive(Clone, Copy, Debug)]
+pub struct AskQueries<'a> {
+    pub(super) state: &'a StateMachine,
+}
+
+impl StateMachine {
+    pub const fn asks(&self) -> AskQueries<'_> {
+        AskQueries { state: self }
+    }
+}
+
+impl<'a> AskQueries<'a> {
+    /// A snapshot of the open asks. It shares their memory, so it costs little.
+    pub fn open(self) -> OpenAsks {
+        let group_names = self.state.groups.iter().map(|(&id, it)| (id, it.name.clone())).collect();
+        OpenAsks { asks: self.state.asks.records(), group_names }
+    }
+
+    /// The numbers of a group's open asks and tickets.
+    pub fn request_totals(self, group: GroupId) -> RequestTotals {
+        RequestTotals {
+            n_open_asks: self.state.asks.n_open.of(&group) as u64,
+            n_open_tickets: self.state.requests.n_tickets.of(&group) as u64,
+            answer_bytes: self.complete_ask_bytes(group),
+            ask_memory_bytes: self.state.asks.n_bytes.of(&group) as u64,
+            ask_memory_bytes_max: self.state.asks.share_bytes(group, false) as u64,
+        }
+    }
+
+    /// The asks of a group that have rows: the open ones, and the complete ones that the leader has not discarded.
+    pub fn n_kept(self, group: GroupId) -> u64 {
+        let n_complete = self.state.asks.complete.get(&group).map_or(0, |it| it.n_asks);
+        self.state.asks.n_open.of(&group) as u64 + n_complete
+    }
+
+    /// The part of a group's [`StateTotals::n_bytes`] that the rows of its asks have.
+    pub fn n_bytes(self, group: GroupId) -> u64 {
+        self.state.asks.stored_bytes.of(&group) as u64 + self.complete_ask_bytes(group)
+    }
+
+    /// The asks whose next event is due at this wall time: first those with new answers, then those at their deadline.
+    pub fn due(self, wall_ms: u64) -> impl Iterator<Item = AskView<'a>> {
+        let due = self.state.asks.agenda.due(wall_ms).filter_map(|id| self.state.asks.get(id));
+        due.filter(|ask| !self.state.moves().is_key_suspended(ask.group, &ask.event.key))
+            .map(view_of)
+    }
+
+    /// The asks with queued requests, the oldest first.
+    pub fn with_queue(self) -> impl Iterator<Item = AskView<'a>> {
+        let queues = self
+            .state
+            .asks
+            .with_queue
+            .iter()
+            .take_while(|_| !self.state.topics.is_ownership_in_doubt);
+        queues.filter_map(|(id, ())| self.state.asks.get(id).map(view_of))
+    }
+
+    /// The queued requests of an ask, in their order.
+    pub fn queued_requests(self, ask: u64) -> impl Iterator<Item = QueuedView<'a>> {
+        let ask = self.state.asks.get(AskId::new(ask));
+        let queue = ask.into_iter().flat_map(|it| &it.queue);
+        queue.filter_map(move |unsent| {
+            let &Item { group, topic, key_hash, .. } = ask?.item(unsent.idx)?;
+            let reader =
+                self.state.groups.get(&group).filter(|it| it.subscriptions.contains_key(&topic));
+            let event = NewEvent {
+                id: "",
+                kind: &unsent.kind,
+                key: &unsent.key,
+                time_ms: 0,
+                headers: &unsent.headers,
+                payload: &unsent.payload,
+            };
+            Some(QueuedView {
+                idx: unsent.idx,
+                topic,
+                group: reader.map(|it| &it.name),
+                key_hash,
+                event,
+            })
+        })
+    }
+
+    /// The earliest deadline of an ask or a ticket after this wall time.
+    pub fn next_deadline_ms(self, wall_ms: u64) -> Option<u64> {
+        let of_asks = self.state.asks.agenda.next_after(wall_ms);
+        let of_tickets = self.state.requests.deadlines.next_after(wall_ms);
+        of_asks.into_iter().chain(of_tickets).min()
+    }
+
+    /// For each group, the open asks of these keys, and the requests to them in its other open asks.
+    pub fn in_scope(self, scope: &ErasureScope) -> BTreeMap<GroupId, usize> {
+        let mut counts = BTreeMap::new();
+        for ask in self.state.asks.iter() {
+            let n_found = if is_asker(scope, ask) { 1 } else { places_in(scope, ask).len() };
+            if n_found > 0 {
+                *counts.entry(ask.group).or_default() += n_found;
+            }
+        }
+        counts
+    }
+}
+
+fn view_of(ask: &KeptAsk) -> AskView<'_> {
+    let EventTemplate { id, kind, key, headers } = &ask.event;
+    AskView {
+        ask: ask.id.get(),
+        group: ask.group,
+        topic: ask.key.topic,
+        key_hash: ask.key.hash,
+        event: NewEvent { id, kind, key, time_ms: ask.deadline_ms, headers, payload: &[] },
+        n_requests: ask.items.len() as u32,
+        n_awaited: ask.n_awaited,
+        late: ask.late.clone(),
+        items: &ask.items,
+    }
+}
+
+pub(crate) const fn open_position(item: &Item) -> Option<TopicOffset> {
+    match item.stage {
+        ItemStage::Open(offset) => Some(TopicOffset::new(item.topic, offset)),
+        ItemStage::Unsent | ItemStage::Closed => None,
+    }
+}
+
+pub(crate) fn is_asker(scope: &ErasureScope, ask: &KeptAsk) -> bool {
+    scope.has_key(ask.key)
+}
+
+/// The places of the requests of an ask to these keys and topics.
+pub(crate) fn places_in(scope: &ErasureScope, ask: &KeptAsk) -> Vec<u32> {
+    let is_erased = |item: &Item| scope.has_key(item.key());
+    (0..).zip(&ask.items).filter(|(_, item)| is_erased(item)).map(|(idx, _)| idx).collect()
+}

@@ -1,0 +1,203 @@
+//! A cancellation settles open events once, is remembered within bounds, and is allowed handler by handler.
+
+use bytes::Bytes;
+use tidings_types::effect::{CommandReply, Effect};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
+use tidings_types::hand_over::{ClientKey, HandedOverEvent};
+use tidings_types::id::{ProducerId, Sequence};
+use tidings_types::key::key_hash;
+use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, ReplayEmits};
+use tidings_types::layout::dead_letter::DeadLetterCount;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::limits::GROUP_CANCELLATIONS_MAX;
+use tidings_types::name::GroupName;
+use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::retention::Retention;
+use tidings_types::step::{Step, StepRecord, StepRefused, StepResult};
+
+use crate::naive_test::records;
+use crate::support_test::{
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, event_state, filters, redrive, with_events,
+};
+use crate::{EventState, StateMachine};
+
+fn at(offset: u64) -> TopicOffset {
+    TopicOffset::new(TOPIC, Offset::new(offset))
+}
+
+/// The command that cancels these events of the key `k`. The event at offset 0 is running.
+fn cancel(offsets: impl IntoIterator<Item = u64>) -> Command {
+    let event = |offset| CancelledEvent { event: at(offset), is_running: offset == 0, timer: None };
+    Command::Cancel(CancelEvents {
+        group: GROUP,
+        by: None,
+        key_hash: key_hash(b"k", ""),
+        timer_key: Bytes::new(),
+        events: offsets.into_iter().map(event).collect(),
+    })
+}
+
+fn remembered(state: &StateMachine) -> Vec<u64> {
+    state.cancellations().of_group(GROUP).map(|it| it.event.offset.get()).collect()
+}
+
+#[test]
+fn the_first_of_ack_and_cancellation_counts_and_a_repeat_gets_the_same_answer() {
+    let mut state = with_events(4);
+    ack(&mut state, 0, 1);
+    let reply = Ok(CommandReply::Cancelled { n_events: 2, was_running: false });
+    assert_eq!(command(&mut state, cancel([2, 1, 0, 99])), reply);
+    assert_eq!(remembered(&state), [1, 2]);
+    assert_eq!(event_state(&state, 2), EventState::Settled);
+    assert!(matches!(event_state(&state, 3), EventState::Waiting { .. }));
+
+    ack(&mut state, 1, 1);
+    let effects = apply(&mut state, SectionKind::Command, &cancel([2, 1]).encode());
+    assert_eq!(effects, [Effect::CommandApplied { section: 0, reply }]);
+    assert!(StateMachine::decode(&state.encode()).unwrap() == state);
+}
+
+/// A step of the event at this offset.
+fn charge(offset: u64) -> StepRecord {
+    let step = Step {
+        name: "charge".to_owned(),
+        input_hash: None,
+        result: StepResult::Value("7".into()),
+        started_ms: 1,
+        duration_ms: 2,
+        attempt: 1,
+    };
+    StepRecord { group: GROUP, event: at(offset), key_hash: 7, event_bytes: 9, step }
+}
+
+#[test]
+fn the_steps_of_a_cancelled_event_end_with_its_retention() {
+    let mut state = with_events(2);
+    let n_steps = |state: &StateMachine, offset| {
+        state.cancellations().of_event(GROUP, at(offset)).unwrap().steps.len()
+    };
+    for offset in [0, 1] {
+        command(&mut state, Command::RecordStep(charge(offset))).unwrap();
+    }
+    command(&mut state, cancel([0])).unwrap();
+    let event = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
+    let row = add_dead_letter(&mut state, 1, &event).unwrap();
+    assert_eq!(n_steps(&state, 0), 1);
+
+    command(&mut state, Command::Trim { retention: Retention::NONE }).unwrap();
+    assert_eq!(n_steps(&state, 0), 0);
+
+    // No further trim follows in a quiet topic.
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    assert_eq!(state.steps().of_event(GROUP, at(1)).len(), 1);
+    command(&mut state, cancel([1])).unwrap();
+    assert_eq!(n_steps(&state, 1), 0);
+    assert!(StateMachine::decode(&state.encode()).unwrap() == state);
+}
+
+#[test]
+fn a_cancellation_takes_the_steps_of_its_event_and_fences_further_ones() {
+    let mut state = with_events(1);
+    let record = charge(0);
+    let step = record.step.clone();
+    command(&mut state, Command::RecordStep(record.clone())).unwrap();
+    command(&mut state, cancel([0])).unwrap();
+    assert_eq!(state.cancellations().of_event(GROUP, at(0)).unwrap().steps, [step]);
+    assert!(!state.steps().has_steps(GROUP));
+    assert_eq!(command(&mut state, Command::RecordStep(record)), Err(StepRefused::Fenced.into()));
+}
+
+/// No later event of the key may start beside a handler that has yet to be interrupted.
+#[test]
+fn a_cancelled_event_is_handed_over_and_a_handled_event_is_not() {
+    let mut state = with_events(2);
+    command(&mut state, cancel([0])).unwrap();
+    ack(&mut state, 1, 1);
+    let client = ClientKey::new(None, 7);
+    let events = [0, 1].map(|offset| HandedOverEvent {
+        event: at(offset),
+        key_hash: offset,
+        row_hash: None,
+        client,
+        lease: 1,
+    });
+    command(&mut state, Command::HandOver { group: GROUP, events: events.to_vec() }).unwrap();
+    assert_eq!(state.groups().handed_over().map(|(_, it)| it.event).collect::<Vec<_>>(), [at(0)]);
+}
+
+#[test]
+fn a_redriven_event_can_be_cancelled_and_a_dead_letter_cannot() {
+    let mut state = with_events(1);
+    let event = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
+    let row = add_dead_letter(&mut state, 0, &event).unwrap();
+    let reply = |n_events| Ok(CommandReply::Cancelled { n_events, was_running: n_events > 0 });
+    assert_eq!(command(&mut state, cancel([0])), reply(0));
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    assert_eq!(command(&mut state, cancel([0])), reply(1));
+    let group = state.group_by_id(GROUP).unwrap();
+    assert_eq!((group.n_dead, group.n_redriven, group.dead_letter_bytes), (0, 0, 0));
+}
+
+#[test]
+fn records_end_with_their_limit_with_a_seek_and_with_an_erasure() {
+    let n_events = GROUP_CANCELLATIONS_MAX as u64 + 5;
+    let mut state = with_events(n_events as u32);
+    command(&mut state, cancel((0..n_events).rev())).unwrap();
+    assert_eq!(remembered(&state), Vec::from_iter(0..GROUP_CANCELLATIONS_MAX as u64));
+
+    let seek = Command::Seek {
+        group: GROUP,
+        topic: TOPIC,
+        to: Offset::new(2),
+        dead_letters: DeadLetterCount { read_at: state.applied(), totals: Default::default() },
+        keeps_state: false,
+        emits: ReplayEmits::Again,
+    };
+    command(&mut state, seek).unwrap();
+    assert_eq!(remembered(&state), [0, 1]);
+
+    for (key, n_left) in [("other", 2), ("k", 0)] {
+        let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
+        let through = state.applied();
+        let erase = Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false };
+        command(&mut state, erase).unwrap();
+        assert_eq!(remembered(&state).len(), n_left, "{key}");
+    }
+}
+
+/// A cancellable catch-all must not expose the events of a handler that is not cancellable.
+#[test]
+fn records_end_with_their_topic() {
+    let mut state = with_events(1);
+    command(&mut state, cancel([0])).unwrap();
+    command(&mut state, Command::Unsubscribe { group: GROUP, topic: TOPIC }).unwrap();
+    assert_eq!(remembered(&state), [0]);
+    command(&mut state, Command::RemoveTopic { topic: TOPIC }).unwrap();
+    assert_eq!(state.cancellations().of_group(GROUP).count(), 0);
+}
+
+#[test]
+fn the_handler_of_an_event_decides_and_a_version_speaks_only_for_its_own_handlers() {
+    let mut state = with_events(1);
+    let create = Command::CreateGroup {
+        name: GroupName::new("group").unwrap(),
+        topics: Vec::new(),
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(filters("topic-0", ["*", "entry.v1", "job.v1"])),
+        credential: None,
+    };
+    command(&mut state, create).unwrap();
+    let mut declare = |handled: &[&str], cancellable: &[&str]| {
+        let handled = filters("topic-0", handled);
+        let cancellable = filters("topic-0", cancellable);
+        assert!(!state.cancellations().has_declared_cancellable(GROUP, &handled, &cancellable));
+        let declare = Command::DeclareCancellable { group: GROUP, handled, cancellable };
+        command(&mut state, declare).unwrap();
+        let handlers = state.cancellations().cancellable_handlers(GROUP).unwrap();
+        assert_eq!(handlers.allow("unread", "job.v1"), None);
+        ["other.v1", "entry.v1", "job.v1"].map(|kind| handlers.allow("topic-0", kind).unwrap())
+    };
+    assert_eq!(declare(&["*", "entry.v1", "job.v1"], &["*", "job.v1"]), [true, false, true]);
+    assert_eq!(declare(&["job.v1"], &[]), [true, false, false]);
+}

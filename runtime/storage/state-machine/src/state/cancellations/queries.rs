@@ -1,0 +1,51 @@
+//! Queries about cancelled and cancellable events.
+
+use tidings_types::filter::EventFilters;
+use tidings_types::id::GroupId;
+use tidings_types::offset::TopicOffset;
+
+use crate::state::StateMachine;
+use crate::state::cancellations::table::{CancellableHandlers, Cancellation};
+
+/// Queries about cancelled and cancellable events.
+#[derive(Clone, Copy, Debug)]
+pub struct CancellationQueries<'a> {
+    state: &'a StateMachine,
+}
+
+impl StateMachine {
+    pub const fn cancellations(&self) -> CancellationQueries<'_> {
+        CancellationQueries { state: self }
+    }
+}
+
+impl<'a> CancellationQueries<'a> {
+    /// The record of a cancelled event, while it is among the latest ones of its group.
+    pub fn of_event(self, group: GroupId, event: TopicOffset) -> Option<&'a Cancellation> {
+        self.of_group(group).find(|it| it.event == event)
+    }
+
+    /// The latest cancellations of a group, the newest first.
+    pub fn of_group(self, group: GroupId) -> impl Iterator<Item = &'a Cancellation> {
+        self.state.groups.get(&group).into_iter().flat_map(|found| found.cancellations.latest())
+    }
+
+    /// The handlers that decide what publishers may cancel in a group; `None` if the group does not exist.
+    pub fn cancellable_handlers(self, group: GroupId) -> Option<CancellableHandlers> {
+        self.state.groups.get(&group).map(|found| found.cancellations.handlers(&found.filters))
+    }
+
+    /// Whether a declaration of cancellable handlers would change nothing.
+    pub fn has_declared_cancellable(
+        self,
+        group: GroupId,
+        handled: &EventFilters,
+        cancellable: &EventFilters,
+    ) -> bool {
+        self.state.groups.get(&group).is_some_and(|found| {
+            let is_known =
+                |it| found.cancellations.is_cancellable(it) == cancellable.position(it).is_some();
+            handled.iter().all(is_known)
+        })
+    }
+}

@@ -1,0 +1,266 @@
+//! A cell keeps its place, stores each message once, and never gives two events the same serial.
+
+use bytes::Bytes;
+use tidings_types::answer::{Answer, IdHash};
+use tidings_types::cell::moves::{MoveRefused, Release};
+use tidings_types::cell::{
+    Cell, CellConflict, CellSettings, Channel, ChannelCursor, LogPlace, Partitioner,
+};
+use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{ProducerId, Sequence, TypeHash};
+use tidings_types::layout::cell_command::{CellCommand, Received, RecoveryReport};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::headers::{ReplyAddress, put_from_broker};
+use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::layout::reply::Reply;
+use tidings_types::layout::transaction::Transaction;
+use tidings_types::name::TopicName;
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::ticket::Ticket;
+
+use crate::state::StateMachine;
+use crate::support_test::{GROUP, TOPIC, ack, apply, command, create_group, names, with_events};
+
+const CELL: Cell =
+    Cell { number: 1, n_founders: 2, n_partitions: 2, partitioner: Partitioner::Fnv1a };
+/// The name of [`TOPIC`].
+const SHARED: &str = "topic-0";
+/// A key of the partition 0, which cell 1 owns.
+const KEY: &[u8] = b"a";
+const PARTITION: Channel = Channel::Partition(0);
+
+fn run(state: &mut StateMachine, it: CellCommand) -> Result<CommandReply, Refused> {
+    let reply = command(state, Command::Cell(it));
+    assert!(StateMachine::decode(&state.encode()).unwrap() == *state);
+    reply
+}
+
+fn join(state: &mut StateMachine, cell: Cell) -> Result<CommandReply, Refused> {
+    let settings = CellSettings { cell, topics: [TopicName::new(SHARED).unwrap()].into() };
+    run(state, CellCommand::Join { settings, seed: 1 })
+}
+
+/// An admitted cell with one group.
+fn running(number: u16) -> StateMachine {
+    let mut state = StateMachine::new();
+    create_group(&mut state, "group", &names("topic", 1)).unwrap();
+    join(&mut state, Cell { number, ..CELL }).unwrap();
+    run(&mut state, CellCommand::Admit).unwrap();
+    state
+}
+
+/// A section with a request to the group, as it is published or as it comes from the broker.
+fn request(is_from_broker: bool) -> Bytes {
+    let own = ReplyAddress { group: "group", caller: None, asked_ms: 0, ask: None }.before(&[]);
+    let mut marked = Vec::new();
+    put_from_broker(&own, &mut marked);
+    let headers = if is_from_broker { &marked } else { &own };
+    let event = NewEvent { id: "id", kind: "t.v1", key: KEY, time_ms: 1, headers, payload: b"1" };
+    let mut records = RecordsBuilder::with_capacity(0);
+    records.push_with(&event, DuplicateCheck::Id);
+    records.finish(TOPIC, ProducerId::NONE, Sequence::new(0))
+}
+
+/// The request from a cell, with this revision of the cursor of its partition.
+fn received(sender: u16, revision: u64) -> Received {
+    Received {
+        cursors: [(PARTITION, ChannelCursor { revision, ..ChannelCursor::default() })].into(),
+        sections: vec![request(true).into()],
+        senders: vec![sender],
+        ..Received::default()
+    }
+}
+
+fn is_direct(state: &StateMachine) -> bool {
+    state.cells().ownership().unwrap().tenure(0).unwrap().is_direct()
+}
+
+fn restored(state: &StateMachine, wall_ms: u64) -> StateMachine {
+    state.clone().for_new_cluster("lost", wall_ms, &mut Vec::new())
+}
+
+#[test]
+fn a_cell_keeps_its_place() {
+    let mut state = StateMachine::new();
+    assert_eq!(join(&mut state, Cell { n_founders: 0, ..CELL }), Err(Refused::Malformed));
+    assert_eq!(state.cell(), None);
+
+    join(&mut state, CELL).unwrap();
+    for other in [
+        Cell { number: 2, ..CELL },
+        Cell { n_founders: 1, ..CELL },
+        Cell { n_partitions: 8, ..CELL },
+    ] {
+        let conflict = CellConflict::OtherCell { stored: CELL, given: Some(other) };
+        assert_eq!(join(&mut state, other), Err(Refused::Cell(conflict.into())));
+    }
+    assert!(state.cells().check_cell(None).is_err());
+}
+
+#[test]
+fn only_the_owner_of_all_partitions_can_share_a_topic_with_events() {
+    let mut state = with_events(1);
+    let conflict = CellConflict::HasEvents { topic: TopicName::new(SHARED).unwrap() };
+    assert_eq!(join(&mut state, CELL), Err(Refused::Cell(conflict.into())));
+
+    join(&mut state, Cell { n_founders: 1, ..CELL }).unwrap();
+    assert!(state.cells().ownership().unwrap().tenure(1).unwrap().was_direct(LogPlace::default()));
+    assert_eq!(
+        state.cells().sent_floors(),
+        [(TOPIC, Offset::new(1))].into(),
+        "old events are not sent"
+    );
+}
+
+#[test]
+fn a_restored_cell_cannot_share_a_topic_with_events() {
+    let cell = Cell { n_founders: 1, ..CELL };
+    let mut state = with_events(1);
+    let settings = CellSettings { cell, topics: [TopicName::new("other").unwrap()].into() };
+    run(&mut state, CellCommand::Join { settings, seed: 1 }).unwrap();
+    let conflict = CellConflict::HasEvents { topic: TopicName::new(SHARED).unwrap() };
+    assert_eq!(join(&mut restored(&state, 7), cell), Err(Refused::Cell(conflict.into())));
+    join(&mut state, cell).unwrap();
+}
+
+#[test]
+fn only_the_owner_stores_a_message_and_only_once() {
+    let receive = |state: &mut StateMachine, revision| {
+        run(state, CellCommand::Receive(received(2, revision))).map(drop)
+    };
+    assert_eq!(receive(&mut running(2), 1), Err(Refused::CellChanged));
+
+    let mut owner = running(1);
+    assert_eq!(receive(&mut owner, 2), Err(Refused::CellChanged));
+    assert_eq!(receive(&mut owner, 1), Ok(()));
+    assert_eq!(receive(&mut owner, 1), Err(Refused::CellChanged));
+    assert_eq!(owner.topics().end(TOPIC), Offset::new(1));
+}
+
+#[test]
+fn the_answer_of_the_owner_returns_to_the_cell_that_was_asked() {
+    let answer = |state: &StateMachine| {
+        state.requests().answer(
+            GROUP,
+            TopicOffset::new(TOPIC, Offset::ZERO),
+            IdHash::of("id"),
+            None,
+        )
+    };
+    let mut asked = running(2);
+    apply(&mut asked, SectionKind::Records, &request(false));
+    ack(&mut asked, 0, 1);
+    assert_eq!(answer(&asked), None, "the ack of a foreign event is no answer");
+    assert_eq!(asked.requests().n_awaited(), 1);
+
+    let mut owner = running(1);
+    run(&mut owner, CellCommand::Receive(received(2, 1))).unwrap();
+    ack(&mut owner, 0, 1);
+    let (number, outgoing) = owner.cells().link().notes_after(0).next().unwrap();
+    assert_eq!(outgoing.to, Channel::Cell(2));
+    let notes = vec![outgoing.note.clone()];
+    run(&mut asked, CellCommand::Receive(Received { notes, ..Received::default() })).unwrap();
+    assert_eq!(answer(&asked), Some(Answer::NoReply));
+
+    let delivered = Received { delivered_notes: vec![number], ..Received::default() };
+    run(&mut owner, CellCommand::Receive(delivered)).unwrap();
+    assert_eq!(owner.cells().link().notes_after(0).count(), 0);
+}
+
+/// A cell in which the handler of [`KEY`] has answered a ticket of cell 2.
+fn with_ticket_answer() -> StateMachine {
+    let mut state = running(1);
+    apply(&mut state, SectionKind::Records, &request(false));
+    let position = TopicOffset::new(TOPIC, Offset::new(7));
+    let ticket = Ticket { position, identity: 1, cell: 2, deadline_ms: None };
+    let emitted = vec![Reply::ToTicket { ticket, json: "secret".into() }.section(KEY).unwrap()];
+    let epoch = GroupEpoch::FIRST;
+    let transaction = Transaction {
+        group: GROUP,
+        topic: TOPIC,
+        offset: Offset::ZERO,
+        type_hash: TypeHash::default(),
+        epoch,
+        emitted,
+    };
+    apply(&mut state, SectionKind::Transaction, &transaction.encode());
+    state
+}
+
+#[test]
+fn an_erasure_drops_the_answer_to_a_ticket_that_waits_for_another_cell() {
+    let mut state = with_ticket_answer();
+    for (key, stays) in [(&b"other"[..], true), (KEY, false)] {
+        let scope = ErasureScope { keys: [KeyDigest::of(key)].into(), topics: None };
+        let through = state.applied();
+        let erase = Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false };
+        command(&mut state, erase).unwrap();
+        assert_eq!(state.encode().windows(6).any(|it| it == b"secret"), stays);
+    }
+}
+
+#[test]
+fn only_a_cell_without_partitions_retires_and_then_gets_neither_notes_nor_partitions() {
+    let mut state = with_ticket_answer();
+    let offer = state.moves().offer_of(3, &[0].into()).unwrap();
+    assert!(run(&mut state, CellCommand::Retire { cell: 1 }).is_err());
+    for (cell, n_notes) in [(3, 1), (2, 0)] {
+        run(&mut state, CellCommand::Retire { cell }).unwrap();
+        assert_eq!(state.cells().link().notes_after(0).count(), n_notes);
+    }
+    assert_eq!(state.moves().offer_of(3, &[0].into()), Err(MoveRefused::Retired { cell: 3 }));
+
+    let mut empty = running(3);
+    run(&mut empty, CellCommand::Retire { cell: 3 }).unwrap();
+    assert_eq!(empty.moves().translate_offer(&offer), Err(MoveRefused::Retired { cell: 3 }));
+}
+
+#[test]
+fn each_restore_gives_new_serials_to_the_places_after_its_backup() {
+    let state = running(1);
+    let kept = state.cells().link().eras.end_of(state.applied());
+    let lost = state.cells().link().eras.end_of(state.applied().next());
+    let [first, second] =
+        [7, 8].map(|wall_ms| restored(&state, wall_ms).cells().link().eras.clone());
+    assert!(first.has(kept) && !first.has(lost));
+
+    let again = first.end_of(state.applied().next());
+    assert!(again > lost && !second.has(again));
+}
+
+#[test]
+fn a_restored_cell_gives_up_the_partitions_that_it_has_released() {
+    let mut state = restored(&running(1), 7);
+    assert!(state.groups().snapshots().iter().all(|it| it.awaits_cell == (it.group == GROUP)));
+    assert_eq!(run(&mut state, CellCommand::Receive(received(2, 1))), Err(Refused::CellChanged));
+
+    let released = vec![Release { to: 2, epochs: [(0, 1)].into(), attempt: 1 }];
+    run(&mut state, CellCommand::Confirm { released, ends: [].into() }).unwrap();
+    assert!(state.groups().snapshots().iter().all(|it| !it.awaits_cell));
+    assert!(state.cells().check_key(GROUP, KEY).is_err());
+}
+
+#[test]
+fn events_are_direct_again_when_the_last_forwarded_one_has_come_back() {
+    let mut state = restored(&running(1), 7);
+    run(&mut state, CellCommand::Confirm { released: [].into(), ends: [].into() }).unwrap();
+    run(&mut state, CellCommand::Recovered(RecoveryReport::default())).unwrap();
+    let before = state.cells().link().eras.end_of(state.applied());
+    apply(&mut state, SectionKind::Records, &request(false));
+    let after = state.cells().link().eras.end_of(state.applied());
+
+    let mut empty = Received { sections: Vec::new(), senders: Vec::new(), ..received(1, 1) };
+    empty.cursors.get_mut(&PARTITION).unwrap().marks.insert(1, before);
+    run(&mut state, CellCommand::Receive(empty)).unwrap();
+    assert!(!is_direct(&state));
+
+    let mut back = received(1, 2);
+    back.cursors.get_mut(&PARTITION).unwrap().marks.insert(1, after);
+    let reply = run(&mut state, CellCommand::Receive(back));
+    assert_eq!(reply, Ok(CommandReply::Appended { n_duplicates: 0 }), "it is no repeat of itself");
+    assert!(is_direct(&state));
+}

@@ -1,0 +1,153 @@
+//! The notes that a cell has to send to other cells, until their receivers have confirmed them.
+//!
+//! Once the notes to one channel fill half of the room, its further answers lose their content. If the room is full, the
+//! largest channel loses its oldest notes. So a cell that is down costs only its own answers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::answer::Answer;
+use tidings_types::cell::Channel;
+use tidings_types::codec;
+use tidings_types::erasure::ErasureScope;
+use tidings_types::layout::cell_command::Note;
+use tidings_types::limits::REQUEST_OPEN_MAX;
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+
+use crate::collections::chunked_map::ChunkedMap;
+
+/// The size of all notes, beyond which the largest channel loses its oldest ones. Their requests then expire. Unit tests
+/// reach a lower limit in less time.
+pub(crate) const NOTES_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
+/// The low bits of the first number of an era, which is its wall time.
+const NUMBER_BITS: u32 = 20;
+
+/// A note with its receiver.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutgoingNote {
+    pub to: Channel,
+    pub note: Note,
+    /// The hash of the key of its request, or 0. A ticket does not name that key, so its answer has the handler's key.
+    key_hash: u64,
+    /// The cluster time at which it was made.
+    made_ms: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Notes {
+    by_number: ChunkedMap<Arc<OutgoingNote>>,
+    pub(crate) last_number: u64,
+    /// The size of the notes to each channel that has any.
+    sizes: BTreeMap<Channel, usize>,
+}
+
+impl Notes {
+    pub(crate) fn push(&mut self, to: Channel, note: Note, key_hash: u64, now_ms: u64) {
+        let mut outgoing = OutgoingNote { to, note, key_hash, made_ms: now_ms };
+        let own_bytes = self.sizes.get(&to).copied().unwrap_or(0);
+        if own_bytes >= NOTES_BYTES_MAX / 2 {
+            outgoing.drop_answer();
+        }
+        self.last_number += 1;
+        self.insert(self.last_number, outgoing);
+        while let Some(number) = self.next_to_drop(now_ms) {
+            self.remove(number);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, number: u64) {
+        let Some(removed) = self.by_number.remove(Offset::new(number)) else { return };
+        let n_bytes = self.sizes.remove(&removed.to).unwrap_or(0);
+        let n_left = n_bytes.saturating_sub(codec::encoded_bytes(&removed));
+        self.sizes.extend((n_left > 0).then_some((removed.to, n_left)));
+    }
+
+    /// The notes with higher numbers, the oldest first.
+    pub(crate) fn after(&self, number: u64) -> impl Iterator<Item = (u64, &Arc<OutgoingNote>)> {
+        let later = Offset::new(number.saturating_add(1))..Offset::new(u64::MAX);
+        self.by_number.range(later).map(|(number, note)| (number.get(), note))
+    }
+
+    /// Skips the numbers that a lost cell may have used. Their confirmations are still at the broker.
+    pub(crate) fn begin_era(&mut self, wall_ms: u64) {
+        self.last_number = self.last_number.max(wall_ms << NUMBER_BITS);
+    }
+
+    /// Drops the content of the answers for these keys.
+    pub(crate) fn erase(&mut self, scope: &ErasureScope) {
+        let erased = self.after(0).filter(|(_, it)| scope.has_key_hash(it.key_hash));
+        let erased: Vec<_> = erased.map(|(number, it)| (number, OutgoingNote::clone(it))).collect();
+        for (number, mut outgoing) in erased {
+            self.remove(number);
+            // It has nothing but its content, so its ticket expires.
+            if !matches!(outgoing.note, Note::TicketAnswer { .. }) {
+                outgoing.drop_answer();
+                self.insert(number, outgoing);
+            }
+        }
+    }
+
+    /// Drops the notes that nobody will confirm.
+    pub(crate) fn remove_all_to(&mut self, channel: Channel) {
+        let notes = self.after(0).filter(|(_, it)| it.to == channel);
+        for number in notes.map(|(number, _)| number).collect::<Vec<_>>() {
+            self.remove(number);
+        }
+    }
+
+    fn n_bytes(&self) -> usize {
+        self.sizes.values().sum()
+    }
+
+    /// The number of a note that has expired, or that has to make room.
+    fn next_to_drop(&self, now_ms: u64) -> Option<u64> {
+        let (number, oldest) = self.after(0).next()?;
+        if oldest.made_ms.saturating_add(millis(REQUEST_OPEN_MAX)) < now_ms {
+            return Some(number);
+        } else if self.n_bytes() <= NOTES_BYTES_MAX {
+            return None;
+        }
+        let (largest, _) = self.sizes.iter().max_by_key(|(_, n_bytes)| **n_bytes)?;
+        self.after(0).find(|(_, it)| it.to == *largest).map(|(number, _)| number)
+    }
+
+    fn insert(&mut self, number: u64, outgoing: OutgoingNote) {
+        *self.sizes.entry(outgoing.to).or_default() += codec::encoded_bytes(&outgoing);
+        self.by_number.insert(Offset::new(number), Arc::new(outgoing));
+    }
+}
+
+impl OutgoingNote {
+    fn drop_answer(&mut self) {
+        if let Note::Answer {
+            answer: answer @ (Answer::Replied(_) | Answer::DeadLetter(_)), ..
+        } = &mut self.note
+        {
+            *answer = Answer::Unavailable;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::layout::cell_command::RequestName;
+
+    use super::*;
+
+    #[test]
+    fn a_cell_that_is_down_costs_only_its_own_answers() {
+        let answer = Answer::Replied("1".repeat(1_000).into());
+        let note = Note::Answer { request: RequestName(1), answer };
+        let mut notes = Notes::default();
+        notes.push(Channel::Cell(2), note.clone(), 0, 0);
+        for _ in 0..5_000 {
+            notes.push(Channel::Cell(3), note.clone(), 0, 0);
+        }
+        assert!(notes.n_bytes() <= NOTES_BYTES_MAX);
+        notes.push(Channel::Cell(2), note.clone(), 0, 0);
+        let healthy = notes.after(0).filter(|(_, it)| it.to == Channel::Cell(2));
+        assert_eq!(healthy.filter(|(_, it)| it.note == note).count(), 2);
+    }
+}

@@ -1,0 +1,11 @@
+//! Deduplication: resent batches are recognized by their sequence, and republished events by their ID.
+
+mod appended_ids;
+#[cfg(test)]
+mod duplicates_test;
+mod id_generation;
+pub(crate) mod id_table;
+pub(crate) mod producers;
+pub(crate) mod queries;
+pub(crate) mod recent_ids;
+pub(crate) mod share_sizes;

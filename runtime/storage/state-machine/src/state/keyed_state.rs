@@ -1,0 +1,301 @@
+//! Applies the changes of stateful groups: key transactions, timers that fire, and resets.
+//!
+//! The state machine cannot read rows, so it cannot check that a handler has seen the current row. The
+//! leader has validated that, and proposes one transaction of a key at a time. Only a seek can change the
+//! row in between, and a seek changes the epoch.
+
+mod entries;
+#[cfg(test)]
+mod keyed_state_test;
+pub(crate) mod large_states;
+pub(crate) mod totals;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tidings_types::attachment::Attachment;
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::acks::{AckKind, Exception, ack_ranges};
+use tidings_types::layout::command::ReplayEmits;
+use tidings_types::layout::key_transactions::{
+    EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
+    SettledEvent,
+};
+use tidings_types::layout::records::Records;
+use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::store::{KeyRange, StoreWrite, Table};
+
+use crate::state::asks::creation::TransactionAsks;
+use crate::state::dead_letters::forget_topic;
+use crate::state::groups::table::{Group, group_mut};
+use crate::state::keyed_state::entries::write_entries;
+use crate::state::keyed_state::large_states::LargeStates;
+use crate::state::keyed_state::totals::StateTotals;
+use crate::state::subscriptions::{check_emitted, emit_records};
+use crate::state::topics::append::{append_records, check_records};
+use crate::state::{StateMachine, asks};
+
+/// Applies a section of key transactions that starts at `at` in its entry's data. A refused transaction has
+/// no effect: the leader sees that its events are still open.
+///
+/// # Errors
+/// If the section is malformed.
+pub(crate) fn apply_key_transactions(
+    state: &mut StateMachine,
+    at: u32,
+    body: Bytes,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refused> {
+    let section = KeyTransactions::parse(body).map_err(|_| Refused::Malformed)?;
+    let KeyTransactions { group, epoch, transactions } = section;
+    let found = state.groups.get(&group).filter(|found| found.epoch == epoch);
+    let Some(mut totals) = found.and_then(|found| found.state) else { return Ok(()) };
+    let mut large_states = found.map(|found| found.large_states.clone()).unwrap_or_default();
+    let mut cancelled_timers = found.map(|it| it.cancellations.timers.clone()).unwrap_or_default();
+    let mut handles_own_events = state.groups().handles_own_events(group);
+    let mut end = at as usize + KEY_TRANSACTIONS_HEADER_BYTES;
+    let mut settled: Vec<SettledEvent> = Vec::with_capacity(transactions.len());
+    // Most transactions write a row, and have one effect for each emitted section.
+    effects.reserve(transactions.iter().map(|it| 1 + it.emitted.len()).sum());
+    for transaction in transactions {
+        end += transaction.encoded_bytes();
+        let Some((timers, emitted)) = check(state, group, &transaction) else { continue };
+        let Some(mut asks) = TransactionAsks::check(state, group, &transaction, &emitted, effects)
+        else {
+            continue;
+        };
+        let KeyTransaction { key, events, write, emitted: sections } = transaction;
+        let n_bytes = |section: &Bytes| EMITTED_HEADER_BYTES + section.len();
+        let mut start = end - sections.iter().map(n_bytes).sum::<usize>();
+        for (records, section) in emitted.iter().zip(sections) {
+            let at = (start + EMITTED_HEADER_BYTES) as u32;
+            start += n_bytes(&section);
+            handles_own_events = handles_own_events || handles_any(state, group, records);
+            asks.apply_section(state, group, records, effects, |state, effects| {
+                emit_records(state, at, records, group, effects);
+            });
+        }
+        if let Some(write) = write {
+            totals.count(&key, &write, timers.len());
+            large_states.note(&key, &write.row);
+            cancelled_timers.retain(|it| {
+                it.key != key || timers.iter().any(|timer| it.timer.is_same_as(timer))
+            });
+            write_row(group, key, write, &timers, effects);
+        }
+        settled.extend(events);
+    }
+    let found = group_mut(&mut state.groups, group).expect("just found");
+    found.state = Some(totals);
+    found.large_states = large_states;
+    found.cancellations.timers = cancelled_timers;
+    found.handles_own_events = handles_own_events;
+    // A success is noted only for a type that has its own marks, so the ignored events come first.
+    for event in settled.iter().filter(|it| it.is_ignored()) {
+        found.note_ignored(event.position, event.type_hash, &mut state.quota);
+    }
+    let mut by_topic: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
+    for SettledEvent { position, type_hash, kind } in settled {
+        if kind != AckKind::Ignored {
+            found.note_success(position, type_hash, state.wall_ms);
+        }
+        if kind == AckKind::Skipped {
+            found.note_exception(position, Exception::Skipped);
+        }
+        by_topic.entry(position.topic).or_default().push(position.offset);
+    }
+    // Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
+    for (topic, mut offsets) in by_topic {
+        for range in ack_ranges(&mut offsets) {
+            found.settle(topic, range.start..range.start.plus(range.len.into()), &mut state.quota);
+            effects.push(Effect::Settled { group, topic, range, dead: false });
+        }
+    }
+    Ok(())
+}
+
+/// The timers of the new row and the emitted events, if the whole transaction can be applied.
+fn check(
+    state: &StateMachine,
+    group: GroupId,
+    transaction: &KeyTransaction,
+) -> Option<(Vec<RowTimer>, Vec<Records>)> {
+    let found = state.groups.get(&group)?;
+    if transaction.events.is_empty() && state.moves().is_key_moving(group, &transaction.key) {
+        return None;
+    }
+    for SettledEvent { position, .. } in &transaction.events {
+        found.check(position.topic, position.offset, found.epoch, &state.topics).ok()?;
+    }
+    let timers = transaction.write.as_ref().map(|write| Row::timers_in(write.row.clone()));
+    let emitted = transaction.emitted.iter().cloned().map(Records::parse);
+    let emitted = emitted.collect::<Result<Vec<_>, _>>().ok()?;
+    let emitted = without_repeats(found, &transaction.events, emitted)?;
+    check_emitted(state, &emitted).ok()?;
+    Some((timers.transpose().ok()?.unwrap_or_default(), emitted))
+}
+
+/// The sections that count of those which the handlers of these events have emitted: none if the events are silent.
+///
+/// A transaction does not say which event has emitted a section. So it is refused with `None` if its events differ, and
+/// the leader then delivers each of them alone. A call that asks is never silent, because its key waits for the answers.
+fn without_repeats(
+    found: &Group,
+    events: &[SettledEvent],
+    emitted: Vec<Records>,
+) -> Option<Vec<Records>> {
+    let handled = || events.iter().filter(|it| !it.is_ignored());
+    let is_silent = |event: &SettledEvent| found.is_silent(event.position, event.type_hash);
+    if emitted.is_empty() || !handled().any(is_silent) {
+        return Some(emitted);
+    }
+    if handled().all(is_silent) && !emitted.iter().any(Records::is_ask) {
+        return Some(Vec::new());
+    }
+    (events.len() == 1).then_some(emitted)
+}
+
+/// Whether the group will get one of these events, and has a handler for it.
+pub(crate) fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
+    let reader = state
+        .groups
+        .get(&group)
+        .filter(|it| !records.is_reply() && it.subscriptions.contains_key(&records.topic));
+    reader.is_some_and(|it| {
+        let topic = state.topic_name(records.topic).map_or("", |name| name.shown());
+        records.events().flatten().any(|event| it.filters.matches(topic, event.kind()))
+    })
+}
+
+/// Writes a row and its entries, and keeps the index of timers in step. A timer that has fired stays out of the index.
+pub(crate) fn write_row(
+    group: GroupId,
+    key: Bytes,
+    RowWrite { old_timers, row, entries, .. }: RowWrite,
+    timers: &[RowTimer],
+    effects: &mut Vec<Effect>,
+) {
+    let table = Table::Timers(group);
+    for removed in old_timers.iter().filter(|timer| !timers.contains(timer)) {
+        effects.push(Effect::Write(StoreWrite::Delete { table, key: removed.index_key(&key) }));
+    }
+    for added in timers.iter().filter(|timer| !old_timers.contains(timer)) {
+        let key = added.index_key(&key);
+        let value = Bytes::new();
+        effects.push(Effect::Write(StoreWrite::Put { table, key, value }));
+    }
+    if let Some(change) = entries {
+        write_entries(group, &key, &change.writes, effects);
+    }
+    let table = Table::State(group);
+    effects.push(Effect::Write(if row.is_empty() {
+        StoreWrite::Delete { table, key }
+    } else {
+        StoreWrite::Put { table, key, value: row }
+    }));
+}
+
+/// Takes timers out of the index, and appends the section with their events.
+///
+/// # Errors
+/// If the group does not exist, or the section is malformed or belongs to another topic than its timer topic.
+pub(crate) fn fire_timers(
+    state: &mut StateMachine,
+    group: GroupId,
+    index_keys: Vec<Vec<u8>>,
+    section: Attachment,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
+    let records = Records::parse(section.body).map_err(|_| Refused::Malformed)?;
+    check_records(&records)?;
+    if records.is_scheduled() || found.timer_topic(&state.topics) != Some(records.topic) {
+        return Err(Refused::Malformed);
+    }
+    let first = state.topics.end(records.topic);
+    append_records(state, section.at, &records, None, effects);
+    let found = group_mut(&mut state.groups, group).expect("just found");
+    if let Some(subscription) = found.subscriptions.get_mut(&records.topic) {
+        subscription.note_fired(&records, first);
+    }
+    let table = Table::Timers(group);
+    let delete = |key: Vec<u8>| Effect::Write(StoreWrite::Delete { table, key: key.into() });
+    effects.extend(index_keys.into_iter().map(delete));
+    Ok(CommandReply::Done)
+}
+
+/// Checks that a seek delivers no event again that has changed a state. The proposer has checked that too, but
+/// another seek or a new leader may have resumed delivery since then.
+pub(crate) fn check_seek(
+    state: &StateMachine,
+    group: GroupId,
+    TopicOffset { topic, offset: to }: TopicOffset,
+) -> Result<(), Refused> {
+    let is_stateful = state.groups.get(&group).is_some_and(|found| found.state.is_some());
+    let end = state.topics.end(topic);
+    match state.subscriptions().n_settled(group, topic, to.min(end)..end) {
+        Some(1..) if is_stateful => Err(Refused::AppliesTwice),
+        _ => Ok(()),
+    }
+}
+
+/// Lets a group build its state again from the retained events.
+///
+/// A silent reset also replays the timers that have fired. Each of them takes its timer out of the new row at the same
+/// place among the events of its key as before, so that this timer does not fire and emit a second time.
+///
+/// # Errors
+/// If the group is not stateful, or [cannot be reset](check_reset) in this way.
+pub(crate) fn reset_state(
+    state: &mut StateMachine,
+    group: GroupId,
+    emits: ReplayEmits,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    check_reset(state, group, emits)?;
+    let emits_again = emits == ReplayEmits::Again;
+    let StateMachine { groups, topics, quota, applied, .. } = state;
+    let found = group_mut(groups, group)?;
+    let timer_topic = found.timer_topic(topics).ok_or(Refused::NotStateful)?;
+    for topic in std::mem::take(&mut found.left_topics).into_keys() {
+        effects.extend(forget_topic(group, &mut found.dead_letters, topic, *applied));
+    }
+    for topic in found.subscriptions.keys().copied().collect::<Vec<_>>() {
+        let retained = topics.get(topic).expect("a topic that is read cannot be removed");
+        found.drop_steps(topic, quota, |_, _| true);
+        found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
+        let to = if topic == timer_topic && emits_again { retained.end } else { retained.start };
+        found.seek(TopicOffset::new(topic, to), emits, topics, quota).expect("the offset exists");
+        if topic != timer_topic && to > Offset::ZERO {
+            found.missing_mut(topic).n_deleted = to.get();
+            effects.push(Effect::Missed { group, topic, n_events: to.get() });
+        }
+        effects.extend(forget_topic(group, &mut found.dead_letters, topic, *applied));
+    }
+    found.state = Some(StateTotals::default());
+    found.large_states = LargeStates::default();
+    delete_state(group, effects);
+    effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
+    asks::remove_asks_of(state, group, effects);
+    Ok(CommandReply::Done)
+}
+
+/// Checks that a reset which emits again does not feed the group itself, and that any other reset can be silent.
+fn check_reset(state: &StateMachine, group: GroupId, emits: ReplayEmits) -> Result<(), Refused> {
+    let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
+    let is_sound = if emits == ReplayEmits::Again {
+        !found.handles_own_events
+    } else {
+        state.replays().can_replay_all(group)
+    };
+    if is_sound { Ok(()) } else { Err(Refused::AppliesTwice) }
+}
+
+/// Deletes all rows, entries and timers of a group.
+pub(crate) fn delete_state(group: GroupId, effects: &mut Vec<Effect>) {
+    for table in [Table::State(group), Table::Entries(group), Table::Timers(group)] {
+        effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
+    }
+}

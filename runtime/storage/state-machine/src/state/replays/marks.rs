@@ -1,0 +1,396 @@
+//! Replays: which events a group has handled before a seek, so that their handlers do not emit a second time.
+//!
+//! ```text
+//!   offset              0 1 2 3 4 5 6 7 8 9
+//!   settled             x x x x x x . x . .     the cursor at the time of the seek
+//!   unhandled           x x . . x . . . . .     before the group's start, skipped by a seek, dead-lettered or cancelled
+//!   handled, so silent  . . x x . x . x . .
+//! ```
+//!
+//! An ack costs nothing here: only the rare events that are settled without a success are noted, and a seek subtracts
+//! them from the cursor. No set ever loses an event, and `handled` outweighs `unhandled`.
+//!
+//! Events without a handler are not rare, and lie between the handled ones. So each type that was ignored has
+//! [its own marks](TypeMarks), which hold only for the events of that type and can span all others:
+//!
+//! ```text
+//!   offset              0 1 2 3 4 5 6 7 8 9
+//!   type                a b a b a b a b a b
+//!   had a handler       x x x . x . x x x x
+//!   ignored, for b      . . x x x x . . . .     one range, however long the handler of b was missing
+//! ```
+//!
+//! They follow the outcomes and not the declared types, because two versions of a service can run at once.
+//!
+//! Invariant: an event is silent only if it is known to be handled. A lost event is worse than a repeated one.
+
+use std::collections::BTreeMap;
+use std::iter::once;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::id::{GroupId, TypeHash};
+use tidings_types::layout::acks::AckRange;
+use tidings_types::layout::command::ReplayEmits;
+use tidings_types::layout::records::{Event, Records};
+use tidings_types::layout::transfer::ReplayMark;
+use tidings_types::limits::{REPLAY_TIMERS_MAX, REPLAY_TYPES_MAX, UNHANDLED_RANGES_MAX};
+use tidings_types::offset::{Offset, TopicOffset};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::state::subscriptions::cursor::Cursor;
+
+/// The log entries between two checks of the size of all marks. A check visits every subscription.
+pub(crate) const LIMIT_EVERY_ENTRIES: u64 = 256;
+
+/// The marks for which an ignored type counts besides its ranges, by its size in a checkpoint.
+const MARKS_PER_TYPE: usize = 2;
+
+/// Why a group cannot get events again without emitting again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SilenceRefused {
+    /// Its handlers would wait for the answers to their asks, and the earlier answers are not kept.
+    Asks,
+    /// It no longer knows which events it has handled below this offset.
+    Forgotten { below: Offset },
+}
+
+/// A replay in which handled events emit again, although its seek has not asked for that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RepeatingReplay {
+    pub group: GroupId,
+    /// The marks of the events below this position are forgotten.
+    pub below: TopicOffset,
+}
+
+/// What a subscription remembers for replays. Each cursor serves as a set of offsets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplayMarks {
+    /// The events that were acked before the latest seek, or in a redrive. It does not hold for the events of `types`.
+    handled: Cursor,
+    /// The events that were settled without a success, by the latest seek or since then.
+    unhandled: Cursor,
+    /// The events whose dead letters have had a reaction that emitted events.
+    reacted: Cursor,
+    /// The types of which an event was ignored.
+    types: BTreeMap<TypeHash, TypeMarks>,
+    /// The sets mean nothing below this offset.
+    known_from: Offset,
+    /// The end of the events that the latest seek has made silent; zero if it lets them emit again.
+    silent_until: Offset,
+    /// The wall time at which a replay that should be silent has last delivered an event whose marks were forgotten.
+    repeated_ms: Option<u64>,
+    /// Events of timers that may have a duplicate, by the hash of their id. See [`Self::note_timer`].
+    timers: BTreeMap<u64, Offset>,
+}
+
+/// The marks of one type. Its sets say nothing about the events of other types that they contain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct TypeMarks {
+    /// Replaces [`ReplayMarks::handled`], and outweighs `ignored`.
+    handled: Cursor,
+    /// The events that were ignored since the latest seek.
+    ignored: Cursor,
+    /// No event from this offset on has succeeded since the latest seek, so a range of `ignored` may begin here.
+    succeeded_until: Offset,
+}
+
+impl ReplayMarks {
+    /// The marks of a subscription that starts with these settled events.
+    pub(crate) const fn new(settled: Cursor) -> Self {
+        Self {
+            handled: Cursor::new(Offset::ZERO),
+            unhandled: settled,
+            reacted: Cursor::new(Offset::ZERO),
+            types: BTreeMap::new(),
+            known_from: Offset::ZERO,
+            silent_until: Offset::ZERO,
+            repeated_ms: None,
+            timers: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) const fn silent_until(&self) -> Offset {
+        self.silent_until
+    }
+
+    pub(crate) const fn known_from(&self) -> Offset {
+        self.known_from
+    }
+
+    pub(crate) const fn repeated_ms(&self) -> Option<u64> {
+        self.repeated_ms
+    }
+
+    pub(crate) fn has_ignored_types(&self) -> bool {
+        !self.types.is_empty()
+    }
+
+    /// Whether this type has its own marks.
+    pub(crate) fn tracks(&self, type_hash: TypeHash) -> bool {
+        self.types.contains_key(&type_hash)
+    }
+
+    /// The number of handled events. It includes the ignored ones, because only the log knows the type at an offset.
+    pub(crate) fn n_handled_in(&self, offsets: Range<Offset>) -> u64 {
+        self.handled.n_acked_in(offsets)
+    }
+
+    /// Whether all that a handler emits for this event is left out.
+    pub(crate) fn is_silent(&self, offset: Offset, type_hash: TypeHash) -> bool {
+        self.is_replayed(offset) && self.handled_of(type_hash).is_acked(offset)
+    }
+
+    /// Whether a reaction to a dead letter of this event has emitted before, and the latest seek wants no repeat.
+    pub(crate) fn has_reacted(&self, offset: Offset) -> bool {
+        self.is_replayed(offset) && self.reacted.is_acked(offset)
+    }
+
+    /// An event's mark at the position `settled`. A settled event without a mark reached a handler that acked it.
+    pub(crate) fn mark_of(
+        &self,
+        offset: Offset,
+        type_hash: TypeHash,
+        settled: &Cursor,
+    ) -> Option<ReplayMark> {
+        let is_settled = settled.is_acked(offset);
+        if offset < self.known_from && (is_settled || offset < self.silent_until) {
+            return Some(ReplayMark::Forgotten);
+        }
+        if !is_settled {
+            return self.is_silent(offset, type_hash).then_some(ReplayMark::Silent);
+        }
+        if self.handled_of(type_hash).is_acked(offset) {
+            return None;
+        }
+        if self.unhandled.is_acked(offset) {
+            // If only the marks of its type lack it, it was ignored before the latest seek.
+            let was_acked = self.handled.is_acked(offset);
+            return Some(if was_acked { ReplayMark::Ignored } else { ReplayMark::Unhandled });
+        }
+        let of_type = self.types.get(&type_hash)?;
+        of_type.ignored.is_acked(offset).then_some(ReplayMark::Ignored)
+    }
+
+    /// Takes the mark of an event that has just come from another cell, at the position `settled`.
+    pub(crate) fn adopt(
+        &mut self,
+        offset: Offset,
+        type_hash: TypeHash,
+        mark: ReplayMark,
+        settled: &Cursor,
+    ) {
+        let emits_again = self.silent_until == Offset::ZERO && settled.floor() < self.handled.end();
+        match mark {
+            ReplayMark::Unhandled => self.note_unhandled(offset),
+            ReplayMark::Ignored => self.note_ignored(offset, type_hash, settled),
+            ReplayMark::Forgotten => self.forget_below(offset.next()),
+            // The replay of this cell decides, whose own events must not become silent.
+            ReplayMark::Silent if emits_again => {}
+            ReplayMark::Silent => self.silence(offset, type_hash),
+        }
+    }
+
+    /// Notes an event that is settled without a success.
+    pub(crate) fn note_unhandled(&mut self, offset: Offset) {
+        self.unhandled.ack(offset..offset.next());
+        if let Some(end) = excess_end(&self.unhandled) {
+            self.forget_below(end);
+        }
+    }
+
+    /// Notes an event that is about to be acked without a handler, at the position `settled`.
+    pub(crate) fn note_ignored(&mut self, offset: Offset, type_hash: TypeHash, settled: &Cursor) {
+        if self.types.len() >= REPLAY_TYPES_MAX && !self.types.contains_key(&type_hash) {
+            return self.note_unhandled(offset);
+        }
+        let of_type = self.types.entry(type_hash).or_insert_with(|| TypeMarks {
+            handled: self.handled.clone(),
+            ignored: Cursor::new(Offset::ZERO),
+            succeeded_until: settled.end(),
+        });
+        of_type.ignored.ack(of_type.succeeded_until.min(offset)..offset.next());
+        if let Some(end) = excess_end(&of_type.ignored) {
+            self.forget_below(end);
+        }
+    }
+
+    /// Notes a success. Passing a type that the event does not have is harmless.
+    pub(crate) fn note_success(&mut self, offset: Offset, type_hash: TypeHash) {
+        let Some(of_type) = self.types.get_mut(&type_hash) else { return };
+        of_type.succeeded_until = of_type.succeeded_until.max(offset.next());
+        // The next seek finds all other successes in the cursor.
+        if of_type.ignored.is_acked(offset) || self.unhandled.is_acked(offset) {
+            of_type.handled.ack(offset..offset.next());
+        }
+    }
+
+    /// Notes that an unsettled event could emit at this wall time. That is a repeat if a replay has lost its marks.
+    pub(crate) fn note_emit(&mut self, offset: Offset, wall_ms: u64) {
+        if offset < self.known_from.min(self.silent_until) {
+            self.repeated_ms = Some(wall_ms);
+        }
+    }
+
+    /// Notes that the reaction to a dead letter has emitted events.
+    pub(crate) fn note_reaction(&mut self, offset: Offset) {
+        self.reacted.ack(offset..offset.next());
+        if let Some(end) = excess_end(&self.reacted) {
+            self.forget_below(end);
+        }
+    }
+
+    /// Notes the success of a redriven event.
+    pub(crate) fn note_redriven(&mut self, offset: Offset) {
+        self.handled.ack(offset..offset.next());
+    }
+
+    /// Notes the event of a timer that has fired during a replay, or that was replayed and has become a dead letter.
+    ///
+    /// A replay sets each timer again. If its replayed event fails, the timer stays set and fires a duplicate with the
+    /// same id, before or after that failure. The duplicate repeats nothing that the first event has emitted.
+    pub(crate) fn note_timer(&mut self, event: &Event, offset: Offset) {
+        let hash = xxh3_64(event.id().as_bytes());
+        let Some(other) = self.timers.get(&hash).copied().filter(|&other| other != offset) else {
+            if self.timers.len() < REPLAY_TIMERS_MAX {
+                self.timers.insert(hash, offset);
+            }
+            return;
+        };
+        self.timers.remove(&hash);
+        let type_hash = event.type_hash();
+        let first = other.min(offset);
+        let duplicate = other.max(offset);
+        if self.is_silent(first, type_hash) {
+            self.silence(duplicate, type_hash);
+        } else if self.has_reacted(first) {
+            self.reacted.ack(duplicate..duplicate.next());
+            self.silent_until = self.silent_until.max(duplicate.next());
+        }
+    }
+
+    /// Notes the events of timers that have just been appended from `first` on, at the position `settled`.
+    pub(crate) fn note_fired(&mut self, records: &Records, first: Offset, settled: &Cursor) {
+        let is_replaying = settled.floor() < self.silent_until;
+        if !is_replaying && self.timers.is_empty() {
+            return;
+        }
+        let Self { timers, handled, reacted, .. } = self;
+        if !is_replaying || timers.len() >= REPLAY_TIMERS_MAX {
+            // Only the dead letters and the unsettled events can still meet a duplicate.
+            timers.retain(|_, &mut offset| {
+                handled.is_acked(offset) || reacted.is_acked(offset) || !settled.is_acked(offset)
+            });
+        }
+        for (number, event) in (0_u64..).zip(records.events().flatten()) {
+            if is_replaying || self.timers.contains_key(&xxh3_64(event.id().as_bytes())) {
+                self.note_timer(&event, first.plus(number));
+            }
+        }
+    }
+
+    /// The marks after a seek to `to` from the position `settled`, on a topic that retains the events from `start` on.
+    pub(crate) fn after_seek(
+        &self,
+        settled: &Cursor,
+        start: Offset,
+        to: Offset,
+        emits: ReplayEmits,
+    ) -> Self {
+        let end = settled.end();
+        let mut unhandled = self.unhandled.clone();
+        add(&mut unhandled, &settled.gaps(end));
+        let mut marks =
+            Self { unhandled: Cursor::new(to), timers: BTreeMap::new(), ..self.clone() };
+        add(&mut marks.handled, &unhandled.gaps(end));
+        for of_type in marks.types.values_mut() {
+            let mut unhandled = unhandled.clone();
+            unhandled.ack(Offset::ZERO..of_type.ignored.floor());
+            add(&mut unhandled, &of_type.ignored.ranges());
+            add(&mut of_type.handled, &unhandled.gaps(end));
+            of_type.ignored = Cursor::new(Offset::ZERO);
+            of_type.succeeded_until = to;
+        }
+        marks.forget_below(start);
+        marks.silent_until = match emits {
+            ReplayEmits::Once => marks.handled.end().max(marks.reacted.end()),
+            ReplayEmits::Again => Offset::ZERO,
+        };
+        marks
+    }
+
+    /// Validates decoded marks on a topic that ends at `end`.
+    pub(crate) fn is_sound(&self, end: Offset) -> bool {
+        self.sets().all(|set| set.is_sound(end))
+            && self.types.values().all(|it| it.succeeded_until <= end)
+            && self.known_from <= end
+            && self.silent_until <= end
+            && self.timers.values().all(|&offset| offset < end)
+    }
+
+    /// The number of its ranges, types and timers.
+    pub(crate) fn n_marks(&self) -> usize {
+        let n_ranges: usize = self.sets().map(Cursor::n_ranges).sum();
+        n_ranges + MARKS_PER_TYPE * self.types.len() + self.timers.len()
+    }
+
+    /// Forgets the oldest ranges, then the timers, and then everything, until at most this many marks are left.
+    pub(crate) fn shrink_to(&mut self, n_marks_max: usize) {
+        while self.n_marks() > n_marks_max {
+            let oldest = self.sets().filter_map(Cursor::first_range_end).min();
+            match oldest {
+                Some(end) => self.forget_below(end),
+                None if !self.timers.is_empty() => self.timers.clear(),
+                None => {
+                    let end = self.sets().map(Cursor::end).max().unwrap_or(self.known_from);
+                    self.forget_below(end);
+                    assert!(self.types.is_empty(), "no type differs once all is forgotten");
+                }
+            }
+        }
+    }
+
+    fn is_replayed(&self, offset: Offset) -> bool {
+        (self.known_from..self.silent_until).contains(&offset)
+    }
+
+    fn handled_of(&self, type_hash: TypeHash) -> &Cursor {
+        self.types.get(&type_hash).map_or(&self.handled, |it| &it.handled)
+    }
+
+    /// Makes an event silent that has emitted at another position.
+    fn silence(&mut self, offset: Offset, type_hash: TypeHash) {
+        let of_type = self.types.get_mut(&type_hash).map(|it| &mut it.handled);
+        for handled in once(&mut self.handled).chain(of_type) {
+            handled.ack(offset..offset.next());
+        }
+        self.silent_until = self.silent_until.max(offset.next());
+    }
+
+    fn sets(&self) -> impl Iterator<Item = &Cursor> {
+        let of_types = self.types.values().flat_map(|it| [&it.handled, &it.ignored]);
+        [&self.handled, &self.unhandled, &self.reacted].into_iter().chain(of_types)
+    }
+
+    /// Forgets the marks below an offset, and the types whose marks no longer differ from the others.
+    fn forget_below(&mut self, end: Offset) {
+        let Self { handled, unhandled, reacted, types, known_from, .. } = self;
+        *known_from = end.max(*known_from);
+        let of_types = types.values_mut().flat_map(|it| [&mut it.handled, &mut it.ignored]);
+        for set in [&mut *handled, unhandled, reacted].into_iter().chain(of_types) {
+            set.ack(Offset::ZERO..end);
+        }
+        types.retain(|_, it| it.ignored.end() > *known_from || it.handled != *handled);
+    }
+}
+
+/// The end of the oldest range of a set that has one too many.
+fn excess_end(set: &Cursor) -> Option<Offset> {
+    if set.n_ranges() > UNHANDLED_RANGES_MAX { set.first_range_end() } else { None }
+}
+
+fn add(set: &mut Cursor, ranges: &[AckRange]) {
+    for &AckRange { start, len } in ranges {
+        set.ack(start..start.plus(len.into()));
+    }
+}

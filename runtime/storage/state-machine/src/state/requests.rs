@@ -1,0 +1,268 @@
+//! The life of a request: an event whose publisher, a caller or an ask, waits for the answer of one group.
+//!
+//! ```text
+//!   appended ──▶ unsettled ──────────────── settled ───────────────▶ answered ──ANSWER_KEPT_FOR──▶ forgotten
+//!                    └──settled with a ticket──▶ deferred ──answer or deadline──┘
+//! ```
+//!
+//! The first outcome is the answer for good, so a seek or a redrive does not change it. "No reply" is stored like
+//! any other answer, so it is never confused with a reply that is forgotten. The answer for an ask goes to
+//! [that ask](crate::state::asks) instead.
+//!
+//! In a cell, a request can also be [forwarded](remote) to the owner of its key.
+//!
+//! A request is found by its position, and that of a caller by its id until it is forgotten. So neither a slow handler
+//! nor a flood of other ids turns a repeat into a second event.
+
+pub(crate) mod queries;
+pub(crate) mod remote;
+#[cfg(test)]
+mod requests_test;
+pub(crate) mod table;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use tidings_types::answer::Answer;
+use tidings_types::effect::{Effect, MissedTicket};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::records::{Event, Records};
+use tidings_types::layout::reply::Reply;
+use tidings_types::limits::ANSWER_KEPT_FOR;
+use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::seam::millis;
+
+use crate::state::duplicates::id_table::Fingerprint;
+use crate::state::requests::queries::{TicketState, name_hash};
+use crate::state::requests::table::{Asker, Request, Stage};
+use crate::state::{StateMachine, asks, steps};
+
+/// Old answers that one entry forgets, and tickets that one command expires, so that the first entry after a pause does
+/// not stop the replica.
+const EXPIRED_PER_ENTRY: usize = 1_024;
+
+/// Opens the requests of callers among events that have got the offsets from `first` on.
+pub(crate) fn open_requests(state: &mut StateMachine, records: &Records, first: Offset) {
+    for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
+        let Some(address) = event.reply_address().filter(|it| it.ask.is_none()) else {
+            continue;
+        };
+        let group = state.group_ids.get(address.group).filter(|_| !event.is_from_broker());
+        let Some(&group) = group else { continue };
+        // Only a faulty instance sends a request that was not checked for being a duplicate.
+        let fingerprint = Fingerprint::of(records, None, &event);
+        let is_forwarded = state.requests().is_forwarded(records.topic, &event);
+        let fingerprint = fingerprint.map(|it| if is_forwarded { it.forwarded() } else { it });
+        let fingerprint = fingerprint.filter(|it| state.requests.offset_of(it).is_none());
+        let Some(fingerprint) = fingerprint else { continue };
+        let asker = Asker::Caller { name: address.caller.map(Arc::from), fingerprint };
+        let position = TopicOffset::new(records.topic, first.plus(idx.into()));
+        // The answer to a caller has no effects.
+        open_request(state, group, asker, position, &event, &mut Vec::new());
+    }
+}
+
+/// Opens the request of an event that has just got this position.
+pub(crate) fn open_request(
+    state: &mut StateMachine,
+    group: GroupId,
+    asker: Asker,
+    position: TopicOffset,
+    event: &Event,
+    effects: &mut Vec<Effect>,
+) {
+    let mut request = state.requests().new_request(group, asker, event);
+    if state.requests().is_forwarded(position.topic, event) {
+        request.stage =
+            state.requests().forwarded_stage(state.requests().request_name(position.topic, event));
+        return state.requests.insert(position, request);
+    }
+    insert_unsettled(state, position, request, effects);
+}
+
+/// Adds a request that a handler of this cluster has to answer.
+pub(crate) fn insert_unsettled(
+    state: &mut StateMachine,
+    position: TopicOffset,
+    request: Request,
+    effects: &mut Vec<Effect>,
+) {
+    let group = request.group;
+    state.requests.insert(position, request);
+    // The group may have left the topic after the request was sent.
+    if let Some(answer) = state.requests().answer_without_handler(group, position) {
+        close_request(state, position, answer, effects);
+    }
+}
+
+/// Applies what a handler of this group says about a request. `key_hash` is that of the key of the handler.
+pub(crate) fn apply_reply(
+    state: &mut StateMachine,
+    group: GroupId,
+    reply: Reply,
+    key_hash: u64,
+    effects: &mut Vec<Effect>,
+) {
+    // After a seek, a handler gets its request again. The first outcome stays, also if it is a ticket.
+    let own = state.requests.get(reply.position());
+    let own = own.filter(|it| it.group == group && it.stage == Stage::Unsettled);
+    match reply {
+        Reply::Now { position, json } => {
+            if own.is_some() {
+                close_request(state, position, Answer::Replied(json), effects);
+            }
+        }
+        Reply::Later { ticket, groups } => {
+            let Some(own) = own.filter(|it| it.identity == ticket.identity) else { return };
+            let deadline_ms =
+                state.requests().limit_deadline(ticket.deadline_ms.unwrap_or_default());
+            let services = groups.iter().map(|name| name_hash(name.as_str())).collect();
+            let stage = Stage::Deferred { deadline_ms, services };
+            let deferred = Request { stage, ..own.clone() };
+            remote::return_deadline(state, &deferred, deadline_ms, effects);
+            state.requests.insert(ticket.position, deferred);
+        }
+        Reply::ToTicket { ticket, json } => {
+            let why = match state.requests().ticket_state(group, &ticket) {
+                TicketState::Open => {
+                    return close_request(state, ticket.position, Answer::Replied(json), effects);
+                }
+                TicketState::Answered => return,
+                TicketState::InCell(cell) => {
+                    return remote::forward_ticket_answer(
+                        state, cell, group, ticket, &json, key_hash, effects,
+                    );
+                }
+                TicketState::Expired => MissedTicket::Expired,
+                TicketState::Unknown => MissedTicket::Unknown,
+                TicketState::NotNamed(_) | TicketState::Unsettled(_) => MissedTicket::NotNamed,
+            };
+            effects.push(Effect::TicketMissed { group, why });
+        }
+    }
+}
+
+/// Answers the first requests whose tickets have reached their deadline at this wall time.
+pub(crate) fn expire_tickets(state: &mut StateMachine, wall_ms: u64, effects: &mut Vec<Effect>) {
+    let due: Vec<_> = state.requests.deadlines.due(wall_ms).take(EXPIRED_PER_ENTRY).collect();
+    for position in due {
+        close_request(state, position, Answer::Expired, effects);
+    }
+}
+
+/// Answers the requests among events that a group has settled, unless their handlers have taken a ticket.
+pub(crate) fn answer_settled(
+    state: &mut StateMachine,
+    group: GroupId,
+    topic: TopicId,
+    offsets: Range<Offset>,
+    answer: &Answer,
+    effects: &mut Vec<Effect>,
+) {
+    for offset in state.requests.unsettled_in(group, topic, offsets) {
+        close_request(state, TopicOffset { topic, offset }, answer.clone(), effects);
+    }
+}
+
+/// Removes the request of an event that is erased.
+pub(crate) fn erase_request(
+    state: &mut StateMachine,
+    position: TopicOffset,
+    effects: &mut Vec<Effect>,
+) {
+    let Some(request) = state.requests.remove(position) else { return };
+    remote::return_answer(state, &request, &Answer::Unavailable, effects);
+    if let Asker::Ask { ask, idx } = request.asker {
+        asks::erase_items(state, ask, &[idx], effects);
+    }
+}
+
+/// Draws the consequences for steps, requests and asks from the effects of a section, which begin at the index `first`.
+/// There are many ways to settle an event or to move a group, and each of them has such an effect.
+pub(crate) fn follow_effects(state: &mut StateMachine, first: usize, effects: &mut Vec<Effect>) {
+    for idx in first..effects.len() {
+        match effects.get(idx) {
+            Some(&Effect::Settled { group, topic, range, dead }) => {
+                let offsets = range.start..range.start.plus(range.len.into());
+                steps::end_steps(state, group, TopicOffset::range(topic, offsets.clone()), effects);
+                if !dead {
+                    answer_settled(state, group, topic, offsets, &Answer::NoReply, effects);
+                }
+            }
+            Some(Effect::GroupChanged(snapshot) | Effect::SeekApplied(snapshot)) => {
+                let group = snapshot.group;
+                answer_passed_over(state, group, effects);
+            }
+            Some(&Effect::GroupRemoved { group }) => forget_group(state, group, effects),
+            _ => {}
+        }
+    }
+}
+
+/// Ends an entry: forgets the requests whose answers are old.
+pub(crate) fn forget_old_answers(state: &mut StateMachine) {
+    if state.requests.is_empty() {
+        return state.requests.evicted_ms.clear();
+    }
+    let expired_ms = state.ts_ms.saturating_sub(millis(ANSWER_KEPT_FOR));
+    for _ in 0..EXPIRED_PER_ENTRY {
+        if state.requests.pop_before(expired_ms).is_none() {
+            break;
+        }
+    }
+}
+
+/// Gives a request its answer, unless it has one.
+pub(crate) fn close_request(
+    state: &mut StateMachine,
+    position: TopicOffset,
+    answer: Answer,
+    effects: &mut Vec<Effect>,
+) {
+    if state.requests.get(position).is_none_or(|it| it.answer().is_some()) {
+        return;
+    }
+    let open = state.requests.remove(position).expect("it was just found");
+    if matches!(open.stage, Stage::Deferred { .. }) {
+        let answer = answer.clone();
+        effects.push(Effect::TicketClosed { group: open.group, request: position, answer });
+    }
+    if matches!(open.stage, Stage::Forwarded { .. }) {
+        effects.push(Effect::AnswerArrived { request: position });
+    }
+    match open.asker {
+        Asker::Ask { ask, idx } => state.asks.update(ask, |it| it.answer(idx, &answer, effects)),
+        Asker::Caller { .. } => {
+            let stage = Stage::Answered { answer: answer.clone(), since_ms: state.ts_ms };
+            let answered = Request { stage, return_to: Vec::new(), ..open.clone() };
+            state.requests.insert(position, answered);
+        }
+        Asker::OtherCells => {}
+    }
+    remote::return_answer(state, &open, &answer, effects);
+}
+
+/// Answers the unsettled requests that no handler of a group will get.
+fn answer_passed_over(state: &mut StateMachine, group: GroupId, effects: &mut Vec<Effect>) {
+    let unsettled = state.requests.unsettled_of(group);
+    let answers =
+        unsettled.filter_map(|it| Some((it, state.requests().answer_without_handler(group, it)?)));
+    for (position, answer) in answers.collect::<Vec<_>>() {
+        close_request(state, position, answer, effects);
+    }
+}
+
+/// Removes the asks of a group that is gone, and answers all open requests to it.
+fn forget_group(state: &mut StateMachine, group: GroupId, effects: &mut Vec<Effect>) {
+    asks::remove_asks_of(state, group, effects);
+    state.asks.complete.remove(&group);
+    answer_passed_over(state, group, effects);
+    if state.requests.n_tickets.of(&group) > 0 || state.cell().is_some() {
+        let is_own = |&it: &TopicOffset| state.requests.get(it).is_some_and(|it| it.group == group);
+        let own: Vec<_> = state.requests.deadlines.due(u64::MAX).filter(is_own).collect();
+        for position in own {
+            close_request(state, position, Answer::Unavailable, effects);
+        }
+    }
+    state.requests.evicted_ms.remove(&group);
+}

@@ -1,0 +1,215 @@
+//! Queries about requests, answers and tickets.
+
+use std::time::Duration;
+
+use tidings_types::answer::{Answer, IdHash};
+use tidings_types::erasure::ErasureScope;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::cell_command::RequestName;
+use tidings_types::layout::headers::SOURCE;
+use tidings_types::layout::records::Event;
+use tidings_types::limits::{DUPLICATE_WINDOW, REQUEST_OPEN_MAX};
+use tidings_types::name::{GroupName, service_of};
+use tidings_types::offset::TopicOffset;
+use tidings_types::seam::millis;
+use tidings_types::ticket::{Ticket, request_identity};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::state::StateMachine;
+use crate::state::requests::table::{Asker, CallerLoad, Request, Stage};
+
+/// What the answer of a group to a ticket would do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TicketState {
+    /// It would answer the request.
+    Open,
+    /// It would go to the cell with this number, which has given out the ticket.
+    InCell(u16),
+    /// The request has another answer.
+    Answered,
+    Expired,
+    Unknown,
+    /// The ticket, which this asked group has taken, does not name the group.
+    NotNamed(GroupId),
+    /// This asked group has not committed the ticket yet.
+    Unsettled(GroupId),
+}
+
+/// Queries about requests, answers and tickets.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestQueries<'a> {
+    state: &'a StateMachine,
+}
+
+impl StateMachine {
+    pub const fn requests(&self) -> RequestQueries<'_> {
+        RequestQueries { state: self }
+    }
+}
+
+impl RequestQueries<'_> {
+    /// The requests that wait for the answer of another cell, or for the answer to their ticket.
+    pub fn n_awaited(self) -> usize {
+        self.state.requests.deadlines.due(u64::MAX).count()
+    }
+
+    /// The open and the answered requests of these keys and topics.
+    pub fn in_scope(self, scope: &ErasureScope) -> Vec<(GroupId, TopicOffset)> {
+        let requests = self.state.requests.in_scope(scope);
+        requests.map(|(event, request)| (request.group, event)).collect()
+    }
+
+    /// Whether a ticket has reached its deadline at this wall time.
+    pub fn has_expired_tickets(self, wall_ms: u64) -> bool {
+        self.state.requests.deadlines.due(wall_ms).next().is_some()
+    }
+
+    /// The answer of a group to the credential `caller`. `None` while the request is open, or is not appended yet.
+    pub fn answer(
+        self,
+        group: GroupId,
+        position: TopicOffset,
+        id: IdHash,
+        caller: Option<&str>,
+    ) -> Option<Answer> {
+        if self.state.topics.get(position.topic).is_some_and(|it| position.offset >= it.end) {
+            return None;
+        }
+        let is_own = |it: &&Request| match &it.asker {
+            Asker::Caller { name, fingerprint } => {
+                it.group == group && name.as_deref() == caller && fingerprint.id_hash == id.get()
+            }
+            Asker::Ask { .. } | Asker::OtherCells => false,
+        };
+        let request = self.state.requests.get(position).filter(is_own);
+        request.map_or(Some(Answer::Unavailable), |request| request.answer().cloned())
+    }
+
+    /// The wall time at which the request at this position expires; `None` unless it waits for a reply to its ticket.
+    pub fn ticket_deadline_ms(self, position: TopicOffset) -> Option<u64> {
+        match self.state.requests.get(position)?.stage {
+            Stage::Deferred { deadline_ms, .. } => Some(deadline_ms),
+            Stage::Forwarded { ticket_deadline_ms, .. } => ticket_deadline_ms,
+            Stage::Unsettled | Stage::Answered { .. } => None,
+        }
+    }
+
+    /// The open requests of each caller to each group, with the share of that caller.
+    pub fn caller_loads(self) -> Vec<CallerLoad> {
+        self.state.requests.loads(|group| Some(self.state.groups.get(&group)?.name.clone()))
+    }
+
+    /// How long answers are kept at this cluster time, for the groups in which that is less than the
+    /// [`DUPLICATE_WINDOW`].
+    pub fn shortened_reply_windows(self, now_ms: u64) -> Vec<(GroupName, Duration)> {
+        let shortened = self.state.requests.evicted_ms.iter().filter_map(|(group, &since_ms)| {
+            let window = Duration::from_millis(now_ms.saturating_sub(since_ms));
+            let group = self.state.groups.get(group).filter(|_| window < DUPLICATE_WINDOW)?;
+            Some((group.name.clone(), window))
+        });
+        shortened.collect()
+    }
+
+    /// Whether an event is the open request of an ask to this group.
+    pub(crate) fn is_asked(self, group: GroupId, event: TopicOffset) -> bool {
+        let request = self.state.requests.get(event).filter(|it| it.group == group);
+        request.is_some_and(|it| matches!(it.asker, Asker::Ask { .. } | Asker::OtherCells))
+    }
+
+    /// The unsettled request of an event in the current entry.
+    pub(crate) fn new_request(self, group: GroupId, asker: Asker, event: &Event) -> Request {
+        let asked_ms = event.reply_address().map_or(0, |address| address.asked_ms);
+        Request {
+            group,
+            asker,
+            identity: request_identity(event.id(), asked_ms),
+            key_hash: if event.key().is_empty() { 0 } else { event.key_hash },
+            appended_at: self.state.applied,
+            stage: Stage::Unsettled,
+            return_to: Vec::new(),
+        }
+    }
+
+    /// What the answer of this group to a ticket would do.
+    pub(crate) fn ticket_state(self, group: GroupId, ticket: &Ticket) -> TicketState {
+        // A cluster that is no cell can only become the first cell.
+        let giver = ticket.cell.max(1);
+        match self.state.cell() {
+            Some(cell) if cell.number != giver => return TicketState::InCell(giver),
+            None if ticket.cell > 0 => return TicketState::Unknown,
+            _ => {}
+        }
+        let request = self.state.requests.get(ticket.position);
+        let Some(request) = request.filter(|it| it.identity == ticket.identity) else {
+            let is_expired = ticket.is_expired(self.state.wall_ms);
+            return if is_expired { TicketState::Expired } else { TicketState::Unknown };
+        };
+        match &request.stage {
+            Stage::Answered { answer: Answer::Expired, .. } => TicketState::Expired,
+            Stage::Answered { .. } => TicketState::Answered,
+            _ if request.group == group => TicketState::Open,
+            Stage::Unsettled => TicketState::Unsettled(request.group),
+            Stage::Forwarded { .. } => TicketState::Unknown,
+            Stage::Deferred { services, .. } => {
+                let name = self.state.groups.get(&group).map_or("", |it| it.name.as_str());
+                let names = [name, service_of(name).0];
+                let is_named = names.into_iter().any(|it| services.contains(&name_hash(it)));
+                if is_named { TicketState::Open } else { TicketState::NotNamed(request.group) }
+            }
+        }
+    }
+
+    /// A deadline that is at most [`REQUEST_OPEN_MAX`] after the current entry.
+    pub(crate) fn limit_deadline(self, deadline_ms: u64) -> u64 {
+        deadline_ms.min(self.state.wall_ms.saturating_add(millis(REQUEST_OPEN_MAX)))
+    }
+
+    /// Whether an event that is appended now will be handled only when it has come out of the broker.
+    pub(crate) fn is_forwarded(self, topic: TopicId, event: &Event) -> bool {
+        let ownership = self.state.topics.ownership_of(topic).filter(|_| !event.is_from_broker());
+        ownership.is_some_and(|it| !it.tenure_of(event).is_direct())
+    }
+
+    pub(crate) fn request_name(self, topic: TopicId, event: &Event) -> RequestName {
+        request_name(self.state.topics.get(topic).map_or("", |it| it.name.as_str()), event)
+    }
+
+    /// The stage of a request that is forwarded now. Its handler may begin late, and then take a ticket.
+    pub(crate) fn forwarded_stage(self, name: RequestName) -> Stage {
+        let expires_ms = self.state.wall_ms.saturating_add(2 * millis(REQUEST_OPEN_MAX));
+        Stage::Forwarded { name, expires_ms, ticket_deadline_ms: None }
+    }
+
+    /// The answer to a request whose event the group will not handle; `None` if it will.
+    pub(super) fn answer_without_handler(
+        self,
+        group: GroupId,
+        position: TopicOffset,
+    ) -> Option<Answer> {
+        let found =
+            self.state.groups.get(&group).and_then(|it| it.subscriptions.get(&position.topic));
+        match found {
+            Some(found) => found.cursor().is_acked(position.offset).then_some(Answer::NoReply),
+            None => Some(Answer::Unavailable),
+        }
+    }
+}
+
+pub(crate) fn name_hash(name: &str) -> u64 {
+    xxh3_64(name.as_bytes())
+}
+
+/// The name of the request in an event of the topic with this name.
+pub fn request_name(topic: &str, event: &Event) -> RequestName {
+    let address = event.reply_address();
+    let fields = [
+        topic,
+        event.id(),
+        event.header(SOURCE).unwrap_or_default(),
+        address.map_or("", |it| it.group),
+        address.and_then(|it| it.caller).unwrap_or_default(),
+    ];
+    let seed = xxh3_64_with_seed(event.key(), 0);
+    // The highest number would end a range of the index.
+    RequestName(fields.iter().fold(seed, |seed, it| xxh3_64_with_seed(it.as_bytes(), seed)) >> 1)
+}

@@ -1,0 +1,415 @@
+//! A bounded table of requests and their answers, which callers share fairly.
+//!
+//! An open request is never evicted. Instead, a caller may fill half of the room that the other callers leave, and may
+//! use half of what is left of that for one group. So neither a flood nor a group that is down refuses other requests.
+//!
+//! Answers take the remaining room. A caller has a queue of them for each group that it asks. When the table is full,
+//! the largest queue of the largest caller loses its oldest answer. So a flood costs only its own answers.
+//!
+//! The request of an ask is here only while it is open, and its memory counts for [its ask](crate::state::asks::table).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::answer::Answer;
+use tidings_types::cell::Channel;
+use tidings_types::erasure::ErasureScope;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::cell_command::RequestName;
+use tidings_types::limits::{ALL_REQUESTS_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX};
+use tidings_types::name::GroupName;
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
+
+use crate::collections::agenda::Agenda;
+use crate::collections::chunked_map::ChunkedMap;
+use crate::collections::tally::Tally;
+use crate::state::duplicates::id_table::{Fingerprint, FingerprintIndex};
+
+/// The largest size of the table. Unit tests reach a lower limit in less time.
+pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_REQUESTS_BYTES_MAX };
+const OPEN_BYTES_MAX: usize = if cfg!(test) { 7 << 17 } else { OPEN_REQUESTS_BYTES_MAX };
+/// The memory of a request without its texts, which is more than its size in a checkpoint, also with a ticket.
+pub(crate) const REQUEST_BYTES: usize = 224;
+
+/// The name of a credential.
+type Caller = Option<Arc<str>>;
+
+/// The id of an ask. Ids count up.
+pub(crate) type AskId = Offset;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Request {
+    /// The group that is asked.
+    pub(crate) group: GroupId,
+    pub(crate) asker: Asker,
+    /// The [identity](tidings_types::ticket::request_identity) that its ticket has.
+    pub(crate) identity: u64,
+    /// The hash of its key, which identifies the answers that hold data of a key, also after retention has deleted
+    /// their events. It is 0 for an event without a key.
+    pub(crate) key_hash: u64,
+    /// The entry with its event.
+    pub(crate) appended_at: LogIndex,
+    pub(crate) stage: Stage,
+    /// The other cells that wait for its answer.
+    pub(crate) return_to: Vec<ReturnAddress>,
+}
+
+/// Where another cell has a [forwarded](Stage::Forwarded) request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReturnAddress {
+    pub(crate) channel: Channel,
+    pub(crate) request: RequestName,
+}
+
+/// The party that gets the answer to a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Asker {
+    Caller {
+        name: Caller,
+        /// Recognizes a repeat of the event. No two requests have the same.
+        fingerprint: Fingerprint,
+    },
+    Ask {
+        ask: AskId,
+        idx: u32,
+    },
+    /// Only [other cells](Request::return_to), whose tables limit the number of such requests.
+    OtherCells,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Stage {
+    /// The group has not settled the event.
+    Unsettled,
+    /// The event goes through the broker, and the owner of its key will send the answer.
+    Forwarded {
+        name: RequestName,
+        /// The wall time at which this cell stops waiting, in case that the owner is gone for good.
+        expires_ms: u64,
+        /// The wall time at which its ticket expires, if its handler has taken one.
+        ticket_deadline_ms: Option<u64>,
+    },
+    /// The handler has taken a ticket.
+    Deferred {
+        /// The wall time at which it expires.
+        deadline_ms: u64,
+        /// The hashes of the names of the further services that may answer. So a ticket needs no further room.
+        services: Box<[u64]>,
+    },
+    Answered {
+        answer: Answer,
+        /// Cluster time of the answer.
+        since_ms: u64,
+    },
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RequestTable {
+    /// Each request with a number that counts up. No topic is empty.
+    topics: BTreeMap<TopicId, ChunkedMap<(Offset, Request)>>,
+    last_number: Offset,
+    /// For each group, the time of the last answer that had to make room.
+    pub(crate) evicted_ms: BTreeMap<GroupId, u64>,
+    #[serde(skip)]
+    offsets: FingerprintIndex,
+    /// The unsettled requests of each subscription that has any.
+    #[serde(skip)]
+    unsettled: BTreeMap<(GroupId, TopicId), ChunkedMap<()>>,
+    #[serde(skip)]
+    pub(crate) deadlines: Agenda<TopicOffset>,
+    /// The forwarded requests by the number of their name.
+    #[serde(skip)]
+    forwarded: ChunkedMap<Vec<TopicOffset>>,
+    /// The deferred requests, by the group that was asked.
+    #[serde(skip)]
+    pub(crate) n_tickets: Tally<GroupId>,
+    #[serde(skip)]
+    open_bytes: Tally<Caller>,
+    #[serde(skip)]
+    open_bytes_by_group: Tally<(Caller, GroupId)>,
+    /// The positions of the answered requests by number, so the oldest answer is first.
+    #[serde(skip)]
+    answered: ChunkedMap<TopicOffset>,
+    #[serde(skip)]
+    shares: BTreeMap<Caller, Share>,
+    #[serde(skip)]
+    answered_bytes: usize,
+}
+
+/// The open requests of one caller to one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CallerLoad {
+    pub group: GroupName,
+    /// The name of the credential; `None` for operators and for the programs that are nodes.
+    pub caller: Option<String>,
+    pub n_open: u64,
+    /// The number from which further requests are refused. It falls while other callers have open requests.
+    pub n_open_max: u64,
+}
+
+/// The answered requests of one caller. No share and no queue is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Share {
+    n_bytes: usize,
+    queues: BTreeMap<GroupId, Queue>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Queue {
+    n_bytes: usize,
+    numbers: ChunkedMap<()>,
+}
+
+impl Request {
+    /// How the request has ended; `None` while it is open.
+    pub(crate) const fn answer(&self) -> Option<&Answer> {
+        if let Stage::Answered { answer, .. } = &self.stage { Some(answer) } else { None }
+    }
+
+    const fn answered_ms(&self) -> Option<u64> {
+        if let Stage::Answered { since_ms, .. } = self.stage { Some(since_ms) } else { None }
+    }
+}
+
+fn request_bytes(caller: Option<&str>, answer: Option<&Answer>) -> usize {
+    let answer_bytes = match answer {
+        Some(Answer::Replied(text) | Answer::DeadLetter(text)) => text.len(),
+        Some(Answer::NoReply | Answer::Unavailable | Answer::Expired | Answer::Cancelled)
+        | None => 0,
+    };
+    REQUEST_BYTES + caller.map_or(0, str::len) + answer_bytes
+}
+
+impl RequestTable {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.topics.is_empty()
+    }
+
+    pub(crate) fn get(&self, TopicOffset { topic, offset }: TopicOffset) -> Option<&Request> {
+        self.topics.get(&topic)?.get(offset).map(|(_, request)| request)
+    }
+
+    /// The offset of the request with this fingerprint, which names the topic.
+    pub(crate) fn offset_of(&self, fingerprint: &Fingerprint) -> Option<Offset> {
+        self.offsets.get(fingerprint)
+    }
+
+    /// The positions of the forwarded requests with this name. A request that moves away and back has several.
+    pub(crate) fn forwarded(&self, name: RequestName) -> Vec<TopicOffset> {
+        self.forwarded.get(Offset::new(name.0)).cloned().unwrap_or_default()
+    }
+
+    /// Whether a caller has room for one more request to a group. `n_added_bytes` counts the requests that were
+    /// admitted and are not inserted yet.
+    pub(crate) fn admits(
+        &self,
+        caller: Option<&str>,
+        group: GroupId,
+        n_added_bytes: &mut usize,
+    ) -> bool {
+        let n_new = request_bytes(caller, None);
+        let caller = caller.map(Arc::from);
+        let of_group = self.open_bytes_by_group.of(&(caller.clone(), group));
+        let has_room = of_group + *n_added_bytes + n_new <= self.open_bytes_max(&caller, of_group);
+        *n_added_bytes += if has_room { n_new } else { 0 };
+        has_room
+    }
+
+    /// The room of a caller for open requests to a group, to which it has `of_group` bytes of them.
+    fn open_bytes_max(&self, caller: &Caller, of_group: usize) -> usize {
+        let of_caller = self.open_bytes.of(caller);
+        let caller_max = OPEN_BYTES_MAX.saturating_sub(self.open_bytes.sum() - of_caller) / 2;
+        caller_max.saturating_sub(of_caller - of_group) / 2
+    }
+
+    /// The open requests of each caller to each group. `name_of` gives the name of a group.
+    pub(crate) fn loads(&self, name_of: impl Fn(GroupId) -> Option<GroupName>) -> Vec<CallerLoad> {
+        let loads = self.open_bytes_by_group.iter().filter_map(|((caller, group), n_bytes)| {
+            let each_bytes = request_bytes(caller.as_deref(), None);
+            Some(CallerLoad {
+                group: name_of(*group)?,
+                caller: caller.as_deref().map(str::to_owned),
+                n_open: (n_bytes / each_bytes) as u64,
+                n_open_max: (self.open_bytes_max(caller, n_bytes) / each_bytes) as u64,
+            })
+        });
+        loads.collect()
+    }
+
+    /// The unsettled requests for a group among these events.
+    pub(crate) fn unsettled_in(
+        &self,
+        group: GroupId,
+        topic: TopicId,
+        offsets: Range<Offset>,
+    ) -> Vec<Offset> {
+        let Some(unsettled) = self.unsettled.get(&(group, topic)) else { return Vec::new() };
+        unsettled.range(offsets).map(|(offset, ())| offset).collect()
+    }
+
+    /// All unsettled requests for a group.
+    pub(crate) fn unsettled_of(&self, group: GroupId) -> impl Iterator<Item = TopicOffset> {
+        let topics =
+            self.unsettled.range((group, TopicId::new(0))..=(group, TopicId::new(u32::MAX)));
+        topics.flat_map(|(&(_, topic), offsets)| {
+            offsets.iter().map(move |(offset, ())| TopicOffset { topic, offset })
+        })
+    }
+
+    /// The requests of these keys and topics.
+    pub(crate) fn in_scope(
+        &self,
+        scope: &ErasureScope,
+    ) -> impl Iterator<Item = (TopicOffset, &Request)> {
+        let topics = self.topics.iter().filter(move |(topic, _)| scope.has_topic(**topic));
+        let requests = topics.flat_map(|(&topic, requests)| {
+            requests
+                .iter()
+                .map(move |(offset, (_, request))| (TopicOffset { topic, offset }, request))
+        });
+        requests.filter(move |(_, request)| scope.has_key_hash(request.key_hash))
+    }
+
+    /// Removes the request with the oldest answer, if that is from before this cluster time.
+    pub(crate) fn pop_before(&mut self, time_ms: u64) -> Option<Request> {
+        let (_, &position) = self.answered.iter().next()?;
+        self.get(position)?.answered_ms().filter(|&since_ms| since_ms < time_ms)?;
+        self.remove(position)
+    }
+
+    /// Adds or replaces a request, which becomes the newest one. Answers may have to make room.
+    pub(crate) fn insert(&mut self, position: TopicOffset, request: Request) {
+        self.remove(position);
+        self.last_number = self.last_number.next();
+        self.add_to_index(self.last_number, position, &request);
+        let TopicOffset { topic, offset } = position;
+        self.topics.entry(topic).or_default().insert(offset, (self.last_number, request));
+        while self.answered_bytes + self.open_bytes.sum() > BYTES_MAX
+            && let Some(evicted) = self.evict()
+        {
+            self.evicted_ms.extend(evicted.answered_ms().map(|at_ms| (evicted.group, at_ms)));
+        }
+    }
+
+    /// Rebuilds derived fields after decoding. `false`: the decoded requests are invalid.
+    pub(crate) fn restore(&mut self) -> bool {
+        for (topic, requests) in self.topics.clone() {
+            for (offset, (number, request)) in requests.iter() {
+                let is_sound = match &request.asker {
+                    Asker::Caller { fingerprint, .. } => self.offset_of(fingerprint).is_none(),
+                    Asker::Ask { .. } | Asker::OtherCells => request.answer().is_none(),
+                };
+                if !is_sound || *number > self.last_number || self.answered.get(*number).is_some() {
+                    return false;
+                }
+                self.add_to_index(*number, TopicOffset { topic, offset }, request);
+            }
+        }
+        self.answered_bytes <= BYTES_MAX
+    }
+
+    fn evict(&mut self) -> Option<Request> {
+        let share = self.shares.values().max_by_key(|share| share.n_bytes)?;
+        let queue = share.queues.values().max_by_key(|queue| queue.n_bytes)?;
+        let (number, ()) = queue.numbers.iter().next()?;
+        self.remove(*self.answered.get(number)?)
+    }
+
+    pub(crate) fn remove(&mut self, position: TopicOffset) -> Option<Request> {
+        let requests = self.topics.get_mut(&position.topic)?;
+        let (number, request) = requests.remove(position.offset)?;
+        if requests.len() == 0 {
+            self.topics.remove(&position.topic);
+        }
+        self.remove_from_index(number, position, &request);
+        Some(request)
+    }
+
+    fn add_to_index(&mut self, number: Offset, position: TopicOffset, request: &Request) {
+        let group = request.group;
+        match request.stage {
+            Stage::Unsettled => {
+                self.unsettled
+                    .entry((group, position.topic))
+                    .or_default()
+                    .insert(position.offset, ());
+            }
+            Stage::Forwarded { name, expires_ms, .. } => {
+                self.deadlines.insert(expires_ms, position);
+                let mut positions = self.forwarded.remove(Offset::new(name.0)).unwrap_or_default();
+                positions.push(position);
+                positions.sort_unstable();
+                self.forwarded.insert(Offset::new(name.0), positions);
+            }
+            Stage::Deferred { deadline_ms, .. } => {
+                self.deadlines.insert(deadline_ms, position);
+                self.n_tickets.replace(group, 0, 1);
+            }
+            Stage::Answered { .. } => self.answered.insert(number, position),
+        }
+        let Asker::Caller { name, fingerprint } = &request.asker else { return };
+        let earlier = self.offsets.insert(*fingerprint, position.offset);
+        assert!(earlier.is_none(), "no two requests have the same fingerprint");
+        let n_bytes = request_bytes(name.as_deref(), request.answer());
+        if request.answer().is_none() {
+            self.open_bytes.replace(name.clone(), 0, n_bytes);
+            self.open_bytes_by_group.replace((name.clone(), group), 0, n_bytes);
+            return;
+        }
+        let share = self.shares.entry(name.clone()).or_default();
+        let queue = share.queues.entry(group).or_default();
+        queue.numbers.insert(number, ());
+        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.answered_bytes] {
+            *total += n_bytes;
+        }
+    }
+
+    fn remove_from_index(&mut self, number: Offset, position: TopicOffset, request: &Request) {
+        let group = request.group;
+        match request.stage {
+            Stage::Unsettled => {
+                let subscription = (group, position.topic);
+                let offsets = self.unsettled.get_mut(&subscription).expect("it is in the index");
+                offsets.remove(position.offset);
+                if offsets.len() == 0 {
+                    self.unsettled.remove(&subscription);
+                }
+            }
+            Stage::Forwarded { name, expires_ms, .. } => {
+                self.deadlines.remove(expires_ms, position);
+                let mut positions = self.forwarded.remove(Offset::new(name.0)).unwrap_or_default();
+                positions.retain(|it| *it != position);
+                if !positions.is_empty() {
+                    self.forwarded.insert(Offset::new(name.0), positions);
+                }
+            }
+            Stage::Deferred { deadline_ms, .. } => {
+                self.deadlines.remove(deadline_ms, position);
+                self.n_tickets.replace(group, 1, 0);
+            }
+            Stage::Answered { .. } => _ = self.answered.remove(number),
+        }
+        let Asker::Caller { name, fingerprint } = &request.asker else { return };
+        self.offsets.remove(fingerprint);
+        let n_bytes = request_bytes(name.as_deref(), request.answer());
+        if request.answer().is_none() {
+            self.open_bytes.replace(name.clone(), n_bytes, 0);
+            self.open_bytes_by_group.replace((name.clone(), group), n_bytes, 0);
+            return;
+        }
+        let share = self.shares.get_mut(name).expect("every answer has its share");
+        let queue = share.queues.get_mut(&group).expect("every answer has its queue");
+        queue.numbers.remove(number);
+        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.answered_bytes] {
+            *total -= n_bytes;
+        }
+        if queue.n_bytes == 0 {
+            share.queues.remove(&group);
+        }
+        if share.n_bytes == 0 {
+            self.shares.remove(name);
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Retention: which events have expired, and which of them a group still needs.
+//!
+//! Each topic is trimmed on its own, so an unsettled event holds back only its own topic. Only the ack floor
+//! counts, not the acks above it. Dead letters and redriven events hold back nothing: they are settled in
+//! their subscription and contain their payload.
+
+use std::collections::{BTreeMap, BinaryHeap};
+use std::ops::Range;
+use std::sync::Arc;
+
+use tidings_types::cell::SENDER_GROUP;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::retention::{Retention, TopicRetention};
+use tidings_types::seam::millis;
+
+use crate::state::StateMachine;
+use crate::state::retention::purge_points::{PurgePoint, TopicEnd};
+use crate::state::topics::table::Topic;
+
+/// For each topic, the lowest ack floor that retention must respect, and a group that has it.
+type Floors = BTreeMap<TopicId, (Offset, GroupId)>;
+
+/// The oldest events of a topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Expired {
+    /// The offset after them.
+    pub end: Offset,
+    pub n_events: u64,
+    pub n_bytes: u64,
+}
+
+/// Events that have expired, and are kept because a group has not settled an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldBack {
+    pub topic: TopicId,
+    pub group: GroupId,
+    /// The oldest event that the group has not settled.
+    pub floor: Offset,
+    pub n_events: u64,
+    pub n_bytes: u64,
+}
+
+/// The progress of trimming one topic, as numbers of its spans.
+struct Trimming<'a> {
+    id: TopicId,
+    topic: &'a Topic,
+    n_expired: usize,
+    /// The spans that no group needs.
+    n_settled: usize,
+}
+
+impl<'a> Trimming<'a> {
+    /// Starts to trim a topic: applies the age, and the topic's own limit of bytes.
+    fn new(
+        id: TopicId,
+        topic: &'a Topic,
+        floors: &Floors,
+        retention: &Retention,
+        now_ms: u64,
+    ) -> Self {
+        let Topic { spans, retention: own, .. } = topic;
+        let age_ms = millis(own.age_in(retention));
+        let n_old = spans.n_older(age_ms, now_ms);
+        let is_surplus = |n_spans: &usize| {
+            own.bytes.is_some_and(|limit| spans.end_bytes() - spans.bytes_before(*n_spans) >= limit)
+        };
+        let n_surplus = (1..=spans.list().len()).take_while(is_surplus).count();
+        let n_settled = spans.n_before(floors.get(&id).map_or(topic.end, |&(floor, _)| floor));
+        Self { id, topic, n_expired: n_old.max(n_surplus).min(n_settled), n_settled }
+    }
+
+    /// Bytes of the settled spans that would be kept.
+    fn settled_bytes(&self) -> u64 {
+        self.topic.spans.bytes_before(self.n_settled)
+            - self.topic.spans.bytes_before(self.n_expired)
+    }
+
+    fn expired(&self) -> Option<(TopicId, Expired)> {
+        let Topic { spans, start, .. } = self.topic;
+        let end = spans.list().get(self.n_expired.checked_sub(1)?)?.end;
+        let n_bytes = spans.bytes_before(self.n_expired) - spans.bytes_before(0);
+        Some((self.id, Expired { end, n_events: end.since(*start), n_bytes }))
+    }
+}
+
+/// Lets the largest topic lose a span, for as long as all topics together keep `limit` bytes.
+fn share_bytes(topics: &mut [Trimming<'_>], limit: u64) {
+    let sharing = topics.iter().enumerate().filter(|(_, it)| it.topic.retention.shares_bytes());
+    let mut by_size: BinaryHeap<_> = sharing.map(|(idx, it)| (it.settled_bytes(), idx)).collect();
+    let mut all_bytes: u64 = by_size.iter().map(|&(n_bytes, _)| n_bytes).sum();
+    while let Some((n_bytes, idx)) = by_size.pop().filter(|_| all_bytes > limit) {
+        let largest = topics.get_mut(idx).expect("it is an index of `topics`");
+        largest.n_expired += 1;
+        all_bytes -= n_bytes - largest.settled_bytes();
+        if all_bytes < limit {
+            largest.n_expired -= 1;
+            return;
+        }
+        by_size.push((largest.settled_bytes(), idx));
+    }
+}
+
+/// Queries about what has expired, and what the log can purge.
+#[derive(Clone, Copy, Debug)]
+pub struct RetentionQueries<'a> {
+    pub(super) state: &'a StateMachine,
+}
+
+impl StateMachine {
+    pub const fn retention(&self) -> RetentionQueries<'_> {
+        RetentionQueries { state: self }
+    }
+}
+
+impl RetentionQueries<'_> {
+    /// The events that a Trim command deletes at this cluster time.
+    pub fn expired(self, retention: &Retention, now_ms: u64) -> BTreeMap<TopicId, Expired> {
+        self.expired_below(&self.floors(retention, now_ms), retention, now_ms)
+    }
+
+    /// The events of a topic that a Trim command would delete, if the topic had other settings.
+    pub fn expired_with(
+        self,
+        topic: TopicId,
+        own: TopicRetention,
+        retention: &Retention,
+        now_ms: u64,
+    ) -> Expired {
+        let mut changed = self.state.clone();
+        changed.topics.set_retention(topic, own);
+        changed.retention().expired(retention, now_ms).remove(&topic).unwrap_or_default()
+    }
+
+    /// The topics whose expired events a group holds back at this cluster time.
+    pub fn held_back(self, retention: &Retention, now_ms: u64) -> Vec<HeldBack> {
+        let floors = self.floors(retention, now_ms);
+        let deleted = self.expired_below(&floors, retention, now_ms);
+        let held_back = |(topic, all): (TopicId, Expired)| {
+            let &(floor, group) = floors.get(&topic).filter(|&&(floor, _)| floor < all.end)?;
+            let deleted = deleted.get(&topic).copied().unwrap_or_default();
+            let n_events = all.n_events - deleted.n_events;
+            let n_bytes = all.n_bytes - deleted.n_bytes;
+            Some(HeldBack { topic, group, floor, n_events, n_bytes })
+        };
+        self.expired_below(&Floors::new(), retention, now_ms)
+            .into_iter()
+            .filter_map(held_back)
+            .collect()
+    }
+
+    /// For each compacted topic, the retained offsets that every group has settled.
+    pub fn compaction_horizons(self) -> BTreeMap<TopicId, Range<Offset>> {
+        let compacted = self.state.topics.iter().filter(|(_, topic)| topic.retention.compacts);
+        let mut horizons: BTreeMap<_, _> =
+            compacted.map(|(id, it)| (id, it.start..it.end)).collect();
+        if horizons.is_empty() {
+            return horizons;
+        }
+        for (topic, subscription) in
+            self.state.groups.values().flat_map(|group| &group.subscriptions)
+        {
+            if let Some(settled) = horizons.get_mut(topic) {
+                settled.end = settled.end.min(subscription.cursor().floor());
+            }
+        }
+        horizons
+    }
+
+    /// Since when a group has had no member. `None` if it has a member, or does not exist.
+    pub fn idle_since_ms(self, group: GroupId) -> Option<u64> {
+        let group = self.state.groups.get(&group)?;
+        group.members.is_empty().then_some(group.idle_since_ms)
+    }
+
+    /// The entries up to which a purge is possible, oldest first: the last Checkpoint entries.
+    pub fn checkpoints(self) -> impl Iterator<Item = LogIndex> {
+        self.state.purge_points.iter().map(|point| point.index)
+    }
+
+    /// The last entry that replicas may delete.
+    pub const fn purged(self) -> LogIndex {
+        self.state.purged
+    }
+
+    /// The events that every replica must have, for each topic.
+    pub fn retained(self) -> impl Iterator<Item = (TopicId, Range<Offset>)> {
+        self.state.topics.iter().map(|(id, topic)| (id, topic.start..topic.end))
+    }
+
+    /// The first event of a topic that every replica must have. `None` if the topic does not exist.
+    pub fn retained_start(self, topic: TopicId) -> Option<Offset> {
+        self.state.topics.get(topic).map(|found| found.start)
+    }
+
+    /// The log after the last applied entry.
+    pub(crate) fn purge_point(self) -> PurgePoint {
+        let ends = self.state.topics.iter().map(|(topic, found)| TopicEnd {
+            topic,
+            offset: found.end,
+            n_bytes: found.spans.end_bytes(),
+        });
+        let ends = Arc::new(ends.collect());
+        PurgePoint {
+            index: self.state.applied,
+            ts_ms: self.state.ts_ms,
+            log_bytes: self.state.log_bytes,
+            ends,
+        }
+    }
+
+    fn expired_below(
+        self,
+        floors: &Floors,
+        retention: &Retention,
+        now_ms: u64,
+    ) -> BTreeMap<TopicId, Expired> {
+        let mut topics: Vec<_> = self
+            .state
+            .topics
+            .iter()
+            .map(|(id, topic)| Trimming::new(id, topic, floors, retention, now_ms))
+            .collect();
+        if retention.bytes != 0 {
+            share_bytes(&mut topics, retention.bytes);
+        }
+        topics.iter().filter_map(Trimming::expired).collect()
+    }
+
+    /// The ack floors that retention must respect. It leaves out the topics that drop unsettled events, and the events
+    /// that have waited too long for a member. The time for which a group has rested before an event does not count.
+    ///
+    /// A stateful group keeps all its events, because its state would be wrong for ever without one. So does a
+    /// paused group, whose events an operator wants to wait.
+    fn floors(self, retention: &Retention, now_ms: u64) -> Floors {
+        let mut floors = Floors::new();
+        let wait_ms = millis(retention.idle_group);
+        for (&id, group) in &self.state.groups {
+            let is_over = |since_ms: u64| since_ms.saturating_add(wait_ms) <= now_ms;
+            // The events of a cell's sender may be meant for the state in another cell.
+            let is_sender = group.name.as_str() == SENDER_GROUP;
+            let is_idle = group.state.is_none()
+                && !is_sender
+                && !group.is_paused
+                && self.idle_since_ms(id).is_some_and(is_over);
+            let keeps =
+                |topic: &&Topic| !topic.retention.drops || group.name.is_timer_topic(&topic.name);
+            for (&topic, subscription) in &group.subscriptions {
+                let Some(Topic { spans, .. }) = self.state.topics.get(topic).filter(keeps) else {
+                    continue;
+                };
+                let n_given_up = if is_idle { spans.n_older(wait_ms, now_ms) } else { 0 };
+                let given_up = spans.list().iter().take(n_given_up).map(|span| span.end);
+                let own = (given_up.fold(subscription.cursor().floor(), Offset::max), id);
+                floors.entry(topic).and_modify(|lowest| *lowest = own.min(*lowest)).or_insert(own);
+            }
+        }
+        floors
+    }
+}

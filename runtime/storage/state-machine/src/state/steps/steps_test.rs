@@ -1,0 +1,265 @@
+//! Tests of the life of steps: their records, their limits, dead letters, seeks and erasures.
+
+use bytes::Bytes;
+use tidings_types::derived_id::event_identity;
+use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
+use tidings_types::event::NewEvent;
+use tidings_types::id::GroupId;
+use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
+use tidings_types::layout::command::{Command, PoisonEvent, ReplayEmits};
+use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow, quota_bytes};
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::records::{only_event, single_event};
+use tidings_types::limits::{
+    DEAD_LETTER_BYTES_MAX, EVENT_BYTES_MAX, EVENT_STEPS_MAX, STEP_RESULT_BYTES_MAX,
+};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::step::{OpenSteps, Step, StepRecord, StepRefused, StepResult};
+
+use crate::state::subscriptions::queries::EventState;
+use crate::state::{StateMachine, steps};
+use crate::support_test::{
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
+    with_events,
+};
+
+const NEW: Result<CommandReply, Refused> = Ok(CommandReply::StepRecorded { earlier: None });
+const FENCED: Result<CommandReply, Refused> = Err(Refused::Step(StepRefused::Fenced));
+
+const fn at(offset: u64) -> TopicOffset {
+    TopicOffset::new(TOPIC, Offset::new(offset))
+}
+
+fn step(name: &str, n_bytes: usize) -> Step {
+    let result = StepResult::Value(vec![b'1'; n_bytes].into());
+    Step {
+        name: name.to_owned(),
+        input_hash: None,
+        result,
+        started_ms: 1,
+        duration_ms: 2,
+        attempt: 1,
+    }
+}
+
+fn record_of(offset: u64, step: Step) -> StepRecord {
+    StepRecord { group: GROUP, event: at(offset), key_hash: 7, event_bytes: 9, step }
+}
+
+fn record(state: &mut StateMachine, offset: u64, step: Step) -> Result<CommandReply, Refused> {
+    command(state, Command::RecordStep(record_of(offset, step)))
+}
+
+fn section(payload: &[u8]) -> Bytes {
+    let event = NewEvent { id: "e", kind: "t.v1", key: b"k", time_ms: 0, headers: b"", payload };
+    single_event(TOPIC, &event)
+}
+
+/// Opens the steps of an event for a handler that has got this payload.
+fn open(state: &StateMachine, offset: u64, payload: &[u8]) -> Result<OpenSteps, StepRefused> {
+    state.steps().open(GROUP, at(offset), event_identity(&only_event(section(payload)).unwrap()))
+}
+
+fn acks(ranges: Vec<AckRange>, failed_attempts: Vec<FailedAttempt>) -> Bytes {
+    Acks {
+        group: GROUP,
+        topic: TOPIC,
+        ranges,
+        failed_attempts,
+        ignored: Vec::new(),
+        skipped: Vec::new(),
+        handled_types: Vec::new(),
+        are_gaps: false,
+    }
+    .encode()
+}
+
+#[track_caller]
+fn assert_survives_a_checkpoint(state: &StateMachine) {
+    assert_eq!(StateMachine::decode(&state.encode()).as_ref(), Ok(state));
+}
+
+#[test]
+fn the_first_record_counts_until_the_event_is_settled() {
+    let mut state = with_events(2);
+    assert_eq!(record(&mut state, 0, step("a", 1)), NEW);
+    assert_eq!(record(&mut state, 0, step("a", 1)), NEW);
+    let earlier = Some(Box::new(step("a", 1)));
+    assert_eq!(record(&mut state, 0, step("a", 2)), Ok(CommandReply::StepRecorded { earlier }));
+    assert_eq!(open(&state, 0, b"1").unwrap().steps, [step("a", 1)]);
+    assert_survives_a_checkpoint(&state);
+
+    let both = acks(vec![AckRange { start: Offset::ZERO, len: 2 }], Vec::new());
+    let ended = Effect::StepsEnded { group: GROUP, event: at(0), steps: [step("a", 1)].into() };
+    assert_eq!(apply(&mut state, SectionKind::Acks, &both)[1..], [ended]);
+    assert_eq!(record(&mut state, 0, step("b", 1)), FENCED);
+    assert!(!state.steps().has_steps(GROUP));
+    assert_survives_a_checkpoint(&state);
+}
+
+#[test]
+fn only_a_new_step_renews_the_attempts() {
+    let mut state = with_events(1);
+    let fail = |state: &mut StateMachine| {
+        let failed = FailedAttempt {
+            offset: Offset::ZERO,
+            epoch: GroupEpoch::FIRST,
+            class: FailureClass::Error,
+            is_counted: true,
+            next: NextAttempt::NOW,
+            message: String::new(),
+        };
+        apply(state, SectionKind::Acks, &acks(Vec::new(), vec![failed]));
+    };
+    fail(&mut state);
+    let crashed = PoisonEvent { group: GROUP, topic: TOPIC, offset: Offset::ZERO, n_crashes: 0 };
+    command(&mut state, Command::ReportCrash { events: vec![crashed] }).unwrap();
+    assert_eq!(record(&mut state, 0, step("a", 1)), NEW);
+    assert!(state.groups().snapshots()[0].poison_events.is_empty());
+    fail(&mut state);
+    assert_eq!(record(&mut state, 0, step("a", 1)), NEW);
+    assert!(matches!(
+        event_state(&state, 0),
+        EventState::Waiting { attempts: 2, n_uncounted: 1, .. }
+    ));
+    assert_survives_a_checkpoint(&state);
+}
+
+#[test]
+fn steps_follow_their_dead_letter_also_with_a_tight_quota() {
+    let mut state = with_events(1);
+    let set_quota = |state: &mut StateMachine, n_bytes| {
+        command(state, Command::SetDeadLetterQuota { group: GROUP, n_bytes }).unwrap();
+    };
+    let event = section(b"1");
+    record(&mut state, 0, step("a", 1)).unwrap();
+    set_quota(&mut state, quota_bytes(&event, None));
+    assert_eq!(add_dead_letter(&mut state, 0, &event), Err(OutcomeRefused::DeadLettersFull));
+    assert_eq!(state.steps().of_event(GROUP, at(0)), [step("a", 1)]);
+
+    set_quota(&mut state, quota_bytes(&event, None) + step("a", 1).n_bytes() as u64);
+    let row = add_dead_letter(&mut state, 0, &event).unwrap();
+    assert!(!state.steps().has_steps(GROUP));
+
+    // A redriven event can always become a dead letter again, even with further steps.
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    assert_eq!(record(&mut state, 0, step("b", 1_000)), NEW);
+    assert_survives_a_checkpoint(&state);
+    let row = add_dead_letter(&mut state, 0, &event).unwrap();
+    assert_eq!(row.steps, [step("a", 1), step("b", 1_000)]);
+    assert_eq!(state.groups().all().next().unwrap().dead_letter_bytes, row.n_bytes());
+}
+
+#[test]
+fn only_discarding_the_steps_changes_their_keys() {
+    let mut state = with_events(1);
+    let prefix = open(&state, 0, b"1").unwrap().key_prefix;
+    assert_ne!(open(&state, 0, b"2").unwrap().key_prefix, prefix, "publishers reuse ids");
+    let mut prefix_after = |edit: fn(&mut DeadLetterRow)| {
+        let row = add_dead_letter(&mut state, 0, &section(b"1")).unwrap();
+        let n_bytes_before = row.n_bytes();
+        let mut edited = row.edited(section(b"2"));
+        edit(&mut edited);
+        let rows = [edited.clone()];
+        let read_at = state.applied();
+        let edit = Command::EditDeadLetter { group: GROUP, read_at, n_bytes_before, edited };
+        command(&mut state, edit).unwrap();
+        redrive(&mut state, GROUP, &rows).unwrap();
+        open(&state, 0, b"2").unwrap().key_prefix
+    };
+    assert_eq!(prefix_after(|_| {}), prefix);
+    let renewed = prefix_after(|row| row.discard_steps(9));
+    assert_ne!(renewed, prefix);
+    assert_eq!(prefix_after(|_| {}), renewed);
+}
+
+#[test]
+fn a_seek_ends_only_the_steps_of_events_that_it_passes() {
+    let mut state = with_events(2);
+    record(&mut state, 0, step("a", 1)).unwrap();
+    record(&mut state, 1, step("a", 1)).unwrap();
+    let dead_letters = DeadLetterCount::default();
+    let to = Offset::new(1);
+    let seek = Command::Seek {
+        group: GROUP,
+        topic: TOPIC,
+        to,
+        dead_letters,
+        keeps_state: false,
+        emits: ReplayEmits::Again,
+    };
+    command(&mut state, seek).unwrap();
+    assert_eq!([0, 1].map(|offset| state.steps().of_event(GROUP, at(offset)).len()), [0, 1]);
+    assert_survives_a_checkpoint(&state);
+}
+
+#[test]
+fn erased_steps_are_in_no_effect_and_do_not_return() {
+    let mut state = with_events(1);
+    record(&mut state, 0, step("a", 1)).unwrap();
+    let skip = Command::SkipEvents { events: vec![at(0)] };
+    let effects = apply(&mut state, SectionKind::Command, &skip.encode());
+    assert!(!effects.iter().any(|it| matches!(it, Effect::StepsEnded { .. })));
+    assert_eq!(record(&mut state, 0, step("a", 1)), FENCED);
+    assert!(!state.steps().has_steps(GROUP));
+}
+
+#[test]
+fn the_steps_of_an_event_are_limited() {
+    let mut state = with_events(3);
+    for number in 0..EVENT_STEPS_MAX {
+        assert_eq!(record(&mut state, 0, step(&number.to_string(), 1)), NEW);
+    }
+    assert_eq!(record(&mut state, 0, step("a", 1)), Err(StepRefused::TooMany.into()));
+    assert_eq!(record(&mut state, 1, step("", 1)), Err(StepRefused::BadName.into()));
+
+    let large = |name| step(name, STEP_RESULT_BYTES_MAX);
+    let mut n_recorded = |offset, event_bytes: usize| {
+        let fits = |&name: &&'static str| {
+            let record =
+                StepRecord { event_bytes: event_bytes as u32, ..record_of(offset, large(name)) };
+            command(&mut state, Command::RecordStep(record)).is_ok()
+        };
+        ["a", "b", "c", "d"].into_iter().take_while(fits).count()
+    };
+    assert_eq!([n_recorded(1, 9), n_recorded(2, EVENT_BYTES_MAX)], [3, 1]);
+
+    // An instance that understates the size of its event must not leave a row that nobody can read.
+    let row = add_dead_letter(&mut state, 1, &section(&vec![0; EVENT_BYTES_MAX - 99])).unwrap();
+    assert!(row.n_bytes() <= DEAD_LETTER_BYTES_MAX as u64);
+}
+
+#[test]
+fn a_lack_of_room_stops_new_events_first_and_never_all_events() {
+    let mut state = with_events(999);
+    create_group(&mut state, "other", &names("topic", 1)).unwrap();
+    // These steps share their memory, and are not encoded.
+    let large = step("a", STEP_RESULT_BYTES_MAX);
+    let add = |state: &mut StateMachine, offset, name: &str| {
+        let step = Step { name: name.to_owned(), ..large.clone() };
+        steps::record_step(state, record_of(offset, step), &mut Vec::new())
+    };
+    assert_eq!([add(&mut state, 0, "a"), add(&mut state, 0, "b")], [NEW, NEW]);
+    let mut offset = 1;
+    while open(&state, offset, b"1").is_ok() {
+        assert_eq!(add(&mut state, offset, "a"), NEW);
+        offset += 1;
+    }
+    assert_eq!(open(&state, offset, b"1"), Err(StepRefused::NoRoom));
+    assert!(open(&state, 1, b"1").is_ok());
+
+    // Events that have opened their steps before can use up the overdraft. Then only the largest event goes on.
+    let n_within_share = offset;
+    while add(&mut state, offset, "a") == NEW {
+        offset += 1;
+    }
+    assert!(offset > 2 * n_within_share);
+    assert_eq!(add(&mut state, 1, "b"), Err(StepRefused::NoRoom.into()));
+    assert_eq!(open(&state, 1, b"1"), Err(StepRefused::NoRoom), "a retry would repeat its call");
+    assert!(open(&state, 0, b"1").is_ok());
+    assert_eq!(add(&mut state, 0, "c"), NEW);
+    assert!(state.steps().free_bytes(GroupId::new(2)) > 0);
+
+    ack(&mut state, 0, offset as u32);
+    assert!(open(&state, offset, b"1").is_ok());
+}
