@@ -1,7 +1,7 @@
 //! The node: the server around a [`Process`]. It passes messages between its parts, and I/O to its driver.
 //!
 //! ```text
-//!   producers, commands ─▶ replica ─▶ log          `step`: at once, with each input
+//!   producers, commands ─▶ replica ─▶ log          `turn`: at once, with each input
 //!                             │
 //!                             ▼
 //!   members ◀────────────▶ dispatcher              `deliver`: afterwards, in pieces
@@ -11,65 +11,33 @@
 //! the leader over their links.
 //!
 //! Invariants:
-//! - Time is checked in every step. No heartbeat has to wait for other inputs.
+//! - Time is checked in every turn. No heartbeat has to wait for other inputs.
 //! - The log goes first: its next write waits for no delivery work, only for the inputs that the driver already has.
-//! - A change of leadership reaches all parts in the same step. Pending delivery work is dropped,
+//! - A change of leadership reaches all parts in the same turn. Pending delivery work is dropped,
 //!   because the leader's snapshot has it. So nothing that was decided in one term is proposed in
 //!   another.
 
-mod answerer;
-
 mod asks;
-
 mod commands;
-
 mod connected_peers;
-
 mod delivery;
-
 mod instance_monitor;
-
 mod instances;
-
+mod jobs;
 mod next_work;
-
 mod own_process;
-
 mod peers;
-
-mod publish_rates;
-
-mod replica;
-
-mod requests;
-
-mod rest;
-
-mod scheduled;
-
-mod screened_batches;
-
-mod step_calls;
-mod steps;
-
-mod releaser;
-
-mod ticker;
-
-mod sweeper;
-
-mod throttling;
-
-mod upgrade;
-
-#[cfg(test)]
-mod answerer_test;
-
 #[cfg(test)]
 mod process_test;
-
-#[cfg(test)]
-mod releaser_test;
+mod publish_rates;
+mod replica;
+mod requests;
+mod rest;
+mod screened_batches;
+mod step_calls;
+mod steps;
+mod throttling;
+mod upgrade;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -86,24 +54,21 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, NodeId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::backlog::Backlog;
 use crate::dispatcher::{Dispatcher, GroupCounts};
 use crate::failure_detector::FailureDetector;
 use crate::input::{NodeInput, StateEdit};
+use crate::jobs::{JobId, JobRunner};
 use crate::output::NodeOutput;
-use crate::process::answerer::Answerer;
 use crate::process::connected_peers::ConnectedPeers;
 use crate::process::instance_monitor::InstanceMonitor;
 use crate::process::publish_rates::PublishRates;
-use crate::process::releaser::Releaser;
 use crate::process::requests::Requests;
 use crate::process::rest::Rest;
 use crate::process::screened_batches::ScreenedBatches;
 use crate::process::step_calls::{StepCall, StepCalls};
-use crate::process::sweeper::Sweeper;
-use crate::process::ticker::Ticker;
 use crate::screening::{Screened, screen};
 use crate::task::{Done, EventRead, ReadResult, StoreResult};
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
@@ -132,14 +97,14 @@ pub struct NodeProcess<R> {
     /// The buffer for the outputs of `process`. Empty between calls.
     process_outputs: Vec<Output<R>>,
     replica: Box<Replica>,
-    /// Sections for the replica. Empty between steps.
+    /// Sections for the replica. Empty between turns.
     proposals: Vec<Proposal>,
     requests: Requests<R>,
     connected_peers: ConnectedPeers,
     publish_rates: PublishRates,
     cluster: ClusterChanges,
     instances: Instances,
-    schedules: Schedules,
+    jobs: JobRunner,
     delivery: Delivery,
     rest: Rest,
     steps: StepCalls,
@@ -159,15 +124,6 @@ struct ClusterChanges {
 struct Instances {
     monitor: InstanceMonitor,
     screened_batches: ScreenedBatches,
-}
-
-/// The parts that append events when their time has come, and that discard the asks of settled events.
-#[derive(Debug, Default)]
-struct Schedules {
-    releaser: Releaser,
-    ticker: Ticker,
-    answerer: Answerer,
-    sweeper: Sweeper,
 }
 
 /// The parts that deliver events to the members of groups, and their pending work.
@@ -220,13 +176,13 @@ enum Work {
 /// hundred times as much, and heartbeats and writes must not wait for that.
 const PIECE_MAX: usize = 1_000;
 
-/// The maximum number of rounds in one exchange of messages. The parts of a process exchange a few messages per step.
+/// The maximum number of rounds in one exchange of messages. The parts of a process exchange a few messages per turn.
 /// More than this is an endless loop.
 const ROUNDS_MAX: usize = 10_000;
 
 impl<R> NodeProcess<R> {
     /// Starts a node, and appends its first outputs to `out`.
-    pub fn new(parts: NodeParts, now: StepTime, out: &mut Vec<NodeOutput<R>>) -> Self {
+    pub fn new(parts: NodeParts, now: TurnTime, out: &mut Vec<NodeOutput<R>>) -> Self {
         let NodeParts { process, replica, replica_outputs, payload_bytes, tracked_events } = parts;
         let timeout_factor = process.timeout_factor;
         let delivery = Delivery {
@@ -250,7 +206,7 @@ impl<R> NodeProcess<R> {
             publish_rates: PublishRates::default(),
             cluster: ClusterChanges::default(),
             instances: Instances::default(),
-            schedules: Schedules::default(),
+            jobs: JobRunner::default(),
             delivery,
             rest: Rest::Busy,
             steps: StepCalls::default(),
@@ -324,7 +280,7 @@ impl<R> NodeProcess<R> {
     /// Handles one input, and appends its outputs to `out`, in order.
     ///
     /// Then call [`NodeProcess::deliver`] until it returns `false`. Other inputs may come in between.
-    pub fn step(&mut self, now: StepTime, input: NodeInput<R>, out: &mut Vec<NodeOutput<R>>) {
+    pub fn turn(&mut self, now: TurnTime, input: NodeInput<R>, out: &mut Vec<NodeOutput<R>>) {
         self.wake(now, out);
         self.rest.note_input(&input);
         match input {
@@ -335,23 +291,24 @@ impl<R> NodeProcess<R> {
             NodeInput::EditState { group, edit, reply } => {
                 self.edit_state(now, group, edit, reply, out)
             }
-            NodeInput::Gathered => self.step_replica(now, ReplicaInput::Gathered, out),
-            NodeInput::AnnounceCommit => self.step_replica(now, ReplicaInput::AnnounceCommit, out),
+            NodeInput::Gathered => self.turn_replica(now, ReplicaInput::Gathered, out),
+            NodeInput::AnnounceCommit => self.turn_replica(now, ReplicaInput::AnnounceCommit, out),
             NodeInput::TransferLeadership { to } => {
-                self.step_replica(now, ReplicaInput::TransferLeadership { to }, out);
+                self.turn_replica(now, ReplicaInput::TransferLeadership { to }, out);
             }
             NodeInput::RecoverWithout(nodes) => {
-                self.step_replica(now, ReplicaInput::RecoverWithout(nodes), out);
+                self.turn_replica(now, ReplicaInput::RecoverWithout(nodes), out);
             }
             NodeInput::Written(written) => {
-                self.step_replica(now, ReplicaInput::Persisted(written), out);
+                self.turn_replica(now, ReplicaInput::Persisted(written), out);
             }
             NodeInput::TaskDone(result) => match result.0 {
-                Done::Replica(input, _) => self.step_replica(now, input, out),
+                Done::Replica(input, _) => self.turn_replica(now, input, out),
                 Done::StoreRead(result) => self.end_read(Work::StoreRead(result)),
                 Done::EventsRead(read, result) => self.end_read(Work::EventsRead(read, result)),
-                Done::ScheduledRead(found) => self.scheduled_read(now, found, out),
-                Done::AsksRead(found) => self.asks_read(now, found),
+                Done::JobRead(read) => {
+                    self.call_jobs(now, out, |jobs, cx, out| jobs.end_read(read, cx, out));
+                }
             },
             NodeInput::HoldDelivery { group, is_on_hold } => {
                 self.delivery.work.push_back(Work::HoldDelivery { group, is_on_hold });
@@ -370,7 +327,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Handles an input that every process has. The server sees links and messages first.
-    fn process_input(&mut self, now: StepTime, input: Input<R>, out: &mut Vec<NodeOutput<R>>) {
+    fn process_input(&mut self, now: TurnTime, input: Input<R>, out: &mut Vec<NodeOutput<R>>) {
         match input {
             Input::LinkUp { peer, .. } if peer.is_instance() => self.instance_link_up(peer, out),
             Input::LinkDown(peer) | Input::LinkBroken(peer) => {
@@ -386,23 +343,25 @@ impl<R> NodeProcess<R> {
     }
 
     /// Does everything that is due.
-    fn wake(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    fn wake(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         if self.process.is_tick_due(now) {
-            self.step_replica(now, ReplicaInput::Tick, out);
+            self.turn_replica(now, ReplicaInput::Tick, out);
             self.call_process(now, out, |process, out| process.tick(now, out));
             self.leave_former_groups(now);
             self.check_instances(now);
             self.advance_publish_rates(now);
-            self.run_ticker(now, out);
+            if !self.process.is_stopping() {
+                self.run_job(now, JobId::Ticker, out);
+            }
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.raise_version(now);
-            self.delivery.work.extend(
-                self.delivery.dispatcher.waiting_for_room().next().map(|_| Work::OfferStateRoom),
-            );
+            if self.delivery.dispatcher.waiting_for_room().next().is_some() {
+                self.delivery.work.push_back(Work::OfferStateRoom);
+            }
             self.plan_rest(now);
         } else if self.replica.wake_at().is_some_and(|at| at <= now.mono) {
-            self.step_replica(now, ReplicaInput::Wake, out);
+            self.turn_replica(now, ReplicaInput::Wake, out);
         }
         if self.process.advance(now) {
             self.delivery.work.push_back(Work::Wake);
@@ -410,7 +369,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Decides after a tick when the next one is needed. A busy node does not search for its deadlines.
-    fn plan_rest(&mut self, now: StepTime) {
+    fn plan_rest(&mut self, now: TurnTime) {
         let may_rest = matches!(self.rest, Rest::Until(_)) && !self.needs_ticks();
         self.rest = Rest::Until(if may_rest { self.next_deadline(now) } else { now.mono });
     }
@@ -423,31 +382,27 @@ impl<R> NodeProcess<R> {
     }
 
     /// When a schedule, a scheduled event, a ticket or the check of the instances is due.
-    fn next_deadline(&self, now: StepTime) -> Duration {
-        let schedules = &self.schedules;
-        let until = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(now.wall_ms));
-        let idle_times = [
-            schedules.ticker.idle_time(now, self.replica.state(), &self.delivery.dispatcher),
-            schedules.releaser.next_ms().map(until),
-            schedules.answerer.idle_time(now),
-        ];
-        let deadlines = idle_times.into_iter().flatten().map(|it| now.mono.saturating_add(it));
-        deadlines.fold(self.instances.monitor.check_at(), Duration::min)
+    fn next_deadline(&self, now: TurnTime) -> Duration {
+        let check_at = self.instances.monitor.check_at();
+        match self.jobs.next_work(&self.delivery.job_context(now, &self.replica)) {
+            Some(after) => check_at.min(now.mono.saturating_add(after)),
+            None => check_at,
+        }
     }
 
     /// Repeats until the producer and the replica have no more messages for each other. The answerer
-    /// takes part in each round, and then the sweeper and the releaser have their turns.
-    fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    /// takes part in each round, and then the sweeper and the releaser run.
+    fn exchange_messages(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         for _ in 0..ROUNDS_MAX {
             self.call_process(now, out, |process, out| process.send_batches(now, out));
             // Before the proposals leave, so that answers share their entry.
-            self.run_answerer(now);
+            self.run_job(now, JobId::Answerer, out);
             if self.proposals.is_empty() {
-                self.run_sweeper(now, out);
-                return self.run_releaser(now, out);
+                self.run_job(now, JobId::Sweeper, out);
+                return self.run_job(now, JobId::Releaser, out);
             }
             let proposals = mem::take(&mut self.proposals);
-            self.step_replica(now, ReplicaInput::Propose(proposals), out);
+            self.turn_replica(now, ReplicaInput::Propose(proposals), out);
         }
         unreachable!("a refused proposal was repeated without a pause");
     }

@@ -55,7 +55,7 @@ use tidings_types::limits::{
 };
 use tidings_types::name::TopicName;
 use tidings_types::retention::Retention;
-use tidings_types::seam::{Clock, StepTime};
+use tidings_types::seam::{Clock, TurnTime};
 use tidings_types::version::ClusterVersion;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -695,7 +695,7 @@ fn open(
         cache_bytes,
         ..replica_options
     };
-    let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
+    let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };
     let mut outputs = Vec::new();
     let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
     let replica = ReplicaCore::open(replica_options, recovered, now, &mut outputs)?;
@@ -728,7 +728,7 @@ fn check_membership(options: &NodeOptions, replica: &ReplicaCore) -> Result<(), 
 
 /// Checks that the data and the services of this node suit its cell, or its topics at a broker.
 fn check_topic_store(options: &NodeOptions, state: &StateMachine) -> Result<(), StartError> {
-    state.check_cell(options.cell.as_ref())?;
+    state.cells().check_cell(options.cell.as_ref())?;
     let Some(store) = options.store.as_deref() else { return Ok(()) };
     if let Some(topic) = stored_here(store, state) {
         return Err(StartError::StoredHere { topic: topic.into() });
@@ -749,7 +749,7 @@ fn system(what: &'static str, error: &dyn std::error::Error) -> StartError {
 /// A topic of the store that services have read from the log before. All of its events would go to the
 /// store, and its services would get the emitted events twice.
 fn stored_here(store: &dyn TopicStore, state: &StateMachine) -> Option<TopicName> {
-    let groups = state.groups().filter(|group| bridge_name(group.name.as_str()).is_none());
+    let groups = state.groups().all().filter(|group| bridge_name(group.name.as_str()).is_none());
     let read = groups.flat_map(|group| group.subscriptions).filter_map(|it| state.topic(it.topic));
     read.map(|topic| topic.name).find(|name| store.address_of(name).is_some())
 }

@@ -23,7 +23,7 @@ use tidings_link::cluster::remote::{BoxedDowncastErr, SerializedMessage, frame};
 use tidings_log::damage_marker::mark;
 use tidings_node_core::{NodeInput, NodeOutput, NodeParts, NodeProcess};
 use tidings_replica::{Damage, Standstill};
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tokio::time::sleep;
 use tracing::error;
 
@@ -175,7 +175,7 @@ impl NodeRole {
                 if matches!(input, NodeInput::Gathered) {
                     self.is_gathered_queued = false;
                 }
-                self.step(input);
+                self.turn(input);
             }
             ToReplica::Inspect(query) => query(&self.core),
             ToReplica::AskCommitIndex(port) => self.ask_commit_index(port),
@@ -209,7 +209,7 @@ impl NodeRole {
         let Self { gate, core, driver, waiters, leaving, .. } = self;
         handle(gate, GateContext { core, clocks: &driver.clocks, waiters, leaving });
         while let Some(input) = self.gate.next_input() {
-            self.step(input);
+            self.turn(input);
         }
     }
 
@@ -237,9 +237,9 @@ impl NodeRole {
     fn halt(&self, damage: &Damage) {
         // The replica has logged the damage. The process exits, so the reason is also written to disk
         // for the next start.
-        let marked =
-            damage.is_loss().then(|| mark(&*self.node.parts.storage.disk, &damage.to_string()));
-        if let Some(Err(error)) = marked {
+        if damage.is_loss()
+            && let Err(error) = mark(&*self.node.parts.storage.disk, &damage.to_string())
+        {
             error!(%error, "could not mark the directory as damaged");
         }
         self.node.condition().set_draining();
@@ -283,21 +283,24 @@ impl Role for NodeRole {
         }
     }
 
-    fn apply(&mut self, now: StepTime, input: NodeInput<CommandPort>) {
-        self.core.step(now, input, &mut self.outputs);
+    fn apply(&mut self, now: TurnTime, input: NodeInput<CommandPort>) {
+        self.core.turn(now, input, &mut self.outputs);
         self.execute_outputs();
         let replica = self.core.replica();
         let state = replica.state();
         let parts = &self.node.parts;
         self.waiters.sweep(now.mono, state);
         parts.replica.cluster_time.update(replica.cluster_ms(now), now.mono);
-        parts.metrics.scheduled_events.set(i64::try_from(state.n_scheduled()).unwrap_or(i64::MAX));
+        parts
+            .metrics
+            .scheduled_events
+            .set(i64::try_from(state.scheduled().n_events()).unwrap_or(i64::MAX));
         parts.metrics.current_fsync_seconds.set(replica.sync_time().as_secs_f64());
         self.node.condition().set_disk_outlier(replica.disk_speed().is_outlier());
-        parts.catalog.topics.set_limits(state.full_schedules(), state.disk_shares());
+        parts.catalog.topics.set_limits(state.scheduled().full(), state.disk().disk_shares());
     }
 
-    fn deliver_some(&mut self, now: StepTime) -> bool {
+    fn deliver_some(&mut self, now: TurnTime) -> bool {
         let has_delivered = self.core.deliver(now, &mut self.outputs);
         if has_delivered {
             self.execute_outputs();

@@ -7,7 +7,7 @@ use tidings_types::id::{GroupId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::input::StateEdit;
 use crate::output::NodeOutput;
@@ -20,7 +20,7 @@ impl<R> NodeProcess<R> {
     /// Takes a request, while this process leads.
     pub(super) fn take_request(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         request: LeaderRequest,
         out: &mut Vec<NodeOutput<R>>,
@@ -53,7 +53,11 @@ impl<R> NodeProcess<R> {
             }
             // Each start of a service declares this, and few starts change it.
             LeaderRequest::Propose(Command::DeclareCancellable { group, handled, cancellable })
-                if self.replica.state().has_declared_cancellable(group, &handled, &cancellable) =>
+                if self.replica.state().cancellations().has_declared_cancellable(
+                    group,
+                    &handled,
+                    &cancellable,
+                ) =>
             {
                 self.reply(now, token, Ok(CommandReply::Done), out);
             }
@@ -71,7 +75,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn change_replicas(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         change: MembershipChange,
         reply: R,
         out: &mut Vec<NodeOutput<R>>,
@@ -79,7 +83,7 @@ impl<R> NodeProcess<R> {
         let token = self.requests.issue_for(Requester::Caller(reply));
         match self.leader() {
             Leader::This => {
-                self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out)
+                self.turn_replica(now, ReplicaInput::ChangeMembership { token, change }, out)
             }
             _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
         }
@@ -87,7 +91,7 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn edit_state(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         group: GroupId,
         edit: StateEdit,
         reply: R,
@@ -103,7 +107,7 @@ impl<R> NodeProcess<R> {
     /// Passes the result of a request to its requester.
     pub(super) fn reply(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         token: Token,
         result: CommandResult,
         out: &mut Vec<NodeOutput<R>>,
@@ -115,17 +119,17 @@ impl<R> NodeProcess<R> {
 
     pub(super) fn reply_to(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         requester: Requester<R>,
         result: CommandResult,
         out: &mut Vec<NodeOutput<R>>,
     ) {
         match requester {
             Requester::Caller(reply) => out.push(Output::Reply { reply, result }.into()),
-            Requester::Releaser => self.scheduled_removed(now, result, out),
-            Requester::Sweeper => self.schedules.sweeper.replied(now.mono, &result),
-            Requester::Ticker => self.schedules.ticker.replied(),
-            Requester::Answerer(job) => self.schedules.answerer.replied(now.mono, job, &result),
+            Requester::Job(work) => {
+                let failure = result.err();
+                self.call_jobs(now, out, |jobs, cx, out| jobs.end_proposal(work, failure, cx, out));
+            }
             Requester::Step { caller, group, n_bytes } => {
                 self.steps.release(group, n_bytes);
                 self.reply(now, caller, result, out);

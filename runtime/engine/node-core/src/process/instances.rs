@@ -18,7 +18,7 @@ use tidings_core::{Message, Output};
 use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::CommitMark;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use crate::authorization::{Principal, Verdict};
 use crate::output::NodeOutput;
@@ -50,7 +50,7 @@ impl<R> NodeProcess<R> {
     /// Authorizes and handles a message of an instance, which has no other way into this process.
     pub(super) fn instance_message(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         from: NodeId,
         message: Message,
         screen: impl FnOnce(&Message) -> Result<Findings, BadMessage>,
@@ -133,7 +133,7 @@ impl<R> NodeProcess<R> {
     }
 
     /// Takes a ping as a sign of life of the idle instances that its sender hosts, or of the threads of its host.
-    pub(super) fn share_ping(&mut self, now: StepTime, sender: ProcessId) {
+    pub(super) fn share_ping(&mut self, now: TurnTime, sender: ProcessId) {
         if let Some(host) = self.host_of(sender.node) {
             return self.instances.monitor.note_running(host.node);
         }
@@ -142,7 +142,7 @@ impl<R> NodeProcess<R> {
         }
         let mut hosted = BTreeSet::new();
         let mut busy = BTreeSet::new();
-        for (group, member) in self.replica.state().memberships() {
+        for (group, member) in self.replica.state().groups().memberships() {
             if self.host_of(member.node) == Some(sender) && self.is_heard(member.node) {
                 hosted.insert(member);
                 if self.delivery.dispatcher.awaits_report(group, member.node) {
@@ -158,7 +158,9 @@ impl<R> NodeProcess<R> {
     /// Notes that a silent member is about to be removed. If it is hosted, the other instances of its host have to ping
     /// for themselves. Otherwise an event could wait for the timeout of each of them in turn.
     pub(super) fn suspect_host_of(&mut self, member: NodeId) {
-        if let Some(host) = self.host_of(member).filter(|_| self.is_heard(member)) {
+        if let Some(host) = self.host_of(member)
+            && self.is_heard(member)
+        {
             self.instances.monitor.note_stuck(host.node);
         }
     }
@@ -173,7 +175,7 @@ impl<R> NodeProcess<R> {
         self.connected_peers.is_connected(instance) && !self.instances.monitor.is_barred(instance)
     }
 
-    pub(super) fn check_instances(&mut self, now: StepTime) {
+    pub(super) fn check_instances(&mut self, now: TurnTime) {
         if !self.leads() {
             return;
         }

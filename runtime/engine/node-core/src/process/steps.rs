@@ -15,7 +15,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::id::Token;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::step::{Step, StepAction, StepRecord, StepRefused, StepRequest};
 
 use crate::dispatcher::{AttemptState, EarlierEvents};
@@ -28,14 +28,14 @@ impl<R> NodeProcess<R> {
     /// Answers a call, proposes its record, or lets its opening wait.
     pub(super) fn take_step_call(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         call: StepCall,
         out: &mut Vec<NodeOutput<R>>,
     ) {
         let StepRequest { group, event, attempt, .. } = *call.request;
         let token = call.token;
         let state = self.replica.state();
-        let attempt_state = if state.can_have_steps(group, event) {
+        let attempt_state = if state.steps().can_have_steps(group, event) {
             self.delivery.dispatcher.attempt_state(call.sender, &call.request)
         } else {
             AttemptState::Fenced
@@ -61,7 +61,7 @@ impl<R> NodeProcess<R> {
                 Some(refusal(StepRefused::Fenced))
             }
             StepAction::Open { identity } => {
-                let opened = state.open_steps(group, event, identity);
+                let opened = state.steps().open(group, event, identity);
                 Some(opened.map_or_else(refusal, |it| Ok(CommandReply::StepsOpened(Box::new(it)))))
             }
             StepAction::Record { step, event_bytes } => {
@@ -76,7 +76,7 @@ impl<R> NodeProcess<R> {
 
     /// Proposes a record. Returns its result instead if that needs no entry.
     fn propose_step(&mut self, caller: Token, record: StepRecord) -> Option<CommandResult> {
-        match self.replica.state().check_step(&record) {
+        match self.replica.state().steps().check(&record) {
             Ok(None) => {}
             Ok(Some(reply)) => return Some(Ok(reply)),
             Err(refused) => return Some(refusal(refused)),
@@ -92,16 +92,16 @@ impl<R> NodeProcess<R> {
     }
 
     /// Answers the openings whose wait has ended.
-    pub(super) fn continue_openings(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    pub(super) fn continue_openings(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         for call in mem::take(&mut self.steps.openings).into_values() {
             self.take_step_call(now, call, out);
         }
     }
 
     /// Hurries the acks for which openings wait.
-    pub(super) fn hurry_openings(&mut self, now: StepTime, out: &mut Vec<NodeOutput<R>>) {
+    pub(super) fn hurry_openings(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
         if !self.steps.openings.is_empty() && self.replica.hurry_acks() {
-            self.step_replica(now, ReplicaInput::Wake, out);
+            self.turn_replica(now, ReplicaInput::Wake, out);
         }
     }
 
@@ -114,10 +114,10 @@ impl<R> NodeProcess<R> {
     pub(super) fn mark_steps(&self, message: &mut ToMember) {
         let state = self.replica.state();
         if let ToMember::Deliver { group, deliveries, .. } = message
-            && state.has_steps(*group)
+            && state.steps().has_steps(*group)
         {
             for delivery in deliveries {
-                delivery.has_steps = !state.steps_of(*group, delivery.address()).is_empty();
+                delivery.has_steps = !state.steps().of_event(*group, delivery.address()).is_empty();
             }
         }
     }

@@ -11,7 +11,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Records;
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::CredentialName;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::share::ShareExceeded;
 
 use crate::output::{NodeNote, NodeOutput};
@@ -24,7 +24,7 @@ impl<R> NodeProcess<R> {
     /// If the events must not be stored. Emitted events are never refused.
     pub(super) fn count_published(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         credential: &CredentialName,
         n_events: u32,
         emitter: Option<GroupId>,
@@ -32,8 +32,11 @@ impl<R> NodeProcess<R> {
     ) -> Result<(), ShareExceeded> {
         let state = self.replica.state();
         // An instance may name any group that does not exist. It emits nothing, and must not be remembered.
-        let counts = n_events > 0 && emitter.is_none_or(|it| state.group_topics(it).is_some());
-        let Some(rate) = state.publish_rate(credential).filter(|_| counts) else { return Ok(()) };
+        let counts =
+            n_events > 0 && emitter.is_none_or(|it| state.groups().topics_of(it).is_some());
+        let Some(rate) = state.access().publish_rate(credential).filter(|_| counts) else {
+            return Ok(());
+        };
         let counted = self.publish_rates.count(now.mono, credential, rate, n_events, emitter);
         self.throttle_groups();
         out.extend(
@@ -47,14 +50,14 @@ impl<R> NodeProcess<R> {
     /// Counts the events in an authorized message of an instance. Returns the reply if they are refused.
     pub(super) fn count_message(
         &mut self,
-        now: StepTime,
+        now: TurnTime,
         from: NodeId,
         message: &Message,
         out: &mut Vec<NodeOutput<R>>,
     ) -> Option<Message> {
         let state = self.replica.state();
         let credential = state.instance(from)?.credential.as_ref()?;
-        let credential = state.publish_rate(credential).map(|_| credential.clone())?;
+        let credential = state.access().publish_rate(credential).map(|_| credential.clone())?;
         let mut count = |n_events, emitter| {
             self.count_published(now, &credential, n_events, emitter, out).err()
         };
@@ -88,9 +91,9 @@ impl<R> NodeProcess<R> {
     }
 
     /// Releases the groups whose credentials have room again.
-    pub(super) fn advance_publish_rates(&mut self, now: StepTime) {
+    pub(super) fn advance_publish_rates(&mut self, now: TurnTime) {
         let state = self.replica.state();
-        self.publish_rates.advance(now.mono, |credential| state.publish_rate(credential));
+        self.publish_rates.advance(now.mono, |credential| state.access().publish_rate(credential));
         self.throttle_groups();
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 use tidings_types::version::ClusterVersion;
 
 use crate::process::NodeProcess;
@@ -13,12 +13,12 @@ use crate::process::NodeProcess;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<R> NodeProcess<R> {
-    pub(super) fn raise_version(&mut self, now: StepTime) {
+    pub(super) fn raise_version(&mut self, now: TurnTime) {
         if self.leads()
             && now.mono >= self.cluster.raise_version_at
             && let Some(version) = self.next_version()
             // An older program stops at the command even if it is refused, so no node could go back.
-            && self.replica.state().check_version_may_rise().is_ok()
+            && self.replica.state().moves().check_version_may_rise().is_ok()
         {
             self.cluster.raise_version_at = now.mono + REPEAT_INTERVAL;
             self.propose_command(Command::RaiseVersion(version));

@@ -13,7 +13,7 @@ use tidings_core::Input;
 use tidings_node_core::{NextWork, NodeProcess};
 use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
-use tidings_types::seam::{Clock, StepTime};
+use tidings_types::seam::{Clock, TurnTime};
 use tokio::time::{Instant, sleep};
 
 use crate::handle::NodeHandle;
@@ -93,7 +93,7 @@ impl NodeHandle {
         if let Some(source) = test_mode.source.get() {
             // In this order, the check sees all that the handlers of the stored events have written to the source.
             let name = source.name().to_owned();
-            let position = self.read_state(move |state| state.source_position(&name)).await?;
+            let position = self.read_state(move |state| state.sources().position(&name)).await?;
             let next = skip(Duration::ZERO).await?;
             if next.after.is_zero() {
                 return Ok((next, None));
@@ -136,7 +136,7 @@ impl NodeHandle {
 /// Moves the clock towards the next work, and returns that work. It runs between two steps of the process, so no
 /// work can begin between the look and the jump.
 fn skip_idle_time<R>(process: &NodeProcess<R>, clock: &SkippingClock, limit: Duration) -> NextWork {
-    let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
+    let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };
     let next = process.next_work(now).unwrap_or(NextWork { after: Duration::MAX, group: None });
     clock.skip(next.after.min(limit));
     next

@@ -254,12 +254,11 @@ impl TestNode {
         panic!("{}", lines.join("\n"))
     }
 
-    /// Panics if there is no service with this name. A node that cannot catch up does not know the services, and passes.
+    /// Panics if there is no group with this name. A node that cannot catch up does not know the groups, and passes.
     async fn assert_group_exists(&self, svc__: &str) {
-        let names = self
-            .core
-            .handle
-            .read_state(|state| state.group_names().map(ToString::to_string).collect::<Vec<_>>());
+        let names = self.core.handle.read_state(|state| {
+            state.groups().names().map(ToString::to_string).collect::<Vec<_>>()
+        });
         if let (Ok(()), Ok(names)) = (self.core.handle.catch_up().await, names.await) {
             assert!(
                 names.iter().any(|name| name == svc__),

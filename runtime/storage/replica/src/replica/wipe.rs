@@ -5,7 +5,7 @@ use tidings_log::{DamagedPart, RepairProgress};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
-use tidings_types::seam::StepTime;
+use tidings_types::seam::TurnTime;
 
 use super::Replica;
 use crate::interface::{Damage, DiskTask, Output};
@@ -20,7 +20,7 @@ impl Replica {
     }
 
     /// Starts a wipe that is due or the retirement of a damaged segment, and reports the last wipe.
-    pub(super) fn tick_wipes(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn tick_wipes(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let state = self.applier.state();
         let now_ms = self.clock.read_ms(now);
         let through = state.applied();
@@ -31,7 +31,7 @@ impl Replica {
             self.wipes.start(through, Some(damaged));
         }
         let has_retirement = self.wipes.is_running() || !self.wipe_reports.is_empty();
-        if state.last_erased_entry() == LogIndex::ZERO && !has_retirement {
+        if state.erasures().last_erased_entry() == LogIndex::ZERO && !has_retirement {
             return;
         }
         self.wipes.tick(state, self.node, now_ms);
@@ -47,7 +47,7 @@ impl Replica {
             if let Some(command) = self.wipe_reports.due_command(state, members, last, now_ms) {
                 self.proposals.admit_own(command, now.mono);
             }
-        } else if state.wiped(self.node) < report.wiped || last < report.needed {
+        } else if state.erasures().wiped(self.node) < report.wiped || last < report.needed {
             let leader = self.consensus.leader().filter(|&leader| leader != self.node);
             out.extend(leader.map(|to| Output::Send { to, bytes: report.encode() }));
         }
@@ -64,7 +64,7 @@ impl Replica {
     }
 
     /// Takes the next step of a running wipe.
-    pub(super) fn settle_wipe(&mut self, now: StepTime, out: &mut Vec<Output>) {
+    pub(super) fn settle_wipe(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         if !self.wipes.is_running() {
             return;
         }
@@ -87,7 +87,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn wipe_task_done(&mut self, rest: Option<WipeTask>, now: StepTime) {
+    pub(super) fn wipe_task_done(&mut self, rest: Option<WipeTask>, now: TurnTime) {
         if self.wipes.task_done(rest, now.mono) {
             tracing::info!(through = %self.wiped(), "wiped erased data from the files of this node");
             self.applier.filter_reads(self.consensus.log(), self.wiped());
@@ -95,20 +95,20 @@ impl Replica {
     }
 
     /// The last entry that the log should lose: as the state allows, or as a wipe or a repair needs.
-    pub(super) fn wanted_purge(&self, now: StepTime) -> LogIndex {
+    pub(super) fn wanted_purge(&self, now: TurnTime) -> LogIndex {
         let needed = self.wipes.wants_purge(now.mono).then(|| self.wipes.needed());
         let for_wipe = needed.and_then(|needed| self.checkpoints.first_from(needed));
         let damaged = self.checkpoint_repair.needed();
         let for_repair = damaged.and_then(|damaged| self.checkpoints.first_from(damaged));
-        self.state().purged().max(for_wipe.max(for_repair).unwrap_or_default())
+        self.state().retention().purged().max(for_wipe.max(for_repair).unwrap_or_default())
     }
 
     /// Checks that a later state still has all erasures that these files need. It forgets an erasure only after all
     /// members have wiped it, so only an old copy of a directory can fail.
     pub(super) fn check_erasures(&self, state: &StateMachine) -> Result<(), Damage> {
         let clean = self.wiped().max(self.forgotten_at_start);
-        let index = state.last_forgotten_erasure();
-        let is_missed = clean < index && clean < state.wiped(self.node);
+        let index = state.erasures().last_forgotten_erasure();
+        let is_missed = clean < index && clean < state.erasures().wiped(self.node);
         if is_missed { Err(Damage::ErasureMissed { index }) } else { Ok(()) }
     }
 }

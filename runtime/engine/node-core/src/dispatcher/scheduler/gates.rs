@@ -6,16 +6,16 @@ use tidings_types::seam::millis;
 
 use super::Scheduler;
 use super::routes::ROUTE_CHECK_MS;
-use crate::dispatcher::breaker_names::BreakerId;
-use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::event_types::Restriction;
-use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
-use crate::dispatcher::priority_classes::PriorityClass;
-use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+use crate::dispatcher::events::key_table::{AttemptKind, Place, Queue};
+use crate::dispatcher::events::tracked_events::{KeyId, Stage, TrackedId};
+use crate::dispatcher::failures::breaker_names::BreakerId;
+use crate::dispatcher::failures::event_history::EventHistory;
+use crate::dispatcher::fairness::priority_classes::PriorityClass;
+use crate::dispatcher::members::event_types::Restriction;
 
-/// The maximum number of keys that leave a closed gate in one step. The end of an outage can release a million keys,
+/// The maximum number of keys that leave a closed gate in one turn. The end of an outage can release a million keys,
 /// and heartbeats must not wait for that.
-pub(super) const MOVES_PER_STEP: usize = 4_096;
+pub(super) const MOVES_PER_TURN: usize = 4_096;
 /// The maximum number of keys that are ready for the members that accept one restricted type. Further keys wait without
 /// their payloads, so that a slow canary cannot fill the memory that other members need.
 const READY_FOR_TYPE_MAX: usize = 256;
@@ -60,9 +60,14 @@ impl Scheduler {
             self.return_permit(key);
             self.table.key_mut(key).turn = None;
         }
-        if let Some(Place { queue, .. }) = place.filter(|_| is_blocked && before != place) {
+        if is_blocked
+            && before != place
+            && let Some(Place { queue, .. }) = place
+        {
             self.evict_if_crowded(key);
-            self.rows.iter_mut().for_each(|rows| rows.release(self.table.key(key).hash));
+            if let Some(rows) = &mut self.rows {
+                rows.release(self.table.key(key).hash);
+            }
             match (queue, self.table.key(key).first()) {
                 (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
                 (Queue::PoisonEvent, _) if !self.poison_events.are_held => {}
@@ -75,14 +80,20 @@ impl Scheduler {
 
     /// The first gate that is closed. The key takes the turns and the permit that it needs on its way.
     fn find_place(&mut self, key: KeyId) -> Option<Place> {
-        let id = self.table.key(key).first().filter(|_| self.table.key(key).n_in_flight() == 0)?;
+        let id = self.table.key(key).first()?;
+        if self.table.key(key).n_in_flight() > 0 {
+            return None;
+        }
         let hash = self.table.key(key).hash;
         if self.held_keys.contains(hash) || self.rows.as_ref().is_some_and(|it| it.is_locked(hash))
         {
             return None;
         }
         let tracked = self.get(id);
-        let order = tracked.order.filter(|_| tracked.stage() == Stage::Waiting)?.get();
+        if tracked.stage() != Stage::Waiting {
+            return None;
+        }
+        let order = tracked.order?.get();
         if self.rows.as_ref().is_some_and(|rows| rows.needs_room(hash, order)) {
             return at(Queue::StateLimit, order);
         }
@@ -93,7 +104,9 @@ impl Scheduler {
         }
         let needs_tenant =
             self.tenants.separator().is_some() && self.table.key(key).tenant.is_none();
-        if let Some(event) = self.payload(id).filter(|_| needs_breaker || needs_tenant).cloned() {
+        if (needs_breaker || needs_tenant)
+            && let Some(event) = self.payload(id).cloned()
+        {
             self.learn_from(id, &event);
         }
         if self.hand_overs.holds(hash) {
@@ -107,7 +120,8 @@ impl Scheduler {
         if let Some(place) = self.tenant_gate(key, id, order) {
             return Some(place);
         }
-        let turn = self.tenants.separator().map(|_| self.take_turn(key, kind));
+        let has_tenants = self.tenants.separator().is_some();
+        let turn = if has_tenants { Some(self.take_turn(key, kind)) } else { None };
         self.unblocked_place(key, id, kind, order, turn)
     }
 
@@ -117,9 +131,11 @@ impl Scheduler {
         if key.turn_kind.replace(turn_kind) != Some(turn_kind) {
             key.turn = None;
         }
-        let n_permits = || key.tenant.map_or(0, |tenant| self.tenants.n_permits(tenant));
-        let next_turn = || self.rounds.entry(turn_kind).or_default().next_turn(n_permits());
-        key.turn.get_or_insert_with(next_turn).get()
+        let turn = key.turn.get_or_insert_with(|| {
+            let n_permits = key.tenant.map_or(0, |tenant| self.tenants.n_permits(tenant));
+            self.rounds.entry(turn_kind).or_default().next_turn(n_permits)
+        });
+        turn.get()
     }
 
     /// The gates after the limit of the tenant. The keys of a class are ranked by their turn if the group has tenants, and
@@ -146,7 +162,7 @@ impl Scheduler {
             let may_stay = restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member))
                 && !self.needs_isolation(id)
                 && self.may_stay(id, found.member);
-            return at(Queue::ReadyAt(found.member), rank).filter(|_| may_stay);
+            return if may_stay { at(Queue::ReadyAt(found.member), rank) } else { None };
         }
         let ready = match (restriction, self.route(id)) {
             (Some(it), _) if !self.has_room_for(it, key, rank) => {
@@ -160,7 +176,10 @@ impl Scheduler {
             (_, Some(route)) => Queue::Routed(kind, route),
             (None, None) => Queue::Ready(kind),
         };
-        match tracked.history().filter(|_| kind == AttemptKind::Retry) {
+        if kind != AttemptKind::Retry {
+            return at(ready, rank);
+        }
+        match tracked.history() {
             // Other possible poison events wait for this event, so it goes first.
             Some(history) if history.n_crashes > 0 => at(ready, 0),
             Some(history) => match history.failures.next {
@@ -190,7 +209,7 @@ impl Scheduler {
         } else if failures.next == NextAttempt::Paused {
             return at(Queue::Paused, order);
         } else if let NextAttempt::At(at_ms) = failures.next
-            && self.step.now_ms < at_ms
+            && self.turn.now_ms < at_ms
         {
             return at(Queue::BackOff, at_ms);
         } else if let Some((breaker, failure)) = breaker.zip(last_failure)
@@ -199,30 +218,36 @@ impl Scheduler {
         {
             return at(Queue::Breaker(breaker), failure.0);
         }
+        if n_crashes == 0 || self.poison_events.turns.contains_key(&id) {
+            return None;
+        }
         // A process that has just restarted is idle, which is the best time for an isolation. Of the other events,
         // those that were running in few crashes are probably harmless, so they go first.
         let n_ranked = if self.needs_isolation(id) { 0 } else { n_crashes.min(u8::MAX.into()) };
         let rank = u64::from(n_ranked) << CRASHES_SHIFT | order;
         at(Queue::PoisonEvent, rank)
-            .filter(|_| n_crashes > 0 && !self.poison_events.turns.contains_key(&id))
     }
 
     fn tenant_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
         // A member that has resumed since the key got its permit may have brought running events of the tenant.
-        let is_void = |tenant| self.unread.n_in_flight > 0 || self.tenants.is_over_limit(tenant);
-        if self.table.key(key).tenant.is_some_and(is_void) {
+        if let Some(tenant) = self.table.key(key).tenant
+            && (self.unread.n_in_flight > 0 || self.tenants.is_over_limit(tenant))
+        {
             self.return_permit(key);
         }
         let found = self.table.key(key);
-        let tenant = found.tenant.filter(|_| !found.has_permit && self.is_limited(id))?;
+        let tenant = found.tenant?;
+        if found.has_permit || !self.is_limited(id) {
+            return None;
+        }
         let class = found.class();
         let has_permit = self.unread.n_in_flight == 0
             && self.is_next(Queue::Tenant(tenant), key)
-            && self.tenants.try_permit(tenant, key, class, self.step.mono_ms);
+            && self.tenants.try_permit(tenant, key, class, self.turn.mono_ms);
         let found = self.table.key_mut(key);
         found.has_permit = has_permit;
         found.lifted_to = None;
-        at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
+        if has_permit { None } else { at(Queue::Tenant(tenant), order) }
     }
 
     /// Whether an event with this rank may be ready for the members that accept its type. Each class has room for one, and
@@ -240,7 +265,7 @@ impl Scheduler {
     /// The payloads of that key do not count. The key was let in because there was room without them, and
     /// would otherwise lose them and be let in again for ever.
     fn has_free_room_for(&self, restriction: Restriction, key: KeyId) -> bool {
-        let n_bytes_max = self.step.budget.cache_bytes() + self.table.key(key).payload_bytes();
+        let n_bytes_max = self.turn.budget.cache_bytes() + self.table.key(key).payload_bytes();
         self.table.queues().len(Queue::ReadyFor(restriction)) < READY_FOR_TYPE_MAX
             && self.events().cached().n_bytes < n_bytes_max
     }
@@ -282,7 +307,10 @@ impl Scheduler {
 
     pub(super) fn return_permit(&mut self, key: KeyId) {
         let found = self.table.key_mut(key);
-        if let Some(tenant) = found.tenant.filter(|_| std::mem::take(&mut found.has_permit)) {
+        if let Some(tenant) = found.tenant
+            && found.has_permit
+        {
+            found.has_permit = false;
             self.tenants.return_permit(tenant, key);
         }
     }
@@ -297,8 +325,8 @@ impl Scheduler {
     }
 
     /// Lets the keys pass whose gate has opened. Returns whether there were any.
-    pub(in crate::dispatcher) fn open_gates(&mut self) -> bool {
-        let n_moves_before = self.step.n_moves_left;
+    pub(crate) fn open_gates(&mut self) -> bool {
+        let n_moves_before = self.turn.n_moves_left;
         self.let_pass(Queue::BackOff, |_| true);
         self.let_pass(Queue::GivenUp, |_| true);
         let has_delivered = std::mem::take(&mut self.has_delivered);
@@ -314,23 +342,23 @@ impl Scheduler {
                 _ => {}
             }
         }
-        while self.step.n_moves_left > 0
+        while self.turn.n_moves_left > 0
             && self.unread.n_in_flight == 0
-            && let Some(tenant) = self.tenants.next_due(self.step.mono_ms)
+            && let Some(tenant) = self.tenants.next_due(self.turn.mono_ms)
         {
             let queue = Queue::Tenant(tenant);
             self.let_pass(queue, |_| true);
             self.lift_permit_holder(tenant);
-            match self.step.n_moves_left {
+            match self.turn.n_moves_left {
                 0 => self.tenants.wake(tenant),
                 _ => self.tenants.rest(
                     tenant,
                     !self.table.queues().is_empty(queue),
-                    self.step.mono_ms,
+                    self.turn.mono_ms,
                 ),
             }
         }
-        self.step.n_moves_left < n_moves_before
+        self.turn.n_moves_left < n_moves_before
     }
 
     /// The queues of circuit breakers and of restricted types.
@@ -341,14 +369,15 @@ impl Scheduler {
 
     /// Places the first keys of a queue again, until one of them stays there.
     fn let_pass(&mut self, queue: Queue, is_open: impl Fn(&Self) -> bool) {
-        while self.step.n_moves_left > 0
-            && let Some(first) = self.next_in(queue).filter(|_| is_open(self))
+        while self.turn.n_moves_left > 0
+            && let Some(first) = self.next_in(queue)
+            && is_open(self)
         {
             self.place(first.1);
             if self.next_in(queue) == Some(first) {
                 return;
             }
-            self.step.n_moves_left -= 1;
+            self.turn.n_moves_left -= 1;
         }
     }
 
@@ -357,14 +386,14 @@ impl Scheduler {
     fn open_breaker_gate(&mut self, breaker: BreakerId) {
         let queue = Queue::Breaker(breaker);
         self.let_pass(queue, |_| true);
-        if self.breakers.next_probe_ms(breaker).is_some_and(|at_ms| at_ms <= self.step.now_ms)
-            && self.step.n_moves_left > 0
+        if self.breakers.next_probe_ms(breaker).is_some_and(|at_ms| at_ms <= self.turn.now_ms)
+            && self.turn.n_moves_left > 0
             && let Some((_, key)) = self.table.queues().first(queue)
             && let Some(probe) = self.table.key(key).first().map(|id| self.get(id))
         {
             self.breakers.start_probe(breaker, probe.address());
             self.place(key);
-            self.step.n_moves_left -= 1;
+            self.turn.n_moves_left -= 1;
         }
     }
 
@@ -380,39 +409,38 @@ impl Scheduler {
     /// Lets one key that waits for a member with this type pass, although a backlog fills the queues for reads. It may
     /// cost a read, so it happens once for each delivery, and only while no other key holds memory for certain members.
     fn let_one_pass_the_backlog(&mut self, restriction: Restriction) {
-        if self.step.n_moves_left > 0
+        if self.turn.n_moves_left > 0
             && self.types.is_accepted(restriction)
             && self.table.queues().restricted().next().is_none()
             && let Some((_, key)) = self.next_in(Queue::Handler(restriction))
         {
             self.place(key);
-            self.step.n_moves_left -= 1;
+            self.turn.n_moves_left -= 1;
         }
     }
 
     /// The first key that waits for a member with this type while no key of its class is on its way there.
     fn first_left_out(&self, restriction: Restriction) -> Option<(u64, KeyId)> {
         let queues = self.table.queues();
-        let is_left_out = |&class: &PriorityClass| {
+        let mut classes = PriorityClass::ALL.into_iter().filter(|&class| {
             let mut later = queues_after_handler(restriction).into_iter();
             queues.are_classes_used() && later.all(|it| queues.counts_in(it, class).n_keys == 0)
-        };
-        let mut classes = PriorityClass::ALL.into_iter().filter(is_left_out);
+        });
         classes.find_map(|class| queues.first_in(Queue::Handler(restriction), class))
     }
 
     /// Holds or releases the possible poison events. While possible poison events are held, none of them starts. So
     /// they give up the turns that they have taken, because other events may need a turn as a probe or as a dead
     /// letter.
-    pub(in crate::dispatcher) fn hold_poison_events(&mut self, is_held: bool) {
+    pub(crate) fn hold_poison_events(&mut self, is_held: bool) {
         if std::mem::replace(&mut self.poison_events.are_held, is_held) || !is_held {
             return;
         }
         let queued = self.table.queues().keys(Queue::PoisonEvent);
         let queued = queued.filter_map(|key| self.table.key(key).first());
-        let is_waiting = |id: &TrackedId| self.get(*id).stage() == Stage::Waiting;
+        let turns = self.poison_events.turns.keys().copied();
         let held: Vec<_> =
-            queued.chain(self.poison_events.turns.keys().copied().filter(is_waiting)).collect();
+            queued.chain(turns.filter(|&id| self.get(id).stage() == Stage::Waiting)).collect();
         for id in held {
             let key = self.get(id).key;
             self.end_turns(id);
@@ -427,12 +455,8 @@ impl Scheduler {
     /// When a process is killed, all events that it runs become possible poison events. So up to
     /// `n_at_once` events with one crash have their turn together. From its second crash on, an
     /// event has the turn alone.
-    pub(in crate::dispatcher) fn open_poison_event_gate(
-        &mut self,
-        may_start: bool,
-        n_at_once: usize,
-    ) {
-        let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.step.now_ms;
+    pub(crate) fn open_poison_event_gate(&mut self, may_start: bool, n_at_once: usize) {
+        let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.turn.now_ms;
         let overdue: Vec<_> =
             self.poison_events.turns.iter().filter(is_overdue).map(|(&id, _)| id).collect();
         for id in overdue {
@@ -444,9 +468,13 @@ impl Scheduler {
             && let Some((_, key)) = self.table.queues().first(Queue::PoisonEvent)
             && let Some(id) = self.table.key(key).first()
         {
-            let is_first_crash = |id: &TrackedId| self.get(*id).n_crashes() == 1;
             let has_company = self.poison_events.turns.len() < n_at_once
-                && self.poison_events.turns.keys().chain([&id]).all(is_first_crash);
+                && self
+                    .poison_events
+                    .turns
+                    .keys()
+                    .chain([&id])
+                    .all(|&id| self.get(id).n_crashes() == 1);
             if !self.poison_events.turns.is_empty() && !has_company {
                 return;
             }
@@ -456,20 +484,20 @@ impl Scheduler {
     }
 
     pub(super) fn start_poison_event(&mut self, id: TrackedId) {
-        self.poison_events.turns.insert(id, self.step.now_ms + millis(POISON_EVENT_ALONE_MAX));
+        self.poison_events.turns.insert(id, self.turn.now_ms + millis(POISON_EVENT_ALONE_MAX));
     }
 
     /// Lets an event that has its turn keep it until this time.
-    pub(in crate::dispatcher) fn extend_turn(&mut self, id: TrackedId, until_ms: u64) {
+    pub(crate) fn extend_turn(&mut self, id: TrackedId, until_ms: u64) {
         self.poison_events.turns.entry(id).and_modify(|end_ms| *end_ms = until_ms);
     }
 
-    pub(in crate::dispatcher) fn needs_isolation(&self, id: TrackedId) -> bool {
+    pub(crate) fn needs_isolation(&self, id: TrackedId) -> bool {
         self.get(id).history().is_some_and(EventHistory::needs_isolation)
     }
 
     /// The event that has passed all gates, and waits for a process of its own.
-    pub(in crate::dispatcher) fn awaiting_isolation(&mut self) -> Option<TrackedId> {
+    pub(crate) fn awaiting_isolation(&mut self) -> Option<TrackedId> {
         loop {
             let (_, key) = self.table.queues().first(Queue::Isolation)?;
             // A gate may have closed since the key came here.
@@ -481,27 +509,27 @@ impl Scheduler {
     }
 
     /// Whether a possible poison event of this group has its turn.
-    pub(in crate::dispatcher) fn runs_poison_events(&self) -> bool {
+    pub(crate) fn runs_poison_events(&self) -> bool {
         !self.poison_events.turns.is_empty()
     }
 
-    pub(in crate::dispatcher) fn has_waiting_poison_events(&self) -> bool {
+    pub(crate) fn has_waiting_poison_events(&self) -> bool {
         !self.table.queues().is_empty(Queue::PoisonEvent)
     }
 
     /// The times at which a gate opens by itself.
-    pub(in crate::dispatcher) fn gate_wakes_ms(&self) -> impl Iterator<Item = u64> {
-        let probe_ms = |queue| match queue {
+    pub(crate) fn gate_wakes_ms(&self) -> impl Iterator<Item = u64> {
+        let probes_ms = self.type_queues().into_iter().filter_map(|queue| match queue {
             Queue::Breaker(breaker) => self.breakers.next_probe_ms(breaker),
             _ => None,
-        };
+        });
         let times = [
-            (self.step.n_moves_left == 0).then_some(self.step.now_ms + 1),
+            (self.turn.n_moves_left == 0).then_some(self.turn.now_ms + 1),
             self.table.queues().first(Queue::BackOff).map(|(at_ms, _)| at_ms),
             self.tenants.next_timer_ms().map(|at_ms| self.cluster_ms(at_ms)),
             self.poison_events.turns.values().copied().min(),
-            self.table.queues().has_routed().then_some(self.step.now_ms + ROUTE_CHECK_MS),
+            self.table.queues().has_routed().then_some(self.turn.now_ms + ROUTE_CHECK_MS),
         ];
-        times.into_iter().flatten().chain(self.type_queues().into_iter().filter_map(probe_ms))
+        times.into_iter().flatten().chain(probes_ms)
     }
 }

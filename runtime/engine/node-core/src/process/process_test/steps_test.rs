@@ -40,7 +40,7 @@ fn report(node: &mut Node, batch: BatchId, deliveries: &[Delivery], result: Deli
     let outcomes = vec![Outcome { topic, offset, epoch, attempt, result, duration, change: None }];
     let n_returned = deliveries.len() as u32 - 1;
     let report = BatchReport { batch, outcomes, n_returned, is_last: true, duration };
-    node.step(Input::Member(member::Input::Report { group: GROUP, worker: WORKER, report }));
+    node.turn(Input::Member(member::Input::Report { group: GROUP, worker: WORKER, report }));
 }
 
 fn request(delivery: &Delivery, action: StepAction) -> StepRequest {
@@ -48,7 +48,7 @@ fn request(delivery: &Delivery, action: StepAction) -> StepRequest {
 }
 
 fn ask(node: &mut Node, request: StepRequest) -> CommandResult {
-    node.step(Input::Request { request: request.into(), reply: 9 });
+    node.turn(Input::Request { request: request.into(), reply: 9 });
     while node.deliver() {}
     node.reply().unwrap().1
 }
@@ -95,8 +95,9 @@ fn an_opening_waits_for_the_earlier_event_of_its_key_and_hurries_its_ack() {
     let (batch, first) = next_batch(&mut node);
     report(&mut node, batch, &first, DeliveryResult::Done);
     let (_, second) = next_batch(&mut node);
-    let is_unsettled =
-        |node: &Node| node.process.replica().state().can_have_steps(GROUP, first[0].address());
+    let is_unsettled = |node: &Node| {
+        node.process.replica().state().steps().can_have_steps(GROUP, first[0].address())
+    };
     assert!(is_unsettled(&node));
     assert!(ask(&mut node, request(&second[0], OPEN)).is_ok());
     assert!(!is_unsettled(&node));
