@@ -48,12 +48,25 @@ catch_with_test() { # tree, test
     echo "${violation:0:300}"
 }
 
+# A build error is no catch: the test must run and fail.
+catch_with_cargo() { # tree, arguments of cargo
+    local output
+    check_out "$1" "$copy" || return
+    output=$(cd "$copy" && cargo --quiet --locked $2 2>&1)
+    if ! grep -q '^test result: FAILED' <<<"$output"; then
+        tail -n 20 <<<"$output" && echo "FAIL: cargo $2 reported no violation" && return 1
+    fi
+    grep -m1 -A1 'panicked at' <<<"$output"
+}
+
 catch() { # patch
     local patched test
     patched=$(tree_of_sources "$1") || return
     test=$(sed -n 's/^Test: //p' "$1")
     if [ -n "$test" ]; then
         catch_with_test "$patched" "$test"
+    elif grep -q '^Cargo: ' "$1"; then
+        catch_with_cargo "$patched" "$(sed -n 's/^Cargo: //p' "$1")"
     else
         catch_with_simulator "$patched" "$(sed -n 's/^Run: //p' "$1")"
     fi

@@ -36,7 +36,7 @@ use crate::dispatcher::failures::dead_letters_test::DeadLetterRows;
 use crate::dispatcher::{Clocks, Dispatcher, Outbox};
 use crate::failure_detector::FailureDetector;
 use crate::output::Notice;
-use crate::task::{EventRead, ReadResult};
+use crate::task::{EventRead, ReadResult, StoreQuery, StoreRead, StoreResult};
 
 pub(super) const NODE: NodeId = NodeId::new(1);
 
@@ -99,6 +99,7 @@ pub(super) struct World {
     /// Applied proposals without a reply.
     replies: VecDeque<Token>,
     pub(super) reads: VecDeque<EventRead>,
+    pub(super) store_reads: VecDeque<StoreRead>,
     wake_at_ms: Option<u64>,
     pub(super) processes: BTreeMap<NodeId, Process>,
     pub(super) workers: BTreeMap<(NodeId, GroupId, WorkerId), TestWorker>,
@@ -187,6 +188,7 @@ impl World {
             replies_are_slow: false,
             replies: VecDeque::new(),
             reads: VecDeque::new(),
+            store_reads: VecDeque::new(),
             wake_at_ms: None,
             processes: BTreeMap::new(),
             workers: BTreeMap::new(),
@@ -376,7 +378,7 @@ impl World {
         let result = call(&mut self.dispatcher, now);
         self.wake_at_ms = self.dispatcher.wake_at_ms();
         assert!(self.wake_at_ms.is_none_or(|at_ms| self.now_ms < at_ms), "a wake in the past");
-        let Outbox { messages, proposals, reads, notices, retracted_crashes, .. } =
+        let Outbox { messages, proposals, reads, store_reads, notices, retracted_crashes, .. } =
             std::mem::take(self.dispatcher.outbox());
         for Proposal { kind, may_wait, .. } in &proposals {
             assert!(self.is_leading, "proposed without leading");
@@ -387,6 +389,7 @@ impl World {
         assert!(reads.iter().all(|read| read.max_bytes > 0));
         self.proposals.extend(proposals);
         self.reads.extend(reads);
+        self.store_reads.extend(store_reads);
         self.notices.extend(notices);
         for (member, session, message) in messages {
             self.notify(member, session, message);
@@ -929,6 +932,19 @@ impl World {
             ReadResult::Blocks(blocks)
         };
         self.turn(|it, now| it.end_read(now, read, result));
+    }
+
+    /// Replies to a store read as an empty store would.
+    pub(super) fn reply_to_store_read(&mut self) {
+        let Some(StoreRead { group, id, query }) = self.store_reads.pop_front() else { return };
+        let rows = match query {
+            StoreQuery::Rows { keys, .. } => {
+                keys.into_iter().map(|key| (key, Bytes::new())).collect()
+            }
+            StoreQuery::Timers { .. } => Vec::new(),
+        };
+        let result = StoreResult { group, id, rows: Ok(rows), entry_sizes: Vec::new() };
+        self.step(|it, now| it.end_store_read(now, result));
     }
 
     /// Ends the leadership. Proposals are applied before the next term, later, or never. Some are

@@ -6,5 +6,7 @@ pub(super) mod budget;
 #[cfg(test)]
 mod priorities_test;
 pub(super) mod priority_classes;
+#[cfg(test)]
+mod tenant_limits_test;
 pub(super) mod tenants;
 pub(super) mod token_bucket;
