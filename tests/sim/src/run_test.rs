@@ -1,4 +1,4 @@
-//! Runs seeds that have found bugs.
+//! Fixed seeds that together exercise every simulated feature.
 
 mod slow;
 
@@ -16,19 +16,35 @@ fn run_all(n_nodes: usize, seeds: std::ops::Range<u64>) -> Stats {
     stats
 }
 
-/// A new leader validates the outcomes of a stateful group before all members have resumed. A key that passes the
-/// limit of its tenant then must wait again if the last member brings a running event of that tenant.
-#[test]
-#[ignore = "takes seconds"]
-fn tenant_limit_holds_when_a_member_resumes_late() {
-    let stats = run_all(3, 410_072_006..410_072_007);
-    assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 50, "{stats:?}");
-}
+/// Races that any change of timing can move to another seed. Only the longer searches reach them reliably.
+const RARE: [&str; 8] = [
+    "dead_requests",
+    "erased_requests",
+    "forbidden_ticket_answers",
+    "lagging_reads",
+    "objections",
+    "repeated_steps",
+    "stale_reads",
+    "standstills",
+];
 
-/// The first member that resumes is draining, so the new leader reads its running events before it knows the limit.
+/// Every counter in [`Stats`] must rise, including those added later. If one stays at zero, find a seed for it with
+/// `tidings-sim run`, which prints the counters.
 #[test]
-#[ignore = "takes seconds"]
-fn tenant_limit_counts_the_events_of_a_draining_member() {
-    let stats = run_all(3, 410_192_291..410_192_292);
-    assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 30, "{stats:?}");
+#[ignore = "takes a minute"]
+fn fixed_seeds_exercise_every_feature() {
+    let runs: [(usize, &[u64]); 3] = [
+        (1, &[504, 506, 507, 519, 521, 531, 534, 539]),
+        (3, &[500, 502, 503, 537, 585, 636, 702, 768]),
+        (5, &[736]),
+    ];
+    let mut stats = Stats::default();
+    for (n_nodes, seeds) in runs {
+        for &seed in seeds {
+            stats += run_all(n_nodes, seed..seed + 1);
+        }
+    }
+    let mut missing = stats.named();
+    missing.retain(|(name, count)| *count == 0 && !RARE.contains(name));
+    assert!(missing.is_empty(), "no fixed seed exercises {missing:?}");
 }

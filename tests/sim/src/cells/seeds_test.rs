@@ -1,6 +1,6 @@
-//! Runs the first seeds of cells.
+//! Runs fixed seeds of cells.
 
-use super::{sweep, trace};
+use super::{CellStats, sweep, trace};
 
 #[test]
 fn cells_keep_all_invariants_with_losses_moves_and_restores() {
@@ -8,6 +8,23 @@ fn cells_keep_all_invariants_with_losses_moves_and_restores() {
     assert_eq!(summary.failure, None);
     let stats = summary.stats;
     assert!(stats.resends > 0 && stats.restores > 0 && stats.moved_partitions > 0, "{stats:?}");
+}
+
+/// Every counter must rise, including those added later. If one stays at zero, find a seed for it with
+/// `tidings-sim cells`, which prints the counters.
+#[test]
+#[ignore = "takes seconds"]
+fn fixed_seeds_exercise_every_feature() {
+    let mut stats = CellStats::default();
+    for seed in [0, 1, 18, 34, 319, 377, 442, 516, 556] {
+        let summary = sweep(seed..seed + 1, 1);
+        assert_eq!(summary.failure, None);
+        stats += summary.stats;
+    }
+    let mut missing = stats.named();
+    // Fewer than one seed in a hundred loses an answer, and any change of timing can move that to another seed.
+    missing.retain(|&(name, count)| count == 0 && name != "lost_answers");
+    assert!(missing.is_empty(), "no fixed seed exercises {missing:?}");
 }
 
 #[test]
