@@ -42,8 +42,10 @@ pub(super) fn check_ended(world: &World) -> Verdict {
     let missing: Vec<_> = owed.iter().chain(caused).filter(|id| !done.contains(*id)).collect();
     ensure(missing.is_empty(), "I54", || format!("these events have had no effect: {missing:?}"))?;
     for Cluster { number, log, .. } in &world.clusters {
-        let callers =
-            log.callers.values().filter(|it| !world.ledger.may_lose_answer(it.key(), &world.env));
+        let callers = log
+            .callers
+            .values()
+            .filter(|it| !world.ledger.may_lose_answer(it.id(), it.key(), &world.env));
         let ids: Vec<_> = callers.map(|request| request.id()).collect();
         ensure(ids.is_empty(), "I57", || format!("cell {number} has no answers for {ids:?}"))?;
     }
@@ -58,7 +60,10 @@ pub(super) fn check_data(world: &World) -> Verdict {
         check_rows(cluster)?;
         // An ask waits for late answers after its deadline.
         let n_asks = cluster.log.state.asks().request_totals(cluster.bank()).n_open_asks;
-        ensure(n_asks == 0 || world.env.stats.lost_answers > 0, "I57", || {
+        let asking_keys = world.ledger.unanswered_asks.values();
+        let excused =
+            asking_keys.filter(|key| cluster.log.state.cells().check_key(cluster.bank(), key).is_ok());
+        ensure(n_asks as usize <= excused.count(), "I57", || {
             format!("cell {} has {n_asks} open asks", cluster.number)
         })?;
         for id in done_ids(cluster) {
@@ -70,13 +75,15 @@ pub(super) fn check_data(world: &World) -> Verdict {
         }
     }
     // A restore reports the credits whose transfers it has lost.
-    let is_orphan = |id: &String| id.strip_suffix(".c").is_some_and(|cause| !done.contains(cause));
+    for id in world.ledger.forgiven.difference(&done) {
+        if done.contains(&format!("{id}.c")) {
+            balance -= world.ledger.transfers.get(id).expect("only a transfer emits a credit");
+        }
+    }
     let deposits: i64 = done.iter().filter_map(|id| world.ledger.deposits.get(id)).sum();
-    ensure(
-        balance == deposits || world.env.stats.restores > 0 && done.iter().any(is_orphan),
-        "I54",
-        || format!("the accounts have {balance}, but the deposits were {deposits}"),
-    )
+    ensure(balance == deposits, "I54", || {
+        format!("the accounts have {balance}, but the deposits were {deposits}")
+    })
 }
 
 fn check_idle(cluster: &Cluster) -> Verdict {
@@ -107,8 +114,8 @@ fn check_idle(cluster: &Cluster) -> Verdict {
     Ok(())
 }
 
-/// Checks that the read model of each cell has got the events of each key as its owner has them. A restored cell handles
-/// events again, or has lost some, so then a read model must only lack none.
+/// Checks that the read model of each cell has got the events of each key as its owner has them. Only the events that
+/// a restore rolled back may be repeated, reordered or unknown to the owner.
 fn check_read_models(world: &World) -> Verdict {
     let mut of_owners = BTreeMap::new();
     world.clusters.iter().for_each(|it| of_owners.append(&mut ids_by_key(it, false)));
@@ -120,8 +127,9 @@ fn check_read_models(world: &World) -> Verdict {
         let mut of_model = ids_by_key(cluster, true);
         for (key, expected) in &of_owners {
             let found = of_model.remove(key).unwrap_or_default();
-            let is_right = found == *expected
-                || world.env.stats.restores > 0 && expected.iter().all(|id| found.contains(id));
+            let is_strict = |id: &&String| !world.ledger.rolled_back.contains(*id);
+            let is_right = expected.iter().all(|id| found.contains(id))
+                && found.iter().filter(is_strict).eq(expected.iter().filter(is_strict));
             ensure(is_right, "I63", || {
                 let number = cluster.number;
                 format!(

@@ -311,9 +311,10 @@ impl Attempt<'_> {
                     self.env.stats.ask_answers += 1
                 }
                 None if asked.is_ok()
-                    && keys.iter().any(|key| self.ledger.may_lose_answer(key, self.env)) =>
+                    && keys.iter().any(|key| self.ledger.may_lose_answer(id, key, self.env)) =>
                 {
                     self.env.stats.lost_answers += 1;
+                    self.ledger.unanswered_asks.insert(id.to_owned(), self.event.key().to_vec());
                 }
                 other => {
                     self.env.violate("I57", format!("the request {id}.{idx} has got {other:?}"))

@@ -69,6 +69,9 @@ impl Batch {
                 Order::Deposit { amount, .. } => {
                     _ = world.ledger.deposits.insert(id.clone(), amount)
                 }
+                Order::Transfer { amount, .. } => {
+                    _ = world.ledger.transfers.insert(id.clone(), amount)
+                }
                 Order::Query | Order::Application { .. } => check = DuplicateCheck::Id,
                 Order::Visit => key = format!("{GUEST}{}", env.rng.below(N_GUESTS)),
                 _ => {}

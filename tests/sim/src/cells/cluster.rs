@@ -8,7 +8,6 @@ use tidings_cells::link::Link;
 use tidings_state_machine::StateMachine;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::cell::Way;
-use tidings_types::codec;
 use tidings_types::effect::{Accepted, CommandReply, Effect, Refused};
 use tidings_types::erasure::KeyDigest;
 use tidings_types::id::{GroupId, NodeId};
@@ -21,7 +20,7 @@ use tidings_types::ownership::Role;
 use tidings_types::store::{StoreWrite, Table};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::cells::bank::{Account, BANK, GUEST, Order, Section, TOPICS};
+use crate::cells::bank::{Account, BANK, GUEST, Section, TOPICS};
 use crate::cells::cell_log::CellLog;
 use crate::cells::dispatcher::{Dispatcher, Job, Turn};
 use crate::cells::env::Env;
@@ -358,14 +357,11 @@ impl Cluster {
             match answer {
                 Answer::Replied(json) if *json == *id => env.stats.answers += 1,
                 // A ticket names a position, at which the restored cell has another event.
-                Answer::Expired if env.stats.restores > 0 => env.stats.expired_tickets += 1,
-                // If a move has asked for such a ticket, the caller learns of its loss before the deadline.
-                Answer::Unavailable
-                    if env.stats.restores > 0 && takes_ticket(request.payload()) =>
-                {
+                // If a move asks for such a ticket, the caller learns of its loss before the deadline.
+                Answer::Expired | Answer::Unavailable if ledger.lost_tickets.contains(id) => {
                     env.stats.expired_tickets += 1
                 }
-                Answer::Unavailable if ledger.may_lose_answer(request.key(), env) => {
+                Answer::Unavailable if ledger.may_lose_answer(id, request.key(), env) => {
                     env.stats.lost_answers += 1
                 }
                 other => env.violate("I57", format!("the request {id} has got {other:?}")),
@@ -373,10 +369,6 @@ impl Cluster {
             false
         });
     }
-}
-
-fn takes_ticket(order: &[u8]) -> bool {
-    matches!(codec::decode(order), Ok(Order::Application { .. }))
 }
 
 fn describe(section: &Section) -> String {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_types::erasure::KeyDigest;
 
+use crate::cells::cell_log::CellLog;
 use crate::cells::env::Env;
 
 #[derive(Default)]
@@ -14,6 +15,8 @@ pub(super) struct Ledger {
     pub(super) consequences: BTreeMap<String, BTreeSet<String>>,
     /// The money that each deposit brings into the bank.
     pub(super) deposits: BTreeMap<String, i64>,
+    /// The amount of each transfer.
+    pub(super) transfers: BTreeMap<String, i64>,
     /// Who has sent each event of a shared topic.
     pub(super) sendings: BTreeMap<String, Sending>,
     /// The events that a log has recorded a step for, since the last restore.
@@ -22,9 +25,17 @@ pub(super) struct Ledger {
     pub(super) guests: BTreeMap<String, KeyDigest>,
     /// For each restored cell, the erased events that the broker had before their erasure.
     pub(super) erased: BTreeMap<u16, BTreeSet<String>>,
-    /// The partitions that have moved to or from a restored cell since its backup. That cell may have had the only
-    /// copy of an answer, or its return address.
-    pub(super) crossed: BTreeSet<u16>,
+    /// The events that a restore removed from a cell's log. Read models may see them again, or in another order.
+    pub(super) rolled_back: BTreeSet<String>,
+    /// The published events that were neither in a restored cell's backup nor at the broker.
+    pub(super) forgiven: BTreeSet<String>,
+    /// The requests whose tickets a restored cell issued after its backup.
+    pub(super) lost_tickets: BTreeSet<String>,
+    /// For each partition that moved to or from a restored cell after its backup, the events published before that
+    /// restore. The cell may have had the only copy of their answers or return addresses.
+    pub(super) crossed: BTreeMap<u16, BTreeSet<String>>,
+    /// The asks that lost an answer in this way, with the asking key.
+    pub(super) unanswered_asks: BTreeMap<String, Vec<u8>>,
     n_sendings: u64,
 }
 
@@ -57,9 +68,28 @@ impl Ledger {
         }
     }
 
-    /// Whether a request to or from this key may stay without its answer.
-    pub(super) fn may_lose_answer(&self, key: &[u8], env: &Env) -> bool {
-        self.crossed.contains(&env.plan.cell(1).partition_of(key))
+    /// Whether a restore excuses a missing answer to this request or ask, which goes to or comes from `key`.
+    pub(super) fn may_lose_answer(&self, id: &str, key: &[u8], env: &Env) -> bool {
+        let published = id.strip_suffix(".a").unwrap_or(id);
+        let partition = env.plan.cell(1).partition_of(key);
+        self.crossed.get(&partition).is_some_and(|ids| ids.contains(published))
+    }
+
+    /// Records the events that a restore from `backup` takes out of the `lost` log.
+    pub(super) fn roll_back(&mut self, lost: &CellLog, backup: &CellLog) {
+        let kept: BTreeSet<_> = backup.events().map(|(position, _)| position).collect();
+        for (position, event) in lost.events() {
+            if kept.contains(&position) {
+                continue;
+            }
+            self.rolled_back.insert(event.id().to_owned());
+            // A ticket commits together with the approval that carries it.
+            if !event.is_from_broker()
+                && let Some(request) = event.id().strip_suffix(".k")
+            {
+                self.lost_tickets.insert(request.to_owned());
+            }
+        }
     }
 
     pub(super) fn expect(&mut self, cause: &str, consequence: &str) {
@@ -71,8 +101,8 @@ impl Ledger {
         let n_before = self.owed.len();
         self.sendings.retain(|id, sending| {
             let is_lost = sending.cell.is_none_or(|it| it == cell) && !surviving.contains(id);
-            if is_lost {
-                self.owed.remove(id);
+            if is_lost && self.owed.remove(id) {
+                self.forgiven.insert(id.clone());
             }
             !is_lost || sending.cell.is_none()
         });

@@ -190,7 +190,10 @@ fn restore(world: &mut World, cell: u16) {
     env.stats.restores += 1;
     env.stats.restores_in_recovery += u64::from(is_recovering(&cluster.log) || is_recovering(&log));
     env.stats.restores_across_moves += u64::from(!crossed.is_empty());
-    ledger.crossed.extend(crossed);
+    for partition in crossed {
+        ledger.crossed.entry(partition).or_default().extend(ledger.sendings.keys().cloned());
+    }
+    ledger.roll_back(&cluster.log, &log);
 
     let mut surviving = log.event_ids();
     surviving.extend(packed.keys().cloned());
