@@ -4,6 +4,8 @@
 //! An event *could start* if the earlier events of its key have succeeded, its back-off has ended, no
 //! circuit breaker can hold it back, and neither a limit nor a pool is in its way. It need not start at a
 //! member where it has failed or where many events fail, unless the other members idle too.
+//!
+//! Memory is an excuse only beyond the [`MemoryPromise`], however the scheduler divides its pools.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +14,7 @@ use tidings_types::limits::{BREAKER_PROBE_INTERVAL, PAYLOAD_BYTES_DEFAULT};
 
 use crate::check::breakers::{REPORT_US, lets_pass, may_be_suspect};
 use crate::check::group_model::{Failure, GroupModel, Stage, Unsettled, WorkerName};
+use crate::plan::Plan;
 use crate::stats::Stats;
 use crate::workload::{Version, Workload, tenant};
 
@@ -20,6 +23,29 @@ const PATIENCE_US: u64 = 200_000;
 const OVERTAKING_MAX: usize = 12;
 /// An upper bound of the leader's bookkeeping and the record around a payload.
 const EVENT_OVERHEAD_BYTES: usize = 256;
+
+/// The leader memory that a service can count on, whatever its own backlog or its neighbour's.
+///
+/// These numbers are the promise under "Scheduling" in `docs/reference/delivery.md`. Change them only with that page.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemoryPromise {
+    /// The size of the events that can run at once, with the largest event counted on top.
+    running_bytes: usize,
+    /// How many unsettled events the leader searches for one that can start.
+    pub(crate) n_events: usize,
+}
+
+impl MemoryPromise {
+    pub(crate) fn of(plan: &Plan) -> Self {
+        let Workload { payload_bytes, tracked_events, .. } = plan.workload;
+        let running_bytes = match plan.groups.len() {
+            0 | 1 => payload_bytes / 4,
+            2 => payload_bytes / 8,
+            n => panic!("the book promises no memory to {n} services"),
+        };
+        Self { running_bytes, n_events: tracked_events / 4 }
+    }
+}
 
 /// A worker that is up.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +60,7 @@ pub(crate) struct WorkerStatus {
 pub(crate) struct Moment<'a> {
     pub(crate) model: &'a GroupModel,
     pub(crate) workload: &'a Workload,
+    pub(crate) promise: MemoryPromise,
     /// All workers that are up.
     pub(crate) workers: &'a [WorkerStatus],
     pub(crate) has_several_members: bool,
@@ -47,10 +74,8 @@ pub(crate) struct Moment<'a> {
 impl Moment<'_> {
     /// Checks the next event of each key.
     pub(crate) fn check(&self, stats: &mut Stats) -> Result<(), String> {
-        // Another group takes half of the pool at most, and this group gets half of the rest.
-        let n_tracked = self.workload.tracked_events / 4;
         let mut blocked_keys = BTreeSet::new();
-        for (&order, event) in self.model.unsettled.iter().take(n_tracked) {
+        for (&order, event) in self.model.unsettled.iter().take(self.promise.n_events) {
             if matches!(event.stage, Stage::Done { .. }) || !blocked_keys.insert(event.key) {
                 continue;
             }
@@ -111,12 +136,7 @@ impl Moment<'_> {
     /// to wait now.
     fn memory_free_us(&self, event: &Unsettled) -> Option<u64> {
         let size = |n_bytes: usize| n_bytes + EVENT_OVERHEAD_BYTES;
-        // Another group takes half of the pool, an eighth for timers that pass its full cache, and beyond that one
-        // event in flight and one event in its cache. This group gets half of the rest, of which a quarter is for the
-        // cache.
-        let rest =
-            (self.workload.payload_bytes / 8 * 3).saturating_sub(2 * size(self.largest_bytes));
-        let n_bytes_max = rest / 8 * 3;
+        let n_bytes_max = self.promise.running_bytes.saturating_sub(size(self.largest_bytes));
         let n_running: usize = self.model.running.iter().map(|it| size(it.n_bytes)).sum();
         let n_unsettled: usize = self.model.unsettled.values().map(|it| size(it.n_bytes)).sum();
         if n_unsettled <= n_bytes_max && n_bytes_max > 1 << 20 {

@@ -19,7 +19,7 @@ use crate::check::group_model::{
 };
 use crate::check::healing::{check_dead_letter, check_probe, check_resumed};
 use crate::check::limits::{check_limits, check_pools};
-use crate::check::progress::{Moment, WorkerStatus};
+use crate::check::progress::{MemoryPromise, Moment, WorkerStatus};
 use crate::payload;
 use crate::simulation::{SECOND, Simulation};
 use crate::workers::{GroupEvent, HANDLER_TIMEOUT, WorkerKey};
@@ -195,7 +195,7 @@ impl Simulation {
         }
         let from_us = self.quiet_from_us();
         let now_us = self.now_us;
-        let n_tracked = self.plan.workload.tracked_events / 4;
+        let n_tracked = MemoryPromise::of(&self.plan).n_events;
         for model in
             self.scheduling.groups.values_mut().filter(|it| it.unsettled.len() >= n_tracked)
         {
@@ -391,6 +391,7 @@ impl Simulation {
             let moment = Moment {
                 model,
                 workload: &plan.workload,
+                promise: MemoryPromise::of(plan),
                 workers: &workers,
                 has_several_members: plan.has_several_members(group.get()),
                 largest_bytes: scheduling.largest_bytes,

@@ -18,6 +18,7 @@ use tidings_types::timer::FiredTimer;
 
 use crate::check::group_model::Place;
 use crate::check::keyed_state::{KeyedState, Success};
+use crate::check::progress::MemoryPromise;
 use crate::payload;
 use crate::plan::{STATEFUL_GROUP, group_name};
 use crate::simulation::admin::AdminRequest;
@@ -214,7 +215,7 @@ impl Simulation {
     /// Allows the rejection of all outcomes if many events are unsettled. A new leader must read the events whose
     /// outcomes it validates, and its pool may be too small for that.
     pub(crate) fn invalidate_beyond_pool(&mut self) {
-        if self.stateful.model.n_unsettled() >= self.plan.workload.tracked_events / 4 {
+        if self.stateful.model.n_unsettled() >= MemoryPromise::of(&self.plan).n_events {
             self.invalidate(None);
         }
     }
