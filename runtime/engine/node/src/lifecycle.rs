@@ -318,6 +318,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         carrier: links.clone().map(|links| links as Arc<dyn Carrier>),
         instances_address: port.as_ref().map(|&(address, _)| address),
         test_clock,
+        client_clock: Arc::new(SystemClock),
     };
     let address = Arc::<OnceLock<_>>::default();
     let writer = start_writer(writer, Arc::clone(&address))?;

@@ -62,6 +62,10 @@ pub struct TestOptions {
     pub wall_ms: Option<u64>,
     /// Scales the leases of group members. A test in real time needs more than 1 on a busy machine.
     pub timeout_factor: u32,
+    /// The disk space that the log keeps in reserve. With 0, the default, the node ignores its free space.
+    pub free_bytes_kept: u64,
+    /// When events are archived and deleted. By default, they stay in the log forever.
+    pub retention: Retention,
 }
 
 impl Default for TestOptions {
@@ -76,6 +80,8 @@ impl Default for TestOptions {
             observer: Arc::new(()),
             wall_ms: None,
             timeout_factor: 1,
+            free_bytes_kept: 0,
+            retention: Retention::FOREVER,
         }
     }
 }
@@ -115,6 +121,8 @@ impl TestCore {
             services_runtime,
             observer,
             wall_ms,
+            free_bytes_kept,
+            retention,
         } = options;
         check_services(&services, node.into())?;
         let clock = Arc::new(RuntimeClock::start());
@@ -125,11 +133,12 @@ impl TestCore {
         let fresh = Identity { cluster, node, incarnation: Incarnation::default() };
         let shared: Arc<dyn Disk> = Arc::<MemoryDisk>::clone(&disk);
         let first_voters = network.as_ref().map_or_else(|| vec![node], |it| it.first_voters(node));
-        let log_options = LogOptions { first_voters, ..LogOptions::small(SEGMENT_BYTES) };
+        let log_options =
+            LogOptions { first_voters, free_bytes_kept, ..LogOptions::small(SEGMENT_BYTES) };
         let opened = tidings_log::open(Arc::clone(&shared), log_options, fresh)?;
         let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } = opened;
 
-        let options = ReplicaOptions::new(node, node.get().into());
+        let options = ReplicaOptions { retention, ..ReplicaOptions::new(node, node.get().into()) };
         let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };
         let mut outputs = Vec::new();
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
@@ -155,12 +164,13 @@ impl TestCore {
             observer,
             reads_inline: true,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
-            retention: Retention::FOREVER,
+            retention,
             wipe_within: WIPE_WITHIN,
             drain_timeout: DRAIN_TIMEOUT,
             carrier: network.as_ref().map(|network| network.carrier(node)),
             instances_address: None,
             test_clock: None,
+            client_clock: Arc::<RuntimeClock>::clone(&clock),
         };
         let writer = LogWriter::Inline(Box::new(writer));
         let opened = OpenReplica { replica: core, outputs, writer, disk: shared };

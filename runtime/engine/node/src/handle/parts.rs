@@ -8,6 +8,7 @@ use tidings_actors::messages::pubsub_client::PubSubClient;
 use tidings_actors::publish::TopicStore;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::retention::Retention;
+use tidings_types::seam::Clock;
 use tokio::sync::Semaphore;
 
 use crate::bridges::Bridges;
@@ -57,6 +58,8 @@ pub(crate) struct ServerParts {
     pub(crate) drain_timeout: Duration,
     /// Set if a test can advance the time of this node.
     pub(crate) test_mode: Option<TestMode>,
+    /// The clock of HTTP clients and their leases. Unlike the node's own, it never jumps in test mode.
+    pub(crate) client_clock: Arc<dyn Clock>,
 }
 
 impl ServerParts {

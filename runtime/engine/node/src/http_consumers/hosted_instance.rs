@@ -14,14 +14,12 @@ use tidings_actors::messages::to_pubsub::ToPubSub;
 use tidings_actors::process::{ProcessHandle, Profile, Runtimes};
 use tidings_actors::status::registry::{ServiceState, ServiceStatus};
 use tidings_actors::time::beat;
-use tidings_actors::time::clock::SystemClock;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{InstanceNonce, ProcessId};
 use tidings_types::layout::command::{Command, InstanceHost};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, service_of};
-use tidings_types::seam::Clock;
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, info};
 
@@ -113,15 +111,14 @@ impl HostedInstance {
 }
 
 fn options(node: &NodeHandle, id: ProcessId) -> ProcessOptions {
+    let clock = Arc::clone(&node.parts.client_clock);
     let profile = Profile {
         id,
         owner: GroupOwner::Process(id.node),
-        started: SystemClock.now(),
+        started: clock.now(),
         ..node.profile().clone()
     };
     let seed = id.incarnation.get() ^ u64::from(id.node.get()).rotate_left(32);
-    // The clock of a node in a test can jump, but its clients live in real time.
-    let clock = Arc::new(SystemClock);
     let runtimes = Runtimes::all_on(node.core());
     ProcessOptions { is_hosted: true, ..ProcessOptions::new(profile, runtimes, clock, seed) }
 }
@@ -160,7 +157,7 @@ async fn refused(node: &NodeHandle, process: ProcessId) {
             && credential.is_none_or(|name| state.credential(name).is_some())
     };
     while !matches!(node.read_state(is_valid).await, Ok(false) | Err(CallError::Stopped)) {
-        beat::wait(SystemClock.now(), CHECK_INTERVAL).await;
+        beat::wait(node.parts.client_clock.now(), CHECK_INTERVAL).await;
     }
 }
 

@@ -22,6 +22,7 @@ use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::{PEERS_DRAIN_TIMEOUT, TRACKED_POOL_EVENTS};
 use tidings_types::retention::Retention;
+use tidings_types::seam::Clock;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tracing::warn;
@@ -78,6 +79,8 @@ pub(crate) struct NodeSetup {
     pub(crate) instances_address: Option<SocketAddr>,
     /// The source of the node's time, if a test can advance it.
     pub(crate) test_clock: Option<Arc<SkippingClock>>,
+    /// See [`ServerParts::client_clock`].
+    pub(crate) client_clock: Arc<dyn Clock>,
 }
 
 /// Starts the PubSub actor, the monitors, and then the supervisor of each service.
@@ -141,6 +144,7 @@ fn server_parts(
         carrier,
         instances_address,
         test_clock,
+        client_clock,
         ..
     } = setup;
     let replica = ReplicaClient::new(
@@ -175,6 +179,7 @@ fn server_parts(
         retention,
         wipe_within,
         drain_timeout,
+        client_clock,
         test_mode: test_clock.map(|clock| TestMode { clock, source: OnceLock::new() }),
     }
 }

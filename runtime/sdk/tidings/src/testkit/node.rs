@@ -156,7 +156,7 @@ impl TestBuilder<TestNode> {
             services_runtime: None,
             observer: Arc::<Recorder>::clone(&recorder),
             wall_ms,
-            timeout_factor: 1,
+            ..TestOptions::default()
         };
         let core = TestCore::start(options).await;
         let core = core.unwrap_or_else(|error| panic!("node did not start: {error}"));
