@@ -13,6 +13,7 @@ mod expiry;
 mod hand_overs;
 mod ids;
 mod leases;
+mod mixed_workload;
 mod nulls;
 mod ownership;
 mod patterns;
