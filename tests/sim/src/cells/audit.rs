@@ -61,8 +61,8 @@ pub(super) fn check_data(world: &World) -> Verdict {
         // An ask waits for late answers after its deadline.
         let n_asks = cluster.log.state.asks().request_totals(cluster.bank()).n_open_asks;
         let asking_keys = world.ledger.unanswered_asks.values();
-        let excused =
-            asking_keys.filter(|key| cluster.log.state.cells().check_key(cluster.bank(), key).is_ok());
+        let excused = asking_keys
+            .filter(|key| cluster.log.state.cells().check_key(cluster.bank(), key).is_ok());
         ensure(n_asks as usize <= excused.count(), "I57", || {
             format!("cell {} has {n_asks} open asks", cluster.number)
         })?;

@@ -22,20 +22,19 @@ use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
 use crate::messages::rpc::{Rpc, RpcRequest};
-use crate::rpc;
 use crate::status::condition::LastError;
 use crate::status::summary::ServiceSummary;
 
 /// The largest request, except for store queries. The leader keeps one report of each instance.
 pub const RPC_BYTES_MAX: usize = 256 * 1_024;
 
-rpc!(InstanceReport, "report", ReportReply);
+crate::rpc!(InstanceReport, "report", ReportReply);
 // The reply is `None` if the wait has not ended after a few seconds.
-rpc!(Wait, "wait", Option<WaitEnd>);
-rpc!(CancelRequest, "cancel", Result<Cancelled, CancelError>);
+crate::rpc!(Wait, "wait", Option<WaitEnd>);
+crate::rpc!(CancelRequest, "cancel", Result<Cancelled, CancelError>);
 // Cells also send these two to each other.
-rpc!(CancelScheduled, "cancel_scheduled", Result<Cancelled, CancelError>);
-rpc!(StoreQuery, "read_store", Result<StoreReading, ReadStateError>, Binary);
+crate::rpc!(CancelScheduled, "cancel_scheduled", Result<Cancelled, CancelError>);
+crate::rpc!(StoreQuery, "read_store", Result<StoreReading, ReadStateError>, Binary);
 
 /// Describes the cluster, with these topics and all topics that these groups read.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,17 +42,17 @@ pub struct DescribeCluster {
     pub topics: BTreeSet<TopicName>,
     pub groups: BTreeSet<GroupId>,
 }
-rpc!(DescribeCluster, "describe_cluster", ClusterView);
+crate::rpc!(DescribeCluster, "describe_cluster", ClusterView);
 
 /// See [`Cluster::position`](crate::cluster::Cluster::position). Also `None` if the instance may not join the group.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Position(pub GroupName);
-rpc!(Position, "position", Option<GroupPosition>);
+crate::rpc!(Position, "position", Option<GroupPosition>);
 
 /// Selects the groups whose handlers also run in another process.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ServedElsewhere(pub BTreeSet<GroupName>);
-rpc!(ServedElsewhere, "served_elsewhere", Vec<(GroupId, GroupName)>);
+crate::rpc!(ServedElsewhere, "served_elsewhere", Vec<(GroupId, GroupName)>);
 
 /// The part of the replicated state that an instance needs.
 #[derive(Debug, Serialize, Deserialize)]

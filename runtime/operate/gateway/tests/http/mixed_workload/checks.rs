@@ -15,7 +15,7 @@ pub(super) async fn wait_until_idle(cluster: &Cluster) {
     // Work flows in this order.
     for service in ["ledger", "view", "mailer"] {
         cluster
-            .poll(&format!("/v1/groups/{service}"), |it| {
+            .poll(&format!("/v1/services/{service}"), |it| {
                 let state = &it["keyed_state"];
                 it["lag"] == 0
                     && it["redriven"] == 0
@@ -30,8 +30,8 @@ pub(super) async fn check_results(cluster: &Cluster, model: &Model) {
     let receipts = read(cluster, "/v1/topics/receipts/events?from=0&limit=1000", "events").await;
     let mails = read(cluster, "/v1/topics/mails/events?from=0&limit=1000", "events").await;
     let copies = read(cluster, "/v1/topics/copies/events?from=0&limit=1000", "events").await;
-    let ledger = read(cluster, "/v1/groups/ledger/state/keys?with_asks=true", "keys").await;
-    let view = read(cluster, "/v1/groups/view/state/keys", "keys").await;
+    let ledger = read(cluster, "/v1/services/ledger/state/keys?with_asks=true", "keys").await;
+    let view = read(cluster, "/v1/services/view/state/keys", "keys").await;
     let dead_letters = read(cluster, "/v1/dead", "dead_letters").await;
     assert!(dead_letters.is_empty(), "dead letters remain: {dead_letters:?}");
 

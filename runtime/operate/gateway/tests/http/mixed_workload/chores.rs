@@ -47,7 +47,10 @@ async fn manage_access_and_quotas(cluster: &Cluster) {
     cluster.pause(0..40_000).await;
     cluster.ok_or(409, "POST /v1/credentials", json!({"name": "web", "publish": ["orders"]})).await;
     cluster
-        .ok("PUT /v1/groups/ledger", json!({"state_bytes": "50MiB", "dead_letter_bytes": "60MiB"}))
+        .ok(
+            "PUT /v1/services/ledger",
+            json!({"state_bytes": "50MiB", "dead_letter_bytes": "60MiB"}),
+        )
         .await;
     delete(cluster, "/v1/credentials/web").await;
 }
@@ -63,12 +66,12 @@ async fn retire_service(cluster: &Cluster) {
     let handlers = json!([{"topic": "orders", "type": "a.v1"}, {"topic": "orders", "type": "b.v1"}, {"topic": "old"}]);
     let request =
         json!({"client": {"id": "retired"}, "plan": {"handlers": handlers}, "wait_ms": 0});
-    cluster.ok("POST /v1/groups/retired/lease", request).await;
+    cluster.ok("POST /v1/services/retired/lease", request).await;
     cluster.ok("POST /v1/clients/retired", json!({"state": "stopped"})).await;
-    cluster.poll("/v1/groups/retired", |it| it["members"] == json!([])).await;
-    cluster.ok_or(404, "POST /v1/groups/retired/forget", json!({"type": "b.v1"})).await;
-    cluster.ok_or(404, "DELETE /v1/groups/retired/topics/old", Value::Null).await;
-    delete(cluster, "/v1/groups/retired").await;
+    cluster.poll("/v1/services/retired", |it| it["members"] == json!([])).await;
+    cluster.ok_or(404, "POST /v1/services/retired/forget", json!({"type": "b.v1"})).await;
+    cluster.ok_or(404, "DELETE /v1/services/retired/topics/old", Value::Null).await;
+    delete(cluster, "/v1/services/retired").await;
 }
 
 /// An event that has seen two crashes runs alone. An ordinary failure then clears it of the suspicion.
@@ -76,7 +79,7 @@ pub(super) async fn survive_two_crashes(cluster: &Cluster) {
     create_topic_with_event(cluster, "suspects").await;
     for (client, attempt) in [("victim-1", 1), ("victim-2", 1), ("survivor", 2)] {
         let request = json!({"client": {"id": client}, "topics": ["suspects"], "plan": {"workers": 1}, "lease_ms": 2_000});
-        let grant = cluster.ok("POST /v1/groups/suspects/lease", request).await;
+        let grant = cluster.ok("POST /v1/services/suspects/lease", request).await;
         assert_eq!(
             grant["events"][0]["attempt"], attempt,
             "only the second crash uses an attempt: {grant}"

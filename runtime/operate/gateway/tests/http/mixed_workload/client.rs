@@ -150,7 +150,7 @@ impl<'a> Client<'a> {
             "released": self.released.take(),
         });
         let response =
-            self.post(&format!("/v1/groups/{}/lease", self.service.name), &request).await;
+            self.post(&format!("/v1/services/{}/lease", self.service.name), &request).await;
         assert_eq!(response.status, 200, "{request}: {response:?}");
         response.json
     }

@@ -43,7 +43,7 @@ fn services() -> [Service; 4] {
 pub(super) async fn create(cluster: &Cluster) {
     for Service { name, plan, .. } in services() {
         let request = json!({"client": {"id": "setup"}, "plan": plan, "wait_ms": 0});
-        cluster.ok(&format!("POST /v1/groups/{name}/lease"), request).await;
+        cluster.ok(&format!("POST /v1/services/{name}/lease"), request).await;
     }
     cluster.ok("POST /v1/clients/setup", json!({"state": "stopped"})).await;
 }
@@ -117,7 +117,7 @@ async fn book_order(client: &Client<'_>, attempt: &Attempt) -> Option<Value> {
 
 fn ask(order: &Value, n_padding_bytes: usize) -> Value {
     let data = json!({"order": order["id"], "padding": "x".repeat(n_padding_bytes)});
-    let request = json!({"group": "stock", "topic": "queries", "type": "query.v1", "key": order["key"], "data": data});
+    let request = json!({"service": "stock", "topic": "queries", "type": "query.v1", "key": order["key"], "data": data});
     json!([{"timeout_ms": 3_600_000, "context": order["id"], "requests": vec![request; 4]}])
 }
 

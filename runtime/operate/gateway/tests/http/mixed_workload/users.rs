@@ -122,13 +122,13 @@ impl Users<'_> {
         let order = self.publish(self.cluster.pick(&KEYS), Order::Stuck).await;
         let is_retrying =
             |list: &Value| items(&list["events"]).iter().any(|it| place(it) == place(&order));
-        self.cluster.poll("/v1/groups/ledger/retrying", is_retrying).await;
-        self.cluster.ok("POST /v1/groups/ledger/retry", json!({"all": true})).await;
+        self.cluster.poll("/v1/services/ledger/retrying", is_retrying).await;
+        self.cluster.ok("POST /v1/services/ledger/retry", json!({"all": true})).await;
         self.cancel(&order).await;
     }
 
     async fn cancel(&self, order: &Value) {
-        let result = self.cluster.ok("POST /v1/groups/ledger/cancellations", place(order)).await;
+        let result = self.cluster.ok("POST /v1/services/ledger/cancellations", place(order)).await;
         if result["outcome"] == "cancelled" {
             self.model.withdrawn.borrow_mut().insert(text(&order["id"]).to_owned());
         }
@@ -137,24 +137,24 @@ impl Users<'_> {
     async fn make_dead_letter(&self) -> Value {
         let order = self.publish(self.cluster.pick(&KEYS), Order::Poison).await;
         self.cluster
-            .poll(&format!("/v1/groups/ledger/dead/orders/{}", order["offset"]), |_| true)
+            .poll(&format!("/v1/services/ledger/dead/orders/{}", order["offset"]), |_| true)
             .await;
         order
     }
 
     async fn redrive(&self) {
         let order = self.make_dead_letter().await;
-        let edit = format!("PUT /v1/groups/ledger/dead/orders/{}", order["offset"]);
+        let edit = format!("PUT /v1/services/ledger/dead/orders/{}", order["offset"]);
         self.cluster.ok(&edit, json!({"data": Order::Job})).await;
         self.cluster
-            .ok_or(404, "POST /v1/groups/ledger/dead/redrive", json!({"events": [place(&order)]}))
+            .ok_or(404, "POST /v1/services/ledger/dead/redrive", json!({"events": [place(&order)]}))
             .await;
     }
 
     async fn discard(&self) {
         let order = self.make_dead_letter().await;
         self.cluster
-            .ok_or(404, "POST /v1/groups/ledger/dead/discard", json!({"events": [place(&order)]}))
+            .ok_or(404, "POST /v1/services/ledger/dead/discard", json!({"events": [place(&order)]}))
             .await;
         self.model.withdrawn.borrow_mut().insert(text(&order["id"]).to_owned());
     }
@@ -173,27 +173,27 @@ impl Users<'_> {
     async fn seek_mailer(&self) {
         for _ in 0..3 {
             self.cluster.pause(5_000..LOAD_MS / 2).await;
-            let mailer = self.cluster.get("/v1/groups/mailer").await;
+            let mailer = self.cluster.get("/v1/services/mailer").await;
             let handled = mailer["subscriptions"][0]["ack_floor"].as_u64().unwrap();
             let to = self.cluster.random(0..handled + 1);
             self.model.owed_replays.borrow_mut().extend(to..handled);
             self.cluster
-                .ok("POST /v1/groups/mailer/seek", json!({"topic": "receipts", "to": to}))
+                .ok("POST /v1/services/mailer/seek", json!({"topic": "receipts", "to": to}))
                 .await;
         }
     }
 
     /// Corrupts a key's state, which the reset must then rebuild from the events.
     async fn reset_view(&self) {
-        let edit = format!("PUT /v1/groups/view/state?key={}", self.cluster.pick(&KEYS));
+        let edit = format!("PUT /v1/services/view/state?key={}", self.cluster.pick(&KEYS));
         self.cluster.ok(&edit, json!({"state": ["corrupt"]})).await;
-        self.cluster.ok("POST /v1/groups/view/state/reset", json!({})).await;
+        self.cluster.ok("POST /v1/services/view/state/reset", json!({})).await;
     }
 
     async fn pause_ledger(&self) {
-        self.cluster.ok("POST /v1/groups/ledger/pause", json!({})).await;
+        self.cluster.ok("POST /v1/services/ledger/pause", json!({})).await;
         self.cluster.pause(0..4_000).await;
-        self.cluster.ok("POST /v1/groups/ledger/resume", json!({})).await;
+        self.cluster.ok("POST /v1/services/ledger/resume", json!({})).await;
     }
 
     async fn let_ticket_expire(&self) {
