@@ -106,7 +106,7 @@ fn publish(group: &mut Group<'_>) {
                 let mut buffer = [0; ID_BYTES];
                 let event = NewEvent { id: ids.make(NOW_MS, &mut buffer), ..*event };
                 event.check().expect("it is good");
-                let permit = gate.try_acquire(event.encoded_bytes()).expect("there is room");
+                let permit = gate.try_acquire(event.encoded_bytes()).expect("there is capacity");
                 black_box(open.push(&event, permit, NOW));
             }
             open.take()
@@ -153,7 +153,7 @@ fn sealed_batch(gate: &ByteGate) -> SealedBatch<BatchResult> {
     let mut ids = IdMaker::new(SplitMix::new(1));
     for (key, payload) in PAYLOADS.iter() {
         let mut buffer = [0; ID_BYTES];
-        let permit = gate.try_acquire(0).expect("there is room");
+        let permit = gate.try_acquire(0).expect("there is capacity");
         open.push(&event(ids.make(NOW_MS, &mut buffer), key, payload), permit, NOW);
     }
     open.take().expect("it has events")

@@ -95,7 +95,7 @@ pub struct NodeConfig {
     /// of a partition.
     #[serde(with = "value")]
     pub drain_timeout: Duration,
-    /// How often the node checks all its files for damage.
+    /// How often the node checks all its files for corruption.
     #[serde(with = "value")]
     pub scrub_interval: Duration,
     /// Bytes of memory for the write buffer and the cache of the store. 0: an eighth of the machine's memory, from
@@ -405,7 +405,7 @@ pub struct CellConfig {
     pub connection: ConnectionConfig,
     /// Begins the names of the streams or topics through which the cells reach each other.
     pub name: String,
-    /// Topics whose keys the cells divide, each with the name of its entrance at the broker.
+    /// Topics whose keys the cells divide, each with the name of its ingress topic at the broker.
     #[serde(with = "value")]
     pub topics: BTreeMap<String, String>,
     /// Partitions among which the keys are divided; at least `founders`.
@@ -521,7 +521,7 @@ pub struct OutboxConfig {
     /// The topics that rows may name: names, or prefixes that end in `*`.
     #[serde(with = "value")]
     pub topics: Vec<String>,
-    /// The credential whose permissions, shares and rate apply to the rows; `None`: only `topics` limits them.
+    /// The credential whose permissions, quotas and rate apply to the rows; `None`: only `topics` limits them.
     #[serde(with = "value")]
     pub publish_as: Option<CredentialName>,
     /// The longest pause between two looks at an empty outbox.

@@ -446,9 +446,10 @@ mod tests {
             let text = complaint(&options, &[(&name, value)]);
             assert!(text.starts_with(&name) && text.contains(expected), "{text}");
         }
-        for (name, write, expected) in
-            [("out", "ORDERS", "is the entrance of this topic"), ("cell", "a", "its own bridge")]
-        {
+        for (name, write, expected) in [
+            ("out", "ORDERS", "is the ingress topic of this topic"),
+            ("cell", "a", "its own bridge"),
+        ] {
             let table = format!("[bridge.{name}]\nurl = \"kafka://a:9092\"\ntopic = \"orders\"");
             let (_dir, options) = with_file(&format!("{CELL}\n{table}\nwrite = {write:?}"));
             let text = complaint(&options, &[]);

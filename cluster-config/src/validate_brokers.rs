@@ -69,7 +69,7 @@ fn bridges_against_cell(config: &Config) -> Vec<(String, String)> {
         let is_same_broker = bridge.connection.url == cell.connection.url;
         if is_same_broker && cell.topics.get(&bridge.topic) == Some(&bridge.write) {
             let reason = format!(
-                "{:?} is the entrance of this topic, so the cells would read their own events again; write to \
+                "{:?} is the ingress topic of this topic, so the cells would read their own events again; write to \
                  another name",
                 bridge.write
             );

@@ -323,7 +323,7 @@ fn retention_is_set_for_each_topic_and_a_group_holds_back_only_its_own() {
 
 #[test]
 #[ignore = "acceptance"]
-fn a_node_finds_damage_that_nobody_reads() {
+fn a_node_finds_corruption_that_nobody_reads() {
     let mut serve = tidings("serve");
     serve.env("TIDINGS_NODE__SCRUB_INTERVAL", "1s");
     let node = Node::started(serve);

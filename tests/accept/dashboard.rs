@@ -179,10 +179,10 @@ fn failure_is_named_and_clears(browser: &mut Browser, demo: &Node) {
     // Otherwise it takes until the next attempt, which follows by itself.
     demo.printed("service retry notifications --all");
     browser.wait_for_text("All events are handled");
-    println!("a failing service is the headline after {named:.0} ms, until it is mended");
+    println!("a failing service is the headline after {named:.0} ms, until it is fixed");
 }
 
-fn dead_letter_can_be_mended(browser: &mut Browser, demo: &Node) {
+fn dead_letter_can_be_fixed(browser: &mut Browser, demo: &Node) {
     let user = "01890a5d-ac96-774b-bcce-b302099a8057";
     let data = json!({ "user_id": user, "email": "nobody", "name": "Ada" }).to_string();
     demo.command("publish users")
@@ -310,7 +310,7 @@ mod alone {
         typed_text_survives_updates(&mut browser, &demo);
         markup_stays_text(&mut browser, &demo);
         failure_is_named_and_clears(&mut browser, &demo);
-        dead_letter_can_be_mended(&mut browser, &demo);
+        dead_letter_can_be_fixed(&mut browser, &demo);
         pages_fit_a_phone(&mut browser, &demo);
         pictures_of_the_readme(&mut browser, &demo);
 

@@ -1,4 +1,4 @@
-//! Takes every [`DataKind`] through concealment, disk shares, an erasure, and a restore of an older backup.
+//! Takes every [`DataKind`] through redaction, disk quotas, an erasure, and a restore of an older backup.
 //!
 //! [`case`] has no wildcard, so a new kind does not compile until it says how its data is made, read and limited.
 
@@ -13,7 +13,7 @@ use serde_json::json;
 use tidings_replica::StateExport;
 use tidings_state_machine::StateMachine;
 use tidings_types::data_kind::DataKind;
-use tidings_types::disk_share::Holder;
+use tidings_types::disk_quota::Holder;
 use tidings_types::erasure::KeyDigest;
 
 use crate::erase::file_search::places;
@@ -48,8 +48,8 @@ enum Content {
 
 /// Why a kind cannot fill a disk.
 enum Limit {
-    /// It counts against the share of this holder, as [`holder_text`] names it.
-    Share(&'static str),
+    /// It counts against the quota of this holder, as [`holder_text`] names it.
+    Quota(&'static str),
     /// It is in memory, and has a fixed budget there.
     Memory,
 }
@@ -61,19 +61,19 @@ fn case(kind: DataKind) -> Case {
             plant: handled,
             read: |_| tail("parcels"),
             content: Content::Address,
-            limit: Limit::Share("events of parcels"),
+            limit: Limit::Quota("events of parcels"),
         },
         DataKind::TimerEvents => Case {
             plant: handled,
             read: |_| tail("tidings.timers.customers"),
             content: Content::OnlyKey,
-            limit: Limit::Share("events of tidings.timers.customers"),
+            limit: Limit::Quota("events of tidings.timers.customers"),
         },
         DataKind::RefusalReports => Case {
             plant: Shop::insert_invalid_row,
             read: |_| tail("bridge.shop.refused"),
             content: Content::Address,
-            limit: Limit::Share("events of bridge.shop.refused"),
+            limit: Limit::Quota("events of bridge.shop.refused"),
         },
         DataKind::AuditRecords => Case {
             plant: |shop, Sample { key, address }| {
@@ -81,13 +81,13 @@ fn case(kind: DataKind) -> Case {
             },
             read: |_| "credential audit".to_owned(),
             content: Content::Nothing,
-            limit: Limit::Share("events of tidings.audit"),
+            limit: Limit::Quota("events of tidings.audit"),
         },
         DataKind::UnhandledEvents => Case {
             plant: Shop::fail,
             read: |sample| format!("event show {}", sample.id()),
             content: Content::Address,
-            limit: Limit::Share("events of customers"),
+            limit: Limit::Quota("events of customers"),
         },
         DataKind::Schedules => Case {
             plant: Shop::set_schedule,
@@ -99,13 +99,13 @@ fn case(kind: DataKind) -> Case {
             plant: handled,
             read: |_| "event scheduled".to_owned(),
             content: Content::Address,
-            limit: Limit::Share("scheduled events of parcels"),
+            limit: Limit::Quota("scheduled events of parcels"),
         },
         DataKind::DeadLetters => Case {
             plant: Shop::edit_dead_letter,
             read: |_| "dead ls customers".to_owned(),
             content: Content::Address,
-            limit: Limit::Share("dead letters of customers"),
+            limit: Limit::Quota("dead letters of customers"),
         },
         DataKind::Requests => Case {
             plant: |shop, sample| drop(shop.node.run(&sample.request())),
@@ -118,25 +118,25 @@ fn case(kind: DataKind) -> Case {
             plant: Shop::ask,
             read: |sample| format!("state get customers {}", sample.key),
             content: Content::OnlyKey,
-            limit: Limit::Share("state of customers"),
+            limit: Limit::Quota("state of customers"),
         },
         DataKind::States => Case {
             plant: handled,
             read: |_| "state ls customers".to_owned(),
             content: Content::Address,
-            limit: Limit::Share("state of customers"),
+            limit: Limit::Quota("state of customers"),
         },
         DataKind::Entries => Case {
             plant: |shop, sample| shop.handle(sample, "entry"),
             read: |sample| format!("state entries customers {} addresses", sample.key),
             content: Content::Address,
-            limit: Limit::Share("state of customers"),
+            limit: Limit::Quota("state of customers"),
         },
         DataKind::Timers => Case {
             plant: handled,
             read: |_| "state ls customers --timers".to_owned(),
             content: Content::OnlyKey,
-            limit: Limit::Share("state of customers"),
+            limit: Limit::Quota("state of customers"),
         },
         DataKind::ErrorTexts => Case {
             plant: Shop::pause_webhook,
@@ -282,7 +282,7 @@ impl Shop {
         }
     }
 
-    /// The bytes that count against the share of a holder.
+    /// The bytes that count against the quota of a holder.
     fn held_bytes(&self, holder: &str) -> u64 {
         let usage = self.disk_usage().into_iter();
         usage.filter(|(name, _)| name == holder).map(|(_, n_bytes)| n_bytes).sum()
@@ -301,7 +301,7 @@ impl Shop {
     fn plant(&self, kind: DataKind, customer: &str) {
         let Case { plant, content, limit, .. } = case(kind);
         let held_bytes = || match limit {
-            Limit::Share(holder) => Some(self.held_bytes(holder)),
+            Limit::Quota(holder) => Some(self.held_bytes(holder)),
             Limit::Memory => None,
         };
         let before = held_bytes();
@@ -310,7 +310,7 @@ impl Shop {
             if self.shows(kind, customer, None) != (content != Content::Nothing) {
                 Err(format!("an operator does not see what {kind} should have"))
             } else if before.is_some() && held_bytes() <= before {
-                Err(format!("{kind} do not count against their share"))
+                Err(format!("{kind} do not count against their quota"))
             } else {
                 Ok(())
             }
@@ -370,7 +370,7 @@ fn quoting_receiver() -> String {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn every_kind_is_concealed_limited_erased_and_restored() {
+fn every_kind_is_redacted_limited_erased_and_restored() {
     let mut shop = Shop::start();
     for &kind in DataKind::ALL {
         if case(kind).content != Content::LastAddress {

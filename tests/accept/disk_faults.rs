@@ -71,7 +71,7 @@ fn assert_node_exits(fault: &str, is_lasting: bool) {
 }
 
 /// Calls on one file or on all files are slow or interrupted. The node keeps acknowledging, and its
-/// probes and reads do not wait for the disk. It is not ready only while it names a standstill of its disk.
+/// probes and reads do not wait for the disk. It is not ready only while it names a stall of its disk.
 fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
     const READY: &str = "/readyz?verbose";
 
@@ -87,8 +87,8 @@ fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
             let began = Instant::now();
             let response = get(path).unwrap();
             let body = String::from_utf8_lossy(&response.body);
-            let is_standstill = path == READY && body.contains("no write of n1 reaches the disk");
-            assert!(response.status == 200 || is_standstill, "{path}: {body}");
+            let is_stall = path == READY && body.contains("no write of n1 reaches the disk");
+            assert!(response.status == 200 || is_stall, "{path}: {body}");
             slowest = slowest.max(began.elapsed());
             sleep(millis(25));
         }

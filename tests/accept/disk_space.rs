@@ -35,7 +35,7 @@ impl SmallNode {
         status["problems"].as_array()?.iter().find(|it| it["kind"] == kind).map(Value::to_string)
     }
 
-    /// Repeats a step, each time with the next number, until a holder has used up its share. The other service
+    /// Repeats a step, each time with the next number, until a holder has used up its quota. The other service
     /// must work after each step.
     fn grow(&self, holder: &str, step: impl Fn(u64)) {
         let mut numbers = 0..;
@@ -43,7 +43,7 @@ impl SmallNode {
             let number = numbers.next().unwrap();
             step(number);
             self.visit(number).unwrap();
-            self.problem("disk_share_used_up").filter(|it| it.contains(holder)).ok_or(number)
+            self.problem("disk_quota_used_up").filter(|it| it.contains(holder)).ok_or(number)
         });
         println!("{} MiB: {problem}", self.size_mib);
         self.visit(u64::MAX).unwrap();
@@ -88,7 +88,7 @@ fn load(number: u64, text_bytes: usize) -> Value {
 
 #[test]
 #[ignore = "acceptance"]
-fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
+fn state_waits_at_the_limit_of_its_group_until_there_is_capacity() {
     let mut node = Node::new();
     node.start(test_node("hoard", node.folder.path()));
     let group = || node.json("/v1/services/hoard");
@@ -103,7 +103,7 @@ fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
         problems.contains(expected).then_some(()).ok_or(problems)
     });
 
-    // A state that keeps its size needs no room, and a deletion makes room for one other key.
+    // A state that keeps its size needs no capacity, and a deletion makes room for one other key.
     let key = node.list("state ls hoard")[0]["key"].as_str().unwrap().parse().unwrap();
     node.post_events("loads", [load(key, 0)]).unwrap();
     becomes(secs(30), 9, || number(&group()["lag"]));
@@ -118,8 +118,8 @@ fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
     );
 }
 
-/// Three services were down until their topic had used up its share. One of them returns with a loop that emits
-/// without end. It must not fill the disk, nor take the room that the other two need for their backlogs.
+/// Three services were down until their topic had used up its quota. One of them returns with a loop that emits
+/// without end. It must not fill the disk, nor take the capacity that the other two need for their backlogs.
 #[test]
 #[ignore = "acceptance"]
 fn services_work_off_a_full_topic_to_which_they_emit() {
@@ -145,10 +145,10 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
 
     node.run("service resume copier");
     eventually(secs(120), || {
-        let problem = small.problem("disk_share_used_up");
+        let problem = small.problem("disk_quota_used_up");
         let error = group("copier")["last_error"].to_string();
         let is_named = problem.as_ref().is_some_and(|it| it.contains("to full topics: copier"));
-        (is_named && error.contains("its share of the disk")).then_some(()).ok_or((problem, error))
+        (is_named && error.contains("its disk quota")).then_some(()).ok_or((problem, error))
     });
 
     node.run("service resume indexer");
@@ -189,7 +189,7 @@ mod slow {
 
     #[test]
     #[ignore = "slow"]
-    fn state_stops_at_its_share_and_can_be_deleted() {
+    fn state_stops_at_its_quota_and_can_be_deleted() {
         for has_backlog in sized(&[true][..], &[true, false]) {
             for small in SmallNode::of_each_size() {
                 let n_events = if *has_backlog { sized(5, 10) * small.size_mib } else { 50 };
@@ -217,7 +217,7 @@ mod slow {
 
     #[test]
     #[ignore = "slow"]
-    fn events_and_scheduled_events_stop_at_their_share_and_can_be_deleted() {
+    fn events_and_scheduled_events_stop_at_their_quota_and_can_be_deleted() {
         for (holder, time, command) in [
             ("the scheduled events of the topic t", r#""deliver_at":"7d","#, "topic rm t"),
             ("the events of the topic t", "", "topic set t --bytes 1MiB"),
@@ -239,7 +239,7 @@ mod slow {
 
     #[test]
     #[ignore = "slow"]
-    fn dead_letters_stop_at_their_share_and_can_be_deleted() {
+    fn dead_letters_stop_at_their_quota_and_can_be_deleted() {
         for small in SmallNode::of_each_size() {
             small.node.run("topic set loads --bytes 1MiB");
             let holder = "the dead letters of the service hoard";

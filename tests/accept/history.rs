@@ -1,4 +1,4 @@
-//! Operators' mistakes and damaged disks: no node may serve a history that contradicts its cluster.
+//! Operators' mistakes and corrupted disks: no node may serve a history that contradicts its cluster.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -96,7 +96,7 @@ impl Nodes {
     }
 }
 
-/// Two nodes acknowledge an event. Then one copy is damaged, and the first node, which has the other
+/// Two nodes acknowledge an event. Then one copy is corrupted, and the first node, which has the other
 /// copy, is down.
 fn only_one_good_copy() -> (Nodes, [&'static str; 3]) {
     let (mut nodes, [first, second, third]) = Nodes::with_one_event();

@@ -1,4 +1,4 @@
-//! Damaged segments on two and on all nodes: every node must run again, with all events.
+//! Corrupted segments on two and on all nodes: every node must run again, with all events.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -102,7 +102,7 @@ fn three_nodes_run_after_the_loss_of_a_segment_and_flipped_bits_on_the_others() 
 
 #[test]
 #[ignore = "acceptance"]
-fn running_nodes_retire_the_segments_in_which_the_scrub_finds_damage() {
+fn running_nodes_retire_the_segments_in_which_the_scrub_finds_corruption() {
     let cluster = Cluster::started(&[RELAXED, ("TIDINGS_NODE__SCRUB_INTERVAL", "1s")]);
     publish_events(&cluster);
     flip_bit(&cluster, "n1", 3);

@@ -28,7 +28,7 @@ fn n_stored(client: &mut Client) -> u64 {
 }
 
 /// With a limit below every descriptor, not even spare descriptors help. Then publishing pauses as
-/// on a full disk, but the operator is not told that the disk is full or damaged.
+/// on a full disk, but the operator is not told that the disk is full or corrupted.
 #[test]
 #[ignore = "acceptance"]
 fn without_any_descriptor_publishing_pauses_and_resumes() {
@@ -67,7 +67,7 @@ fn without_any_descriptor_publishing_pauses_and_resumes() {
         status
     });
     node.order(&mut client, "nothing");
-    assert!(!node.log().contains("damage") && !node.log().contains("disk full"));
+    assert!(!node.log().contains("corruption") && !node.log().contains("disk full"));
     node.restart();
 
     // After a restart, old events are only on disk.
@@ -167,7 +167,7 @@ mod slow {
             n2.order(&mut n2.client(), "leak");
             n1.restart();
             n1.order(&mut n1.client(), "release");
-            assert!(!n2.log().contains("certificate_invalid") && !n2.log().contains("damage"));
+            assert!(!n2.log().contains("certificate_invalid") && !n2.log().contains("corruption"));
         }
 
         /// While the system refuses new threads, work for a blocking pool must still be done: a read from

@@ -40,7 +40,7 @@ impl Counts {
         Self { projection: Projection::at(file).table(COUNTS) }
     }
 
-    /// Opens the file, so that a damaged one is noticed before the first event.
+    /// Opens the file, so that a corrupted one is noticed before the first event.
     ///
     /// # Errors
     /// If the file cannot be used.

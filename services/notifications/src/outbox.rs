@@ -314,7 +314,7 @@ mod tests {
     }
 
     /// There must be one line per event, also if a mail is sent twice, concurrently or after a
-    /// restart. An incomplete last line must not damage the next one.
+    /// restart. An incomplete last line must not corrupt the next one.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn outbox_has_one_complete_line_per_event() {
         let dir = tempfile::tempdir().unwrap();

@@ -42,7 +42,7 @@ impl Directory {
         Self { projection: Projection::at(file).table(USERS), changed: watch::Sender::new(()) }
     }
 
-    /// Opens the file, so that a damaged one is noticed before the first event.
+    /// Opens the file, so that a corrupted one is noticed before the first event.
     ///
     /// # Errors
     /// If the file cannot be used.

@@ -202,7 +202,7 @@ fn a_full_topic_for_reports_does_not_stop_other_messages() {
         error.is_some_and(|error| format!("{error:?}").contains("T0135"))
     };
     (0..1_000).find(is_refused).unwrap();
-    // A purge of the log must not be enough to give the topic room.
+    // A purge of the log must not be enough to give the topic capacity.
     disk.fill(45 << 20);
 
     let event = |grams| json!({"key": "k", "data": {"grams": grams}});

@@ -253,7 +253,7 @@ fn a_new_cell_that_contradicts_the_other_cells_reads_nothing() {
     assert_both_have(&broker, [&one, &two], 0..2);
 }
 
-/// A message of the broker has room for half of it.
+/// A message of the broker has capacity for half of it.
 #[test]
 #[ignore = "broker"]
 fn an_event_of_the_largest_size_reaches_its_owner_in_its_turn() {

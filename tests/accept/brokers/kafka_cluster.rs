@@ -263,7 +263,7 @@ fn deleted_records_and_a_new_topic_are_reported() {
     }
 }
 
-/// The cleaner removes the last record that was read, by which a bookmark recognizes its partition.
+/// The cleaner removes the last record that was read, by which a source offset recognizes its partition.
 #[test]
 #[ignore = "broker"]
 fn compaction_is_no_loss() {

@@ -97,16 +97,16 @@ pub(super) fn assert_move_carries_everything(kind: Kind) {
     let mut with_id = errand("id", json!({ "note": "once" }));
     with_id["id"] = "click-1".into();
     let put_memo = |text: &str| {
-        let partition = broker.partition_of("entrance").into();
-        let data = memo("entrance", text)["data"].to_string();
-        broker.load("put", "memos", partition).args(["entrance", &data]).text();
+        let partition = broker.partition_of("ingress").into();
+        let data = memo("ingress", text)["data"].to_string();
+        broker.load("put", "memos", partition).args(["ingress", &data]).text();
     };
 
     one.post_events("memos", [memo("state", "a"), memo("state", "b")]).unwrap();
     one.post_events("errands", [&with_id]).unwrap();
     one.bridge_becomes("cell.memos", json!({ "state": "running" }));
     put_memo("before");
-    one.assert_lines("entrance", &["before"]);
+    one.assert_lines("ingress", &["before"]);
     one.open_ask("asker", "helper");
     one.send_errand("dead", "risk");
     wait_until(PATIENCE, || one.list("dead ls errands").len() == 1);
@@ -140,7 +140,7 @@ pub(super) fn assert_move_carries_everything(kind: Kind) {
     two.post_events("errands", [with_id, errand("id", json!({ "note": "next" }))]).unwrap();
     two.assert_lines("id", &["once", "next"]);
     put_memo("after");
-    two.assert_lines("entrance", &["before", "after"]);
+    two.assert_lines("ingress", &["before", "after"]);
 
     two.assert_lines("timers", &["timer 4"]);
     assert_eq!([&one, &two].map(|cell| cell.list("state ls errands --timers").len()), [0, 1]);
@@ -164,7 +164,7 @@ fn a_dry_run_says_which_order_is_lost_and_changes_nothing() {
     assert_nothing_has_moved(&one, &two, 1);
 }
 
-/// The broker has room only for the check of the move and not for its data, so the move is certainly under way.
+/// The broker has capacity only for the check of the move and not for its data, so the move is certainly under way.
 #[test]
 #[ignore = "broker"]
 fn an_aborted_move_leaves_the_partitions_where_they_were_and_can_begin_again() {
@@ -207,7 +207,7 @@ fn a_move_to_a_cell_without_the_service_is_refused() {
 
 #[test]
 #[ignore = "broker"]
-fn a_move_to_a_cell_without_room_is_refused() {
+fn a_move_to_a_cell_without_capacity_is_refused() {
     let broker = Broker::own(Kind::Nats, "");
     let disk = SmallDisk::with_mib(150);
     let one = broker.start_cell("1/1");

@@ -70,7 +70,7 @@ impl Reader {
         );
     }
 
-    /// Waits until the entrance has noted for all its partitions that it has passed the end of the stream.
+    /// Waits until the ingress topic has noted for all its partitions that it has passed the end of the stream.
     fn wait_until_passed(&self) {
         let info = request(&self.broker, "$JS.API.STREAM.INFO.marks", &[], "");
         let end = number(&info["state"]["last_seq"]) + 1;

@@ -1,4 +1,4 @@
-//! Long jobs can be watched, cancelled and mended in the dashboard, by those whose role allows it.
+//! Long jobs can be watched, cancelled and fixed in the dashboard, by those whose role allows it.
 
 use serde_json::json;
 
@@ -155,7 +155,7 @@ fn changes_are_no_incidents(browser: &mut Browser, admin: &Admin) {
 
 #[test]
 #[ignore = "acceptance"]
-fn long_jobs_are_watched_cancelled_and_mended() {
+fn long_jobs_are_watched_cancelled_and_fixed() {
     let mut serve = relaxed(tidings("serve"));
     serve.env("TIDINGS_HTTP__TOKEN", TOKEN);
     let admin = Admin(Node::started(serve));

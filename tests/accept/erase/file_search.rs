@@ -64,7 +64,7 @@ fn decompress(bytes: &[u8]) -> Option<(&'static str, Vec<u8>)> {
     match *bytes {
         [0x28, ..] if bytes.starts_with(&ZSTD_MAGIC) => {
             let mut content = Vec::new();
-            // The start of a damaged frame counts too.
+            // The start of a corrupted frame counts too.
             let _ =
                 zstd::Decoder::with_buffer(bytes).ok()?.single_frame().read_to_end(&mut content);
             Some(("zstd", content))

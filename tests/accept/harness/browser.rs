@@ -50,7 +50,7 @@ impl Browser {
         };
         let program = PROGRAMS.into_iter().find(has);
         let program = program.expect("this test needs a browser; run `apt-get install chromium`");
-        let profile = tempfile::tempdir().expect("the system has room for temporary files");
+        let profile = tempfile::tempdir().expect("the system has capacity for temporary files");
         // The protocol uses the file descriptors 3 and 4.
         let script = format!(
             "exec {program} --headless --no-sandbox --disable-gpu --no-first-run --disable-sync \

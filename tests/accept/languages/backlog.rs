@@ -1,4 +1,4 @@
-//! The case about a service whose topic has used up its share of the disk.
+//! The case about a service whose topic has used up its disk quota.
 
 use std::os::unix::fs::symlink;
 use std::process::Command;
@@ -36,5 +36,5 @@ pub(super) fn a_service_works_off_a_full_topic_to_which_it_emits(language: Langu
     becomes(3 * PATIENCE, 2 * n_large, n_events);
     it.wait_until_settled("jobs");
     assert_eq!(it.dead_letters(), [Value::Null; 0]);
-    assert!(is_refused("last"), "the topic had room, so the case has shown nothing");
+    assert!(is_refused("last"), "the topic had capacity, so the case has shown nothing");
 }

@@ -64,7 +64,7 @@ fn main() -> tidings::Result<()> {
         }
         _ => node_of_arguments()?,
     };
-    runtime.build().expect("the system has room for threads").block_on(node.run())
+    runtime.build().expect("the system has capacity for threads").block_on(node.run())
 }
 
 fn add_orders(node: Node) -> Node {

@@ -1,4 +1,4 @@
-//! Checkpoint files: damaged files with a wrong digest, and malicious files with a right digest.
+//! Checkpoint files: corrupted files with a wrong digest, and malicious files with a right digest.
 
 use tidings_log::Disk;
 use xxhash_rust::xxh3::xxh3_64;

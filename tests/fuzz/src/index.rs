@@ -1,4 +1,4 @@
-//! Index files of a segment: damaged files, and malicious files with a valid checksum.
+//! Index files of a segment: corrupted files, and malicious files with a valid checksum.
 
 use super::node::{Node, directory};
 
@@ -16,7 +16,7 @@ pub fn run(bytes: &[u8]) {
     let whole = disk.bytes(FILE).expect("a closed segment has one");
     let mut bytes = bytes.to_vec();
     if control & 1 == 0 && bytes.len() >= HEADER_BYTES {
-        mend(&mut bytes, &whole);
+        fix(&mut bytes, &whole);
     }
     disk.cut(FILE, 0);
     disk.put(FILE, 0, &bytes);
@@ -25,7 +25,7 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-fn mend(bytes: &mut [u8], whole: &[u8]) {
+fn fix(bytes: &mut [u8], whole: &[u8]) {
     // Magic, format, salt and number bind the file to its segment.
     bytes[..4].copy_from_slice(&whole[..4]);
     bytes[8..24].copy_from_slice(&whole[8..24]);

@@ -213,7 +213,7 @@ impl Platform {
                     let result = task.run(&self.disk, &replica.reader(), replica.store());
                     self.inputs.push_back((LEADER, NodeInput::TaskDone(result)));
                 }
-                NodeOutput::Damaged(damage) => panic!("the leader halts: {damage}"),
+                NodeOutput::Corrupted(corruption) => panic!("the leader halts: {corruption}"),
                 NodeOutput::Note(_) => {}
             }
         }

@@ -36,7 +36,7 @@ pub(crate) enum SimEvent {
         node: usize,
         start: u32,
     },
-    /// A damaged node checks all its files.
+    /// A corrupted node checks all its files.
     Scrub(usize),
     /// The suspension of a node ends.
     Resume(usize),

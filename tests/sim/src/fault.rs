@@ -5,7 +5,7 @@ use crate::rng::SimRng;
 const MS: u64 = 1_000;
 const SECOND: u64 = 1_000 * MS;
 /// The share of clusters whose disks rot.
-const ROT_PERCENT: u64 = 25;
+const BIT_ROT_PERCENT: u64 = 25;
 
 /// Which nodes a fault hits. The nodes are chosen when the fault happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,11 +86,11 @@ pub(crate) enum Fault {
     /// One follower is cut off. Right after another follower has acknowledged events, a bit of its
     /// log is flipped, and the leader with the only good copy is cut off.
     FlipAfterAck,
-    /// Damages, cuts or loses an archive file of each target, in different topics.
-    DamageArchive(FaultTarget),
-    /// Damages the files of all nodes, in different data. This share of the nodes, in percent, loses its power before
+    /// Corrupts, cuts or loses an archive file of each target, in different topics.
+    CorruptArchive(FaultTarget),
+    /// Corrupts the files of all nodes, in different data. This share of the nodes, in percent, loses its power before
     /// that, and restarts within this time.
-    Rot(u64, u64),
+    BitRot(u64, u64),
     /// Revokes the credential of one machine of instances, and creates it again after this time.
     Revoke(u64),
     /// Takes a group out of the permissions of one machine of instances, for this time.
@@ -152,19 +152,19 @@ pub(crate) fn schedule(
     if n_stores == 3 && rng.percent(15) {
         faults.push((rng.between(3 * SECOND, load_us - 5 * SECOND), Fault::FlipAfterAck));
     }
-    let mut rot_rng = rng.aside();
-    if n_stores > 1 && rot_rng.percent(ROT_PERCENT) {
-        let stopped_percent = rot_rng.pick(&[0, 50, 100, 100]).unwrap_or_default();
-        let rot = Fault::Rot(stopped_percent, rot_rng.between(50 * MS, 2 * SECOND));
-        faults.push((rot_rng.between(3 * SECOND, load_us - SECOND), rot));
+    let mut bit_rot_rng = rng.aside();
+    if n_stores > 1 && bit_rot_rng.percent(BIT_ROT_PERCENT) {
+        let stopped_percent = bit_rot_rng.pick(&[0, 50, 100, 100]).unwrap_or_default();
+        let bit_rot = Fault::BitRot(stopped_percent, bit_rot_rng.between(50 * MS, 2 * SECOND));
+        faults.push((bit_rot_rng.between(3 * SECOND, load_us - SECOND), bit_rot));
     }
     if n_stores == 1 && rng.percent(20) {
         faults.push((rng.between(SECOND, load_us / 2), Fault::Grow));
     }
-    // The damage comes just before other faults, so that these hit its repair.
+    // The corruption comes just before other faults, so that these hit its repair.
     if n_stores > 1 && faults.len() % 3 == 0 {
         let times: Vec<_> = faults.iter().map(|&(at, _)| at.saturating_sub(20 * MS)).collect();
-        faults.extend(times.into_iter().map(|at| (at, Fault::DamageArchive(FaultTarget::All))));
+        faults.extend(times.into_iter().map(|at| (at, Fault::CorruptArchive(FaultTarget::All))));
     }
     faults.sort_by_key(|(at, _)| *at);
     faults
@@ -210,8 +210,8 @@ pub(crate) fn with_majority_rollback(
             fault,
             Fault::Flip(..)
                 | Fault::FlipAfterAck
-                | Fault::DamageArchive(_)
-                | Fault::Rot(..)
+                | Fault::CorruptArchive(_)
+                | Fault::BitRot(..)
                 | Fault::Replace(_)
                 | Fault::Grow
                 | Fault::Shrink(_)

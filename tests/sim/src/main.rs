@@ -75,15 +75,15 @@ struct Seeds {
     /// Number of threads
     #[arg(long, default_value_t = 2)]
     threads: usize,
-    /// Skip the seeds in which no topic uses up its share of the disk
+    /// Skip the seeds in which no topic uses up its disk quota
     #[arg(long)]
     only_shortages: bool,
     /// Skip the seeds in which no disk is restored from an old copy
     #[arg(long)]
     only_restores: bool,
-    /// Skip the seeds in which the disks of the nodes are not all damaged at once
+    /// Skip the seeds in which the disks of the nodes are not all corrupted at once
     #[arg(long)]
-    only_rot: bool,
+    only_bit_rot: bool,
 }
 
 fn seeds(text: &str) -> Result<(u64, u64), String> {
@@ -111,7 +111,7 @@ fn run_seeds(seeds: &Seeds) -> Summary<Stats> {
     let is_chosen = |plan: &Plan| {
         (plan.has_shortage() || !seeds.only_shortages)
             && (plan.has_restore() || !seeds.only_restores)
-            && (plan.has_rot() || !seeds.only_rot)
+            && (plan.has_bit_rot() || !seeds.only_bit_rot)
     };
     let summary = sweep(seeds.nodes, range, seeds.threads, is_chosen);
     print_summary(seeds.nodes, &summary);

@@ -38,12 +38,12 @@ pub(crate) struct Node {
     pub(crate) admission: Option<Admission>,
     /// An older copy of the disk, like a backup.
     pub(crate) copy: Option<SimDisk>,
-    /// Whether the disk was replaced by an older copy. The replica may then report damage.
+    /// Whether the disk was replaced by an older copy. The replica may then report corruption.
     pub(crate) is_rolled_back: bool,
     /// Whether a bit of the disk was flipped, and the replica has not made up for it yet.
     pub(crate) is_flipped: bool,
     /// Whether the disk has rotted, and the node has not healed yet.
-    pub(crate) is_rotten: bool,
+    pub(crate) has_bit_rot: bool,
     /// The repair for which its start waits.
     pub(crate) repair: Option<StartRepair>,
     /// Whether a bit is to be flipped after its next write of events.
@@ -80,7 +80,7 @@ impl Node {
             copy: None,
             is_rolled_back: false,
             is_flipped: false,
-            is_rotten: false,
+            has_bit_rot: false,
             repair: None,
             awaits_flip: false,
             batches: BTreeMap::new(),

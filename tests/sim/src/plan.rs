@@ -228,9 +228,9 @@ impl Plan {
         faults.any(|(_, it)| matches!(it, Fault::Restore(..) | Fault::RestoreFollowers(_)))
     }
 
-    /// Whether all disks are damaged at once.
-    pub fn has_rot(&self) -> bool {
-        self.faults.iter().any(|(_, it)| matches!(it, Fault::Rot(..)))
+    /// Whether all disks are corrupted at once.
+    pub fn has_bit_rot(&self) -> bool {
+        self.faults.iter().any(|(_, it)| matches!(it, Fault::BitRot(..)))
     }
 
     fn with_shortage(self, rng: &mut SimRng) -> Self {
@@ -282,8 +282,8 @@ impl Plan {
         self
     }
 
-    /// Whether the state of a group can have no room at some time of the run.
-    pub(crate) fn may_lack_room(&self) -> bool {
+    /// Whether the state of a group can have no capacity at some time of the run.
+    pub(crate) fn may_lack_capacity(&self) -> bool {
         let fills_disk = |(_, fault): &(u64, Fault)| matches!(fault, Fault::Full(..));
         self.shortage.is_some() || self.faults.iter().any(fills_disk)
     }

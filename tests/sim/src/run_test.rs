@@ -22,10 +22,10 @@ const RARE: [&str; 8] = [
     "erased_requests",
     "forbidden_ticket_answers",
     "lagging_reads",
-    "objections",
+    "rejections",
     "repeated_steps",
     "stale_reads",
-    "standstills",
+    "stalls",
 ];
 
 /// Every counter in [`Stats`] must rise, including those added later. If one stays at zero, find a seed for it with

@@ -2,7 +2,7 @@
 
 mod admin;
 
-mod archive_damage;
+mod archive_corruption;
 
 mod asks;
 
@@ -12,9 +12,9 @@ mod connect;
 
 mod crash;
 
-mod disk_damage;
+mod disk_corruption;
 
-mod disk_shares;
+mod disk_quotas;
 
 mod drive;
 
@@ -44,9 +44,9 @@ mod notes;
 
 mod publish;
 
-mod rot;
+mod bit_rot;
 
-mod rot_of_state;
+mod bit_rot_of_state;
 
 mod scheduled;
 
@@ -56,7 +56,7 @@ mod services;
 
 mod slow_disks;
 
-mod standstill;
+mod stall;
 
 mod start_repair;
 
@@ -94,7 +94,7 @@ pub(crate) use publish::Calls;
 use admin::AdminRequest;
 use asks::Asking;
 use cancellations::Cancellations;
-use disk_shares::DiskShortage;
+use disk_quotas::DiskShortage;
 use duplicates::ChosenIds;
 use erasures::Erasures;
 use gaps::StoredEvents;
@@ -146,8 +146,8 @@ pub(crate) struct Simulation {
     slow_disks: Option<SlowDisks>,
     erasures: Erasures,
     stored_events: StoredEvents,
-    /// The topics with damage in an archive, each with the index of that node.
-    damaged_topics: BTreeMap<TopicId, usize>,
+    /// The topics with corruption in an archive, each with the index of that node.
+    corrupted_topics: BTreeMap<TopicId, usize>,
     scheduled: ScheduledEvents,
     scheduling: Scheduling,
     stateful: Stateful,
@@ -224,7 +224,7 @@ impl Simulation {
             slow_disks: None,
             erasures: Erasures::default(),
             stored_events: StoredEvents::new(),
-            damaged_topics: BTreeMap::new(),
+            corrupted_topics: BTreeMap::new(),
             scheduled: ScheduledEvents::default(),
             scheduling: Scheduling::default(),
             stateful: Stateful::default(),

@@ -123,7 +123,7 @@ counts! {
     /// Answers of a group that their ticket does not name.
     forbidden_ticket_answers,
     /// Successes to which the leader could object, and which then counted as failures.
-    objections,
+    rejections,
     /// Steps that a handler has called (I49, I50).
     steps,
     /// Such calls that repeated an earlier call, whose record was not confirmed.
@@ -140,12 +140,12 @@ counts! {
     late_cancellations,
     /// Handler calls that were interrupted.
     interruptions,
-    /// Handler calls that emitted to a topic which had used up its share of the disk.
-    emits_at_share,
+    /// Handler calls that emitted to a topic which had used up its disk quota.
+    emits_at_quota,
     /// Handler calls that had to wait, because their group had emitted too much to such topics.
-    emits_without_room,
-    /// Runs with emits at a share, in which all groups worked off their backlogs before there was space again (I45).
-    backlogs_at_share,
+    emits_without_capacity,
+    /// Runs with emits at a quota, in which all groups worked off their backlogs before there was space again (I45).
+    backlogs_at_quota,
     /// Dead letters at the end of runs.
     dead_letters,
     /// Service instances that were admitted.
@@ -172,8 +172,8 @@ counts! {
     disk_errors,
     /// Flipped bits.
     flips,
-    /// Archive files that were damaged, cut or lost.
-    damaged_archive_files,
+    /// Archive files that were corrupted, cut or lost.
+    corrupted_archive_files,
     /// Places at which disks have rotted.
     harms,
     /// Repairs before a start.
@@ -183,7 +183,7 @@ counts! {
     /// Disks that were replaced by an old copy.
     rollbacks,
     /// Runs that ended without a leader, and with a true explanation of that.
-    standstills,
+    stalls,
     /// Starts that cut off the end of a log.
     tail_cuts,
     /// Other faults.
@@ -226,8 +226,8 @@ counts! {
     fetches,
     /// Membership changes.
     changes,
-    /// Replicas that reported damage.
-    damages,
+    /// Replicas that reported corruption.
+    corruptions,
     /// Lines of the checked histories.
     lines,
 }

@@ -79,7 +79,7 @@ open_enum! {
         NoHandler = "no_handler",
         /// The event becomes a dead letter, and the quota of dead letters is used up.
         DeadLetterQuota = "dead_letter_quota",
-        /// The event makes the state of its key larger, and the service has reached its limit or its share of the disk.
+        /// The event makes the state of its key larger, and the service has reached its limit or its disk quota.
         StateLimit = "state_limit",
         /// The event is a possible poison event: a process crashed while it handled the event. It waits
         /// for its turn among such events.
@@ -197,8 +197,8 @@ impl WaitInfo {
             WaitReason::Operator => "an operator to retry a failed event",
             WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
             WaitReason::NoHandler => &format!("an instance that handles {shown}"),
-            WaitReason::DeadLetterQuota => "room for a dead letter",
-            WaitReason::StateLimit => "room for a larger state",
+            WaitReason::DeadLetterQuota => "capacity for a dead letter",
+            WaitReason::StateLimit => "capacity for a larger state",
             WaitReason::PoisonEvent => {
                 "a turn to run alone with all nodes up, after a process crashed"
             }

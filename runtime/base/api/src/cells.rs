@@ -20,7 +20,7 @@ pub struct CellInfo {
     pub unsent: u64,
     /// The age of the oldest of them, in milliseconds.
     pub unsent_age_ms: Option<u64>,
-    /// The messages that wait for this cell at the broker, in its channels and in the entrances. A message in a channel
+    /// The messages that wait for this cell at the broker, in its channels and in the ingress topics. A message in a channel
     /// can have many events. `None` while the broker does not tell.
     pub unread: Option<u64>,
     /// The age of the oldest of them, in milliseconds.

@@ -102,7 +102,7 @@ open_enum! {
         Leader = "leader",
         Follower = "follower",
         Candidate = "candidate",
-        /// It has found damage, and neither votes nor replies.
+        /// It has found corruption, and neither votes nor replies.
         Halted = "halted",
     }
 }
@@ -199,7 +199,7 @@ open_enum! {
         NotCatchingUp = "not_catching_up",
         RoundTrip = "round_trip",
         ClocksDiffer = "clocks_differ",
-        Damaged = "damaged",
+        Corrupted = "corrupted",
         NoGoodCopy = "no_good_copy",
         Repaired = "repaired",
         DiskFull = "disk_full",
@@ -208,7 +208,7 @@ open_enum! {
         ArchiveFailed = "archive_failed",
         StoreFailed = "store_failed",
         WipeFailed = "wipe_failed",
-        DiskShareUsedUp = "disk_share_used_up",
+        DiskQuotaUsedUp = "disk_quota_used_up",
         StateFull = "state_full",
         LargeState = "large_state",
         ScheduleOverdue = "schedule_overdue",
@@ -234,7 +234,7 @@ open_enum! {
         EventCycle = "event_cycle",
         EmittedDuplicate = "emitted_duplicate",
         UnhandledType = "unhandled_type",
-        ShareExceeded = "share_exceeded",
+        QuotaExceeded = "quota_exceeded",
         CredentialExpiring = "credential_expiring",
         CredentialExpired = "credential_expired",
         UnusableSchema = "unusable_schema",

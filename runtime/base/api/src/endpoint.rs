@@ -19,7 +19,7 @@ pub enum Permission {
     LeaseHolder,
     /// Every role but `service`.
     Metrics,
-    /// The roles `viewer`, `reader` and `team`. The data that the caller may not read are concealed.
+    /// The roles `viewer`, `reader` and `team`. The data that the caller may not read are redacted.
     Viewer,
     /// The role `reader`, or a team that owns or consumes the `{topic}`.
     TopicReader,

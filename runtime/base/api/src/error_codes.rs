@@ -66,7 +66,7 @@ codes! {
     SCHEMA_MISMATCH = "T0129" 422 Never "event does not match its schema"
         "correct the fields that the errors name; `tidings schema ls` lists the schemas; nothing was \
          stored";
-    DISK_SHARE_USED_UP = "T0135" 503 SameRequest "topic has used up its share of the disk"
+    DISK_QUOTA_USED_UP = "T0135" 503 SameRequest "topic has used up its disk quota"
         "`tidings status` says how to free space; then send the same request again; nothing was stored";
     IDS_FORGOTTEN = "T0139" 504 Unknown "retry comes too late to be recognized"
         "this retry has stored nothing, but an earlier attempt may have; look for the events with \
@@ -79,10 +79,10 @@ codes! {
         "a restore, a recovery or the removal of a topic may have undone events that you have seen; \
          begin again at `start`, or without the position; nothing was done";
 
-    // T015: the shares of credentials.
-    SHARE_EXCEEDED = "T0150" 429 SameRequest "credential exceeds its share"
+    // T015: the quotas of credentials.
+    QUOTA_EXCEEDED = "T0150" 429 SameRequest "credential exceeds its quota"
         "slow down, and send the same request again after the time in retry-after; nothing was done";
-    SHARE_FULL = "T0151" 409 Never "credential has used up its share"
+    QUOTA_FULL = "T0151" 409 Never "credential has used up its quota"
         "an operator can remove the topics, services or schemas that it no longer needs";
 
     // T02: the request itself.
@@ -149,7 +149,7 @@ codes! {
     COMMAND_REFUSED = "T0307" 409 Never "command refused"
         "nothing was done";
     LOG_UNREADABLE = "T0308" 500 SameRequest "log cannot be read"
-        "ask another node; `tidings status` says whether this node is damaged, and how to repair it";
+        "ask another node; `tidings status` says whether this node is corrupted, and how to repair it";
     NOT_READY = "T0309" 503 SameRequest "node is not ready"
         "wait; the detail names what is missing";
     TOO_EARLY = "T0310" 409 SameRequest "not possible yet"
@@ -191,7 +191,7 @@ codes! {
         "look at the handler that the detail names, or advance in smaller steps; the clock stays where it is";
     STEP_FENCED = "T0350" 409 Never "attempt no longer counts"
         "end the handler, and report the outcome `release`; no step was recorded";
-    NO_ROOM_FOR_STEPS = "T0351" 507 Never "no room for steps"
+    NO_CAPACITY_FOR_STEPS = "T0351" 507 Never "no capacity for steps"
         "end the handler, and report the outcome `unavailable`; the event comes again, and uses no attempt";
     STEPS_TOO_LARGE = "T0352" 413 Never "steps are too large"
         "report the outcome `unstorable`; keep large results elsewhere, and record where they are";

@@ -99,7 +99,7 @@ routes! {
             query DryRunQuery, body TopicSettings => 200, json TopicChangeInfo;
         /// Remove a topic with its events.
         RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for TopicOwner, query DryRunQuery => 200, json TopicInfo;
-        /// Give up damaged events of which no node has a good copy. They become gaps for all services.
+        /// Give up corrupted events of which no node has a good copy. They become gaps for all services.
         GiveUpEvents(topic) = POST "/v1/topics/{topic}/give-up" for Admin, body LostEvents => 200, json GivenUpEvents;
     }
     "services" {

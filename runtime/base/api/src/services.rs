@@ -128,8 +128,8 @@ pub struct PatternScopeInfo {
     pub credentials: Vec<String>,
     /// The parts of the patterns that all of these credentials allow.
     pub allowed: Vec<String>,
-    /// The allowed topics that the service does not read, because of a limit or a share of subscriptions.
-    pub topics_without_room: u64,
+    /// The allowed topics that the service does not read, because of a limit or a quota of subscriptions.
+    pub topics_without_capacity: u64,
     /// The matching topics that it does not read, because only some of the credentials allow them.
     pub topics_disputed: u64,
 }
@@ -323,7 +323,7 @@ pub enum SeekPosition {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ServiceLimits {
-    /// The limit of the keyed state: a size such as `10GiB`, or `default` for only the share of the disk.
+    /// The limit of the keyed state: a size such as `10GiB`, or `default` for only the disk quota.
     pub state_bytes: Option<String>,
     /// The quota of dead letters: a size, or `default` for 4 GiB.
     pub dead_letter_bytes: Option<String>,

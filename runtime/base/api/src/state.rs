@@ -20,7 +20,7 @@ pub struct KeyedStateInfo {
     pub keys: u64,
     /// Bytes of these keys, with their states, timers, entries and asks.
     pub bytes: u64,
-    /// The limit that an operator has set for these bytes. The share of the disk applies in any case.
+    /// The limit that an operator has set for these bytes. The disk quota applies in any case.
     pub bytes_max: Option<u64>,
     /// Timers that are set, including expiries and timers whose handler has not succeeded yet.
     pub timers: u64,
@@ -35,7 +35,7 @@ pub struct KeyedStateInfo {
     pub answer_bytes: u64,
     /// The memory of its open asks.
     pub ask_memory_bytes: u64,
-    /// The service's share of the memory for asks. Beyond it, handlers that ask wait.
+    /// The service's quota of the memory for asks. Beyond it, handlers that ask wait.
     pub ask_memory_bytes_max: u64,
     /// Set while the state of a key has reached half of its limit.
     pub large: Option<LargeStateInfo>,

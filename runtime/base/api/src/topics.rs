@@ -107,7 +107,7 @@ pub enum Overrun {
     Drop,
 }
 
-/// Damaged events of one topic, as the problem `no_good_copy` names them.
+/// Corrupted events of one topic, as the problem `no_good_copy` names them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]

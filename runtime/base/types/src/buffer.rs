@@ -9,7 +9,7 @@ const SMALL_BYTES: usize = 1 << 20;
 /// A size that glibc never takes from an arena.
 const ALWAYS_MAPPED_BYTES: usize = 33 << 20;
 
-/// An empty buffer with room for at least `n_bytes`. If it is large, its memory returns to the system when it is dropped.
+/// An empty buffer with capacity for at least `n_bytes`. If it is large, its memory returns to the system when it is dropped.
 pub fn transient(n_bytes: usize) -> Vec<u8> {
     let is_small = n_bytes < SMALL_BYTES;
     Vec::with_capacity(if is_small { n_bytes } else { n_bytes.max(ALWAYS_MAPPED_BYTES) })

@@ -22,8 +22,8 @@ pub const CELLS_MAX: u16 = 64;
 pub const PARTITIONS_MAX: u16 = 256;
 /// The group whose ack floors say which events of the shared topics the broker has confirmed. It has no members.
 pub const SENDER_GROUP: &str = "bridge.cell";
-/// With the name of a topic after it, this is the group of the bridge that reads the entrance of that topic.
-pub const ENTRANCE_PREFIX: &str = "bridge.cell.";
+/// With the name of a topic after it, this is the group of the bridge that reads the ingress topic of that topic.
+pub const INGRESS_PREFIX: &str = "bridge.cell.";
 /// The type of an event that only gives an offset to a dead letter that has moved to this cell. No group gets it.
 pub const PLACEHOLDER_TYPE: &str = "tidings.moved-dead-letter.v1";
 
@@ -106,7 +106,7 @@ impl fmt::Display for Channel {
 pub enum Way {
     /// It was published or emitted here.
     Published,
-    /// It was sent to the owner of its partition, in a pack or through an entrance.
+    /// It was sent to the owner of its partition, in a pack or through an ingress topic.
     Received,
     /// It has come along with its partition.
     Moved,
@@ -136,9 +136,9 @@ impl LogPlace {
 /// Names an event among all events that a cell has ever stored, in any topic. Serials compare in the order of its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Serial {
-    /// A restored cell uses the places of its lost events again, so each restore begins a new *era*. Its number is the
+    /// A restored cell uses the places of its lost events again, so each restore begins a new *restore epoch*. Its number is the
     /// wall time of its beginning, in milliseconds since 1970.
-    pub era: u64,
+    pub restore_epoch: u64,
     pub place: LogPlace,
     /// The offset of the event in its topic, which orders the events of one section.
     pub offset: Offset,

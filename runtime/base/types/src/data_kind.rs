@@ -2,7 +2,7 @@
 //!
 //! Erasures, restores and `tests/accept/data_kinds.rs` match on [`DataKind`] without a wildcard, and each table of
 //! the store and each internal topic names its kind. So a new place for user data does not pass the compiler and the
-//! tests until it is erased, concealed, backed up and limited.
+//! tests until it is erased, redacted, backed up and limited.
 
 use std::fmt;
 

@@ -34,7 +34,7 @@ impl DuplicateCheck {
 }
 
 /// An event of a batch that was not stored, because the topic has it already. A request for which the cluster has no
-/// room is left out in the same way, so that the other events of its batch are stored.
+/// capacity is left out in the same way, so that the other events of its batch are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duplicate {
     /// Index of the event in its batch.
@@ -45,6 +45,6 @@ pub struct Duplicate {
 }
 
 impl Duplicate {
-    /// The `original` of a request whose caller has used up its share of the open requests.
+    /// The `original` of a request whose caller has used up its quota of the open requests.
     pub const REFUSED: u64 = u64::MAX;
 }

@@ -23,7 +23,7 @@ use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::ownership::{CellFilter, Ownership};
-use crate::share::ShareExceeded;
+use crate::quota::QuotaExceeded;
 use crate::step::{OpenSteps, Step};
 use crate::store::StoreWrite;
 
@@ -76,7 +76,7 @@ pub enum Effect {
     Redriven { group: GroupId, dead_letter: RedrivenEvent },
     /// An operator retries an event without waiting for its back-off.
     RetryNow { group: GroupId, topic: TopicId, offset: Offset },
-    /// Dead letters were deleted permanently or their quota was changed, so there may be room for more.
+    /// Dead letters were deleted permanently or their quota was changed, so there may be capacity for more.
     Discarded { group: GroupId },
     /// The result of a command.
     CommandApplied {
@@ -107,7 +107,7 @@ pub enum Effect {
     /// Schemas were registered or removed.
     SchemasChanged,
     /// A command of this credential was refused. Operators are told.
-    ShareExceeded(CredentialName, ShareExceeded),
+    QuotaExceeded(CredentialName, QuotaExceeded),
     /// Entries up to `index` may be deleted, once the archive has their retained events.
     Purge { index: LogIndex },
     /// A change to the store. The replica has made it before other parts see this effect.
@@ -121,7 +121,7 @@ pub enum Effect {
     /// A handler of this group has answered a ticket, and that has done nothing. The second answer to a request that
     /// the cluster still remembers has no effect at all.
     TicketMissed { group: GroupId, why: MissedTicket },
-    /// A transaction of the key with this hash was refused only because its group has no room for a further ask.
+    /// A transaction of the key with this hash was refused only because its group has no capacity for a further ask.
     AskDeferred { group: GroupId, key_hash: u64 },
     /// A new step has renewed the attempts of an event that had failed or crashed before. No crash counts any more.
     AttemptsRenewed { group: GroupId, event: TopicOffset, failures: FailureRecord },

@@ -11,7 +11,7 @@ use crate::offset::LogIndex;
 
 /// The most keys of one erasure.
 pub const ERASURE_KEYS_MAX: usize = 1_000;
-/// The room of all pending erasures in the replicated state: about 19,000 erasures of one key, or 97,000 keys.
+/// The capacity of all pending erasures in the replicated state: about 19,000 erasures of one key, or 97,000 keys.
 pub const ALL_ERASURES_BYTES_MAX: usize = 3 << 19;
 /// Replaces the error texts in memory that may quote an erased event.
 pub const ERASED_TEXT: &str = "(text removed by an erasure; see the log lines)";

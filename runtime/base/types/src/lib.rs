@@ -26,13 +26,13 @@ pub mod schema;
 
 pub mod retention;
 
-pub mod disk_share;
+pub mod disk_quota;
 
 pub mod retry;
 
 pub mod stack_trace;
 
-pub mod share;
+pub mod quota;
 
 pub mod backoff;
 

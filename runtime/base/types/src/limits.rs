@@ -302,14 +302,14 @@ pub const PAYLOAD_BYTES_DEFAULT: usize = 64 * MIB;
 pub const TOPICS_MAX: usize = 10_000;
 /// Sources outside the cluster, such as outboxes, whose positions the log keeps.
 pub const SOURCES_MAX: usize = 10_000;
-/// The bookmarks of all sources together.
-pub const ALL_BOOKMARKS_BYTES_MAX: usize = 16 * MIB;
+/// The source offsets of all sources together.
+pub const ALL_SOURCE_OFFSETS_BYTES_MAX: usize = 16 * MIB;
 /// Groups in a cluster.
 pub const GROUPS_MAX: usize = 10_000;
 /// Subscriptions of one group, whoever has created their topics.
 pub const GROUP_SUBSCRIPTIONS_MAX: usize = 1_000;
-/// The subscriptions of one group, including those within the shares of the topics' creators. Up to this number, a
-/// group also reads the topics of each creator that is within its share of this number.
+/// The subscriptions of one group, including those within the quotas of the topics' creators. Up to this number, a
+/// group also reads the topics of each creator that is within its quota of this number.
 pub const GROUP_SHARED_SUBSCRIPTIONS_MAX: usize = 2 * GROUP_SUBSCRIPTIONS_MAX;
 /// Subscriptions of all groups.
 pub const ALL_SUBSCRIPTIONS_MAX: usize = 100_000;
@@ -323,7 +323,7 @@ pub const ALL_TYPES_MAX: usize = 100_000;
 pub const SCHEMA_BYTES_MAX: usize = 128 * 1024;
 /// The versions of a schema that are kept for each owner and event type.
 pub const SCHEMA_VERSIONS_MAX: usize = 4;
-/// The schemas of one owner, so that one service cannot use up the room of the others.
+/// The schemas of one owner, so that one service cannot use up the capacity of the others.
 pub const OWNER_SCHEMA_BYTES_MAX: usize = 4 * MIB;
 /// All schemas. They are part of the checkpoint.
 pub const ALL_SCHEMA_BYTES_MAX: usize = 16 * MIB;
@@ -368,7 +368,7 @@ pub const CALL_ASKS_MAX: usize = 1_000;
 pub const ALL_REQUESTS_BYTES_MAX: usize = 48 * MIB;
 /// The part of [`ALL_REQUESTS_BYTES_MAX`] that open requests may take. Further requests are refused.
 pub const OPEN_REQUESTS_BYTES_MAX: usize = 42 * MIB;
-/// The memory of all asks with their open and queued requests. Handlers that ask wait while their group has no room.
+/// The memory of all asks with their open and queued requests. Handlers that ask wait while their group has no capacity.
 pub const ALL_ASKS_BYTES_MAX: usize = 128 * MIB;
 /// How long an answer is kept. It outlasts the id of its request, so that the last repeat still finds it.
 pub const ANSWER_KEPT_FOR: Duration = DUPLICATE_WINDOW.saturating_add(Duration::from_secs(60));
@@ -454,7 +454,7 @@ const _: () = assert!(
 const _: () = assert!(
     STACK_TRACE_BYTES_MAX + DELIVERY_EVENTS_MAX * STACK_TRACE_BYTES_MIN
         <= BATCH_STACK_TRACE_BYTES_MAX,
-    "each event of a batch must have room for a trace, and the first for a whole trace"
+    "each event of a batch must have capacity for a trace, and the first for a whole trace"
 );
 const _: () = assert!(
     SECTION_BYTES_MAX + DEAD_LETTER_OVERHEAD_BYTES <= DEAD_LETTER_BYTES_MAX
@@ -480,7 +480,7 @@ pub const EVENT_WITH_STEPS_BYTES_MAX: usize = DEAD_LETTER_BYTES_MAX - 32 * KIB;
 pub const ALL_STEPS_BYTES_MAX: usize = 128 * MIB;
 /// Bytes of steps that are on their way between one process and the leader. Further handlers wait.
 pub const PROCESS_STEP_BYTES_MAX: usize = 8 * MIB;
-/// Bytes of steps that a leader has proposed and not applied. Each group has a share of them.
+/// Bytes of steps that a leader has proposed and not applied. Each group has a quota of them.
 pub const PROPOSED_STEP_BYTES_MAX: usize = 4 * MIB;
 
 const _: () = assert!(
@@ -489,7 +489,7 @@ const _: () = assert!(
 );
 const _: () = assert!(
     SECTION_BYTES_MAX + STEP_RESULT_BYTES_MAX + 2 * KIB <= EVENT_WITH_STEPS_BYTES_MAX,
-    "the largest event must have room for the largest step"
+    "the largest event must have capacity for the largest step"
 );
 const _: () = assert!(
     EVENT_STEPS_BYTES_MAX <= PROCESS_STEP_BYTES_MAX

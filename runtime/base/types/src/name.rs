@@ -226,7 +226,7 @@ impl GroupName {
     /// [`service_of`] is the reverse.
     ///
     /// # Errors
-    /// [`BadName::Length`] if the name leaves no room for the name of the owner.
+    /// [`BadName::Length`] if the name leaves no capacity for the name of the owner.
     pub fn owned_by(&self, owner: impl Into<GroupOwner>) -> Result<Self, BadName> {
         Self::new(format!("{self}.{}", owner.into()))
     }
@@ -234,7 +234,7 @@ impl GroupName {
     /// The topic to which the timers of this group fire if it is stateful, such as `tidings.timers.orders`.
     ///
     /// # Errors
-    /// [`BadName::Length`] if the name leaves no room for the prefix.
+    /// [`BadName::Length`] if the name leaves no capacity for the prefix.
     pub fn timer_topic(&self) -> Result<TopicName, BadName> {
         TopicName::new(format!("{TIMER_TOPIC_PREFIX}.{self}"))
     }
@@ -247,7 +247,7 @@ impl GroupName {
     /// The topic that gets the ticks of this group's schedules, such as `tidings.schedules.catalog`.
     ///
     /// # Errors
-    /// [`BadName::Length`] if the name leaves no room for the prefix.
+    /// [`BadName::Length`] if the name leaves no capacity for the prefix.
     pub fn tick_topic(&self) -> Result<TopicName, BadName> {
         TopicName::new(format!("{TICK_TOPIC_PREFIX}.{self}"))
     }

@@ -50,7 +50,7 @@ pub struct TopicRetention {
 
 impl TopicRetention {
     /// Whether [`Retention::bytes`] applies to the topic.
-    pub const fn shares_bytes(&self) -> bool {
+    pub const fn quotas_bytes(&self) -> bool {
         self.age.is_none() && self.bytes.is_none() && !self.compacts
     }
 

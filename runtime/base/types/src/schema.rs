@@ -79,7 +79,7 @@ pub struct RegisteredSchema {
     pub owner: SchemaOwner,
     /// A JSON Schema. It may be invalid, because instances are not trusted.
     pub json: Arc<str>,
-    /// The credential that has registered it, and with which it ends. The schema counts towards its shares.
+    /// The credential that has registered it, and with which it ends. The schema counts towards its quotas.
     pub credential: Option<CredentialName>,
 }
 

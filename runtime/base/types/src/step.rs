@@ -109,10 +109,10 @@ pub enum StepRefused {
     #[error("this attempt no longer counts: its event is settled, or is delivered again")]
     Fenced,
     #[error(
-        "the steps of the service have used up their share of the memory; room returns when its events with steps \
+        "the steps of the service have used up their memory quota; capacity returns when its events with steps \
          are settled"
     )]
-    NoRoom,
+    NoCapacity,
     #[error("the name of a step must have 1 to {STEP_NAME_BYTES_MAX} bytes")]
     BadName,
     #[error("the result of the step has {n_bytes} bytes; the limit is {STEP_RESULT_BYTES_MAX}")]
@@ -185,7 +185,7 @@ impl StepRefused {
     /// Whether the caller may retry.
     pub const fn retry(self) -> RetryClass {
         match self {
-            Self::NoRoom => RetryClass::SameRequest,
+            Self::NoCapacity => RetryClass::SameRequest,
             Self::Fenced
             | Self::BadName
             | Self::ResultTooLarge { .. }

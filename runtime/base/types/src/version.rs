@@ -56,7 +56,7 @@ impl fmt::Display for ClusterVersion {
     }
 }
 
-/// Data has a version that this program cannot read. The data is not damaged.
+/// Data has a version that this program cannot read. The data is not corrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum UnknownVersion {
     #[error(

@@ -15,7 +15,7 @@ use tidings_core::producer::{OpenBatches, refuse};
 use tidings_core::stored::StoredEvent;
 use tidings_types::backoff::Backoff;
 use tidings_types::credential::Forbidden;
-use tidings_types::disk_share::Emission;
+use tidings_types::disk_quota::Emission;
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::event::{EventTiming, ID_BYTES, IdMaker, NewEvent};
@@ -106,7 +106,7 @@ impl RawPublisher {
         self.topic_on_behalf_of(name, None).await
     }
 
-    /// As [`Self::topic`], but a new topic counts towards the share of a credential.
+    /// As [`Self::topic`], but a new topic counts towards the quota of a credential.
     ///
     /// # Errors
     /// If creating the topic fails.
@@ -283,7 +283,7 @@ impl RawPublisher {
         let named_headers = self.headers_with_credential(events);
         let named = named_headers.iter().zip(events);
         let named: Vec<_> = named.map(|(headers, event)| NewEvent { headers, ..*event }).collect();
-        // An event at a limit has no room for the name.
+        // An event at a limit has no capacity for the name.
         let events = if !named.is_empty() && check_all(&named).is_ok() { &named } else { events };
         let n_bytes = check_all(events)?;
         // Held until the events are stored.
@@ -292,8 +292,8 @@ impl RawPublisher {
         records.push_all(events, checks);
         records.mark_scheduled();
         let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).into();
-        let check_room = || self.check_room(topic, EventTiming::Scheduled);
-        match self.run_patiently(Command::Schedule { records }.into(), check_room).await {
+        let check_capacity = || self.check_capacity(topic, EventTiming::Scheduled);
+        match self.run_patiently(Command::Schedule { records }.into(), check_capacity).await {
             Ok(CommandReply::Scheduled(duplicates)) => Ok(duplicates),
             Err(CommandError::Refused(refused)) => Err(refused.into()),
             Err(CommandError::NotProposed) => Err(PublishError::Unavailable),
@@ -352,22 +352,22 @@ impl RawPublisher {
     /// Checks that this topic takes further events now, or further scheduled events.
     ///
     /// # Errors
-    /// If they have used up their quota or their share of the disk.
-    pub fn check_room(&self, topic: TopicId, timing: EventTiming) -> Result<(), Refused> {
-        self.inner.catalog.topics.check_room(topic, timing, None)
+    /// If they have used up their quota or their disk quota.
+    pub fn check_capacity(&self, topic: TopicId, timing: EventTiming) -> Result<(), Refused> {
+        self.inner.catalog.topics.check_capacity(topic, timing, None)
     }
 
-    /// As [`Self::check_room`], for the events of a handler, which may also use the overdraft of their group.
+    /// As [`Self::check_capacity`], for the events of a handler, which may also use the burst allowance of their group.
     ///
     /// # Errors
-    /// If they have used up their quota, or both their share of the disk and the overdraft.
+    /// If they have used up their quota, or both their disk quota and the burst allowance.
     pub fn check_emission(
         &self,
         topic: TopicId,
         timing: EventTiming,
         emission: &Emission<'_>,
     ) -> Result<(), Refused> {
-        self.inner.catalog.topics.check_room(topic, timing, Some(emission))
+        self.inner.catalog.topics.check_capacity(topic, timing, Some(emission))
     }
 
     /// Writes a new id for an event of this wall time into the buffer.
@@ -418,7 +418,7 @@ impl RawPublisher {
             return store.publish(&name, events, checks, permit).map(Pending::Store);
         }
         // The state machine would refuse them too, but only after they have taken space in the log.
-        self.check_room(topic, EventTiming::Immediate)?;
+        self.check_capacity(topic, EventTiming::Immediate)?;
         let now = self.inner.clock.now();
         let batch = self.inner.batches.of(topic);
         let pushed = batch.push_all(events, checks, permit, now);

@@ -38,7 +38,7 @@ pub trait Host: Send + Sync + 'static {
     /// Waits until everything that was committed before the call is applied.
     fn catch_up(&self) -> BoxFuture<'_, Result<(), HostError>>;
 
-    /// Commits a command, and returns its result when it is applied. It is refused if its events have no room.
+    /// Commits a command, and returns its result when it is applied. It is refused if its events have no capacity.
     fn run(&self, command: Command) -> BoxFuture<'_, Result<CommandReply, HostError>>;
 
     /// The applied events of a topic, about `bytes_max` of them. The first block contains the offset `from`; there is

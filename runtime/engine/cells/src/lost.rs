@@ -23,13 +23,13 @@ pub(crate) enum Likeness {
 pub(crate) struct LostEvents(HashMap<u64, u64>);
 
 impl LostEvents {
-    /// Returns `false` if there is no room for the event.
+    /// Returns `false` if there is no capacity for the event.
     pub(crate) fn insert(&mut self, topic: &str, event: &Event) -> bool {
-        let has_room = self.0.len() < LOST_EVENTS_MAX;
-        if has_room {
+        let has_capacity = self.0.len() < LOST_EVENTS_MAX;
+        if has_capacity {
             self.0.insert(name_of(topic, event), content_of(event));
         }
-        has_room
+        has_capacity
     }
 
     pub(crate) fn compare(&self, topic: &str, event: &Event) -> Likeness {

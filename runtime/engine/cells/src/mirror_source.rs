@@ -192,16 +192,17 @@ impl<'a> Selection<'a> {
             let Some(tenure) = tenure else { continue };
             epochs.insert(strand, tenure.epoch);
             let serial = match last.filter(|last| last.epoch == tenure.epoch) {
-                Some(last) if layout.eras.has(last.serial) => continue,
+                Some(last) if layout.restore_epochs.has(last.serial) => continue,
                 Some(last) => last.serial,
-                None => layout.eras.serial(tenure.since, Offset::ZERO),
+                None => layout.restore_epochs.serial(tenure.since, Offset::ZERO),
             };
             cursor.next = match found.get(&(topic, serial)) {
                 Some(&offset) => offset,
                 None => {
                     let end =
                         BTreeMap::from([(topic, ends.get(&topic).copied().unwrap_or_default())]);
-                    let start = find_start(&*self.link.host, &layout.eras, serial, &end).await?;
+                    let start =
+                        find_start(&*self.link.host, &layout.restore_epochs, serial, &end).await?;
                     start.offsets.into_values().next().expect("it has searched one topic")
                 }
             };
@@ -232,7 +233,7 @@ impl<'a> Selection<'a> {
         let mut has_stopped = false;
         'scan: while let Some(scanned) = scan.next(&*self.link.host).await? {
             for (offset, event) in scanned.events() {
-                let serial = layout.eras.serial(scanned.place, offset);
+                let serial = layout.restore_epochs.serial(scanned.place, offset);
                 if n_bytes >= SCANNED_BYTES_MAX || !self.take(pass, scanned.topic, &event, serial) {
                     has_stopped = true;
                     break 'scan;
@@ -248,13 +249,13 @@ impl<'a> Selection<'a> {
                 cursor.pass(Stamp { epoch, serial: through })
             });
         } else {
-            let serial = layout.eras.end_of(*applied);
+            let serial = layout.restore_epochs.end_of(*applied);
             self.advance(pass, &ends, |cursor, epoch| cursor.reach_end(Stamp { epoch, serial }));
         }
         Ok(has_stopped)
     }
 
-    /// Adds an event if the mirror lacks it. Returns `false` if there is no room for it.
+    /// Adds an event if the mirror lacks it. Returns `false` if there is no capacity for it.
     fn take(&mut self, pass: &Pass<'_>, topic: TopicId, event: &Event, serial: Serial) -> bool {
         let ownership = &pass.progress.layout.ownership;
         let strand = Strand { topic, partition: ownership.partition_of(event) };
@@ -304,7 +305,7 @@ impl<'a> Selection<'a> {
     fn finish(mut self, progress: &Progress, has_more: bool) -> MirrorBatch {
         let name_of = |topic| progress.layout.topics.get(&topic).cloned().expect("it stays shared");
         let mut batch = MirrorBatch { has_more, has_gap: self.has_gap, ..MirrorBatch::default() };
-        // The largest event leaves no room for the cursors of other partitions.
+        // The largest event leaves no capacity for the cursors of other partitions.
         if self.n_bytes > 2 * PASS_BYTES {
             self.strands.retain(|strand, _| strand.partition == self.last_partition);
             batch.has_more = true;
@@ -329,7 +330,8 @@ impl Advance {
     /// Whether the cursor has caught up, or has come to another owner or to the time after a restore.
     fn has_new_stage(&self) -> bool {
         let Self { asked, cursor } = self;
-        let log_of = |cursor: &MirrorCursor| cursor.last().map(|it| (it.epoch, it.serial.era));
+        let log_of =
+            |cursor: &MirrorCursor| cursor.last().map(|it| (it.epoch, it.serial.restore_epoch));
         log_of(cursor) != log_of(asked)
             || cursor.first_open_epoch != asked.first_open_epoch
             || cursor.has_caught_up != asked.has_caught_up

@@ -59,7 +59,7 @@ pub(crate) async fn run(link: &Link) {
 async fn follow_cells(link: &Link, topics: &BTreeSet<TopicId>) {
     // Nothing has caught up while the state is read.
     link.report(|status| status.n_mirrors_behind = 1);
-    let topics = &topics_with_room(link, topics).await;
+    let topics = &topics_with_capacity(link, topics).await;
     if topics.is_empty() {
         link.report(|status| status.n_mirrors_behind = 0);
         return pending().await;
@@ -87,28 +87,33 @@ async fn follow_cells(link: &Link, topics: &BTreeSet<TopicId>) {
     }
 }
 
-/// Names those of the topics whose mirrors have room, and reports the others.
-async fn topics_with_room(link: &Link, topics: &BTreeSet<TopicId>) -> BTreeMap<TopicName, TopicId> {
-    let without_room = loop {
+/// Names those of the topics whose mirrors have capacity, and reports the others.
+async fn topics_with_capacity(
+    link: &Link,
+    topics: &BTreeSet<TopicId>,
+) -> BTreeMap<TopicName, TopicId> {
+    let without_capacity = loop {
         let wanted = topics.clone();
-        let found =
-            link.read(move |state| state.cells().mirrors_without_room(wanted.into_iter())).await;
+        let found = link
+            .read(move |state| state.cells().mirrors_without_capacity(wanted.into_iter()))
+            .await;
         if let Ok(found) = found {
             break found;
         }
         sleep(RETRY_PAUSE).await;
     };
     let shared = link.layout.borrow().topics.clone();
-    if let Some(name) = without_room.first().and_then(|topic| shared.get(topic)) {
-        let n_others = without_room.len() - 1;
+    if let Some(name) = without_capacity.first().and_then(|topic| shared.get(topic)) {
+        let n_others = without_capacity.len() - 1;
         let sentence = format!(
             "The read models of {name} and of {n_others} other topics get no events from other cells, because a cell \
              mirrors at most {MIRROR_CURSORS_MAX} partitions over all topics."
         );
         link.report(|status| status.mirror_limit = Some(sentence));
     }
-    let has_room = |topic: &TopicId| topics.contains(topic) && !without_room.contains(topic);
-    let named = shared.into_iter().filter(|(topic, _)| has_room(topic));
+    let has_capacity =
+        |topic: &TopicId| topics.contains(topic) && !without_capacity.contains(topic);
+    let named = shared.into_iter().filter(|(topic, _)| has_capacity(topic));
     named.map(|(topic, name)| (name, topic)).collect()
 }
 

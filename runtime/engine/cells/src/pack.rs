@@ -14,7 +14,7 @@ use tidings_types::runs::Runs;
 
 /// The uncompressed size from which on a pack takes no further event. A larger event travels alone.
 const PACK_BYTES: usize = 384 << 10;
-/// The most runs of a pack. A log entry has room for a limited number of sections.
+/// The most runs of a pack. A log entry has capacity for a limited number of sections.
 pub(crate) const RUNS_MAX: usize = 256;
 
 /// All events of a partition that a cell has stored after one serial and through another.
@@ -28,7 +28,7 @@ pub struct Pack {
     pub runs: Vec<Run>,
 }
 
-/// Events of one topic and one era.
+/// Events of one topic and one restore epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     pub topic: TopicName,
@@ -49,7 +49,7 @@ impl Run {
         let records = Records::parse(self.section.clone()).ok()?;
         records.check().ok()?;
         let mut numbers = &self.serials[..];
-        let mut serial = Serial { era: self.last.era, ..Serial::default() };
+        let mut serial = Serial { restore_epoch: self.last.restore_epoch, ..Serial::default() };
         let with_serial = |event| {
             let index = serial.place.index.get().checked_add(leb128::take(&mut numbers)?)?;
             let at = leb128::take(&mut numbers)?.try_into().ok()?;
@@ -104,19 +104,21 @@ impl PackBuilder {
         self.n_bytes
     }
 
-    pub(crate) fn has_room_for(&self, event: &Event) -> bool {
+    pub(crate) fn has_capacity_for(&self, event: &Event) -> bool {
         self.n_bytes + event.encoded_bytes() <= PACK_BYTES && self.runs.n_runs() < RUNS_MAX
     }
 
     /// Adds an event that has a higher serial than the others.
     pub(crate) fn push(&mut self, Outgoing { topic, serial, is_direct, event }: Outgoing<'_>) {
         let fits = |run: &RunBuilder| {
-            run.is_direct == is_direct && run.last.era == serial.era && run.topic == *topic
+            run.is_direct == is_direct
+                && run.last.restore_epoch == serial.restore_epoch
+                && run.topic == *topic
         };
         let run = self.runs.run_for(event.key_hash, fits, || RunBuilder {
             topic: topic.clone(),
             is_direct,
-            last: Serial { era: serial.era, ..Serial::default() },
+            last: Serial { restore_epoch: serial.restore_epoch, ..Serial::default() },
             serials: Vec::new(),
             records: RecordsBuilder::with_capacity(0),
         });

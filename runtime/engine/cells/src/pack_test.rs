@@ -10,14 +10,14 @@ use crate::support_test::{event, numbers_of, serial, topic_name};
 /// The topic and the key of an event, and whether it is direct.
 type Choice = (u32, u8, bool);
 
-/// The runs of events with the numbers from 1. The sixth event begins a new era.
+/// The runs of events with the numbers from 1. The sixth event begins a new restore epoch.
 fn runs_of(choices: &[Choice]) -> Vec<Run> {
     let mut builder = PackBuilder::new(serial(1));
     for (number, &(topic, key, is_direct)) in (1..).zip(choices) {
         let event = &event(number, &key.to_string(), &[7; 100]);
         builder.push(Outgoing {
             topic: &topic_name(topic),
-            serial: in_era(number),
+            serial: in_restore_epoch(number),
             is_direct,
             event,
         });
@@ -25,8 +25,8 @@ fn runs_of(choices: &[Choice]) -> Vec<Run> {
     builder.finish()
 }
 
-fn in_era(number: u64) -> Serial {
-    Serial { era: u64::from(number > 5), ..serial(number) }
+fn in_restore_epoch(number: u64) -> Serial {
+    Serial { restore_epoch: u64::from(number > 5), ..serial(number) }
 }
 
 proptest! {
@@ -41,7 +41,7 @@ proptest! {
             for (serial, event) in events {
                 let number: u64 = event.id().parse().unwrap();
                 let (topic, _, is_direct) = choices[number as usize - 1];
-                assert_eq!((serial, &run.topic, run.is_direct), (in_era(number), &topic_name(topic), is_direct));
+                assert_eq!((serial, &run.topic, run.is_direct), (in_restore_epoch(number), &topic_name(topic), is_direct));
                 assert!(event.is_from_broker() && event.payload() == [7; 100]);
             }
         }
@@ -61,10 +61,10 @@ fn only_the_order_of_a_key_splits_the_run_of_a_topic() {
 }
 
 #[test]
-fn a_damaged_run_has_no_events() {
+fn a_corrupted_run_has_no_events() {
     let mut run = runs_of(&[(1, 1, false)]).remove(0);
-    let mut damaged = run.section.to_vec();
-    *damaged.last_mut().unwrap() ^= 1;
-    run.section = damaged.into();
+    let mut corrupted = run.section.to_vec();
+    *corrupted.last_mut().unwrap() ^= 1;
+    run.section = corrupted.into();
     assert_eq!(run.events(), None);
 }

@@ -171,12 +171,13 @@ impl Receiver<'_> {
         cursor: &ChannelCursor,
         arrival: &Arrival,
     ) -> Result<Unpacked, Obstacle> {
-        let eras = &self.layout.eras;
+        let restore_epochs = &self.layout.restore_epochs;
         let is_own = cell == self.layout.ownership.cell.number;
         let mark = cursor.marks.get(&cell).copied().unwrap_or_default();
         let has_moved = |serial| cursor.moved_through.get(&cell).is_some_and(|it| serial <= *it);
-        let is_handled =
-            |run: &Run, serial| run.is_direct && (!is_own || eras.has(serial) || has_moved(serial));
+        let is_handled = |run: &Run, serial| {
+            run.is_direct && (!is_own || restore_epochs.has(serial) || has_moved(serial))
+        };
         let mut unpacked = Unpacked::default();
         for run in pack.runs.iter().filter(|run| run.last > mark && !is_handled(run, run.last)) {
             let not_shared = || Obstacle::NotShared { cell, topic: run.topic.clone() };

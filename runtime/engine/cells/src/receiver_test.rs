@@ -16,14 +16,14 @@ const CHANNEL: Channel = Channel::Partition(0);
 
 /// A pack of the topic 2 with all events that have these numbers.
 fn pack(numbers: RangeInclusive<u64>) -> Pack {
-    pack_in_era(0, numbers)
+    pack_in_restore_epoch(0, numbers)
 }
 
-fn pack_in_era(era: u64, numbers: RangeInclusive<u64>) -> Pack {
+fn pack_in_restore_epoch(restore_epoch: u64, numbers: RangeInclusive<u64>) -> Pack {
     let after = serial(numbers.start() - 1);
     let mut builder = PackBuilder::new(after);
     for number in numbers {
-        let serial = Serial { era, ..serial(number) };
+        let serial = Serial { restore_epoch, ..serial(number) };
         let event = &event(number, OWN_KEY, b"1");
         builder.push(Outgoing { topic: &topic_name(2), serial, is_direct: false, event });
     }
@@ -80,9 +80,9 @@ fn a_pack_after_a_gap_is_left_out_and_asked_for_again() {
 
 #[test]
 fn direct_events_count_only_in_their_own_cell_after_a_restore_has_lost_them() {
-    let handled = plan([(1, direct(pack(1..=1))), (2, direct(pack_in_era(9, 1..=1)))]);
+    let handled = plan([(1, direct(pack(1..=1))), (2, direct(pack_in_restore_epoch(9, 1..=1)))]);
     assert!(stored(&handled).is_empty() && !handled.is_urgent);
-    assert_eq!(stored(&plan([(1, direct(pack_in_era(9, 1..=1)))])), [1]);
+    assert_eq!(stored(&plan([(1, direct(pack_in_restore_epoch(9, 1..=1)))])), [1]);
 }
 
 #[test]
@@ -99,9 +99,9 @@ fn a_topic_that_is_not_shared_stops_the_channel_before_its_pack() {
 
 #[test]
 fn lost_direct_events_do_not_count_if_they_have_moved_with_their_partition() {
-    let moved_through = [(1, Serial { era: 9, ..serial(1) })].into();
+    let moved_through = [(1, Serial { restore_epoch: 9, ..serial(1) })].into();
     let cursor = ChannelCursor { moved_through, ..ChannelCursor::default() };
-    let plan = plan_from(cursor, [(1, direct(pack_in_era(9, 1..=2)))]);
+    let plan = plan_from(cursor, [(1, direct(pack_in_restore_epoch(9, 1..=2)))]);
     assert_eq!(stored(&plan), [2]);
     assert!(plan.received.cursors[&CHANNEL].moved_through.is_empty());
 }

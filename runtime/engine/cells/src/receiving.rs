@@ -138,7 +138,7 @@ pub(crate) async fn run(link: &Link, part: Part, outputs: Outputs) {
         tokio::select! {
             biased;
             _ = layouts.changed() => this.reload().await,
-            Some(reading) = this.readings.next(), if this.has_room() => this.take_readings(reading),
+            Some(reading) = this.readings.next(), if this.has_capacity() => this.take_readings(reading),
             () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
         this.report();
@@ -205,7 +205,7 @@ pub(crate) fn follow(link: &Link, channel: Channel, from: u64) -> BoxStream<'_, 
 }
 
 impl Receiving<'_> {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.arrivals.iter().map(|it| it.n_bytes).sum::<usize>() < ARRIVED_BYTES_MAX
     }
 
@@ -236,8 +236,8 @@ impl Receiving<'_> {
                     self.arrivals.push_back(arrival);
                 }
             }
-            let has_room = n_bytes < ARRIVED_BYTES_MAX;
-            next = has_room.then(|| self.readings.next().now_or_never()).flatten().flatten();
+            let has_capacity = n_bytes < ARRIVED_BYTES_MAX;
+            next = has_capacity.then(|| self.readings.next().now_or_never()).flatten().flatten();
         }
     }
 
@@ -331,7 +331,7 @@ impl Receiving<'_> {
 
     /// Commits a plan together with the progress that has waited.
     async fn commit(&mut self, mut received: Received) -> Result<(), HostError> {
-        // The largest event leaves no room for further cursors.
+        // The largest event leaves no capacity for further cursors.
         let n_bytes: usize = received.sections.iter().map(|it| it.body.len()).sum();
         for channel in self.unrecorded.iter().filter(|_| n_bytes <= COMMAND_BYTES) {
             let cursor = || self.cursors.get(channel).cloned().unwrap_or_default();
@@ -394,7 +394,7 @@ impl Receiving<'_> {
             status.n_unread =
                 behind.clone().map(|tap| tap.n_pending).sum::<u64>() + times.len() as u64;
             status.unread_since_ms = times.chain(behind.map(|tap| tap.last_stored_ms)).min();
-            // If the log has no room, only the services that wait for a read model could make some.
+            // If the log has no capacity, only the services that wait for a read model could make some.
             status.has_caught_up =
                 self.failure.is_some() || self.taps.values().all(|tap| tap.backlog_end.is_none());
         });

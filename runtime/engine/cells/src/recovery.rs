@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
-use tidings_state_machine::{Eras, IncomingPhase, Recovery, StateMachine, request_name};
+use tidings_state_machine::{IncomingPhase, Recovery, RestoreEpochs, StateMachine, request_name};
 use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
 use tidings_types::cell::moves::Release;
@@ -35,7 +35,7 @@ use crate::status::Part;
 use crate::wire::{Envelope, Message};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time without a repeated event after which the recovery ends. Timers, outboxes and entrances need it to catch up.
+/// The time without a repeated event after which the recovery ends. Timers, outboxes and ingress topics need it to catch up.
 const QUIET: Duration = Duration::from_secs(5);
 /// The same if some emitted events have not come again.
 const QUIET_IF_MISSING: Duration = Duration::from_secs(30);
@@ -171,16 +171,19 @@ async fn search_all(
     recovery: &Recovery,
     visit: &Visit<'_>,
 ) -> Result<Vec<Searched>, LinkError> {
-    let eras = link.layout.borrow().eras.clone();
+    let restore_epochs = link.layout.borrow().restore_epochs.clone();
     let partitions = 0..link.cell.n_partitions;
-    try_join_all(partitions.map(|partition| search(link, recovery, &eras, partition, visit))).await
+    try_join_all(
+        partitions.map(|partition| search(link, recovery, &restore_epochs, partition, visit)),
+    )
+    .await
 }
 
 /// Visits the lost events that the receiver of a partition gets. It leaves out the packs after a gap, as that does.
 async fn search(
     link: &Link,
     recovery: &Recovery,
-    eras: &Eras,
+    restore_epochs: &RestoreEpochs,
     partition: u16,
     visit: &Visit<'_>,
 ) -> Result<Searched, LinkError> {
@@ -219,9 +222,9 @@ async fn search(
                 }
                 is_first = false;
                 mark = mark.max(pack.through);
-                for run in pack.runs.iter().filter(|run| !eras.has(run.last)) {
+                for run in pack.runs.iter().filter(|run| !restore_epochs.has(run.last)) {
                     let events = run.events().unwrap_or_default();
-                    let lost = events.iter().filter(|(serial, _)| !eras.has(*serial));
+                    let lost = events.iter().filter(|(serial, _)| !restore_epochs.has(*serial));
                     lost.for_each(|(_, event)| visit(run.topic.as_str(), event));
                 }
             }
@@ -291,9 +294,11 @@ impl Replay<'_> {
 
     async fn start_scan(&self) -> Result<LogScan, LinkError> {
         let progress = self.link.progress.borrow().clone();
-        let eras = &progress.layout.eras;
-        let after = eras.end_of(self.recovery.restored_through);
-        Ok(LogScan::new(&find_start(&*self.link.host, eras, after, &progress.ends).await?.offsets))
+        let restore_epochs = &progress.layout.restore_epochs;
+        let after = restore_epochs.end_of(self.recovery.restored_through);
+        Ok(LogScan::new(
+            &find_start(&*self.link.host, restore_epochs, after, &progress.ends).await?.offsets,
+        ))
     }
 
     /// Keeps the answers to the lost requests. They can come before a handler has made its request again.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use tidings_log::Block;
-use tidings_state_machine::Eras;
+use tidings_state_machine::RestoreEpochs;
 use tidings_types::cell::{LogPlace, Serial};
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
@@ -126,7 +126,7 @@ impl TopicScan {
         // Otherwise the events after a malformed one would be skipped in silence.
         if self.blocks.iter().any(|it| !it.is_gap() && it.records.check().is_err()) {
             self.blocks.clear();
-            return Err(unreadable("or a later one is damaged"));
+            return Err(unreadable("or a later one is corrupted"));
         }
         Ok(0)
     }
@@ -142,7 +142,7 @@ pub(crate) struct ScanStart {
 /// Searches the events below these ends for those after a serial.
 pub(crate) async fn find_start(
     host: &dyn Host,
-    eras: &Eras,
+    restore_epochs: &RestoreEpochs,
     after: Serial,
     ends: &BTreeMap<TopicId, Offset>,
 ) -> Result<ScanStart, HostError> {
@@ -155,7 +155,7 @@ pub(crate) async fn find_start(
             let middle = low.plus(high.since(low) / 2);
             let block = host.read_events(topic, middle, 1).await?.into_iter().next();
             // A gap has the place of its last event, so it can only make the start earlier.
-            if block.is_some_and(|block| eras.serial(place_of(&block), middle) <= after) {
+            if block.is_some_and(|block| restore_epochs.serial(place_of(&block), middle) <= after) {
                 low = middle.next();
             } else {
                 high = middle;

@@ -116,7 +116,7 @@ impl Sender {
         self.stops.front().map(|stop| stop.stored_ms)
     }
 
-    pub(crate) const fn has_room(&self) -> bool {
+    pub(crate) const fn has_capacity(&self) -> bool {
         self.n_queued_bytes < QUEUED_BYTES_MAX
     }
 
@@ -128,7 +128,7 @@ impl Sender {
         lost: Option<&Arc<LostEvents>>,
     ) {
         let Some(topic) = layout.topics.get(&scanned.topic) else { return };
-        let of_section = layout.eras.serial(scanned.place, Offset::ZERO);
+        let of_section = layout.restore_epochs.serial(scanned.place, Offset::ZERO);
         for (offset, event) in scanned.events().filter(|(_, it)| !it.is_from_broker()) {
             let serial = Serial { offset, ..of_section };
             // A topic can have events from before it was shared.
@@ -144,7 +144,7 @@ impl Sender {
             if serial <= outlet.confirmed.through {
                 continue;
             }
-            if outlet.queue.back().is_none_or(|pack| !pack.has_room_for(&event)) {
+            if outlet.queue.back().is_none_or(|pack| !pack.has_capacity_for(&event)) {
                 outlet.queue.push_back(PackBuilder::new(serial));
             }
             // A pack must pass it nevertheless. Otherwise a sender that goes back after the recovery would send it.
@@ -153,7 +153,7 @@ impl Sender {
             }
             let tenure = layout.ownership.tenure(partition);
             let is_direct = tenure.is_some_and(|it| it.was_direct(scanned.place));
-            let pack = outlet.queue.back_mut().expect("it has room");
+            let pack = outlet.queue.back_mut().expect("it has capacity");
             pack.push(Outgoing { topic, serial, is_direct, event: &event });
             self.n_queued_bytes += event.encoded_bytes();
         }
@@ -169,14 +169,14 @@ impl Sender {
 
     /// Notes that the scan has reached the ends of this moment.
     pub(crate) fn reach(&mut self, progress: &Progress, now: Instant) {
-        let eras = &progress.layout.eras;
-        self.scanned = self.scanned.max(eras.end_of(progress.applied));
+        let restore_epochs = &progress.layout.restore_epochs;
+        self.scanned = self.scanned.max(restore_epochs.end_of(progress.applied));
         // Such a partition becomes direct when a pack comes back that is not older than its last event.
         for (&partition, &last) in &progress.indirect {
             let Some(outlet) = self.outlets.get_mut(usize::from(partition)) else { continue };
             let through =
                 outlet.current.as_ref().map_or(outlet.confirmed.through, |it| it.pack.through);
-            if through < eras.end_of(last) && outlet.current.is_none() {
+            if through < restore_epochs.end_of(last) && outlet.current.is_none() {
                 outlet.due = Some(now);
             }
         }

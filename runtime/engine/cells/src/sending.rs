@@ -126,15 +126,15 @@ impl Sending<'_> {
         }
     }
 
-    /// Reads the next events of the log. Returns whether there are more for which the sender has room.
+    /// Reads the next events of the log. Returns whether there are more for which the sender has capacity.
     async fn read_log(&mut self, progress: &Progress) -> Result<bool, HostError> {
         self.scan.extend_to(&progress.ends);
         let lost = self.inputs.lost.borrow().clone();
         let mut n_bytes = 0;
         let mut first_ms = None;
         let has_more = loop {
-            if n_bytes >= STEP_BYTES || !self.sender.has_room() {
-                break Ok(self.sender.has_room());
+            if n_bytes >= STEP_BYTES || !self.sender.has_capacity() {
+                break Ok(self.sender.has_capacity());
             }
             match self.scan.next(&*self.link.host).await {
                 Ok(Some(scanned)) => {
@@ -218,8 +218,9 @@ impl Sending<'_> {
         let resends: Vec<_> = by_partition.into_values().collect();
         let Some(after) = resends.iter().map(|it| it.after).min() else { return };
         let layout = Arc::clone(&self.link.layout.borrow());
-        let after = after.max(layout.eras.start());
-        let start = find_start(&*self.link.host, &layout.eras, after, self.sender.floors()).await;
+        let after = after.max(layout.restore_epochs.start());
+        let start =
+            find_start(&*self.link.host, &layout.restore_epochs, after, self.sender.floors()).await;
         let Ok(start) = start else { return };
         warn!(
             n_partitions = resends.len(),
@@ -232,7 +233,8 @@ impl Sending<'_> {
                  retention may have deleted some of those of the topic {topic}. Keep its events for longer."
             ));
         }
-        let is_before_restore = after.era < layout.eras.end_of(LogIndex::new(u64::MAX)).era;
+        let is_before_restore = after.restore_epoch
+            < layout.restore_epochs.end_of(LogIndex::new(u64::MAX)).restore_epoch;
         if is_before_restore && self.inputs.lost.borrow().is_none() {
             self.link.report_loss(
                 "The broker has lost events from the time when this cell was restored. The cell has sent them again, \

@@ -48,7 +48,7 @@ pub struct LinkStatus {
     pub n_mirrors_behind: usize,
     /// Why the read models get no events from a cell at present.
     pub mirror_failures: BTreeMap<u16, String>,
-    /// The sentence about the topics that have a read model, but no room for a mirror.
+    /// The sentence about the topics that have a read model, but no capacity for a mirror.
     pub mirror_limit: Option<String>,
     /// The last sentence about events that may be lost or doubled.
     pub loss: Option<String>,

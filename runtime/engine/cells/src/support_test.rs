@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidings_state_machine::Eras;
+use tidings_state_machine::RestoreEpochs;
 use tidings_types::cell::{Cell, LogPlace, Partitioner, Serial};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
@@ -29,7 +29,7 @@ pub(crate) fn topic_name(id: u32) -> TopicName {
 pub(crate) fn layout() -> Layout {
     Layout {
         ownership: Arc::new(Ownership::new(CELL)),
-        eras: Eras::default(),
+        restore_epochs: RestoreEpochs::default(),
         topics: [1, 2].map(|id| (TopicId::new(id), topic_name(id))).into(),
         mirrored: [].into(),
         unread_mirrors: [].into(),
@@ -44,7 +44,7 @@ pub(crate) fn layout() -> Layout {
 /// The serial of the event with this offset, in a log that has one event in each entry.
 pub(crate) const fn serial(number: u64) -> Serial {
     let place = LogPlace { index: LogIndex::new(number), at: 0 };
-    Serial { era: 0, place, offset: Offset::new(number) }
+    Serial { restore_epoch: 0, place, offset: Offset::new(number) }
 }
 
 /// An event whose id is this number.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tidings_state_machine::{Eras, IncomingPhase, StateMachine};
+use tidings_state_machine::{IncomingPhase, RestoreEpochs, StateMachine};
 use tidings_types::id::TopicId;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
@@ -13,7 +13,7 @@ use tidings_types::ownership::Ownership;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub(crate) ownership: Arc<Ownership>,
-    pub(crate) eras: Eras,
+    pub(crate) restore_epochs: RestoreEpochs,
     pub(crate) topics: BTreeMap<TopicId, TopicName>,
     /// See [`tidings_state_machine::CellQueries::is_mirroring`].
     pub(crate) mirrored: BTreeSet<TopicId>,
@@ -62,7 +62,7 @@ impl Progress {
         let mirrored: BTreeSet<_> = shared.filter(|&it| state.cells().is_mirroring(it)).collect();
         let layout = Layout {
             ownership: Arc::clone(state.cells().ownership()?),
-            eras: state.cells().link().eras.clone(),
+            restore_epochs: state.cells().link().restore_epochs.clone(),
             topics: state.cells().shared_topics().map(|(id, name)| (id, name.clone())).collect(),
             unread_mirrors: mirrored
                 .iter()

@@ -26,7 +26,7 @@ const MAGIC: [u8; 4] = *b"tdc\x01";
 const HEADER_BYTES: usize = 18;
 const PART_BYTES: usize = MESSAGE_BYTES_MAX - HEADER_BYTES;
 const PARTS_MAX: usize = 4;
-/// The size of the largest message, which has room for a whole log entry.
+/// The size of the largest message, which has capacity for a whole log entry.
 pub const WHOLE_BYTES_MAX: usize = PARTS_MAX * PART_BYTES;
 /// The most messages of one channel whose frames are collected at a time.
 const INCOMPLETE_MAX: usize = 8;
@@ -150,7 +150,7 @@ pub struct Envelope {
 /// Why a frame is left out. If it was part of a pack, its sender is asked for that again.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum BadFrame {
-    #[error("a message is not from this release of tidings, or is damaged")]
+    #[error("a message is not from this release of tidings, or is corrupted")]
     Malformed,
     #[error("cell {from} has {n_partitions} partitions; all cells need the same cell.partitions")]
     OtherPartitions { from: u16, n_partitions: u16 },

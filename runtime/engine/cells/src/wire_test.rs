@@ -1,4 +1,4 @@
-//! A message survives its frames, whatever comes between them, and a damaged frame never becomes a message.
+//! A message survives its frames, whatever comes between them, and a corrupted frame never becomes a message.
 
 use bytes::Bytes;
 use tidings_types::cell::Cell;
@@ -37,11 +37,11 @@ fn frames_may_be_doubled_and_mixed_but_not_missing() {
 }
 
 #[test]
-fn a_damaged_or_cut_frame_is_refused() {
+fn a_corrupted_or_cut_frame_is_refused() {
     let frame = frames(CELL, &reply(1, 10)).unwrap().remove(0);
-    let mut damaged = frame.to_vec();
-    *damaged.last_mut().unwrap() ^= 1;
-    for bad in (0..frame.len()).map(|end| frame.slice(..end)).chain([damaged.into()]) {
+    let mut corrupted = frame.to_vec();
+    *corrupted.last_mut().unwrap() ^= 1;
+    for bad in (0..frame.len()).map(|end| frame.slice(..end)).chain([corrupted.into()]) {
         assert_eq!(Assembler::new(CELL).push(bad), Err(BadFrame::Malformed));
     }
 }

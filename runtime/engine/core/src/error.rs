@@ -9,8 +9,8 @@ use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::limits::{NODE_ADMITTED_BYTES_MAX, PUBLISH_TIMEOUT, SECTION_BYTES_MAX};
 use tidings_types::name::TopicName;
+use tidings_types::quota::QuotaExceeded;
 use tidings_types::retry::RetryClass;
-use tidings_types::share::ShareExceeded;
 
 use crate::stored::StoredBatch;
 
@@ -65,8 +65,8 @@ pub enum PublishError {
     Refused(#[from] Refused),
 }
 
-impl From<ShareExceeded> for PublishError {
-    fn from(exceeded: ShareExceeded) -> Self {
+impl From<QuotaExceeded> for PublishError {
+    fn from(exceeded: QuotaExceeded) -> Self {
         Self::Refused(exceeded.into())
     }
 }
@@ -94,11 +94,11 @@ impl PublishError {
             Self::NoSuchTopic { .. } | Self::Refused(Refused::NoSuchTopic { .. }) => "T0122",
             Self::Busy => "T0123",
             Self::StorageFull | Self::Refused(Refused::DiskFull) => "T0124",
-            Self::Refused(Refused::DiskShareUsedUp { .. }) => "T0135",
+            Self::Refused(Refused::DiskQuotaUsedUp { .. }) => "T0135",
             Self::Unavailable => "T0125",
             Self::Stopping => "T0126",
             Self::Unknown => "T0127",
-            Self::Refused(Refused::ShareExceeded(_) | Refused::TooManyOpenRequests) => "T0150",
+            Self::Refused(Refused::QuotaExceeded(_) | Refused::TooManyOpenRequests) => "T0150",
             Self::RefusedByBroker { .. } | Self::Refused(_) => "T0128",
         }
     }

@@ -21,7 +21,7 @@ use tidings_types::effect::{BatchReply, CommandReply, Refused};
 use tidings_types::id::{NodeId, ProducerId, Token};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::share::ShareExceeded;
+use tidings_types::quota::QuotaExceeded;
 
 use crate::session::{SessionId, ToLeader, ToMember};
 
@@ -84,7 +84,7 @@ pub enum NotProposed {
     /// The disk is full.
     StorageFull,
     /// The credential of the instance has used up its publish rate.
-    ShareExceeded(ShareExceeded),
+    QuotaExceeded(QuotaExceeded),
 }
 
 /// Why a command was not applied.

@@ -159,10 +159,10 @@ impl<R: Rng> Producer<R> {
     ///
     /// To be called again after each turn. A batch that has waited for [`PUBLISH_TIMEOUT`] is sent to fail.
     pub(crate) fn send_at(&self, next: &NextBatch, now: Duration) -> Duration {
-        let has_room = self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX
+        let has_capacity = self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX
             && self.in_flight.iter().map(|batch| batch.n_bytes).sum::<usize>()
                 < PRODUCER_BYTES_IN_FLIGHT;
-        if !(has_room && self.can_propose(now) && self.has_free_number()) {
+        if !(has_capacity && self.can_propose(now) && self.has_free_number()) {
             next.opened + PUBLISH_TIMEOUT
         } else if next.is_full || self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT {
             now
@@ -219,7 +219,7 @@ impl<R: Rng> Producer<R> {
             batch.refusal = match reason {
                 NotProposed::NotLeader | NotProposed::Busy => None,
                 NotProposed::StorageFull => Some(PublishError::StorageFull),
-                NotProposed::ShareExceeded(exceeded) => Some(exceeded.into()),
+                NotProposed::QuotaExceeded(exceeded) => Some(exceeded.into()),
             };
             self.paused_until = now + PUBLISH_REFUSED_PAUSE;
         }

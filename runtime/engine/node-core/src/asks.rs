@@ -126,7 +126,7 @@ fn item(idx: u32, request: &[u8], answer: Option<Bytes>) -> Result<AnswerItem, S
 }
 
 fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, StoreError> {
-    codec::decode(value).map_err(|error| StoreError::Damaged {
+    codec::decode(value).map_err(|error| StoreError::Corrupted {
         why: format!("a row of an ask is invalid: {error}"),
     })
 }

@@ -211,7 +211,7 @@ impl<'a> Principal<'a> {
                 let is_for_one_member =
                     *start == GroupStart::Replay || matches!(types, DeclaredTypes::Replace(_));
                 match name.owner() {
-                    Some(_) => self.check_room_for(name),
+                    Some(_) => self.check_capacity_for(name),
                     None if is_for_one_member => Err(Forbidden::Command.into()),
                     None => Ok(()),
                 }
@@ -265,7 +265,7 @@ impl<'a> Principal<'a> {
 
     /// Checks that a broadcast service may have one more group. Instances choose the ids of their data directories, so
     /// one broadcast service could otherwise use up the groups of the cluster.
-    fn check_room_for(&self, group: &GroupName) -> Result<(), Refused> {
+    fn check_capacity_for(&self, group: &GroupName) -> Result<(), Refused> {
         let service = service_of(group.as_str()).0;
         let is_sibling =
             |name: &&GroupName| *name != group && service_of(name.as_str()).0 == service;
@@ -294,7 +294,7 @@ impl<'a> Principal<'a> {
                 None => return Err(Refused::Malformed),
             }
         }
-        // In the name of another credential, it could fill the share of that caller, plant an answer, or shift blame.
+        // In the name of another credential, it could fill the quota of that caller, plant an answer, or shift blame.
         if caller.is_some_and(|caller| caller != self.credential.as_str()) {
             return Err(Refused::Malformed);
         }

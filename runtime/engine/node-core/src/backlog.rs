@@ -63,7 +63,7 @@ pub enum WaitReason {
     NoHandler(EventFilter),
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
-    /// The event makes the state of its key larger, and the group has reached its limit or its share of the disk.
+    /// The event makes the state of its key larger, and the group has reached its limit or its disk quota.
     StateLimit,
     /// The event is a possible poison event: a process crashed while it handled the event. It waits
     /// for its turn among such events, or for a node to restart.

@@ -177,7 +177,7 @@ impl Dispatcher {
     }
 
     /// Sets the number of events that all groups together may have read and not settled. The default
-    /// is [`TRACKED_POOL_EVENTS`], for which checkpoints have room.
+    /// is [`TRACKED_POOL_EVENTS`], for which checkpoints have capacity.
     #[must_use]
     pub(crate) const fn with_tracked_events(mut self, n_events: usize) -> Self {
         self.pools.n_events = n_events;
@@ -274,8 +274,8 @@ impl Dispatcher {
                 Some(found) if !found.is_stateful() => {
                     CommandFailure::Refused(Refused::NotStateful)
                 }
-                // A removal may be the only way to get room.
-                Some(found) if edit.state.is_some() && !found.commits.has_room() => {
+                // A removal may be the only way to get capacity.
+                Some(found) if edit.state.is_some() && !found.commits.has_capacity() => {
                     CommandFailure::NotProposed
                 }
                 Some(_) => {
@@ -289,22 +289,28 @@ impl Dispatcher {
     }
 
     /// Tells a group by how many bytes its state may grow. Until the first call, it has no limit.
-    pub(crate) fn set_state_room(&mut self, group: GroupId, n_bytes: impl FnOnce() -> u64) {
+    pub(crate) fn set_state_capacity(&mut self, group: GroupId, n_bytes: impl FnOnce() -> u64) {
         if let Some(found) = self.groups.get_mut(&group).filter(|it| it.is_stateful()) {
-            found.commits.room.set(n_bytes());
+            found.commits.capacity.set(n_bytes());
         }
     }
 
-    /// The groups with keys that wait for room.
-    pub(crate) fn waiting_for_room(&self) -> impl Iterator<Item = GroupId> {
-        self.groups.iter().filter(|(_, it)| it.scheduler.waits_for_room()).map(|(&group, _)| group)
+    /// The groups with keys that wait for capacity.
+    pub(crate) fn waiting_for_capacity(&self) -> impl Iterator<Item = GroupId> {
+        self.groups
+            .iter()
+            .filter(|(_, it)| it.scheduler.waits_for_capacity())
+            .map(|(&group, _)| group)
     }
 
-    /// Lets the keys of such a group start again for which there is room now.
-    pub(crate) fn offer_state_room(&mut self, now: Clocks, group: GroupId) {
-        let offer = self.groups.get_mut(&group).and_then(|it| it.commits.room.offer(now.mono_ms));
+    /// Lets the keys of such a group start again for which there is capacity now.
+    pub(crate) fn offer_state_capacity(&mut self, now: Clocks, group: GroupId) {
+        let offer =
+            self.groups.get_mut(&group).and_then(|it| it.commits.capacity.offer(now.mono_ms));
         if let Some(n_bytes) = offer {
-            self.turn(now, |this| this.with_group(group, |it, _| it.scheduler.offer_room(n_bytes)));
+            self.turn(now, |this| {
+                this.with_group(group, |it, _| it.scheduler.offer_capacity(n_bytes))
+            });
         }
     }
 
@@ -579,7 +585,7 @@ impl Dispatcher {
             | Effect::MissedCompacted { .. }
             | Effect::RetentionChanged
             | Effect::SchemasChanged
-            | Effect::ShareExceeded(..)
+            | Effect::QuotaExceeded(..)
             | Effect::Write(_)
             | Effect::DuplicateEmitted { .. }
             | Effect::TicketClosed { .. }
@@ -609,7 +615,7 @@ impl Dispatcher {
         result
     }
 
-    /// Changes one group, within its share of the memory.
+    /// Changes one group, within its memory quota.
     fn with_group<T>(
         &mut self,
         group: GroupId,
@@ -630,7 +636,7 @@ impl Dispatcher {
         let Clocks { cluster_ms: now_ms, mono_ms, wall_ms } = self.now;
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
-        let budget = self.pools.share(others);
+        let budget = self.pools.quota(others);
         found.scheduler.start_turn(now_ms, mono_ms, budget);
         let mut turn = TurnContext {
             group,

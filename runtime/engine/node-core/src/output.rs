@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tidings_core::Output;
 use tidings_core::worker_batches::Outcome;
 use tidings_log::WriteJob;
-use tidings_replica::Damage;
+use tidings_replica::Corruption;
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::name::CredentialName;
 use tidings_types::offset::Offset;
-use tidings_types::share::ShareExceeded;
+use tidings_types::quota::QuotaExceeded;
 
 use crate::task::Task;
 
@@ -23,8 +23,8 @@ pub enum NodeOutput<R> {
     Write(WriteJob),
     /// Run this task on another thread. Its result returns as [`NodeInput::TaskDone`](crate::NodeInput::TaskDone).
     Run(Task),
-    /// The replica has found damage: mark the data directory, and end the process.
-    Damaged(Damage),
+    /// The replica has found corruption: mark the data directory, and end the process.
+    Corrupted(Corruption),
     /// A notice for names, logs, metrics and checks. No decision of the node depends on it.
     Note(NodeNote),
 }
@@ -51,7 +51,7 @@ pub enum NodeNote {
     /// A notice from the dispatcher.
     Delivery(Notice),
     /// This leader has refused or throttled a credential.
-    ShareExceeded(CredentialName, ShareExceeded),
+    QuotaExceeded(CredentialName, QuotaExceeded),
 }
 
 /// Information for logs, metrics and the delivery history.

@@ -152,7 +152,7 @@ enum Work {
     ProposalLost(Token),
     EventsRead(EventRead, ReadResult),
     StoreRead(StoreResult),
-    OfferStateRoom,
+    OfferStateCapacity,
     EditState(Token, GroupId, StateEdit),
     /// A message from the member of another process.
     FromMember(NodeId, SessionId, ToLeader),
@@ -356,8 +356,8 @@ impl<R> NodeProcess<R> {
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.raise_version(now);
-            if self.delivery.dispatcher.waiting_for_room().next().is_some() {
-                self.delivery.work.push_back(Work::OfferStateRoom);
+            if self.delivery.dispatcher.waiting_for_capacity().next().is_some() {
+                self.delivery.work.push_back(Work::OfferStateCapacity);
             }
             self.plan_rest(now);
         } else if self.replica.wake_at().is_some_and(|at| at <= now.mono) {
@@ -378,7 +378,7 @@ impl<R> NodeProcess<R> {
         self.replica.needs_ticks()
             || !self.cluster.joining.is_empty()
             || !self.publish_rates.is_empty()
-            || self.delivery.dispatcher.waiting_for_room().next().is_some()
+            || self.delivery.dispatcher.waiting_for_capacity().next().is_some()
     }
 
     /// When a schedule, a scheduled event, a ticket or the check of the instances is due.

@@ -119,7 +119,7 @@ impl TaskResult {
 
 impl Task {
     /// Runs the task, which can take a long time. After an error, the process tries again. The
-    /// reader logs and remembers every read that fails because of damage.
+    /// reader logs and remembers every read that fails because of corruption.
     pub fn run(self, disk: &dyn Disk, reader: &Reader, store: &Store) -> TaskResult {
         TaskResult(match self {
             Self::Replica(task) => {
@@ -137,9 +137,9 @@ impl Task {
             }
             Self::ReadScheduled(read) => {
                 let found = read.run(store);
-                // Damage has its own log line, and lasts.
+                // Corruption has its own log line, and lasts.
                 if let Err(error) = &found
-                    && !reader.is_damaged()
+                    && !reader.is_corrupted()
                 {
                     error!(%error, "cannot read scheduled events; trying again");
                 }
@@ -148,7 +148,7 @@ impl Task {
             Self::ReadAsks(read) => {
                 let found = read.run(store);
                 if let Err(error) = &found
-                    && !reader.is_damaged()
+                    && !reader.is_corrupted()
                 {
                     error!(%error, "cannot read the asks that are complete; trying again");
                 }

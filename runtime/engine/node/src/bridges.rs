@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::status::bridge::BridgeStatus;
 use tidings_api::BridgeInfo;
-use tidings_types::cell::{ENTRANCE_PREFIX, SENDER_GROUP};
+use tidings_types::cell::{INGRESS_PREFIX, SENDER_GROUP};
 use tidings_types::name::{GroupName, TopicName};
 use tokio::time::timeout;
 
@@ -41,7 +41,7 @@ impl Bridges {
     }
 
     /// Waits until the relays of this node have published the rows that are committed by now. Returns `false` if an
-    /// outbox is paused, if rows wait for room, and after [`FLUSH_TIMEOUT`].
+    /// outbox is paused, if rows wait for capacity, and after [`FLUSH_TIMEOUT`].
     pub(crate) async fn flush_outboxes(&self) -> bool {
         let flush = async {
             let mut is_complete = true;
@@ -63,13 +63,13 @@ impl Bridges {
         self.0.iter().map(|(group, bridge)| (group.clone(), bridge.info(wall_ms))).collect()
     }
 
-    /// The shared topics of a cell whose entrance or whose packs have a backlog at the broker. Only the leader reads, so
+    /// The shared topics of a cell whose ingress topic or whose packs have a backlog at the broker. Only the leader reads, so
     /// on another node these are all shared topics.
     pub(crate) fn topics_behind_broker(&self) -> Vec<TopicName> {
         let are_packs_behind = self.0.get(SENDER_GROUP).is_some_and(|link| !link.has_caught_up());
         let behind =
             self.0.iter().filter(|(_, status)| are_packs_behind || !status.has_caught_up());
-        let topics = behind.filter_map(|(group, _)| group.as_str().strip_prefix(ENTRANCE_PREFIX));
+        let topics = behind.filter_map(|(group, _)| group.as_str().strip_prefix(INGRESS_PREFIX));
         topics.filter_map(|topic| TopicName::new(topic).ok()).collect()
     }
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod group_topics;
 pub(crate) mod keyed_semaphore;
+pub mod quotas;
 pub mod refused_services;
-pub mod shares;
 pub(crate) mod table;
 pub mod turns;

@@ -38,7 +38,7 @@ use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::RETRY_INTERVAL;
 use tidings_actors::process::ProcessHandle;
 use tidings_core::Leader;
-use tidings_replica::{Replica, Standstill, StateExport};
+use tidings_replica::{Replica, Stall, StateExport};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::id::NodeId;
@@ -138,8 +138,8 @@ impl NodeHandle {
     }
 
     /// Why this node has got nothing committed for seconds, if that is so. It only reads memory.
-    pub fn standstill(&self) -> Option<Standstill> {
-        self.parts.replica.lock_standstill().clone()
+    pub fn stall(&self) -> Option<Stall> {
+        self.parts.replica.lock_stall().clone()
     }
 
     /// Waits until this node has applied everything that the cluster had committed when this was
@@ -233,7 +233,7 @@ impl NodeHandle {
     }
 
     /// Waits until the rows that outboxes have committed by now are published. Returns `false`, within a few seconds,
-    /// if an outbox is paused, failing or behind, or if rows wait for room in their topics.
+    /// if an outbox is paused, failing or behind, or if rows wait for capacity in their topics.
     pub async fn flush_outboxes(&self) -> bool {
         self.parts.flush_outboxes().await
     }

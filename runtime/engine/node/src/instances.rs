@@ -47,7 +47,7 @@ pub(crate) struct Instances {
     /// The links of the instances that nodes host for clients over HTTP.
     pub(crate) relay: Arc<Relay>,
     /// The bytes that the instances of each credential may still put into the mailbox of the PubSub actor.
-    pub(crate) inbound_room: KeyedSemaphore<CredentialName>,
+    pub(crate) inbound_capacity: KeyedSemaphore<CredentialName>,
 }
 
 impl Instances {
@@ -61,7 +61,7 @@ impl Instances {
             listens_on,
             links: InstanceLinks::default(),
             relay: Arc::new(relay),
-            inbound_room: KeyedSemaphore::new(),
+            inbound_capacity: KeyedSemaphore::new(),
         }
     }
 }

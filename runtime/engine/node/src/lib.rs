@@ -3,7 +3,7 @@
 //! It runs the actors of `tidings-actors`, with a PubSub actor that also drives a replica. Decisions are made in
 //! `tidings-node-core`. [`lifecycle`] starts a node, and [`handle::NodeHandle`] gives access to it.
 //!
-//! The `README.md` of this crate explains threads, links, instances and shares.
+//! The `README.md` of this crate explains threads, links, instances and quotas.
 
 // Each module uses only the modules before it.
 pub mod error;

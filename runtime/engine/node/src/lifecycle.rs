@@ -37,7 +37,7 @@ use tidings_actors::time::skipping_clock::SkippingClock;
 use tidings_link::cluster::certs::cluster_id;
 use tidings_link::cluster::{Carrier, LinkError, LinkOptions, Links};
 use tidings_log::{
-    DamagedPart, Disk, Identity, LogOptions, OpenError, OpenedLog, RealDisk, WriterHandle,
+    CorruptedPart, Disk, Identity, LogOptions, OpenError, OpenedLog, RealDisk, WriterHandle,
     WriterThread,
 };
 use tidings_node_core::NodeInput;
@@ -78,7 +78,7 @@ use crate::storage::scrub::{Files, scrub};
 
 /// How long a node that stops waits for its last writes.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
-/// The repairs after which a start gives up. Each one ends one kind of damage, unless the disk keeps failing.
+/// The repairs after which a start gives up. Each one ends one kind of corruption, unless the disk keeps failing.
 const START_REPAIRS_MAX: usize = 8;
 
 /// Options of a node.
@@ -341,7 +341,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     Ok(RunningNode { handle, actors, writer, links, port, drain_timeout, threads })
 }
 
-/// Opens the data directory, and repairs it first if it is refused for damage.
+/// Opens the data directory, and repairs it first if it is refused for corruption.
 async fn open_or_repair(
     options: &NodeOptions,
     clock: &Arc<dyn Clock>,
@@ -377,14 +377,14 @@ async fn open_or_repair(
     }
 }
 
-/// Repairs a directory, and returns the parts that were damaged. Fails with `failure` if no repair can help.
+/// Repairs a directory, and returns the parts that were corrupted. Fails with `failure` if no repair can help.
 async fn repair(
     options: &NodeOptions,
     directory: Directory,
     failure: StartFailure,
     clock: &Arc<dyn Clock>,
     threads: &NodeThreads,
-) -> Result<Vec<DamagedPart>, StartError> {
+) -> Result<Vec<CorruptedPart>, StartError> {
     let Directory { disk, log_options, .. } = directory;
     let seed = getrandom::u64().map_err(|error| system("reading randomness", &error))?;
     let identity = {

@@ -20,9 +20,9 @@ use tidings_core::compression::CompressionJob;
 use tidings_core::{Input, Leader, Output};
 use tidings_link::LinkEvent;
 use tidings_link::cluster::remote::{BoxedDowncastErr, SerializedMessage, frame};
-use tidings_log::damage_marker::mark;
+use tidings_log::corruption_marker::mark;
 use tidings_node_core::{NodeInput, NodeOutput, NodeParts, NodeProcess};
-use tidings_replica::{Damage, Standstill};
+use tidings_replica::{Corruption, Stall};
 use tidings_types::seam::TurnTime;
 use tokio::time::sleep;
 use tracing::error;
@@ -105,8 +105,8 @@ pub(crate) struct NodeRole {
     n_removed: usize,
     /// Whether a [`NodeInput::Gathered`] is in the mailbox.
     is_gathered_queued: bool,
-    /// The standstill that the handle of the node shows.
-    standstill: Option<Standstill>,
+    /// The stall that the handle of the node shows.
+    stall: Option<Stall>,
 }
 
 impl NodeRole {
@@ -116,7 +116,7 @@ impl NodeRole {
         core_parts: NodeParts,
         writer: LogWriter,
     ) -> Self {
-        let ServerParts { replica, storage, peers, instances, bridges, shares, metrics, .. } =
+        let ServerParts { replica, storage, peers, instances, bridges, quotas, metrics, .. } =
             &*node.parts;
         let transport = driver.links.transport();
         let write_bytes = node.metrics().write_bytes.clone();
@@ -133,7 +133,7 @@ impl NodeRole {
             Arc::clone(transport),
             Arc::clone(storage),
             Arc::clone(bridges),
-            shares.clone(),
+            quotas.clone(),
         );
         let handle = node.clone();
         let answers = PeerAnswers {
@@ -161,7 +161,7 @@ impl NodeRole {
             leaving: LeavingProcesses::default(),
             n_removed: 0,
             is_gathered_queued: false,
-            standstill: None,
+            stall: None,
         }
     }
 
@@ -221,7 +221,7 @@ impl NodeRole {
                 NodeOutput::Process(output) => self.driver.execute(output),
                 NodeOutput::Write(job) => self.disk.write(job),
                 NodeOutput::Run(task) => self.disk.run(task),
-                NodeOutput::Damaged(damage) => self.halt(&damage),
+                NodeOutput::Corrupted(corruption) => self.halt(&corruption),
                 NodeOutput::Note(note) => self.handle_note(&note),
             }
         }
@@ -234,18 +234,18 @@ impl NodeRole {
         self.node.core().spawn(async move { pubsub.tell(Input::Compressed(job.run())) });
     }
 
-    fn halt(&self, damage: &Damage) {
-        // The replica has logged the damage. The process exits, so the reason is also written to disk
+    fn halt(&self, corruption: &Corruption) {
+        // The replica has logged the corruption. The process exits, so the reason is also written to disk
         // for the next start.
-        if damage.is_loss()
-            && let Err(error) = mark(&*self.node.parts.storage.disk, &damage.to_string())
+        if corruption.is_loss()
+            && let Err(error) = mark(&*self.node.parts.storage.disk, &corruption.to_string())
         {
-            error!(%error, "could not mark the directory as damaged");
+            error!(%error, "could not mark the directory as corrupted");
         }
         self.node.condition().set_draining();
         // The other nodes would advise replacing a node that only needs a newer program.
-        if !matches!(damage, Damage::Version(_)) {
-            self.driver.links.send_to_all(&PeerMessage::Halted { reason: damage.to_string() });
+        if !matches!(corruption, Corruption::Version(_)) {
+            self.driver.links.send_to_all(&PeerMessage::Halted { reason: corruption.to_string() });
         }
         self.node.core().spawn(async {
             sleep(HALT_NOTICE_DELAY).await;
@@ -297,7 +297,7 @@ impl Role for NodeRole {
             .set(i64::try_from(state.scheduled().n_events()).unwrap_or(i64::MAX));
         parts.metrics.current_fsync_seconds.set(replica.sync_time().as_secs_f64());
         self.node.condition().set_disk_outlier(replica.disk_speed().is_outlier());
-        parts.catalog.topics.set_limits(state.scheduled().full(), state.disk().disk_shares());
+        parts.catalog.topics.set_limits(state.scheduled().full(), state.disk().disk_quotas());
     }
 
     fn deliver_some(&mut self, now: TurnTime) -> bool {
@@ -336,11 +336,11 @@ impl Role for NodeRole {
         if replica.is_gathering() && !mem::replace(&mut self.is_gathered_queued, true) {
             self.node.parts.replica.tell(NodeInput::Gathered);
         }
-        if self.standstill.as_ref() != replica.standstill() {
-            self.standstill = replica.standstill().cloned();
-            self.node.parts.replica.lock_standstill().clone_from(&self.standstill);
+        if self.stall.as_ref() != replica.stall() {
+            self.stall = replica.stall().cloned();
+            self.node.parts.replica.lock_stall().clone_from(&self.stall);
         }
-        self.gate.check_links_and_standstill(now, replica);
+        self.gate.check_links_and_stall(now, replica);
         if self.node.parts.peers.carrier.is_some() {
             self.waiters.note_applied(replica.status().applied);
             if self.n_removed != replica.removed().count() {

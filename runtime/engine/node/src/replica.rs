@@ -23,7 +23,7 @@ use tidings_core::Leader;
 use tidings_log::Reader;
 use tidings_node_core::backlog::Backlog;
 use tidings_node_core::{NodeInput, NodeProcess};
-use tidings_replica::{Replica, Standstill};
+use tidings_replica::{Replica, Stall};
 use tidings_state_machine::{StateMachine, SubscriptionView};
 use tidings_types::id::GroupId;
 use tidings_types::limits::LEADER_WAIT_MAX;
@@ -62,7 +62,7 @@ pub(crate) struct ReplicaClient {
     pub(crate) address: Address<ToReplica>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) cluster_time: ClusterTime,
-    standstill: Mutex<Option<Standstill>>,
+    stall: Mutex<Option<Stall>>,
     condition: Arc<Condition>,
     log: Reader,
     has_peers: bool,
@@ -77,13 +77,13 @@ impl ReplicaClient {
         has_peers: bool,
     ) -> Self {
         let cluster_time = ClusterTime::default();
-        let standstill = Mutex::default();
-        Self { address, clock, cluster_time, standstill, condition, log, has_peers }
+        let stall = Mutex::default();
+        Self { address, clock, cluster_time, stall, condition, log, has_peers }
     }
 
-    /// A copy of [`Replica::standstill`], for readers that must not wait for the actor.
-    pub(crate) fn lock_standstill(&self) -> MutexGuard<'_, Option<Standstill>> {
-        self.standstill.lock()
+    /// A copy of [`Replica::stall`], for readers that must not wait for the actor.
+    pub(crate) fn lock_stall(&self) -> MutexGuard<'_, Option<Stall>> {
+        self.stall.lock()
     }
 
     pub(crate) fn is_leader(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The files of a node: its log and its store, the threads that write and read them, and the checks for damage.
+//! The files of a node: its log and its store, the threads that write and read them, and the checks for corruption.
 
 pub(crate) mod disk_work;
 pub(crate) mod keyed_state;
@@ -49,9 +49,9 @@ pub struct LogReport {
     pub space: DiskSpace,
     /// Whether writing waits for a file descriptor, and not for disk space.
     pub lacks_descriptor: bool,
-    /// The errors of the reads that have found damage and still fail.
-    pub damage: Vec<String>,
-    /// The damaged files that the start has built again.
+    /// The errors of the reads that have found corruption and still fail.
+    pub corruption: Vec<String>,
+    /// The corrupted files that the start has built again.
     pub repaired_files: Vec<String>,
     pub repairs: Repairs,
     /// Why the last checkpoint or snapshot could not be written.
@@ -118,7 +118,7 @@ impl Storage {
             n_bytes: reader.log_bytes(),
             space: reader.space(),
             lacks_descriptor: reader.lacks_descriptor(),
-            damage: reader.damage(),
+            corruption: reader.corruption(),
             repaired_files: reader.repaired_files().to_vec(),
             repairs: reader.repairs().get(),
             checkpoint_error: checkpoint,

@@ -11,7 +11,7 @@ use tidings_api::{
 use tidings_cells::status::Part;
 use tidings_node::handle::NodeHandle;
 use tidings_state_machine::{IncomingPhase, Moves, OutgoingPhase, StateMachine};
-use tidings_types::cell::{Cell, CellSettings, ENTRANCE_PREFIX, SENDER_GROUP};
+use tidings_types::cell::{Cell, CellSettings, INGRESS_PREFIX, SENDER_GROUP};
 use tidings_types::layout::cell_command::RecoveryReport;
 use tidings_types::ownership::Role;
 
@@ -109,9 +109,9 @@ impl CellFacts {
     ) -> CellInfo {
         let Cell { number, n_partitions, .. } = self.settings.cell;
         let sender = groups.iter().find(|it| it.name == SENDER_GROUP && it.lag > 0);
-        let entrances = || bridges.iter().filter(|it| is_entrance(it));
-        let n_at_entrances: u64 = entrances().filter_map(|it| it.lag).sum();
-        let ages = entrances().map(|it| it.lag_age_ms).chain(link.map(|it| it.unread_age_ms));
+        let ingress_topics = || bridges.iter().filter(|it| is_ingress(it));
+        let n_at_ingress_topics: u64 = ingress_topics().filter_map(|it| it.lag).sum();
+        let ages = ingress_topics().map(|it| it.lag_age_ms).chain(link.map(|it| it.unread_age_ms));
         let state = match link_bridge(bridges).map(|it| &it.state) {
             Some(BridgeState::Paused) => CellState::Paused,
             Some(BridgeState::Failing) => CellState::Failing,
@@ -125,7 +125,7 @@ impl CellFacts {
             n_partitions,
             unsent: sender.map_or(0, |it| it.lag),
             unsent_age_ms: sender.map(|it| it.oldest_unsettled_ms),
-            unread: link.and_then(|it| Some(it.n_unread? + n_at_entrances)),
+            unread: link.and_then(|it| Some(it.n_unread? + n_at_ingress_topics)),
             unread_age_ms: ages.max().flatten(),
             moves,
             last_recovery: self.last_recovery.as_deref().map(|report| RecoveryInfo {
@@ -187,6 +187,6 @@ pub(crate) fn link_bridge(bridges: &[BridgeInfo]) -> Option<&BridgeInfo> {
     bridges.iter().find(|it| is_link(it))
 }
 
-pub(crate) fn is_entrance(bridge: &BridgeInfo) -> bool {
-    bridge_group(&bridge.name).starts_with(ENTRANCE_PREFIX)
+pub(crate) fn is_ingress(bridge: &BridgeInfo) -> bool {
+    bridge_group(&bridge.name).starts_with(INGRESS_PREFIX)
 }

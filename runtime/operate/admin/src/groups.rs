@@ -112,7 +112,7 @@ impl Groups<'_> {
         self.get(name).await
     }
 
-    /// Replaces the limit of a stateful group for its keyed state, in bytes. With `None`, only its share of the
+    /// Replaces the limit of a stateful group for its keyed state, in bytes. With `None`, only its quota of the
     /// disk limits it. A lower limit deletes no state.
     ///
     /// # Errors
@@ -451,7 +451,7 @@ fn pattern_scope(state: &StateMachine, group: GroupId) -> Option<PatternScopeInf
     Some(PatternScopeInfo {
         credentials: scope.credentials.into_iter().map(String::from).collect(),
         allowed: scope.allowed.into_iter().map(String::from).collect(),
-        topics_without_room: scope.n_without_room as u64,
+        topics_without_capacity: scope.n_without_capacity as u64,
         topics_disputed: scope.n_disputed as u64,
     })
 }

@@ -219,9 +219,9 @@ impl Metrics {
         r.register("disk_free_bytes", "Free bytes on the disk", self.disk_free_bytes.clone());
         let text = "Memory of the writes that the store has not flushed yet";
         r.register("store_buffer_bytes", text, self.store_buffer_bytes.clone());
-        let text = "Damaged or missing parts of the data directory that were repaired";
+        let text = "Corrupted or missing parts of the data directory that were repaired";
         r.register("repairs", text, self.repairs.clone());
-        let text = "Damaged parts of which no answering node has a good copy";
+        let text = "Corrupted parts of which no answering node has a good copy";
         r.register("repairs_without_copy", text, self.repairs_without_copy.clone());
         let text = "1 if publishing and delivery continue when this node stops";
         r.register("safe_to_stop", text, self.safe_to_stop.clone());
@@ -285,7 +285,7 @@ const STATE_GAUGES: [GaugeOf<KeyedStateInfo>; 4] = [
     ("service_state_entries", "Entries in the maps of all keys", |it| plain(it.entries)),
     ("service_open_asks", "Asks that wait for answers", |it| plain(it.open_asks)),
     ("service_ask_memory_bytes", "Memory of the asks", |it| plain(it.ask_memory_bytes)),
-    ("service_ask_memory_limit_bytes", "Share of that memory", |it| plain(it.ask_memory_bytes_max)),
+    ("service_ask_memory_limit_bytes", "Quota of that memory", |it| plain(it.ask_memory_bytes_max)),
 ];
 
 const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [

@@ -14,7 +14,7 @@ use tidings_api::{
     NodeInfo, NodeRole, NodeState, PausedBy, ProblemInfo, ProblemKind, ServiceInfo, ServiceState,
     Severity,
 };
-use tidings_types::cell::{ENTRANCE_PREFIX, SENDER_GROUP};
+use tidings_types::cell::{INGRESS_PREFIX, SENDER_GROUP};
 
 use crate::problems::advice::Advice;
 use crate::problems::group::GroupProblems;
@@ -23,9 +23,9 @@ use crate::problems::text::{count, problem};
 
 mod advice;
 pub(crate) mod cell;
+mod corruption;
 pub(crate) mod credentials;
 pub(crate) mod cycle;
-mod damage;
 pub(crate) mod disk;
 pub(crate) mod duplicates;
 pub(crate) mod erasures;
@@ -35,14 +35,14 @@ mod instance;
 pub(crate) mod log;
 pub(crate) mod losses;
 pub(crate) mod node;
+mod quotas;
 pub(crate) mod replay;
 pub(crate) mod requests;
 pub(crate) mod retention;
 pub(crate) mod schedule;
 mod schemas;
 mod service;
-mod shares;
-pub(crate) mod standstill;
+pub(crate) mod stall;
 pub(crate) mod steps;
 pub(crate) mod text;
 
@@ -441,8 +441,8 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     // The events that a bridge could not write are dead letters.
     if *direction == BridgeDirection::In && *refused > 0 {
         let title = format!("{group} has refused {}", count(*refused, one, many));
-        // Besides the entrances of a cell, only the bridges that serve topics at a broker have dots in their names.
-        let place = if name.contains('.') && !group.starts_with(ENTRANCE_PREFIX) {
+        // Besides the ingress topics of a cell, only the bridges that serve topics at a broker have dots in their names.
+        let place = if name.contains('.') && !group.starts_with(INGRESS_PREFIX) {
             "among the dead letters at the broker".to_owned()
         } else {
             format!("in the topic {group}.refused")

@@ -452,11 +452,11 @@ fn a_hot_key_with_a_large_state_needs_a_map() {
 }
 
 #[test]
-fn answers_that_fill_the_share_of_the_disk_are_named() {
+fn answers_that_fill_the_quota_of_the_disk_are_named() {
     let orders = ServiceInfo {
         lag: 1,
         retrying: 1,
-        unavailable: Some(tidings_state_machine::Objection::StateFull.to_string()),
+        unavailable: Some(tidings_state_machine::Rejection::StateFull.to_string()),
         keyed_state: Some(KeyedStateInfo { answer_bytes: 1 << 30, ..KeyedStateInfo::default() }),
         ..group("orders")
     };
@@ -467,17 +467,17 @@ fn answers_that_fill_the_share_of_the_disk_are_named() {
 }
 
 #[test]
-fn steps_without_room_are_no_outage() {
-    let unavailable = Some(tidings_types::step::StepRefused::NoRoom.to_string());
+fn steps_without_capacity_are_no_outage() {
+    let unavailable = Some(tidings_types::step::StepRefused::NoCapacity.to_string());
     let orders = ServiceInfo { lag: 1, retrying: 1, unavailable, ..group("orders") };
     let [found]: [ProblemInfo; 1] =
         problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
     assert_eq!(found.kind.as_str(), "retrying");
 }
 
-/// The leader makes an ask without room wait like an event whose database is down.
+/// The leader makes an ask without capacity wait like an event whose database is down.
 #[test]
-fn asks_without_room_are_no_outage() {
+fn asks_without_capacity_are_no_outage() {
     let roomy = KeyedStateInfo {
         bytes: 9,
         ask_memory_bytes: 89,
@@ -490,7 +490,7 @@ fn asks_without_room_are_no_outage() {
         (KeyedStateInfo { bytes_max: Some(9), answer_bytes: 1, ..roomy.clone() }, "failing"),
         (roomy, "failing"),
     ] {
-        let unavailable = Some("no room".to_owned());
+        let unavailable = Some("no capacity".to_owned());
         let orders = ServiceInfo {
             lag: 1,
             retrying: 1,
@@ -500,6 +500,6 @@ fn asks_without_room_are_no_outage() {
         };
         let [found]: [ProblemInfo; 1] =
             problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
-        assert_eq!((found.kind.as_str(), found.error.as_deref()), (kind, Some("no room")));
+        assert_eq!((found.kind.as_str(), found.error.as_deref()), (kind, Some("no capacity")));
     }
 }

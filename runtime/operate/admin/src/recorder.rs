@@ -307,7 +307,7 @@ fn pause_text(reason: &PauseReason) -> String {
 const fn resume_text(reason: &PauseReason) -> &'static str {
     match reason {
         PauseReason::TooManyBlocked => "events are read again",
-        PauseReason::DeadLettersFull => "there is room for dead letters again",
+        PauseReason::DeadLettersFull => "there is capacity for dead letters again",
         PauseReason::BreakerOpen { .. } => "a circuit breaker has closed",
         PauseReason::ReadFailed { .. } => "the log can be read again",
         PauseReason::StoreFailed { .. } => "the store can be read again",

@@ -82,7 +82,7 @@ impl Schemas<'_> {
     }
 
     /// Makes a schema the newest version of its owner, and creates its topic if that is missing. Both count towards
-    /// the shares of `credential`.
+    /// the quotas of `credential`.
     ///
     /// # Errors
     /// If the command fails.

@@ -39,7 +39,7 @@ use crate::problems::requests::{missed_tickets, requests_full};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
 use crate::problems::steps::steps_full;
 use crate::problems::{
-    disk, drop_explained, duplicates, problems, retention, sort, standstill, unread_sources,
+    disk, drop_explained, duplicates, problems, retention, sort, stall, unread_sources,
 };
 use crate::recorder::Recorder;
 use crate::recorder::incidents::merge_incidents;
@@ -87,7 +87,7 @@ impl Health<'_> {
             is_degraded: false,
             detail: detail.to_owned(),
         };
-        let standstill = self.node.standstill().map(|it| it.explanation());
+        let stall = self.node.stall().map(|it| it.explanation());
         let leader = match node.leader {
             Leader::This => "leads",
             Leader::Peer(leader) => &format!("follows {leader}"),
@@ -115,7 +115,7 @@ impl Health<'_> {
         let is_disk_outlier = self.node.condition().is_disk_outlier();
         let disk_speed = if is_disk_outlier { "much slower than on the other nodes" } else { "ok" };
         let checks = [
-            match &standstill {
+            match &stall {
                 Some(explanation) => check("leader", false, explanation),
                 None => check("leader", node.leader != Leader::Unknown, leader),
             },
@@ -194,8 +194,8 @@ impl Health<'_> {
         let instances = view.instances();
         let found = problems(&nodes, &instances, &groups, &bridges);
         let mut problems = self.node.read_state(move |state| with_own_errors(state, found)).await?;
-        if let Some(standstill) = self.node.standstill() {
-            standstill::explain(&mut problems, &nodes, &standstill);
+        if let Some(stall) = self.node.stall() {
+            stall::explain(&mut problems, &nodes, &stall);
         }
         if let Some((leader, of_leader)) = view.bridges_of_leader() {
             problems.extend(unread_sources(leader, of_leader, &groups, &bridges));
@@ -204,7 +204,7 @@ impl Health<'_> {
         problems.extend(self.replay_problems(&groups).await?);
         problems.extend(loss_problems(&self.losses().await?, self.node.cluster_ms()));
         drop_explained(&mut problems);
-        problems.extend(self.node.read_state(disk::used_up_shares).await?);
+        problems.extend(self.node.read_state(disk::used_up_quotas).await?);
         let full = self.node.read_state(|state| state.scheduled().full().clone()).await?;
         problems
             .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));

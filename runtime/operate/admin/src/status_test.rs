@@ -25,7 +25,7 @@ use crate::error::{FindError, GiveUpError};
 use crate::node_test::TestNode;
 
 const SEGMENT: &str = "log/0000000000000000.seg";
-const PAYLOAD: &[u8] = b"the payload that gets damaged";
+const PAYLOAD: &[u8] = b"the payload that gets corrupted";
 
 thread_local! {
     /// The lines that this test has logged. All of its nodes run on its thread.
@@ -272,15 +272,15 @@ async fn a_wrong_clock_is_a_problem() {
     cluster.until_no_problem(follower).await;
 }
 
-/// A client's read finds the damage on a follower, and notices nothing of it.
+/// A client's read finds the corruption on a follower, and notices nothing of it.
 #[tokio::test(start_paused = true)]
 async fn a_read_waits_for_the_repair_which_is_reported() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all().await;
-    let [leader, damaged, _] = cluster.roles().await;
-    cluster.flip(damaged);
-    assert!(cluster.can_read(damaged).await);
-    let problem = cluster.problem(leader, ProblemKind::Repaired, damaged).await;
+    let [leader, corrupted, _] = cluster.roles().await;
+    cluster.flip(corrupted);
+    assert!(cluster.can_read(corrupted).await);
+    let problem = cluster.problem(leader, ProblemKind::Repaired, corrupted).await;
     assert!(problem.error.unwrap().contains("the offsets 0-1 of users"));
 }
 
@@ -301,7 +301,7 @@ async fn an_event_without_a_good_copy_is_a_problem_until_it_is_given_up() {
     let problem = cluster.problem(other, ProblemKind::NoGoodCopy, leader).await;
     assert_eq!(problem.command, "tidings topic give-up users 0 --dry-run");
     let (is_safe, reason) = cluster.safe_to_stop(leader, other).await;
-    assert!(!is_safe && reason.ends_with("is damaged and must be repaired first"), "{reason}");
+    assert!(!is_safe && reason.ends_with("is corrupted and must be repaired first"), "{reason}");
     assert!(matches!(give_up(1).await, Err(GiveUpError::Readable { offset: 1, .. })));
     assert!(matches!(give_up(9).await, Err(GiveUpError::NotRetained { .. })));
 
@@ -315,20 +315,20 @@ async fn an_event_without_a_good_copy_is_a_problem_until_it_is_given_up() {
     assert_eq!(events.len(), 1);
 }
 
-/// Only a read for a new node finds the damage. Another node must send the log, and the damaged
+/// Only a read for a new node finds the corruption. Another node must send the log, and the corrupted
 /// node must not lead again while a healthy node can.
 #[tokio::test(start_paused = true)]
 #[ignore = "takes seconds"]
-async fn a_damaged_leader_hands_over_and_does_not_take_it_back() {
+async fn a_corrupted_leader_hands_over_and_does_not_take_it_back() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all().await;
-    let [damaged, ..] = cluster.roles().await;
-    // The node cannot store the good copy that it fetches, so it stays damaged.
-    cluster.nodes[&damaged].core.disk.plan(Fault::on(DiskCall::Create).of("archive").for_ever());
-    cluster.flip(damaged);
+    let [corrupted, ..] = cluster.roles().await;
+    // The node cannot store the good copy that it fetches, so it stays corrupted.
+    cluster.nodes[&corrupted].core.disk.plan(Fault::on(DiskCall::Create).of("archive").for_ever());
+    cluster.flip(corrupted);
     cluster.start_node(4, Arc::default()).await;
     cluster.until_has_log(4).await;
-    cluster.problem(4, ProblemKind::Damaged, damaged).await;
+    cluster.problem(4, ProblemKind::Corrupted, corrupted).await;
     for _ in 0..6 {
         let [leader, ..] = cluster.roles().await;
         let disk = cluster.crash(leader).await;
@@ -336,12 +336,12 @@ async fn a_damaged_leader_hands_over_and_does_not_take_it_back() {
         cluster.start_node(leader, disk).await;
         sleep(Duration::from_secs(2)).await;
     }
-    assert_eq!(cluster.handle(damaged).reports().node().elections_won, 1);
+    assert_eq!(cluster.handle(corrupted).reports().node().elections_won, 1);
 }
 
-/// Damaged nodes still store new events, so one of them must lead, and keep leading.
+/// Corrupted nodes still store new events, so one of them must lead, and keep leading.
 #[tokio::test(start_paused = true)]
-async fn a_damaged_node_leads_if_no_healthy_one_can() {
+async fn a_corrupted_node_leads_if_no_healthy_one_can() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all().await;
     let [healthy, one, other] = cluster.roles().await;
@@ -357,12 +357,12 @@ async fn a_damaged_node_leads_if_no_healthy_one_can() {
     assert_eq!(n_won(one) + n_won(other), 1);
 }
 
-/// The log is purged up to a checkpoint, which a new node needs, and the leader's copy is damaged.
+/// The log is purged up to a checkpoint, which a new node needs, and the leader's copy is corrupted.
 #[tokio::test(start_paused = true)]
-async fn a_leader_with_a_damaged_snapshot_replaces_it() {
+async fn a_leader_with_a_corrupted_snapshot_replaces_it() {
     let mut cluster = Cluster::start().await;
-    let [damaged, ..] = cluster.roles().await;
-    let leader = &cluster.nodes[&damaged].core;
+    let [corrupted, ..] = cluster.roles().await;
+    let leader = &cluster.nodes[&corrupted].core;
     leader.command(Command::Checkpoint).await.unwrap();
     let index = leader.checkpoints().await[0];
     leader.command(Command::Purge { index }).await.unwrap();
@@ -372,14 +372,14 @@ async fn a_leader_with_a_damaged_snapshot_replaces_it() {
     cluster.start_node(4, Arc::default()).await;
     sleep(Duration::from_secs(10)).await;
     assert_eq!(n_logged("snapshot transfer failed"), 1);
-    let problem = cluster.problem(4, ProblemKind::Repaired, damaged).await;
+    let problem = cluster.problem(4, ProblemKind::Repaired, corrupted).await;
     assert!(problem.error.unwrap().contains(&name));
     cluster.handle(4).catch_up().await.unwrap();
 }
 
 /// The start needs no help, but a disk that changes bytes is worth a look.
 #[tokio::test(start_paused = true)]
-async fn damage_that_a_start_repairs_is_reported() {
+async fn corruption_that_a_start_repairs_is_reported() {
     let mut cluster = Cluster::start().await;
     let [leader, follower, _] = cluster.roles().await;
     cluster.nodes[&leader].core.command(Command::Checkpoint).await.unwrap();

@@ -64,7 +64,7 @@ impl Topics<'_> {
         self.describe_topic(self.find(name).await?).await
     }
 
-    /// Creates a topic within the share of `credential`. Returns `false` if it exists already.
+    /// Creates a topic within the quota of `credential`. Returns `false` if it exists already.
     ///
     /// # Errors
     /// If the command fails.
@@ -208,7 +208,7 @@ fn retention_info(own: &TopicRetention, cluster: &Retention) -> RetentionInfo {
         is_default_age: own.age.is_none() && !own.compacts,
         compact: own.compacts,
         bytes: own.bytes,
-        shared_bytes: (own.shares_bytes() && cluster.bytes != 0).then_some(cluster.bytes),
+        shared_bytes: (own.quotas_bytes() && cluster.bytes != 0).then_some(cluster.bytes),
     }
 }
 

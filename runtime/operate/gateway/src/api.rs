@@ -14,7 +14,7 @@ use tidings_api::routes::Route;
 use tidings_api::{AuditRecord, Endpoint, HasBody};
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::Leases;
-use tidings_types::share::Share;
+use tidings_types::quota::Quota;
 
 pub(crate) use self::response::{ApiResult, Reply};
 use self::response::{cleared, description, json, ok, ok_cleared, ok_for, untyped};
@@ -115,7 +115,7 @@ impl Api {
         &self.shared.lease_requests
     }
 
-    /// Reads a body within the caller's share of the memory, unless its credential is revoked meanwhile.
+    /// Reads a body within the caller's memory quota, unless its credential is revoked meanwhile.
     pub(crate) async fn read_body(
         &self,
         caller: &Caller,
@@ -123,15 +123,15 @@ impl Api {
         n_bytes_max: usize,
     ) -> Result<RequestBody, Problem> {
         let node = self.handle();
-        let reserve = |name| node.shares().reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
-        let share = caller.credential().map(reserve);
-        caller.until_revoked(node, self.shared.budget.read(body, n_bytes_max, share)).await?
+        let reserve = |name| node.quotas().reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
+        let quota = caller.credential().map(reserve);
+        caller.until_revoked(node, self.shared.budget.read(body, n_bytes_max, quota)).await?
     }
 
-    /// An empty part of the memory for bodies, which can grow within the caller's share.
+    /// An empty part of the memory for bodies, which can grow within the caller's quota.
     pub(crate) fn memory_of(&self, caller: &Caller) -> HeldMemory {
-        let shares = self.handle().shares();
-        let reserve = |name| shares.reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
+        let quotas = self.handle().quotas();
+        let reserve = |name| quotas.reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
         self.shared.budget.memory(caller.credential().map(reserve))
     }
 

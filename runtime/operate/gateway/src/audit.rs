@@ -139,10 +139,10 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
         let node = format!("{} of cell {cell}", record.node);
         request.extensions_mut().insert(AuditRecord { node, ..record.clone() });
     }
-    // Administrators have no share, so they can always revoke a credential.
+    // Administrators have no quota, so they can always revoke a credential.
     if let Some(credential) = caller.credential() {
         let n_bytes = 2 * (to_json(&record).len() + RECORD_OVERHEAD_BYTES);
-        node.shares().count_audit(credential, n_bytes as u32)?;
+        node.quotas().count_audit(credential, n_bytes as u32)?;
     }
     if is_backup(route) {
         try_to_store_backup(node, record.clone()).await;

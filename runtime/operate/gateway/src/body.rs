@@ -1,4 +1,4 @@
-//! Reads request bodies within bounds: size, time, the memory of all bodies, and a credential's share of it.
+//! Reads request bodies within bounds: size, time, the memory of all bodies, and a credential's quota of it.
 //!
 //! A body whose declared length is too large is refused before it is read. Memory is counted as
 //! bytes arrive, so a client that declares much and sends little does not hold the budget.
@@ -11,7 +11,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use tidings_api::error_codes;
 use tidings_http::limits::BODY_TIMEOUT;
-use tidings_node::credentials::shares::Reservation;
+use tidings_node::credentials::quotas::Reservation;
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -32,12 +32,12 @@ pub(crate) struct RequestBody {
     memory: HeldMemory,
 }
 
-/// A part of the budget, and of a credential's share of it. It is free again when this is dropped.
+/// A part of the budget, and of a credential's quota of it. It is free again when this is dropped.
 #[derive(Debug)]
 pub(crate) struct HeldMemory {
     budget: BodyBudget,
     permit: Option<OwnedSemaphorePermit>,
-    share: Option<Reservation>,
+    quota: Option<Reservation>,
 }
 
 impl Default for BodyBudget {
@@ -47,7 +47,7 @@ impl Default for BodyBudget {
 }
 
 impl BodyBudget {
-    /// Reads a body of at most `bytes_max`. If its sender has a credential, the bytes are added to `share`.
+    /// Reads a body of at most `bytes_max`. If its sender has a credential, the bytes are added to `quota`.
     ///
     /// # Errors
     /// If the body is too large, too slow or incomplete, or the budget is used up. Nothing was
@@ -56,14 +56,14 @@ impl BodyBudget {
         &self,
         body: Body,
         bytes_max: usize,
-        share: Option<Reservation>,
+        quota: Option<Reservation>,
     ) -> Result<RequestBody, Problem> {
         // Without a declared length the lower bound is 0, and the limit applies while reading.
         let n_declared = body.size_hint().lower();
         if usize::try_from(n_declared).map_or(true, |n_bytes| n_bytes > bytes_max) {
             return Err(too_large(n_declared, bytes_max));
         }
-        match timeout(BODY_TIMEOUT, self.collect(body, bytes_max, share)).await {
+        match timeout(BODY_TIMEOUT, self.collect(body, bytes_max, quota)).await {
             Ok(request_body) => request_body,
             Err(_) => {
                 let detail = format!("body did not arrive within {BODY_TIMEOUT:?}");
@@ -76,9 +76,9 @@ impl BodyBudget {
         &self,
         mut body: Body,
         bytes_max: usize,
-        share: Option<Reservation>,
+        quota: Option<Reservation>,
     ) -> Result<RequestBody, Problem> {
-        let mut request_body = RequestBody { bytes: Bytes::new(), memory: self.memory(share) };
+        let mut request_body = RequestBody { bytes: Bytes::new(), memory: self.memory(quota) };
         let mut joined = BytesMut::new();
         while let Some(frame) = body.frame().await {
             let frame =
@@ -105,9 +105,9 @@ impl BodyBudget {
         Ok(request_body)
     }
 
-    /// An empty part of the budget. The bytes by which it grows are also added to `share`.
-    pub(crate) fn memory(&self, share: Option<Reservation>) -> HeldMemory {
-        HeldMemory { budget: self.clone(), permit: None, share }
+    /// An empty part of the budget. The bytes by which it grows are also added to `quota`.
+    pub(crate) fn memory(&self, quota: Option<Reservation>) -> HeldMemory {
+        HeldMemory { budget: self.clone(), permit: None, quota }
     }
 }
 
@@ -119,7 +119,7 @@ impl HeldMemory {
     /// Takes `n_bytes` more.
     ///
     /// # Errors
-    /// If the budget or the share has no room for them. Nothing is taken.
+    /// If the budget or the quota has no capacity for them. Nothing is taken.
     pub(crate) fn grow(&mut self, n_bytes: usize) -> Result<(), Problem> {
         let n_permits = u32::try_from(n_bytes).unwrap_or(u32::MAX);
         let free = Arc::clone(&self.budget.free);
@@ -127,7 +127,7 @@ impl HeldMemory {
             let detail = format!("request bodies already use all of {BODIES_BYTES_MAX} bytes");
             Problem::new(error_codes::TOO_MANY_REQUESTS, detail)
         })?;
-        self.share.iter_mut().try_for_each(|share| share.grow(n_bytes))?;
+        self.quota.iter_mut().try_for_each(|quota| quota.grow(n_bytes))?;
         match &mut self.permit {
             Some(held) => held.merge(permit),
             none => *none = Some(permit),

@@ -9,7 +9,7 @@ use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::credential::Forbidden;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
-use tidings_types::share::{Share, ShareExceeded};
+use tidings_types::quota::{Quota, QuotaExceeded};
 use tokio::time::timeout;
 
 use crate::event_request::EventRequest;
@@ -25,7 +25,7 @@ const PROGRAM_BYTES_MAX: usize = 64;
 pub(crate) enum Caller {
     /// It has the node's token, or the node needs none.
     Operator,
-    /// Its credential has the role `admin`. Like the token, it is bound by no permissions and shares.
+    /// Its credential has the role `admin`. Like the token, it is bound by no permissions and quotas.
     Admin(Secret),
     /// It has sent this secret, which may be wrong or revoked.
     Service(Secret),
@@ -54,7 +54,7 @@ impl Caller {
         }
     }
 
-    /// The secret whose permissions and shares bind it.
+    /// The secret whose permissions and quotas bind it.
     pub(crate) const fn secret(&self) -> Option<&Secret> {
         match self {
             Self::Operator | Self::Admin(_) => None,
@@ -94,8 +94,8 @@ impl Caller {
                 return Problem::new(error_codes::TOO_MANY_REQUESTS, detail);
             };
             let exceeded =
-                ShareExceeded { share: Share::CheckSeconds, limit: CHECK_TIMEOUT.as_secs() };
-            node.shares().note_refusal(credential.clone(), exceeded);
+                QuotaExceeded { quota: Quota::CheckSeconds, limit: CHECK_TIMEOUT.as_secs() };
+            node.quotas().note_refusal(credential.clone(), exceeded);
             exceeded.into()
         })
     }

@@ -295,7 +295,7 @@ impl Emitted {
         publisher: &RawPublisher,
         caller: &Caller,
     ) -> Result<Vec<Bytes>, Problem> {
-        // A queued request needs no room now, because the leader appends it when its topic has room.
+        // A queued request needs no capacity now, because the leader appends it when its topic has capacity.
         let mut asked_topics = BTreeMap::new();
         for name in self.asks.topics() {
             let topic = publisher.topic_on_behalf_of(name, caller.credential()).await?;

@@ -157,7 +157,7 @@ fn cloud_event_problem(error: BadCloudEvent) -> Problem {
 }
 
 /// Gives the W3C Trace Context of a request to each of its events that has none of its own, as far as the
-/// event and the batch have room for it.
+/// event and the batch have capacity for it.
 pub(crate) fn inherit_trace_context(events: &mut [EventRequest<'_>], request: &HeaderMap) {
     let [parent_name, state_name] = TRACE_CONTEXT;
     let values = |name| request.get_all(name).iter().filter_map(|value| value.to_str().ok());
@@ -187,7 +187,7 @@ pub(crate) fn inherit_trace_context(events: &mut [EventRequest<'_>], request: &H
     }
 }
 
-/// Stores the name of the publisher with each event, as far as the event and the batch have room for it.
+/// Stores the name of the publisher with each event, as far as the event and the batch have capacity for it.
 pub(crate) fn name_publisher(events: &mut [EventRequest<'_>], publisher: &str) {
     let new_id = "0".repeat(ID_BYTES);
     let mut n_bytes: usize = events.iter().map(|it| it.as_new(&new_id, 0).encoded_bytes()).sum();

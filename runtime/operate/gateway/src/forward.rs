@@ -109,7 +109,7 @@ struct RequestHead {
     headers: Vec<(String, String)>,
     /// The secret of the caller's credential, so that the other node can check the actions in the body.
     credential: Option<String>,
-    /// The identity of the caller. The node that got the request has checked its role. The other node conceals the data
+    /// The identity of the caller. The node that got the request has checked its role. The other node redacts the data
     /// in the response.
     identity: Identity,
     /// The audit record of a change, as JSON, for the other cells that carry it out.

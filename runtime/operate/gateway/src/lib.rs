@@ -19,7 +19,7 @@ mod event_request;
 
 mod identity;
 
-mod conceal;
+mod redact;
 
 mod caller;
 

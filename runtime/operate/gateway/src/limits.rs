@@ -12,9 +12,9 @@ const MIB: usize = 1024 * KIB;
 /// Largest body of a publish as sent. The encoded size has a tighter limit; the rest is for JSON
 /// syntax, and for an event that was read with both `data` and `data_base64`.
 pub const BODY_BYTES_MAX: usize = 3 * MIB;
-/// Largest body of a report. It has room for the most bytes that one handler may emit, in base64.
+/// Largest body of a report. It has capacity for the most bytes that one handler may emit, in base64.
 pub const REPORT_BYTES_MAX: usize = 3 * MIB / 2;
-/// Largest body of a read of entries. It has room for a page of the longest names.
+/// Largest body of a read of entries. It has capacity for a page of the longest names.
 pub const ENTRIES_REQUEST_BYTES_MAX: usize = 2 * MIB;
 /// Largest body of any other request to `/v1`.
 pub const COMMAND_BYTES_MAX: usize = MIB;
@@ -43,7 +43,7 @@ const _: () = assert!(
 );
 const _: () = assert!(
     BODY_BYTES_MAX <= BODIES_BYTES_MAX && BODIES_BYTES_MAX <= NODE_ADMITTED_BYTES_MAX,
-    "a body that is allowed must find room, and bodies take no more than the events behind them"
+    "a body that is allowed must find capacity, and bodies take no more than the events behind them"
 );
 
 /// How long a request may wait for its reply.

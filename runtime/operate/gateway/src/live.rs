@@ -22,9 +22,9 @@ use tokio::time::sleep;
 
 use crate::caller::Caller;
 use crate::changes::changes;
-use crate::conceal::Conceal;
 use crate::identity::Identity;
 use crate::limits::LIVE_VIEWERS_MAX;
+use crate::redact::Redact;
 
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The streams that other roles cannot use up.
@@ -199,11 +199,11 @@ impl Viewer {
         while ticks.changed().await.is_ok() && self.caller.is_still(identity, &self.node) {
             let Some((mut tick, overview)) = ticks.borrow_and_update().clone() else { return };
             if !identity.can_read_all() {
-                let conceal = || {
+                let redact = || {
                     let shown = OverviewInfo::clone(&overview).shown_to(identity);
                     Tick::new(tick.number, &shown, &mut previous)
                 };
-                tick = self.node.turns().run(identity.name.as_ref(), conceal).await;
+                tick = self.node.turns().run(identity.name.as_ref(), redact).await;
             }
             drop(overview);
             if sender.send_data(tick.into_event(&mut next)).await.is_err() {

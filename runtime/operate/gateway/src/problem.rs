@@ -21,8 +21,8 @@ use tidings_types::cron::ScheduleRefused;
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::layout::reply::BadReply;
+use tidings_types::quota::QuotaExceeded;
 use tidings_types::retry::RetryClass;
-use tidings_types::share::ShareExceeded;
 
 /// The [`ErrorResponse`] for an error of a node. It is a type of this crate, so that `?` can convert those errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,8 +73,8 @@ impl From<&PublishError> for Problem {
     }
 }
 
-impl From<ShareExceeded> for Problem {
-    fn from(exceeded: ShareExceeded) -> Self {
+impl From<QuotaExceeded> for Problem {
+    fn from(exceeded: QuotaExceeded) -> Self {
         Self(exceeded.into())
     }
 }
@@ -152,7 +152,7 @@ impl From<&Refused> for Problem {
         if let Refused::Cron(refused) = error {
             return ScheduleRefused::clone(refused).into();
         }
-        if let &Refused::ShareExceeded(exceeded) = error {
+        if let &Refused::QuotaExceeded(exceeded) = error {
             return exceeded.into();
         }
         let code = match error.retry() {
@@ -387,7 +387,7 @@ impl From<&LeaseError> for Problem {
             LeaseError::HostedBy(_) => error_codes::NOT_PROPOSED,
             LeaseError::Command(command) => return command.into(),
             LeaseError::Step(StepLogError::Fenced) => error_codes::STEP_FENCED,
-            LeaseError::Step(StepLogError::NoRoom(_)) => error_codes::NO_ROOM_FOR_STEPS,
+            LeaseError::Step(StepLogError::NoCapacity(_)) => error_codes::NO_CAPACITY_FOR_STEPS,
             LeaseError::Step(StepLogError::TooLarge(_)) => error_codes::STEPS_TOO_LARGE,
             // The step may be recorded, but a repeat is harmless.
             LeaseError::Step(StepLogError::Unavailable(_)) => error_codes::NOT_PROPOSED,

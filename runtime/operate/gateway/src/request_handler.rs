@@ -17,7 +17,7 @@ use tidings_http::error_response::MissedCommit;
 use tidings_http::responder::{Audience, Client, Responder, Upgraded};
 use tidings_http::routers::{Routers, check_permit, is_own};
 use tidings_link::instances::Secret;
-use tidings_types::share::Share;
+use tidings_types::quota::Quota;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
@@ -103,10 +103,9 @@ impl RequestHandler {
             Ok(()) => self.routers.answer_users(request).await,
         };
         if let Some(MissedCommit(error)) = response.extensions_mut().remove()
-            && let Some(standstill) =
-                self.admin.node().standstill().filter(|_| is_operator && !is_refused)
+            && let Some(stall) = self.admin.node().stall().filter(|_| is_operator && !is_refused)
         {
-            response = error.explained_by(&standstill.explanation()).into_response();
+            response = error.explained_by(&stall.explanation()).into_response();
         }
         if is_operator && !is_refused {
             response.headers_mut().insert(CLUSTER, self.cluster.clone());
@@ -142,9 +141,9 @@ impl RequestHandler {
         }
         if let Some(secret) = caller.sent_secret() {
             connection.assign_to(secret, |n_permits| {
-                let mut share =
-                    node.shares().reservation(secret.name(), Share::Connections, n_permits);
-                share.grow(1).map(|()| share)
+                let mut quota =
+                    node.quotas().reservation(secret.name(), Quota::Connections, n_permits);
+                quota.grow(1).map(|()| quota)
             })?;
         }
         head.extensions.insert(caller);

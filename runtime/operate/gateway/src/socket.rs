@@ -57,7 +57,7 @@ use crate::routes::{Matched, NONE};
 const MESSAGES_PER_TURN: usize = 64;
 /// How long a socket lingers when others wait for its end. An idle client may not be reading at all.
 const BRIEF_LINGER: Duration = Duration::from_millis(50);
-/// The room for the reason in a close frame.
+/// The capacity for the reason in a close frame.
 const REASON_BYTES_MAX: usize = 123;
 
 /// Serves a connection whose upgrade `GET /v1/socket` has accepted, until it has closed.
@@ -419,7 +419,7 @@ impl<'a> Socket<'a> {
                     is_sent = true;
                 }
                 Err(refusal) if kind == RequestKind::Change => {
-                    let detail = format!("no room for the response: {}", refusal.detail());
+                    let detail = format!("no capacity for the response: {}", refusal.detail());
                     let problem = Problem::new(error_codes::NO_ANSWER, detail);
                     self.respond(reply_to, &Answer::from(&problem));
                 }

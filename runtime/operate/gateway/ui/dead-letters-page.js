@@ -1,4 +1,4 @@
-// Dead letters: what failed for good, and how can it be mended?
+// Dead letters: what failed for good, and how can it be fixed?
 
 import { answersView, hasAnswers } from './answers-view.js';
 import { h } from './dom.js';

@@ -14,7 +14,7 @@ const CORNER = 8;
 /** Each line ends with a straight piece of this length, for its arrowhead. */
 export const ARROW = 8;
 const TRACK_GAP = 11;
-/** Room at the sides of the map for lines that go back. */
+/** Capacity at the sides of the map for lines that go back. */
 const MARGIN = GAP_MIN / 2;
 
 /**

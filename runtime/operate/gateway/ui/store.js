@@ -384,7 +384,7 @@ const STATES = {
   large_state: 'has a large state',
   asks_full: 'too many asks',
   requests_full: 'too many requests',
-  steps_full: 'no room for steps',
+  steps_full: 'no capacity for steps',
   limited: 'at its limit',
   backlog_large: 'large backlog',
   backlog_full: 'stopped reading',

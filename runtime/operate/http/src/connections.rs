@@ -2,14 +2,14 @@
 //!
 //! Connections use at most half of the process's open files. A new connection is a *guest*. With its
 //! first request it gets a *permit*, which it needs to be served and to stay open. There are fewer
-//! permits than connections, so there is always room for guests:
+//! permits than connections, so there is always capacity for guests:
 //!
 //! - If no permit is free, the connection that has been idle longest is closed and passes its own on.
 //! - A guest that gets no permit may still ask a probe. Any other request is refused.
-//! - If there is no room for another connection, the guest that has waited longest is closed.
+//! - If there is no capacity for another connection, the guest that has waited longest is closed.
 //!
-//! A connection counts towards the share of the credential of its last request, and ends with that credential.
-//! Without one it counts towards the share of its address. After a refusal it is a guest again.
+//! A connection counts towards the quota of the credential of its last request, and ends with that credential.
+//! Without one it counts towards the quota of its address. After a refusal it is a guest again.
 //!
 //! A connection that was upgraded to a socket keeps its permit and its credential. It is idle while it has no open
 //! request.
@@ -28,8 +28,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{
-    ADDRESS_SHARE, CONNECTIONS_MAX, FILES_PER_CONNECTION, GUEST_GRACE, GUEST_SHARE,
-    GUESTS_KEPT_MAX, IDLE_GRACE, REVOKED_GRACE, ROOM_WAIT,
+    ADDRESS_QUOTA, CAPACITY_WAIT, CONNECTIONS_MAX, FILES_PER_CONNECTION, GUEST_GRACE, GUEST_QUOTA,
+    GUESTS_KEPT_MAX, IDLE_GRACE, REVOKED_GRACE,
 };
 
 /// All open connections. Cheap to clone.
@@ -89,7 +89,7 @@ pub struct Connection {
 #[derive(Debug)]
 struct Holder {
     secret: Secret,
-    /// The connection as a part of the share of that credential.
+    /// The connection as a part of the quota of that credential.
     _reservation: Box<dyn fmt::Debug + Send + Sync>,
 }
 
@@ -100,14 +100,14 @@ impl Connections {
     }
 
     fn new(n_max: usize) -> Self {
-        let n_permits_max = n_max - (n_max / GUEST_SHARE).clamp(1, GUESTS_KEPT_MAX);
+        let n_permits_max = n_max - (n_max / GUEST_QUOTA).clamp(1, GUESTS_KEPT_MAX);
         let table = Mutex::default();
         let has_closed = Notify::new();
         Self { shared: Arc::new(Shared { n_max, n_permits_max, table, has_closed }) }
     }
 
     /// Waits until there may be another connection. Clients wait in the kernel's accept queue meanwhile.
-    pub(crate) async fn wait_for_room(&self) {
+    pub(crate) async fn wait_for_capacity(&self) {
         while self.n_open() >= self.shared.n_max {
             Resource::HttpConnections.note_shortage();
             self.evict_guest().await;
@@ -115,12 +115,12 @@ impl Connections {
     }
 
     /// Closes the guest that has waited longest, if one has had its time. Returns when any connection
-    /// has closed, or after [`ROOM_WAIT`].
+    /// has closed, or after [`CAPACITY_WAIT`].
     pub(crate) async fn evict_guest(&self) {
         let has_closed = self.shared.has_closed.notified();
         evict(self.shared.table.lock().guests.values(), GUEST_GRACE);
         // After a timeout the caller looks again.
-        let _ = timeout(ROOM_WAIT, has_closed).await;
+        let _ = timeout(CAPACITY_WAIT, has_closed).await;
     }
 
     /// Adds an accepted connection as a guest.
@@ -209,9 +209,9 @@ impl Connection {
         self.client.must_close.notified().await;
     }
 
-    /// Counts the connection towards the share of a valid credential. Its address may be a proxy for many.
+    /// Counts the connection towards the quota of a valid credential. Its address may be a proxy for many.
     ///
-    /// `reserve` gets the number of all permits, and takes one from the share. Its result is kept as long as the
+    /// `reserve` gets the number of all permits, and takes one from the quota. Its result is kept as long as the
     /// connection counts.
     ///
     /// # Errors
@@ -232,7 +232,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Makes the connection a guest again, so that refused clients take no room from others. An upgraded connection
+    /// Makes the connection a guest again, so that refused clients take no capacity from others. An upgraded connection
     /// keeps its permit, because its other requests go on.
     pub fn give_up_permit(&self) {
         if self.client.state.lock().is_upgraded {
@@ -271,9 +271,9 @@ impl Connection {
         let n_max = self.shared.n_permits_max;
         let (n_spares, reserve_size) = HTTP.level();
         let mut table = self.shared.table.lock();
-        // Loopback has no share of its own, because a proxy there serves many clients.
+        // Loopback has no quota of its own, because a proxy there serves many clients.
         let n_of_address = table.by_address.get(&address).map_or(0, BTreeSet::len);
-        let has_share = !address.is_loopback() && n_of_address >= (n_max / ADDRESS_SHARE).max(1);
+        let has_share = !address.is_loopback() && n_of_address >= (n_max / ADDRESS_QUOTA).max(1);
         let is_full = has_share || table.permitted.len() >= n_max;
         // Without free descriptors, half of the reserve remains for guests.
         let lacks_descriptors = n_spares + table.guests.len() <= reserve_size / 2;
@@ -346,9 +346,9 @@ mod tests {
         connection.client.state.lock().is_evicted
     }
 
-    /// An address gets its share and no more; released permits can be taken again.
+    /// An address gets its quota and no more; released permits can be taken again.
     #[tokio::test(start_paused = true)]
-    async fn addresses_have_their_share() {
+    async fn addresses_have_their_quota() {
         let connections = Connections::new(16);
         let mut far = busy(&connections, FAR, 3).await;
         assert!(!connections.add(FAR.into()).begin_request().await);
@@ -364,7 +364,7 @@ mod tests {
 
     /// All clients come through one proxy. One credential opens as many requests as the node has connections.
     #[tokio::test(start_paused = true)]
-    async fn a_credential_has_its_share_also_behind_a_proxy() {
+    async fn a_credential_has_its_quota_also_behind_a_proxy() {
         let [noise, quiet] =
             ["noise", "quiet"].map(|it| Secret::generate(CredentialName::new(it).unwrap()));
         for proxy in [NEAR, FAR] {
@@ -372,11 +372,11 @@ mod tests {
             let [of_noise, of_quiet] = [3, 3].map(|n_permits| Arc::new(Semaphore::new(n_permits)));
             let mut open = Vec::new();
             let mut accepted = Vec::new();
-            for (secret, share) in
+            for (secret, quota) in
                 [(&noise, &of_noise); 14].into_iter().chain([(&quiet, &of_quiet)])
             {
                 let connection = busy(&connections, proxy, 1).await.remove(0);
-                match connection.assign_to(secret, |_| Arc::clone(share).try_acquire_owned()) {
+                match connection.assign_to(secret, |_| Arc::clone(quota).try_acquire_owned()) {
                     Ok(()) => accepted.push(secret.name().as_str()),
                     Err(_) => connection.give_up_permit(),
                 }
@@ -425,7 +425,7 @@ mod tests {
         let permitted = busy(&connections, NEAR, 2).await;
         let older = connections.add(NEAR.into());
         let newer = connections.add(NEAR.into());
-        tokio::join!(connections.wait_for_room(), async move { older.evicted().await });
+        tokio::join!(connections.wait_for_capacity(), async move { older.evicted().await });
         assert!(began.elapsed() >= GUEST_GRACE);
         assert!(!is_evicted(&newer) && !permitted.iter().any(is_evicted));
     }

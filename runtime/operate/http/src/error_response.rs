@@ -10,8 +10,8 @@ use tidings_api::routes::ExplainCode;
 use tidings_core::error::PublishError;
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
+use tidings_types::quota::QuotaExceeded;
 use tidings_types::retry::RetryClass;
-use tidings_types::share::ShareExceeded;
 
 pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 
@@ -162,7 +162,7 @@ impl From<&PublishError> for ErrorResponse {
         let code = error_codes::find(error.code()).unwrap_or(error_codes::PUBLISH_REFUSED);
         let status = match error {
             PublishError::BadEvent(BadEvent::TooLarge { .. }) => 413,
-            &PublishError::Refused(Refused::ShareExceeded(exceeded)) => return exceeded.into(),
+            &PublishError::Refused(Refused::QuotaExceeded(exceeded)) => return exceeded.into(),
             PublishError::Refused(Refused::TooManyOpenRequests) => code.status,
             // Decided by the retry class, so that new kinds of refusal keep the promise about
             // statuses too.
@@ -178,11 +178,11 @@ impl From<&PublishError> for ErrorResponse {
     }
 }
 
-impl From<ShareExceeded> for ErrorResponse {
-    fn from(exceeded: ShareExceeded) -> Self {
-        let code = match exceeded.share.retry() {
-            RetryClass::SameRequest => error_codes::SHARE_EXCEEDED,
-            _ => error_codes::SHARE_FULL,
+impl From<QuotaExceeded> for ErrorResponse {
+    fn from(exceeded: QuotaExceeded) -> Self {
+        let code = match exceeded.quota.retry() {
+            RetryClass::SameRequest => error_codes::QUOTA_EXCEEDED,
+            _ => error_codes::QUOTA_FULL,
         };
         Self::new(code, exceeded.to_string())
     }

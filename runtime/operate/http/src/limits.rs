@@ -36,11 +36,11 @@ pub const USER_ANSWER_BYTES_MAX: usize = MIB;
 pub const CONNECTIONS_MAX: usize = 4_096;
 /// Open files for each connection: at most 1/2 of the process's open files are connections.
 pub const FILES_PER_CONNECTION: usize = 2;
-/// The divisor of the share of one address: an address other than loopback may hold 1/4 of all permits for connections
+/// The divisor of the quota of one address: an address other than loopback may hold 1/4 of all permits for connections
 /// without a credential.
-pub const ADDRESS_SHARE: usize = 4;
-/// The divisor of the share of guests, which are new clients and probes: 1/4 of all connections are kept for them.
-pub const GUEST_SHARE: usize = 4;
+pub const ADDRESS_QUOTA: usize = 4;
+/// The divisor of the quota of guests, which are new clients and probes: 1/4 of all connections are kept for them.
+pub const GUEST_QUOTA: usize = 4;
 /// Most connections that are kept for guests.
 pub const GUESTS_KEPT_MAX: usize = 64;
 /// Time for a new client to send its request, if other clients wait for its connection.
@@ -49,8 +49,8 @@ pub const GUEST_GRACE: Duration = Duration::from_millis(50);
 pub const IDLE_GRACE: Duration = Duration::from_secs(1);
 /// How long a connection may be idle after its credential was revoked.
 pub const REVOKED_GRACE: Duration = Duration::from_millis(500);
-/// How often the server looks for room while it has no room for another connection.
-pub const ROOM_WAIT: Duration = Duration::from_millis(20);
+/// How often the server looks for capacity while it has no capacity for another connection.
+pub const CAPACITY_WAIT: Duration = Duration::from_millis(20);
 /// Length of the kernel's accept queue.
 pub const BACKLOG: u32 = 1_024;
 /// First pause after the system refused to accept a connection; it doubles each time.

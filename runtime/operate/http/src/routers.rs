@@ -21,7 +21,7 @@ use crate::user_routes::{UserRoutes, trace_parent};
 /// First path segments that are reserved for the process. All other segments belong to users' routes.
 const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz"];
 
-/// Routes that are answered even if the process has no room for more clients: they say why.
+/// Routes that are answered even if the process has no capacity for more clients: they say why.
 const MONITORING: [Route; 5] =
     [Route::Livez, Route::Readyz, Route::Startupz, Route::Metrics, Route::ShowStatus];
 
@@ -86,7 +86,7 @@ pub fn is_own(path: &str, audience: Audience) -> bool {
     audience == Audience::Operators && is_reserved(path)
 }
 
-/// Checks that the process has room for a request.
+/// Checks that the process has capacity for a request.
 ///
 /// # Errors
 /// If the client has no permit, and asks for anything but monitoring.

@@ -241,7 +241,7 @@ async fn accept(
 ) -> Infallible {
     let mut backoff = Backoff::new(ACCEPT_PAUSE_MIN, ACCEPT_PAUSE_MAX);
     loop {
-        connections.wait_for_room().await;
+        connections.wait_for_capacity().await;
         match listeners.accept().await {
             Ok(Accepted { stream, peer, audience }) => {
                 backoff.reset();

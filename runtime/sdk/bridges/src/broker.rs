@@ -17,9 +17,9 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::bookmarks::{Bookmarks, Extent};
 use crate::message::Message;
 use crate::properties::BrokerProperties;
+use crate::source_offsets::{Extent, SourceOffsets};
 
 /// The time after which no more messages of a batch are sent. With the last confirmation, this is less than the time
 /// that a handler may take.
@@ -46,7 +46,7 @@ pub(crate) struct Bridge {
         allow(dead_code, reason = "RabbitMQ stores no topics")
     )]
     pub(crate) dead_letters_of: Option<String>,
-    /// Set if this is an entrance or a channel of a cell.
+    /// Set if this is an ingress topic or a channel of a cell.
     pub(crate) cell: Option<Cell>,
     /// How long a stream or a topic that it creates keeps a message; `None` for the default of the broker.
     #[cfg_attr(
@@ -97,7 +97,7 @@ impl Bridge {
         }
     }
 
-    /// An entrance or a channel of a cell, which creates its stream or topic. `places` says what it reads or writes.
+    /// An ingress topic or a channel of a cell, which creates its stream or topic. `places` says what it reads or writes.
     #[cfg(any(feature = "nats", feature = "kafka"))]
     pub(crate) fn of_cell(
         name: String,
@@ -124,9 +124,9 @@ impl Bridge {
         }
     }
 
-    /// Names the bookmarks of the reader in the log. A bridge that gets another source or group starts anew.
+    /// Names the source offsets of the reader in the log. A bridge that gets another source or group starts anew.
     pub(crate) fn source(&self) -> String {
-        // A move finds the bookmarks of an entrance by this name.
+        // A move finds the source offsets of an ingress topic by this name.
         if self.cell.is_some() {
             return self.group().to_string();
         }
@@ -208,15 +208,15 @@ impl BrokerError {
     allow(dead_code, reason = "RabbitMQ has no positions")
 )]
 pub(crate) struct Resume<'a> {
-    pub(crate) bookmarks: &'a mut Bookmarks,
-    /// The partitions to read, if it is the entrance of a cell.
+    pub(crate) source_offsets: &'a mut SourceOffsets,
+    /// The partitions to read, if it is the ingress topic of a cell.
     pub(crate) partitions: Option<&'a [u16]>,
 }
 
 /// Reads the messages of a stream, a topic or a queue in order.
 pub(crate) trait Reader: Sized + Send + 'static {
     const BINDING: Binding;
-    /// Whether it can resume at bookmarks.
+    /// Whether it can resume at source offsets.
     const HAS_POSITIONS: bool = true;
     /// Whether the time of a message is the time at which the broker has stored it.
     const HAS_ORDERED_TIMES: bool = false;

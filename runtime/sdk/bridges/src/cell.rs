@@ -1,9 +1,9 @@
-//! The services that make a cluster a cell: its link to the other cells, and an entrance for each shared topic.
+//! The services that make a cluster a cell: its link to the other cells, and an ingress topic for each shared topic.
 //!
 //! ```text
 //!   other cells ◀──▶ channels at the broker ◀──▶ link ◀──▶ shared topics
 //!                                                               ▲
-//!   other publishers ──▶ topic at the broker ──▶ entrance ──────┘
+//!   other publishers ──▶ topic at the broker ──▶ ingress topic ──────┘
 //! ```
 
 use std::sync::Arc;
@@ -19,20 +19,20 @@ use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::lifecycle::{Extensible, NodeOptions};
 use tidings_node::service::node_task;
-use tidings_types::cell::{Cell, CellSettings, ENTRANCE_PREFIX, SENDER_GROUP};
+use tidings_types::cell::{Cell, CellSettings, INGRESS_PREFIX, SENDER_GROUP};
 use tidings_types::name::{GroupName, TopicName};
 use tokio::time::sleep;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, Reader};
 use crate::channels::{CellBroker, LINK_NAME};
-use crate::inbound::entrance;
+use crate::inbound::ingress;
 use crate::turns::take_turn;
 
 /// How often the broker is asked whether its warnings still apply.
 const WARNINGS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Makes the cluster of this node a cell. `R` reads its entrances.
+/// Makes the cluster of this node a cell. `R` reads its ingress topics.
 pub(crate) fn connect<B: CellBroker, R: Reader>(node: Node, config: CellConfig) -> Node {
     node.extend(move |options| add_services::<B, R>(config, options))
 }
@@ -56,19 +56,19 @@ fn add_services<B: CellBroker, R: Reader>(
     })?;
     let settings = options.cell.insert(CellSettings { cell, topics: [].into() });
     for (topic, remote) in &config.topics {
-        TopicName::new(format!("{ENTRANCE_PREFIX}{topic}.refused")).map_err(|error| {
-            invalid(format!("the entrance of the topic {topic} has no name: {error}"))
+        TopicName::new(format!("{INGRESS_PREFIX}{topic}.refused")).map_err(|error| {
+            invalid(format!("the ingress topic of the topic {topic} has no name: {error}"))
         })?;
-        let entrance = entrance_bridge(&config, cell, topic, remote);
-        settings.topics.insert(entrance.topic());
-        options.services.push(entrance::spec::<R>(Arc::new(entrance)));
+        let ingress = ingress_bridge(&config, cell, topic, remote);
+        settings.topics.insert(ingress.topic());
+        options.services.push(ingress::spec::<R>(Arc::new(ingress)));
     }
     options.services.push(link_spec::<B>(Arc::new(config)));
     Ok(())
 }
 
-fn entrance_bridge(config: &CellConfig, cell: Cell, topic: &str, remote: &str) -> Bridge {
-    let prefix = bridge_name(ENTRANCE_PREFIX).expect("it begins like the group of every bridge");
+fn ingress_bridge(config: &CellConfig, cell: Cell, topic: &str, remote: &str) -> Bridge {
+    let prefix = bridge_name(INGRESS_PREFIX).expect("it begins like the group of every bridge");
     let places = BridgeConfig {
         read: remote.to_owned(),
         topic: topic.to_owned(),

@@ -23,7 +23,7 @@ pub(crate) mod publishing;
 mod task;
 
 #[cfg(any(feature = "nats", feature = "kafka"))]
-pub(crate) mod entrance;
+pub(crate) mod ingress;
 
 use std::sync::Arc;
 
@@ -57,7 +57,7 @@ pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
 async fn copy_in_turns<R: Reader>(bridge: &Bridge, node: &NodeHandle, types: &CopiedTypes) {
     loop {
         let copying = Box::pin(copy_for_ever::<R>(bridge, node, types));
-        if has_bookmarks::<R>(bridge, node) {
+        if has_source_offsets::<R>(bridge, node) {
             take_turn(&bridge.status, node, copying).await
         } else {
             copying.await
@@ -67,7 +67,7 @@ async fn copy_in_turns<R: Reader>(bridge: &Bridge, node: &NodeHandle, types: &Co
 
 /// Whether the reader keeps its positions in the log. Events that go to a topic at a broker do not pass through the
 /// log.
-fn has_bookmarks<R: Reader>(bridge: &Bridge, node: &NodeHandle) -> bool {
+fn has_source_offsets<R: Reader>(bridge: &Bridge, node: &NodeHandle) -> bool {
     R::HAS_POSITIONS && node.reader().address_of(&bridge.topic()).is_none()
 }
 
@@ -89,11 +89,11 @@ async fn copy<R: Reader>(
     types: &CopiedTypes,
     backoff: &mut Backoff,
 ) -> Result<(), Failure> {
-    // After a restart, the bookmarks and the schemas of an old checkpoint must not count.
+    // After a restart, the source offsets and the schemas of an old checkpoint must not count.
     node.catch_up().await?;
     let topic = node.publisher().topic(&bridge.topic()).await?;
     node.publisher().add_publisher(topic, bridge.group().as_str());
-    let mut appender = if has_bookmarks::<R>(bridge, node) {
+    let mut appender = if has_source_offsets::<R>(bridge, node) {
         let source = node.source(&bridge.source()).await?;
         Some(Appender::open::<R>(bridge, node, topic, types, source).await?)
     } else {

@@ -41,7 +41,7 @@ impl Landmarks {
 mod tests {
     use super::*;
 
-    /// The bookmarks are committed after each message, or after large batches.
+    /// The source offsets are committed after each message, or after large batches.
     #[test]
     fn few_landmarks_keep_the_repeats_in_proportion_to_the_loss() {
         for batch_len in [1, 7, 2_000] {

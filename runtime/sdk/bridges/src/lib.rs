@@ -58,7 +58,7 @@ mod landmarks;
 
 #[cfg(feature = "_client")]
 #[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "only Kafka needs all of it"))]
-mod bookmarks;
+mod source_offsets;
 
 #[cfg(feature = "_client")]
 mod broker;
@@ -170,7 +170,7 @@ fn store_topics(node: Node, config: BrokerConfig) -> Result<Node> {
 fn join_cells(node: Node, config: CellConfig) -> Result<Node> {
     match config.connection.scheme() {
         #[cfg(feature = "nats")]
-        "nats" | "tls" => Ok(cell::connect::<nats::NatsBroker, nats::NatsEntrance>(node, config)),
+        "nats" | "tls" => Ok(cell::connect::<nats::NatsBroker, nats::NatsIngress>(node, config)),
         #[cfg(feature = "kafka")]
         "kafka" => {
             kafka::check(&config.connection).map_err(|reason| Error::Broker { reason })?;

@@ -26,10 +26,10 @@ use tokio::task::unconstrained;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::bookmarks::Extent;
 use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::lineage::{Lineage, Wire};
 use crate::message::Message;
+use crate::source_offsets::Extent;
 
 mod channels;
 
@@ -37,7 +37,7 @@ mod connection;
 
 mod consumer;
 
-mod entrance;
+mod ingress;
 
 mod partitions;
 
@@ -58,7 +58,7 @@ mod writer;
 pub(crate) use channels::NatsBroker;
 use connection::{Connection, connect, unreachable};
 use consumer::{Source, find_consumer};
-pub(crate) use entrance::NatsEntrance;
+pub(crate) use ingress::NatsIngress;
 use positions::extent_of;
 use streams::{create_stream, stream_error, stream_of};
 pub(crate) use writer::NatsWriter;
@@ -140,8 +140,8 @@ pub(crate) struct NatsReader {
     is_out_of_order: bool,
     /// Readers that wait for messages, including this reader.
     n_waiting: usize,
-    /// Whether its position is in the log, where bookmarks also notice deleted messages.
-    has_bookmarks: bool,
+    /// Whether its position is in the log, where source offsets also notice deleted messages.
+    has_source_offsets: bool,
 }
 
 impl Reader for NatsReader {
@@ -203,16 +203,18 @@ impl NatsReader {
             create_stream(context, &bridge.config.read, bridge).await?;
         }
         let (stream, mut consumer) = find_consumer(context, &source).await?;
-        let has_bookmarks = resume.is_some();
+        let has_source_offsets = resume.is_some();
         let floor = match resume {
-            Some(it) => positions::resume(context, &stream, &mut consumer, it.bookmarks).await?,
+            Some(it) => {
+                positions::resume(context, &stream, &mut consumer, it.source_offsets).await?
+            }
             None => consumer.cached_info().ack_floor.stream_sequence,
         };
         let found = consumer.cached_info();
         let threshold = found.config.inactive_threshold;
         let wanted = source.inactive_max;
         let warning = settings::inactivity_warning(&source.stream, threshold, wanted);
-        bridge.status.set_warning("inactive_threshold", warning.filter(|_| !has_bookmarks));
+        bridge.status.set_warning("inactive_threshold", warning.filter(|_| !has_source_offsets));
         bridge.status.set_warning("replicas", settings::replicas_warning(stream.cached_info()));
         let unreadable = if has_failed {
             unreadable::read_unreadable(context, &source, floor).await?
@@ -246,7 +248,7 @@ impl NatsReader {
             pin_timeout: source.pin_timeout,
             is_out_of_order: source.is_out_of_order,
             n_waiting: 0,
-            has_bookmarks,
+            has_source_offsets,
         })
     }
 
@@ -464,7 +466,7 @@ impl NatsReader {
         let reads_all = info.config.filter_subject.is_empty();
         let is_known =
             floor > 0 && reads_all && settings::has_no_gaps(&self.stream.cached_info().config);
-        self.expected = (is_known && !self.has_bookmarks).then_some(floor + 1);
+        self.expected = (is_known && !self.has_source_offsets).then_some(floor + 1);
         Ok(())
     }
 

@@ -160,7 +160,7 @@ fn bridge_name(topic: &str) -> String {
 /// The group that sends the events that handlers emit to a topic.
 fn bridge_of(topic: &str) -> GroupName {
     let group = tidings_actors::status::bridge::bridge_group(&bridge_name(topic));
-    GroupName::new(group).expect("a topic has room for this")
+    GroupName::new(group).expect("a topic has capacity for this")
 }
 
 fn writing(config: &BrokerConfig, topic: &TopicName, write: String) -> Bridge {

@@ -419,7 +419,7 @@ async def test_batches_reactions_and_ticks_get_sessions_that_are_flushed(
 ) -> None:
     database = tidings.Postgres(sources["asyncpg-session"])
     service = tidings.Service("sink", database=database, retry=ONCE, batch=tidings.Batching(5, 1))
-    sizes, is_mended = [], False
+    sizes, is_fixed = [], False
 
     @service.on
     async def store(batch: tidings.Batch[Job, AsyncSession]) -> None:
@@ -431,7 +431,7 @@ async def test_batches_reactions_and_ticks_get_sessions_that_are_flushed(
             await batch.db.commit()
             if item.event.action == "skip":
                 item.fail(tidings.Skip())
-            elif item.event.action == "bad" and not is_mended:
+            elif item.event.action == "bad" and not is_fixed:
                 item.fail(tidings.Fatal())
 
     @service.on_dead_letter
@@ -457,7 +457,7 @@ async def test_batches_reactions_and_ticks_get_sessions_that_are_flushed(
     assert sizes[:2] == [5, 2]
     assert server.effects() == {"batch": ["1", "2", "3"], "reaction": ["bad"]}
     assert b"\xff" in [dead.event.payload for dead in await node.dead_letters(service)]
-    is_mended = True
+    is_fixed = True
     await operate(node, "POST", "/v1/services/sink/dead/redrive", {"all": True})
     await node.advance(minutes=31)
     assert server.effects()["batch"] == ["1", "2", "3", "bad"]

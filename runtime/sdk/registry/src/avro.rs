@@ -29,7 +29,7 @@ impl Decoder {
     }
 
     pub(crate) fn decode(&self, body: &[u8], options: &Options) -> Result<Decoded, Fault> {
-        // The names of the fields usually take more room than their values.
+        // The names of the fields usually take more capacity than their values.
         let mut writer = Writer::new(body.len() * 3 + 64, options.json_bytes_max);
         let name = Reader::new(&self.types, body).root(&mut writer)?;
         Ok(Decoded { json: writer.finish()?, name: name.map(Arc::clone) })

@@ -31,7 +31,7 @@ impl Service for Payments {
 
 impl Payments {
     async fn order_placed(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
-        order.card.parse::<u64>().fatal()?; // no retry can mend a bad number
+        order.card.parse::<u64>().fatal()?; // no retry can fix a bad number
         cx.emit_in(30.mins(), Reminder { order_id: order.order_id, text: "is it paid?".into() });
         Ok(())
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidings_actors::service::asks::{Asks, Replies};
 use tidings_core::worker_batches::Delivery;
 use tidings_types::derived_id::DerivedIds;
-use tidings_types::disk_share::Emission;
+use tidings_types::disk_quota::Emission;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, Records, RecordsBuilder};
@@ -174,7 +174,7 @@ impl Emitted {
         Ok(())
     }
 
-    /// The section for an event of `n_bytes`. A new section has room for it.
+    /// The section for an event of `n_bytes`. A new section has capacity for it.
     fn builder(
         sections: &mut Vec<EmittedSection>,
         event_type: EventType,
@@ -264,7 +264,7 @@ impl Emitted {
         self.seal_checking(context.publisher(), cause, Some(emission)).await
     }
 
-    /// As [`Emitted::seal`], also for topics without room: a reaction is not repeated, so its events would be lost.
+    /// As [`Emitted::seal`], also for topics without capacity: a reaction is not repeated, so its events would be lost.
     pub(crate) async fn seal_reaction(
         self,
         publisher: &Publisher,
@@ -299,7 +299,7 @@ impl Emitted {
             {
                 let why =
                     format!("cannot emit an event to {}: {refused}", section.first_type.topic);
-                return Err(Failure::without_room(why));
+                return Err(Failure::without_capacity(why));
             }
             sealed.push(section.builder.finish_compressed(topic));
         }

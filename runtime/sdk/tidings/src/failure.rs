@@ -79,7 +79,7 @@ pub(crate) enum FailureAction {
     Retry,
     RetryIn(Duration),
     /// A topic takes no more events for now. That is no fault of the event, so it waits without a limit.
-    WaitForRoom,
+    WaitForCapacity,
     Unavailable,
     Fatal,
     /// tidings refuses the result of the handler. Unlike after `Fatal`, the plan may choose to pause the key.
@@ -107,8 +107,8 @@ impl Failure {
         Self { action: FailureAction::Unavailable, ..reason.into_failure() }
     }
 
-    pub(crate) fn without_room(message: String) -> Self {
-        Self { action: FailureAction::WaitForRoom, ..message.into() }
+    pub(crate) fn without_capacity(message: String) -> Self {
+        Self { action: FailureAction::WaitForCapacity, ..message.into() }
     }
 
     pub(crate) fn unstorable(message: impl Into<String>) -> Self {
@@ -262,7 +262,7 @@ impl fmt::Debug for Failure {
         match self.action {
             FailureAction::Retry => write!(f, "retry: {self}"),
             FailureAction::RetryIn(delay) => write!(f, "retry in {delay:?}: {self}"),
-            FailureAction::WaitForRoom => write!(f, "wait for room: {self}"),
+            FailureAction::WaitForCapacity => write!(f, "wait for capacity: {self}"),
             FailureAction::Unavailable => write!(f, "unavailable: {self}"),
             FailureAction::Fatal => write!(f, "fatal: {self}"),
             FailureAction::Unstorable => write!(f, "unstorable: {self}"),

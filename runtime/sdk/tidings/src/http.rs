@@ -99,7 +99,7 @@ impl IntoResponse for PublishError {
             }
             Self::Topic { .. } => ErrorResponse::new(error_codes::UNAVAILABLE, self.to_string()),
             // The caller may be a stranger. The gateway adds the cause for those who may see it.
-            Self::Standstill { error, .. } => return Self::clone(error).into_response(),
+            Self::Stall { error, .. } => return Self::clone(error).into_response(),
         };
         response.into_response()
     }

@@ -115,9 +115,9 @@ const REBUILD: &str =
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The file is damaged, or not a redb file.
-    #[error("projection {} is damaged: {cause}; {REBUILD}", file.display())]
-    Damaged {
+    /// The file is corrupted, or not a redb file.
+    #[error("projection {} is corrupted: {cause}; {REBUILD}", file.display())]
+    Corrupted {
         /// The projection's file.
         file: PathBuf,
         /// The error of redb.
@@ -170,12 +170,12 @@ impl Projection {
 
     /// Opens the file and checks all of it. Blocks the thread.
     ///
-    /// Optional. In [`Node::service_with`](crate::node::Node::service_with) a damaged file then keeps
+    /// Optional. In [`Node::service_with`](crate::node::Node::service_with) a corrupted file then keeps
     /// the workers from starting, and the events wait. Otherwise each event fails until it is a dead
     /// letter.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if the file fails its check, [`Error::OtherVersion`] if its format or its
+    /// [`Error::Corrupted`] if the file fails its check, [`Error::OtherVersion`] if its format or its
     /// tables differ, and [`Error::Storage`] after an I/O error.
     pub fn open(&self) -> Result<(), Error> {
         let mut database = self.database.write();
@@ -250,7 +250,7 @@ impl Projection {
         if let Some(parent) = self.file.parent() {
             create_dir_all(parent)?;
         }
-        // Without the check, redb trusts the file and may panic when it reads a damaged page.
+        // Without the check, redb trusts the file and may panic when it reads a corrupted page.
         let database = Database::builder().set_check_integrity_on_open(true).create(&self.file)?;
         let transaction = database.begin_write()?;
         for (name, create) in &self.tables {
@@ -263,9 +263,9 @@ impl Projection {
     fn error(&self, cause: redb::Error) -> Error {
         let file = self.file.to_path_buf();
         match &cause {
-            redb::Error::Corrupted(_) => Error::Damaged { file, cause },
+            redb::Error::Corrupted(_) => Error::Corrupted { file, cause },
             redb::Error::Io(error) if error.kind() == ErrorKind::InvalidData => {
-                Error::Damaged { file, cause }
+                Error::Corrupted { file, cause }
             }
             redb::Error::UpgradeRequired(_)
             | redb::Error::TableTypeMismatch { .. }
@@ -384,7 +384,7 @@ mod tests {
         assert_eq!(remembered.unwrap(), ["c", "d", "e"]);
     }
 
-    /// A file that cannot be used must be reported by name, with what is wrong: we damage a file in
+    /// A file that cannot be used must be reported by name, with what is wrong: we corrupt a file in
     /// several ways, and open one with tables of other types.
     #[test]
     fn unusable_files_are_named() {
@@ -414,8 +414,8 @@ mod tests {
         ] {
             write(&file, bytes).unwrap();
             let error = Projection::at(&file).table(WORDS).open().unwrap_err();
-            assert!(matches!(error, Error::Damaged { .. }), "{how}: {error:?}");
-            assert!(error.to_string().contains("words.redb is damaged: "), "{how}: {error}");
+            assert!(matches!(error, Error::Corrupted { .. }), "{how}: {error:?}");
+            assert!(error.to_string().contains("words.redb is corrupted: "), "{how}: {error}");
         }
         write(&file, good).unwrap();
         assert!(has(&Projection::at(&file).table(WORDS), "needle"), "the file itself is good");

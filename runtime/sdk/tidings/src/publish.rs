@@ -17,7 +17,7 @@ use tidings_actors::publish;
 use tidings_actors::status::condition::Condition;
 use tidings_core::error::PublishError as NodeError;
 use tidings_core::stored::StoredEvent;
-use tidings_types::disk_share::Emission;
+use tidings_types::disk_quota::Emission;
 use tidings_types::effect::Refused;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
@@ -167,7 +167,7 @@ impl Publisher {
     ///   cluster does not confirm it in time.
     ///
     /// The event may still be stored if [`PublishError::retry`] returns `Unknown`. If a node knows why the cluster
-    /// commits nothing, [`PublishError::Standstill`] wraps the error.
+    /// commits nothing, [`PublishError::Stall`] wraps the error.
     pub async fn publish<E: Event>(&self, event: &E) -> Result<Published, PublishError> {
         self.submit_erased(event).await?.await
     }

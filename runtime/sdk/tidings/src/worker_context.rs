@@ -197,7 +197,7 @@ impl WorkerContext {
             FailureAction::Unstorable => events.unstorable(delivery, message),
             FailureAction::Retry => events.failed(delivery, FailureClass::Error, message),
             FailureAction::RetryIn(after) => events.retry_in(delivery, after, message),
-            FailureAction::WaitForRoom => WorkerEvents::wait_for_room(delivery, message),
+            FailureAction::WaitForCapacity => WorkerEvents::wait_for_capacity(delivery, message),
             FailureAction::Unavailable => WorkerEvents::unavailable(delivery, message),
             FailureAction::Skip => DeliveryResult::Skipped { reason: message },
         };

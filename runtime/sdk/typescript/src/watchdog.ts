@@ -125,7 +125,7 @@ export class Watchdog {
   watch(path: string, confirmedAt: number): Slot {
     const index = this.#board.pathLengths.indexOf(0);
     this.pulse(monotonicMs());
-    // A lease that finds no room works all the same, but the thread does not see it.
+    // A lease that finds no capacity works all the same, but the thread does not see it.
     if (index < 0) return new Slot(newBoard(1), 0, path, confirmedAt);
     const slot = new Slot(this.#board, index, path, confirmedAt);
     if (Atomics.exchange(this.#board.isAwake, 0, 1) === 0) this.#thread?.postMessage(this.#access);

@@ -329,7 +329,7 @@ test("outages make no dead letters, name their causes, and end no process", asyn
 
 slowTest("batches, reactions, catch-alls and ticks get transactions", async (t) => {
   const sizes: number[] = [];
-  let isMended = false;
+  let isFixed = false;
   const sink = ledger({ batch: { size: 5, wait: "1s" } })
     .onBatch(
       Job.withoutReply(),
@@ -338,7 +338,7 @@ slowTest("batches, reactions, catch-alls and ticks get transactions", async (t) 
         for (const item of items) {
           await note(cx.db, item.data);
           if (item.data === "skip") item.fail(new Skip());
-          if (item.data === "bad" && !isMended) item.fail(new Fatal());
+          if (item.data === "bad" && !isFixed) item.fail(new Fatal());
         }
       },
       { onDeadLetter: (_, __, cx) => note(cx.db, "reaction") },
@@ -352,7 +352,7 @@ slowTest("batches, reactions, catch-alls and ticks get transactions", async (t) 
   await node.advance("30m");
   assert.deepEqual(sizes.slice(0, 2), [5, 2]);
   assert.deepEqual(await effects(), ["1", "2", "3", "reaction"]);
-  isMended = true;
+  isFixed = true;
   await operate(node, "/v1/services/ledger/dead/redrive", { all: true });
   await node.advance("31m");
   assert.deepEqual(await effects(), ["1", "2", "3", "bad", "later", "reaction"]);

@@ -421,21 +421,21 @@ fn no_node_starts_from_an_incomplete_restore() {
 }
 
 #[test]
-fn every_damaged_or_missing_file_is_refused_by_name() {
+fn every_corrupted_or_missing_file_is_refused_by_name() {
     let mut node = Node::with_events();
     let intact = MemoryDisk::new();
     node.backup(&intact, KEEP_ONE).unwrap();
     for dir in ["", "states", "rows", "events"] {
         for name in intact.list(dir).unwrap() {
             let path = format!("{dir}/{name}").trim_start_matches('/').to_owned();
-            let damages: [fn(&MemoryDisk, &str); 3] = [
+            let corruptions: [fn(&MemoryDisk, &str); 3] = [
                 |disk, path| assert!(disk.flip(path, 8 * 99)),
                 |disk, path| disk.cut(path, 70),
                 MemoryDisk::lose,
             ];
-            for damage in damages.into_iter().take(if dir.is_empty() { 2 } else { 3 }) {
+            for corruption in corruptions.into_iter().take(if dir.is_empty() { 2 } else { 3 }) {
                 let backups = intact.durable_copy();
-                damage(&backups, &path);
+                corruption(&backups, &path);
                 assert!(check(&backups)[0].contains(&path), "{path}: {:?}", check(&backups));
                 assert!(
                     restored(&backups, 1).is_err_and(|error| error.to_string().contains(&path))
@@ -705,9 +705,9 @@ fn a_restore_tells_from_when_on_erasures_are_missing() {
     assert_eq!(["a0", "a1", "a2"].map(|id| new.n_events_with_id(id)), [0, 0, 0]);
 }
 
-/// Damage in the events of the newest backup is the usual reason to restore an older one.
+/// Corruption in the events of the newest backup is the usual reason to restore an older one.
 #[test]
-fn a_damaged_newer_backup_gives_its_erasures_or_is_named() {
+fn a_corrupted_newer_backup_gives_its_erasures_or_is_named() {
     let mut node = Node::with_events();
     let backups = MemoryDisk::new();
     let exports = MemoryDisk::new();
@@ -725,7 +725,7 @@ fn a_damaged_newer_backup_gives_its_erasures_or_is_named() {
     backups.cut("backup-000002.json", 70);
     let (new, retracted) = restored_with(&backups, &exports);
     assert_eq!(new.n_events_with_id("a0"), 1);
-    assert!(matches!(retracted.unusable[..], [BackupError::Damaged { number: 2, .. }]));
+    assert!(matches!(retracted.unusable[..], [BackupError::Corrupted { number: 2, .. }]));
 }
 
 #[test]
@@ -742,7 +742,7 @@ fn a_recovery_applies_the_erasures_that_its_survivor_has_missed() {
 }
 
 #[test]
-fn exports_leave_with_the_backups_that_they_follow_unless_they_are_damaged() {
+fn exports_leave_with_the_backups_that_they_follow_unless_they_are_corrupted() {
     let mut node = Node::with_events();
     let backups = MemoryDisk::new();
     node.backup(&backups, KEEP_ONE).unwrap();

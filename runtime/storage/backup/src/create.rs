@@ -66,7 +66,7 @@ pub fn create<S: Source>(
     }
     let names = directory.names()?;
     let mut manifests = names.iter().rev().map(|&name| directory.manifest(name));
-    // Backups of another release must not be pruned like damaged backups.
+    // Backups of another release must not be pruned like corrupted backups.
     let base =
         manifests.find(|it| matches!(it, Ok(_) | Err(BackupError::Version { .. }))).transpose()?;
     let files = base

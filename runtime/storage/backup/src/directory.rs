@@ -80,24 +80,24 @@ impl BackupDirectory {
             files.iter().map(|name| name.n_bytes).chain(rows.iter().map(|name| name.n_bytes));
         let mut n_done = 0;
         let n_bytes = sizes.sum();
-        let mut damaged = BTreeSet::new();
-        let mut damaged_rows = BTreeSet::new();
+        let mut corrupted = BTreeSet::new();
+        let mut corrupted_rows = BTreeSet::new();
         for name in rows {
-            damaged_rows.extend(self.read_rows(0, name).err().map(|_| name));
+            corrupted_rows.extend(self.read_rows(0, name).err().map(|_| name));
             n_done += name.n_bytes;
             progress(n_done, n_bytes);
         }
         for name in files {
-            damaged.extend(self.read_events(0, name).err().map(|_| name));
+            corrupted.extend(self.read_events(0, name).err().map(|_| name));
             n_done += name.n_bytes;
             progress(n_done, n_bytes);
         }
         for Listed { number, content } in &mut backups {
             let checked = self.complete(*number).and_then(|manifest| {
                 self.read_state(*number, &manifest)?;
-                let mut rows = manifest.rows().filter(|name| damaged_rows.contains(name));
+                let mut rows = manifest.rows().filter(|name| corrupted_rows.contains(name));
                 rows.try_for_each(|name| self.read_rows(*number, name).map(drop))?;
-                let mut files = manifest.files().filter(|name| damaged.contains(name));
+                let mut files = manifest.files().filter(|name| corrupted.contains(name));
                 files.try_for_each(|name| self.read_events(*number, name).map(drop))
             });
             if let Err(error) = checked {
@@ -107,7 +107,7 @@ impl BackupDirectory {
         Ok(backups)
     }
 
-    /// The number of the newest backup that was completed, damaged or not.
+    /// The number of the newest backup that was completed, corrupted or not.
     ///
     /// # Errors
     /// If there is none.
@@ -160,14 +160,14 @@ impl BackupDirectory {
         manifest: &Manifest,
     ) -> Result<StateMachine, BackupError> {
         let file = format!("{STATES}/{}", manifest.state);
-        let damaged = |why: String| BackupError::Damaged { number, file: file.clone(), why };
+        let corrupted = |why: String| BackupError::Corrupted { number, file: file.clone(), why };
         let bytes = self.read(number, &file)?;
         if hash_text(&bytes) != manifest.state {
-            return Err(damaged("its checksum does not match its name".to_owned()));
+            return Err(corrupted("its checksum does not match its name".to_owned()));
         }
         let state = StateMachine::decode(&bytes).map_err(|error| match error {
             DecodeError::Version(unknown) => BackupError::Version { number, unknown },
-            error => damaged(error.to_string()),
+            error => corrupted(error.to_string()),
         })?;
         let files: ArchiveSet = manifest.files().collect();
         let gap = state
@@ -175,7 +175,7 @@ impl BackupDirectory {
             .retained()
             .find(|(topic, events)| files.first_missing(*topic, events.start) < events.end);
         match gap {
-            Some((topic, _)) => Err(damaged(format!(
+            Some((topic, _)) => Err(corrupted(format!(
                 "no file has some of its events of topic {}",
                 topic_text(&state, topic)
             ))),
@@ -190,7 +190,7 @@ impl BackupDirectory {
     ) -> Result<ArchiveFile, BackupError> {
         let file = format!("{EVENTS}/{name}");
         let verified = ArchiveFile::verify(name, self.read(number, &file)?.into());
-        verified.map_err(|malformed| BackupError::Damaged {
+        verified.map_err(|malformed| BackupError::Corrupted {
             number,
             file,
             why: malformed.why.to_owned(),
@@ -199,18 +199,18 @@ impl BackupDirectory {
 
     pub(crate) fn read_rows(&self, number: u32, name: RowsName) -> Result<WriteBatch, BackupError> {
         let file = format!("{ROWS}/{name}");
-        let damaged =
-            |why: &str| BackupError::Damaged { number, file: file.clone(), why: why.to_owned() };
+        let corrupted =
+            |why: &str| BackupError::Corrupted { number, file: file.clone(), why: why.to_owned() };
         let bytes = self.read(number, &file)?;
         if RowsName::of(&bytes) != name {
-            return Err(damaged("its checksum does not match its name"));
+            return Err(corrupted("its checksum does not match its name"));
         }
-        WriteBatch::decode(bytes.into()).map_err(|malformed| damaged(malformed.why))
+        WriteBatch::decode(bytes.into()).map_err(|malformed| corrupted(malformed.why))
     }
 
     fn read(&self, number: u32, file: &str) -> Result<Vec<u8>, BackupError> {
         let bytes = small_file::read(&*self.disk, file).map_err(failed("reading", file))?;
-        bytes.ok_or_else(|| BackupError::Damaged {
+        bytes.ok_or_else(|| BackupError::Corrupted {
             number,
             file: file.to_owned(),
             why: "it is missing".to_owned(),

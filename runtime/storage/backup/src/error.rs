@@ -16,8 +16,8 @@ pub enum BackupError {
     NoSuchBackup { number: u32 },
     #[error("backup {number} was interrupted, or is still running")]
     Interrupted { number: u32 },
-    #[error("backup {number} is damaged: {file}: {why}")]
-    Damaged { number: u32, file: String, why: String },
+    #[error("backup {number} is corrupted: {file}: {why}")]
+    Corrupted { number: u32, file: String, why: String },
     #[error("backup {number} cannot be read: {unknown}")]
     Version { number: u32, unknown: UnknownVersion },
     #[error(
@@ -25,7 +25,7 @@ pub enum BackupError {
     )]
     OtherCluster { found: String, asked: String },
     #[error("the export {file} cannot be read: {why}")]
-    DamagedExport { file: String, why: String },
+    CorruptedExport { file: String, why: String },
     #[error("the export {file} belongs to another cluster, {cluster}")]
     ForeignExport { file: String, cluster: String },
     #[error("a directory of further exports has no export and no backup of cluster {cluster}")]

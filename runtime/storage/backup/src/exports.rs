@@ -43,12 +43,12 @@ pub(crate) fn read_all(disk: &dyn Disk, folder: &str) -> Result<Vec<Export>, Bac
     let mut exports = Vec::new();
     for name in names.into_iter().filter(|name| name.ends_with(SUFFIX)) {
         let file = if folder.is_empty() { name } else { format!("{folder}/{name}") };
-        let damaged = |why: String| BackupError::DamagedExport { file: file.clone(), why };
+        let corrupted = |why: String| BackupError::CorruptedExport { file: file.clone(), why };
         let content = match small_file::read(disk, &file) {
-            Ok(Some(bytes)) => Retractions::decode(&bytes).map_err(|it| damaged(it.to_string())),
+            Ok(Some(bytes)) => Retractions::decode(&bytes).map_err(|it| corrupted(it.to_string())),
             // A newer export has just replaced it.
             Ok(None) => continue,
-            Err(error) => Err(damaged(error.to_string())),
+            Err(error) => Err(corrupted(error.to_string())),
         };
         exports.push(Export { file, content });
     }

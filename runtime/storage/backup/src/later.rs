@@ -15,7 +15,7 @@ pub(crate) struct Later {
     /// Wall time of the state, in milliseconds since 1970.
     pub(crate) wall_ms: u64,
     pub(crate) found: Vec<Retractions>,
-    /// The files that may have further retractions. They stop no restore: their damage may be the reason for it.
+    /// The files that may have further retractions. They stop no restore: their corruption may be the reason for it.
     pub(crate) unusable: Vec<BackupError>,
 }
 

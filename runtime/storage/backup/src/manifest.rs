@@ -97,23 +97,24 @@ impl Manifest {
 
     /// Decodes the manifest `file` of the backup `number`.
     pub(crate) fn decode(bytes: &[u8], number: u32, file: &str) -> Result<Self, BackupError> {
-        let damaged = |why: String| BackupError::Damaged { number, file: file.to_owned(), why };
+        let corrupted = |why: String| BackupError::Corrupted { number, file: file.to_owned(), why };
         if is_unreleased(bytes) {
             return Err(BackupError::Version { number, unknown: UnknownVersion::Unreleased });
         }
         let Envelope { cluster_version, checksum, backup } =
-            serde_json::from_slice(bytes).map_err(|it| damaged(it.to_string()))?;
+            serde_json::from_slice(bytes).map_err(|it| corrupted(it.to_string()))?;
         let version = ClusterVersion::known(cluster_version)
             .map_err(|unknown| BackupError::Version { number, unknown })?;
         if checksum != hash_text(backup.get().as_bytes()) {
-            return Err(damaged("its checksum does not match".to_owned()));
+            return Err(corrupted("its checksum does not match".to_owned()));
         }
-        let manifest = serde_json::from_str(backup.get()).map_err(|it| damaged(it.to_string()))?;
+        let manifest =
+            serde_json::from_str(backup.get()).map_err(|it| corrupted(it.to_string()))?;
         let manifest = Self { version, ..manifest };
         let is_state = manifest.state.bytes().all(|byte| byte.is_ascii_hexdigit());
         let n_names = (manifest.files().count(), manifest.rows().count());
         if !is_state || n_names != (manifest.events.len(), manifest.rows.len()) {
-            return Err(damaged("it names a file that no backup can have".to_owned()));
+            return Err(corrupted("it names a file that no backup can have".to_owned()));
         }
         Ok(manifest)
     }

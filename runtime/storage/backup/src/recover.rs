@@ -29,7 +29,7 @@ pub struct Survivor {
     pub n_uncommitted: u64,
     /// When the newest event was stored, in milliseconds of wall time since 1970.
     pub newest_stored_ms: Option<u64>,
-    /// Whether an unfinished write or a damaged last batch follows the last entry. It is left out.
+    /// Whether an unfinished write or a corrupted last batch follows the last entry. It is left out.
     pub is_torn: bool,
     /// Why the node must not start again, if it has halted or was removed.
     pub halt_reason: Option<String>,
@@ -42,7 +42,7 @@ impl Survivor {
     /// Applies the whole log of a data directory.
     ///
     /// # Errors
-    /// If the directory has no log, if its state or its newest entries are damaged, or if the node has
+    /// If the directory has no log, if its state or its newest entries are corrupted, or if the node has
     /// not caught up since a snapshot.
     pub fn open(disk: Arc<dyn Disk>) -> Result<Self, BackupError> {
         let ReadOnlyLog { identity, log, checkpoint, hard_state, replay, is_torn, halt_reason } =
@@ -87,7 +87,7 @@ impl Survivor {
     /// revocations that the survivor has missed, as far as the backups and exports in `directories` have them.
     ///
     /// # Errors
-    /// If rows or events are missing or damaged, or the new directory cannot be written. No node starts from that directory
+    /// If rows or events are missing or corrupted, or the new directory cannot be written. No node starts from that directory
     /// then.
     pub fn recover(
         &self,

@@ -86,7 +86,7 @@ impl NewNode {
 /// and the exports in its own directory and in `others`.
 ///
 /// # Errors
-/// If the backup is missing, interrupted or damaged, or the new directory cannot be written. No node starts from
+/// If the backup is missing, interrupted or corrupted, or the new directory cannot be written. No node starts from
 /// that directory then.
 pub fn restore(
     directory: &BackupDirectory,

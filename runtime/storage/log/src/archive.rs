@@ -21,7 +21,7 @@ use crate::archive_file::ArchiveFile;
 use crate::archive_index::{self, DIR, TopicStarts};
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
-use crate::damage::Read;
+use crate::corruption::Read;
 use crate::error::{ReadError, archive_failed, path_failed};
 use crate::maintenance::check_free_space;
 use crate::reader::Reader;
@@ -201,8 +201,8 @@ impl Archive {
             let n_events: u64 = blocks.iter().map(|it| u64::from(it.records.n_events)).sum();
             let n_bytes: usize = blocks.iter().map(|it| it.records.n_bytes()).sum();
             if n_events < name.n_events {
-                let room_bytes = ARCHIVE_FILE_BYTES.saturating_sub(n_bytes) as u64;
-                let blocks = self.joined(blocks, SMALL_REWRITTEN_BYTES.min(room_bytes));
+                let capacity_bytes = ARCHIVE_FILE_BYTES.saturating_sub(n_bytes) as u64;
+                let blocks = self.joined(blocks, SMALL_REWRITTEN_BYTES.min(capacity_bytes));
                 self.write(&ArchiveFile::encode(&blocks))?;
             }
         }
@@ -218,16 +218,16 @@ impl Archive {
 
     /// All blocks of a file. The caller holds the lock of the archive's writer, so that the file stays.
     pub(crate) fn load(&self, name: ArchiveName) -> Result<Vec<Block>, ReadError> {
-        let damaged = |why: &str| ReadError::DamagedArchive { name, why: why.to_owned() };
+        let corrupted = |why: &str| ReadError::CorruptedArchive { name, why: why.to_owned() };
         self.reader.checked(Read::ArchiveFile { name }, || {
             let path = archive_index::path(self.reader.cluster(), name);
             let read = small_file::read(self.reader.disk(), &path);
             let bytes =
-                read.map_err(archive_failed(name))?.ok_or_else(|| damaged("it is missing"))?;
+                read.map_err(archive_failed(name))?.ok_or_else(|| corrupted("it is missing"))?;
             match ArchiveFile::parse(bytes.into()) {
                 Ok((file, blocks)) if file.name() == name => Ok(blocks),
-                Ok(_) => Err(damaged("its content does not match its name")),
-                Err(malformed) => Err(damaged(malformed.why)),
+                Ok(_) => Err(corrupted("its content does not match its name")),
+                Err(malformed) => Err(corrupted(malformed.why)),
             }
         })
     }

@@ -266,7 +266,7 @@ impl Head {
         Ok(head)
     }
 
-    /// Reads the head of the file with this name. Damage is [`io::ErrorKind::InvalidData`].
+    /// Reads the head of the file with this name. Corruption is [`io::ErrorKind::InvalidData`].
     fn read(file: &dyn File, name: &ArchiveName) -> io::Result<Self> {
         let fixed = read_at(file, name, 0, FIXED_BYTES)?;
         let n_chunks = fixed.last_chunk().map_or(0, |count| u32::from_le_bytes(*count)) as usize;
@@ -337,7 +337,7 @@ pub(crate) enum ReadFrom {
 }
 
 /// Reads the first wanted block, and later blocks up to `max_bytes` uncompressed bytes.
-/// Damage is [`io::ErrorKind::InvalidData`].
+/// Corruption is [`io::ErrorKind::InvalidData`].
 pub(crate) fn read(
     file: &dyn File,
     name: &ArchiveName,
@@ -367,7 +367,7 @@ pub(crate) fn read(
             let parsed = read_at(file, name, head.n_bytes() as u64 + chunk.at, chunk.n_bytes)
                 .and_then(|bytes| chunk.parse(name.topic, bytes, &mut blocks).map_err(invalid));
             match parsed {
-                // The reader gets the events before the damage, and the error with its next read.
+                // The reader gets the events before the corruption, and the error with its next read.
                 Err(_) if !found.is_empty() => break,
                 parsed => parsed?,
             }

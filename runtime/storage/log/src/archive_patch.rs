@@ -1,13 +1,13 @@
 //! The log's part of a repair of events: it collects a patch for a suspect, and writes it into the archive.
 //!
 //! ```text
-//!   suspect ─▶ salvage: the intact events of this node ─▶ the holes are filled by peers ─▶ mend: new files
+//!   suspect ─▶ salvage: the intact events of this node ─▶ the holes are filled by peers ─▶ repair: new files
 //! ```
 //!
 //! Invariants:
-//! - A damaged file stays while any of its events has no good copy, because the disk may yet return the right bytes.
-//! - The new files are durable before the damaged file is removed. After a crash between the two, a start may keep the
-//!   damaged file, because it has fewer events or more offsets. It is then repaired again.
+//! - A corrupted file stays while any of its events has no good copy, because the disk may yet return the right bytes.
+//! - The new files are durable before the corrupted file is removed. After a crash between the two, a start may keep the
+//!   corrupted file, because it has fewer events or more offsets. It is then repaired again.
 //! - No erased event returns, even if this node has wiped it and the peer has not.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use crate::archive::Archive;
 use crate::archive_file::ArchiveFile;
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
-use crate::damage::{Read, is_damage};
+use crate::corruption::{Read, is_corruption};
 use crate::erasure_filter::ErasureFilter;
 use crate::error::ReadError;
 use crate::suspects::Suspect;
@@ -46,9 +46,9 @@ pub struct Patch {
     filter_generation: u64,
 }
 
-/// The result of [`Archive::mend`].
+/// The result of [`Archive::repair`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mended {
+pub enum Repaired {
     /// All events of the suspect can be read again.
     Wholly,
     /// The holes of the patch are the new suspects.
@@ -72,7 +72,7 @@ impl Patch {
         self.n_bytes >= PATCH_BYTES_MAX
     }
 
-    /// Whether [`Archive::mend`] takes it.
+    /// Whether [`Archive::repair`] takes it.
     pub fn is_worth_writing(&self) -> bool {
         let keeps_file = matches!(self.suspect, Suspect::File(_));
         self.holes.is_empty() || self.is_full() || !keeps_file && !self.blocks.is_empty()
@@ -158,7 +158,7 @@ impl Archive {
         }
         let blocks = BTreeMap::new();
         let mut patch = Patch { suspect, blocks, n_bytes: 0, holes, filter_generation };
-        // A damaged file is removed with its intact events, so the patch needs all of them.
+        // A corrupted file is removed with its intact events, so the patch needs all of them.
         let is_file = matches!(suspect, Suspect::File(_));
         for mut rest in patch.holes.clone() {
             while is_file || !patch.is_full() {
@@ -187,7 +187,7 @@ impl Archive {
         let verify = || self.reader.verify_archive_file(name);
         match self.reader.checked(Read::ArchiveFile { name }, verify) {
             Ok(()) => Ok(Vec::new()),
-            Err(error) if is_damage(&error) => {
+            Err(error) if is_corruption(&error) => {
                 Ok(Vec::from_iter(Some(retained).filter(|it| !it.is_empty())))
             }
             Err(error) => Err(error),
@@ -202,8 +202,8 @@ impl Archive {
     ///
     /// # Panics
     /// Unless the patch [is worth writing](Patch::is_worth_writing).
-    pub fn mend(&self, patch: Patch, erasures: &ErasureFilter) -> Result<Mended, ReadError> {
-        assert!(patch.is_worth_writing(), "a damaged file stays while events of it are lost");
+    pub fn repair(&self, patch: Patch, erasures: &ErasureFilter) -> Result<Repaired, ReadError> {
+        assert!(patch.is_worth_writing(), "a corrupted file stays while events of it are lost");
         let Patch { suspect, blocks, holes, filter_generation, .. } = patch;
         let topic = suspect.topic();
         // The wipe of any later erasure waits for this lock, and then finds the new files.
@@ -215,7 +215,7 @@ impl Archive {
             Suspect::Events { .. } => false,
         };
         if is_replaced || filter_generation != self.filter_generation() {
-            return Ok(Mended::Outdated);
+            return Ok(Repaired::Outdated);
         }
         let names = self.write_all(&blocks)?;
         let mut events = self.reader.shared.events();
@@ -235,8 +235,8 @@ impl Archive {
         self.remove_obsolete()?;
         drop(writing);
         // The node repeats this call every second, and reports its errors.
-        let _ = self.reader.recheck_damage();
-        Ok(if holes.is_empty() { Mended::Wholly } else { Mended::Partly })
+        let _ = self.reader.recheck_corruption();
+        Ok(if holes.is_empty() { Repaired::Wholly } else { Repaired::Partly })
     }
 
     /// Writes blocks into files that reads do not use yet. After an error, the files that were written are obsolete.

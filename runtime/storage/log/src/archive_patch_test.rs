@@ -9,7 +9,7 @@ use tidings_types::offset::Offset;
 use crate::archive_index::{self, DIR};
 use crate::compaction_test::{TOPIC, compact, kept, open, store, three_files};
 use crate::support_test::{Model, Resumed, events, index, start, write};
-use crate::{ArchiveName, Disk, ErasureFilter, MemoryDisk, Mended, Patch, Reader, Suspect};
+use crate::{ArchiveName, Disk, ErasureFilter, MemoryDisk, Patch, Reader, Repaired, Suspect};
 
 fn offsets(range: Range<u64>) -> Range<Offset> {
     Offset::new(range.start)..Offset::new(range.end)
@@ -20,7 +20,7 @@ fn path(reader: &Reader, name: ArchiveName) -> String {
 }
 
 /// Flips a bit at this percentage of the size of the first file, and reads all of the file.
-fn damage_first_file(disk: &MemoryDisk, reader: &Reader, percent: u64) {
+fn corrupt_first_file(disk: &MemoryDisk, reader: &Reader, percent: u64) {
     let name = reader.archive().files()[0];
     assert!(disk.flip(&path(reader, name), 8 * (name.n_bytes * percent / 100)));
     assert!(reader.archive().load(name).is_err());
@@ -43,8 +43,8 @@ fn patch(reader: &Reader, peers: &[&Reader]) -> Patch {
     patch
 }
 
-fn mend(reader: &Reader, patch: Patch) -> Mended {
-    reader.archive().mend(patch, &ErasureFilter::default()).unwrap()
+fn repair(reader: &Reader, patch: Patch) -> Repaired {
+    reader.archive().repair(patch, &ErasureFilter::default()).unwrap()
 }
 
 #[test]
@@ -53,33 +53,33 @@ fn any_flipped_bit_is_repaired_to_the_same_bytes() {
     for percent in 0..100 {
         let disk = MemoryDisk::new();
         let reader = three_files(&disk);
-        damage_first_file(&disk, &reader, percent);
-        assert_eq!(mend(&reader, patch(&reader, &[&peer])), Mended::Wholly);
-        assert!(!reader.is_damaged() && reader.archive().suspects().is_empty(), "{percent}");
+        corrupt_first_file(&disk, &reader, percent);
+        assert_eq!(repair(&reader, patch(&reader, &[&peer])), Repaired::Wholly);
+        assert!(!reader.is_corrupted() && reader.archive().suspects().is_empty(), "{percent}");
         assert_eq!(reader.archive().files(), peer.archive().files());
         assert_eq!(kept(&open(&disk.durable_copy())), kept(&peer));
     }
 }
 
 #[test]
-fn file_that_is_damaged_on_all_nodes_lacks_only_the_chunk_that_none_can_read() {
+fn file_that_is_corrupted_on_all_nodes_lacks_only_the_chunk_that_none_can_read() {
     let disks = [(); 3].map(|()| MemoryDisk::new());
     let [reader, same, other] = disks.each_ref().map(three_files);
-    damage_first_file(&disks[0], &reader, 50);
-    damage_first_file(&disks[1], &same, 50);
-    damage_first_file(&disks[2], &other, 80);
+    corrupt_first_file(&disks[0], &reader, 50);
+    corrupt_first_file(&disks[1], &same, 50);
+    corrupt_first_file(&disks[2], &other, 80);
     let mut lacking = patch(&reader, &[&same]);
     let [lost] = lacking.holes() else { panic!("{lacking:?}") };
     let lost = lost.clone();
     assert_eq!(lost.end.since(lost.start), 5);
     assert!(!lacking.is_worth_writing());
     let before = reader.read(TOPIC, Offset::ZERO, usize::MAX).unwrap();
-    assert_eq!(before.last().unwrap().end(), lost.start, "a reader gets as far as the damage");
+    assert_eq!(before.last().unwrap().end(), lost.start, "a reader gets as far as the corruption");
     assert_eq!(patch(&reader, &[&same, &other]).holes(), []);
 
     assert!(!lacking.give_up(&(Offset::ZERO..lost.start)));
     assert!(lacking.give_up(&offsets(0..60)));
-    mend(&reader, lacking);
+    repair(&reader, lacking);
     let expected: Vec<_> = (0..60).filter(|&it| !lost.contains(&Offset::new(it))).collect();
     assert_eq!(kept(&reader), expected);
 }
@@ -123,7 +123,7 @@ fn lost_events_at_the_end_of_a_topic_are_an_error_until_they_are_repaired() {
     reader.archive().suspect_missing_events([(TOPIC, offsets(0..10))].into_iter());
     let n_blocks = |from| reader.read(TOPIC, Offset::new(from), 1).map(|blocks| blocks.len()).ok();
     assert_eq!([4, 5, 9, 10].map(n_blocks), [Some(1), None, None, Some(0)]);
-    assert_eq!(mend(&reader, patch(&reader, &[&peer])), Mended::Wholly);
+    assert_eq!(repair(&reader, patch(&reader, &[&peer])), Repaired::Wholly);
     assert_eq!([4, 5, 9, 10].map(n_blocks), [Some(1), Some(1), Some(1), Some(0)]);
 }
 
@@ -154,12 +154,12 @@ fn a_search_by_time_does_not_jump_over_lost_events() {
 
     let peer = open(&MemoryDisk::new());
     store(&peer, 0..30, |_| 1);
-    assert_eq!([(); 2].map(|()| mend(&reader, patch(&reader, &[&peer]))), [Mended::Wholly; 2]);
+    assert_eq!([(); 2].map(|()| repair(&reader, patch(&reader, &[&peer]))), [Repaired::Wholly; 2]);
     assert_eq!([10, 25, 30].map(first_since), [Some(Some(10)), Some(Some(25)), Some(None)]);
     assert!(!reader.has_stored_since(TOPIC, 30));
 }
 
-/// The copy of the peer has more events than the damaged file, which would therefore win against it.
+/// The copy of the peer has more events than the corrupted file, which would therefore win against it.
 #[test]
 fn compacted_file_is_repaired_by_a_peer_that_has_not_compacted_whenever_the_power_fails() {
     let peer = three_files(&MemoryDisk::new());
@@ -168,14 +168,14 @@ fn compacted_file_is_repaired_by_a_peer_that_has_not_compacted_whenever_the_powe
         let reader = three_files(&disk);
         compact(&reader, 60).unwrap();
         let compacted = kept(&reader);
-        damage_first_file(&disk, &reader, 0);
+        corrupt_first_file(&disk, &reader, 0);
         let first_try = patch(&reader, &[&peer]);
         disk.fail_after(n_changes);
-        let is_complete = reader.archive().mend(first_try, &ErasureFilter::default()).is_ok();
+        let is_complete = reader.archive().repair(first_try, &ErasureFilter::default()).is_ok();
         let reader = open(&disk.durable_copy());
         if reader.read(TOPIC, Offset::ZERO, 1).is_err() {
             assert!(!is_complete);
-            mend(&reader, patch(&reader, &[&peer]));
+            repair(&reader, patch(&reader, &[&peer]));
         }
         assert!(compacted.iter().all(|offset| kept(&reader).contains(offset)), "{n_changes}");
         if is_complete {
@@ -191,24 +191,24 @@ fn old_versions_that_a_repair_has_fetched_are_compacted_again() {
     let reader = three_files(&disk);
     compact(&reader, 60).unwrap();
     let compacted = kept(&reader);
-    damage_first_file(&disk, &reader, 0);
-    mend(&reader, patch(&reader, &[&peer]));
+    corrupt_first_file(&disk, &reader, 0);
+    repair(&reader, patch(&reader, &[&peer]));
     compact(&reader, 60).unwrap();
     assert_eq!(kept(&reader), compacted);
 }
 
 #[test]
-fn full_disk_leaves_the_damaged_file_and_its_suspect() {
+fn full_disk_leaves_the_corrupted_file_and_its_suspect() {
     let peer = three_files(&MemoryDisk::new());
     let disk = MemoryDisk::new();
     let reader = three_files(&disk);
-    damage_first_file(&disk, &reader, 50);
+    corrupt_first_file(&disk, &reader, 50);
     disk.set_free_bytes(0);
-    assert!(reader.archive().mend(patch(&reader, &[&peer]), &ErasureFilter::default()).is_err());
+    assert!(reader.archive().repair(patch(&reader, &[&peer]), &ErasureFilter::default()).is_err());
     reader.archive().update(None).unwrap();
     assert_eq!(disk.list(DIR).unwrap().len(), 3);
     disk.set_free_bytes(u64::MAX / 2);
-    assert_eq!(mend(&reader, patch(&reader, &[&peer])), Mended::Wholly);
+    assert_eq!(repair(&reader, patch(&reader, &[&peer])), Repaired::Wholly);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn many_missing_events_are_written_in_several_patches() {
     let reader = open(&MemoryDisk::new());
     reader.archive().suspect_missing_events([(TOPIC, offsets(0..3_000))].into_iter());
     let mut n_patches = 1;
-    while mend(&reader, patch(&reader, &[&peer])) == Mended::Partly {
+    while repair(&reader, patch(&reader, &[&peer])) == Repaired::Partly {
         n_patches += 1;
     }
     assert_eq!((n_patches, kept(&reader).len()), (3, 3_000));
@@ -242,10 +242,10 @@ fn patch_loses_the_events_of_a_later_erasure_or_is_outdated_by_its_wipe() {
     });
     let fetched = patch(&reader, &[&peer]);
     log.set_erasures(ErasureFilter::default());
-    assert_eq!(mend(&reader, fetched), Mended::Outdated);
+    assert_eq!(repair(&reader, fetched), Repaired::Outdated);
 
     let fetched = patch(&reader, &[&peer]);
     log.erase(&erasure);
-    assert_eq!(mend(&reader, fetched), Mended::Wholly);
+    assert_eq!(repair(&reader, fetched), Repaired::Wholly);
     assert_eq!(reader.archive().files()[0].n_events, 5);
 }

@@ -1,4 +1,4 @@
-//! Events that outlive their entries, and the damage that scrubbing finds.
+//! Events that outlive their entries, and the corruption that scrubbing finds.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl Node {
             scrubber.step(7).unwrap();
         }
         assert_eq!(Scrubber::open(self.log.reader()).unwrap().finished_ms(), Some(7));
-        self.log.reader().damage()
+        self.log.reader().corruption()
     }
 }
 
@@ -181,7 +181,7 @@ fn no_crash_during_a_purge_loses_an_event() {
 }
 
 #[test]
-fn every_damaged_byte_of_a_file_is_noticed() {
+fn every_corrupted_byte_of_a_file_is_noticed() {
     let node = Node::with_entries(1..12);
     let file = node.log.reader().export(QUIET, Offset::new(2)..Offset::new(9), usize::MAX).unwrap();
     let (parsed, blocks) = ArchiveFile::parse(file.bytes().clone()).unwrap();
@@ -195,9 +195,9 @@ fn every_damaged_byte_of_a_file_is_noticed() {
     }
 }
 
-/// Nobody reads these files. The damage must end when the file is intact again.
+/// Nobody reads these files. The corruption must end when the file is intact again.
 #[test]
-fn scrubbing_finds_damage_in_every_kind_of_file() {
+fn scrubbing_finds_corruption_in_every_kind_of_file() {
     let mut before = Node::with_entries(1..100);
     before.purge().unwrap();
     before.publish(100..300);
@@ -214,13 +214,13 @@ fn scrubbing_finds_damage_in_every_kind_of_file() {
         assert!(node.disk.flip(&path, 8 * at));
         assert_eq!(node.scrub().len(), 1, "{path}");
         node.disk.flip(&path, 8 * at);
-        node.log.reader().recheck_damage().unwrap();
-        assert!(!node.log.reader().is_damaged(), "{path}");
+        node.log.reader().recheck_corruption().unwrap();
+        assert!(!node.log.reader().is_corrupted(), "{path}");
     }
 }
 
 #[test]
-fn file_that_was_deleted_before_the_start_is_damage() {
+fn file_that_was_deleted_before_the_start_is_corruption() {
     let mut node = Node::with_entries(1..200);
     node.purge().unwrap();
     let end = Offset::new(199);
@@ -228,12 +228,12 @@ fn file_that_was_deleted_before_the_start_is_damage() {
     node.disk.lose(&format!("{DIR}/{}", node.disk.list(DIR).unwrap()[0]));
     let reader = Node::start(&node.disk).log.reader();
     reader.check_retained(QUIET, end..end);
-    assert!(!reader.is_damaged(), "the archive learns of a trim later than the state");
+    assert!(!reader.is_corrupted(), "the archive learns of a trim later than the state");
     reader.check_retained(QUIET, Offset::ZERO..end);
     assert!(
-        reader.damage()[0].contains("lacks the events of topic 1 from offset 0"),
+        reader.corruption()[0].contains("lacks the events of topic 1 from offset 0"),
         "{:?}",
-        reader.damage()
+        reader.corruption()
     );
 }
 
@@ -252,7 +252,7 @@ fn running_node_notices_each_missing_file() {
         let path = format!("{dir}/{}", name.unwrap()).trim_start_matches('/').to_owned();
         node.disk.lose(&path);
         assert!(reader.check_inventory().is_err());
-        assert_eq!(reader.damage(), [format!("{path} cannot be used: it is missing")]);
+        assert_eq!(reader.corruption(), [format!("{path} cannot be used: it is missing")]);
     }
 }
 

@@ -7,7 +7,7 @@ use tidings_types::offset::{LogIndex, Position};
 
 use crate::archive_file::ArchiveFile;
 use crate::archive_index::{self, ArchiveIndex};
-use crate::damage_marker;
+use crate::corruption_marker;
 use crate::directory_scan::{DirectoryScan, LogEnd, read_segment, scan};
 use crate::disk::Disk;
 use crate::error::OpenError;
@@ -40,9 +40,9 @@ pub struct SegmentReport {
     pub number: u64,
     /// First position in the segment.
     pub first: Position,
-    /// Number of intact frames before the first damaged frame.
+    /// Number of intact frames before the first corrupted frame.
     pub n_frames: u64,
-    /// Position of the first damaged frame, if any.
+    /// Position of the first corrupted frame, if any.
     pub bad: Option<Position>,
 }
 
@@ -53,7 +53,7 @@ pub enum Diagnosis {
     Empty,
     /// Continue the log.
     Sound,
-    /// Cut off an unfinished write or a damaged last batch, then continue the log.
+    /// Cut off an unfinished write or a corrupted last batch, then continue the log.
     Torn {
         /// Position of the first invalid byte.
         cut: Position,
@@ -79,7 +79,7 @@ impl fmt::Display for Diagnosis {
             Self::Sound => write!(f, "sound"),
             Self::Torn { cut } => write!(
                 f,
-                "sound up to an unfinished write or a damaged last batch at position {cut}"
+                "sound up to an unfinished write or a corrupted last batch at position {cut}"
             ),
             Self::Refused { why } => write!(f, "refused: {why}"),
         }
@@ -105,7 +105,7 @@ pub fn check(disk: &dyn Disk) -> LogReport {
 }
 
 fn inspect(disk: &dyn Disk, report: &mut LogReport) -> Result<(), OpenError> {
-    damage_marker::check(disk)?;
+    corruption_marker::check(disk)?;
     let mut scan = scan(disk)?;
     report.identity = scan.identity.as_ref().map(|file| file.identity);
     report.tail_cut = scan.identity.as_ref().and_then(|file| file.tail_cut);
@@ -133,7 +133,7 @@ fn read_archive(disk: &dyn Disk, cluster: ClusterId) -> Result<(), OpenError> {
         let file = archive_index::path(cluster, name);
         let bytes = small_file::read(disk, &file).map_err(failed)?.unwrap_or_default();
         ArchiveFile::verify(name, bytes.into())
-            .map_err(|it| OpenError::DamagedFile { file, why: it.why })?;
+            .map_err(|it| OpenError::CorruptedFile { file, why: it.why })?;
     }
     Ok(())
 }
@@ -153,7 +153,7 @@ fn read_segments(
         match read_segment(disk, used, after.head.closed_at) {
             Ok((_, n_frames)) => report.n_frames = n_frames,
             Err(error) => {
-                if let OpenError::Damaged { position, .. } = error {
+                if let OpenError::Corrupted { position, .. } = error {
                     report.bad = Some(position);
                 }
                 first_error = first_error.and(Err(error));

@@ -1,4 +1,4 @@
-//! The reads of the disk that a running node makes. Each one that fails is noted as damage.
+//! The reads of the disk that a running node makes. Each one that fails is noted as corruption.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,7 +9,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use crate::archive_index;
 use crate::block::{Block, TailRead};
 use crate::checkpoint;
-use crate::damage::{Read, is_damage};
+use crate::corruption::{Read, is_corruption};
 use crate::entry::Entry;
 use crate::error::ReadError;
 use crate::page_file::{self, PageFile};
@@ -23,7 +23,7 @@ impl Reader {
     /// `max_bytes`. The result is empty if there are no events at or after `from`.
     ///
     /// # Errors
-    /// If the events are purged, damaged or cannot be read.
+    /// If the events are purged, corrupted or cannot be read.
     pub fn read_disk(
         &self,
         topic: TopicId,
@@ -56,7 +56,7 @@ impl Reader {
     /// file must be read.
     ///
     /// # Errors
-    /// If the index file is damaged or cannot be read, or if lost events that wait for a repair may include the first event.
+    /// If the index file is corrupted or cannot be read, or if lost events that wait for a repair may include the first event.
     pub fn first_stored_since(
         &self,
         topic: TopicId,
@@ -73,7 +73,7 @@ impl Reader {
     /// check its term.
     ///
     /// # Errors
-    /// If the entries are damaged or cannot be read.
+    /// If the entries are corrupted or cannot be read.
     pub fn read_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
         self.checked(Read::Entries { first, max_bytes }, || self.entries_on_disk(first, max_bytes))
     }
@@ -82,7 +82,7 @@ impl Reader {
     /// from `at`, and the size of the file. Before the last part, the whole file is verified.
     ///
     /// # Errors
-    /// If the checkpoint is missing, damaged or cannot be read.
+    /// If the checkpoint is missing, corrupted or cannot be read.
     pub fn read_snapshot(
         &self,
         index: LogIndex,
@@ -91,7 +91,7 @@ impl Reader {
     ) -> Result<(Vec<u8>, u64), ReadError> {
         self.checked(Read::Checkpoint { index }, || {
             let part = checkpoint::read_part(&*self.shared.disk, index, at, max_bytes);
-            let missing = ReadError::DamagedCheckpoint { index, why: "its file is missing" };
+            let missing = ReadError::CorruptedCheckpoint { index, why: "its file is missing" };
             let (bytes, total) = part.map_err(checkpoint_failed(index))?.ok_or(missing)?;
             if total <= at + bytes.len() as u64 {
                 self.verify_checkpoint(index)?;
@@ -103,7 +103,7 @@ impl Reader {
     /// Fills the buffer with pages of the store's file, blocking on the disk.
     ///
     /// # Errors
-    /// If a page is damaged or cannot be read.
+    /// If a page is corrupted or cannot be read.
     pub fn read_store(
         &self,
         pages: &PageFile,
@@ -126,7 +126,7 @@ impl Reader {
     }
 
     /// The checkpoints whose reads have failed, except for those before the last purge. Does not block.
-    pub fn damaged_checkpoints(&self) -> Vec<LogIndex> {
+    pub fn corrupted_checkpoints(&self) -> Vec<LogIndex> {
         let reads = self.shared.failed_reads.reads().into_iter();
         let needed = reads.filter_map(|read| match read {
             Read::Checkpoint { index } if index >= self.shared.purged() => Some(index),
@@ -135,7 +135,7 @@ impl Reader {
         needed.collect()
     }
 
-    /// Reads the checkpoints from this entry on, only to find damage. The call waits for the disk.
+    /// Reads the checkpoints from this entry on, only to find corruption. The call waits for the disk.
     pub fn check_checkpoints(&self, from: LogIndex) {
         // The inventory reports a directory that cannot be listed.
         let listed = checkpoint::list(self.disk()).unwrap_or_default().into_iter();
@@ -152,32 +152,32 @@ impl Reader {
     }
 
     /// Whether a read of the store has failed and has not succeeded since. Does not block.
-    pub fn is_store_damaged(&self) -> bool {
-        self.is_damaged() && self.shared.failed_reads.reads().into_iter().any(Read::is_of_store)
+    pub fn is_store_corrupted(&self) -> bool {
+        self.is_corrupted() && self.shared.failed_reads.reads().into_iter().any(Read::is_of_store)
     }
 
     /// Repeats the failed reads of the store, blocking on the disk. Returns why one of them still fails.
     pub fn recheck_store(&self) -> Option<String> {
         let lasting = self.shared.failed_reads.repeat_some(Read::is_of_store, |it| self.repeat(it));
         lasting.map(|error| match error {
-            ReadError::DamagedStore { why } => why,
+            ReadError::CorruptedStore { why } => why,
             error => error.to_string(),
         })
     }
 
-    /// Notes as damage why the store's file must be replaced. `None` ends that damage.
+    /// Notes as corruption why the store's file must be replaced. `None` ends that corruption.
     pub fn report_store_file(&self, why: Option<String>) {
         self.shared.failed_reads.set_store_file(why);
         let _ = self.checked(Read::StoreFile, || self.repeat(Read::StoreFile));
     }
 
     /// Whether a read has failed and has not succeeded since. Does not block.
-    pub fn is_damaged(&self) -> bool {
-        self.shared.failed_reads.is_damaged()
+    pub fn is_corrupted(&self) -> bool {
+        self.shared.failed_reads.is_corrupted()
     }
 
-    /// The errors of these reads, at most eight of each kind. Each names the place of the damage.
-    pub fn damage(&self) -> Vec<String> {
+    /// The errors of these reads, at most eight of each kind. Each names the place of the corruption.
+    pub fn corruption(&self) -> Vec<String> {
         self.shared.failed_reads.errors()
     }
 
@@ -186,7 +186,7 @@ impl Reader {
         &self.shared.repairs
     }
 
-    /// Paths of damaged files that the start could do without, relative to the data directory.
+    /// Paths of corrupted files that the start could do without, relative to the data directory.
     pub fn repaired_files(&self) -> &[String] {
         self.shared.failed_reads.repaired.get().map_or(&[], Vec::as_slice)
     }
@@ -196,7 +196,7 @@ impl Reader {
     ///
     /// # Errors
     /// If the failed reads cannot be loaded or saved. The next call tries again.
-    pub fn recheck_damage(&self) -> io::Result<()> {
+    pub fn recheck_corruption(&self) -> io::Result<()> {
         let repeat = |read| self.repeat(read).inspect_err(|error| self.suspect(read, error));
         self.shared.failed_reads.recheck(&*self.shared.disk, repeat)
     }
@@ -244,18 +244,18 @@ impl Reader {
 
     /// Notes which events and which parts of the log need a repair after a read has failed, if any do.
     fn suspect(&self, read: Read, error: &ReadError) {
-        self.note_log_damage(error);
+        self.note_log_corruption(error);
         let mut events = self.shared.events();
         let suspect = match (read, error) {
-            (_, &ReadError::DamagedArchive { name, .. }) => Suspect::File(name),
+            (_, &ReadError::CorruptedArchive { name, .. }) => Suspect::File(name),
             (_, &ReadError::Missing { topic, first, end }) => Suspect::Events { topic, first, end },
             (Read::Events { topic, .. }, &ReadError::Purged { offset, start })
                 if offset >= events.archive.starts.of(topic) =>
             {
                 Suspect::Events { topic, first: offset, end: start }
             }
-            // The events of this topic in a damaged segment move to the archive.
-            (Read::Events { topic, from, .. }, _) if is_damage(error) => {
+            // The events of this topic in a corrupted segment move to the archive.
+            (Read::Events { topic, from, .. }, _) if is_corruption(error) => {
                 let Some(in_segment) = events.index.run_at(topic, from) else { return };
                 let mut parts = events.archive.files.missing(topic, in_segment).into_iter();
                 let Some(part) = parts.find(|part| part.contains(&from)) else { return };

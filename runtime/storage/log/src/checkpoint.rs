@@ -134,7 +134,7 @@ pub fn write_keeping(
     Ok(())
 }
 
-/// Writes a second copy of the local part of a checkpoint. A peer can replace the state of a damaged checkpoint, but
+/// Writes a second copy of the local part of a checkpoint. A peer can replace the state of a corrupted checkpoint, but
 /// only the local part has the offsets of the events in the open segment.
 ///
 /// A failure is only logged, because a full disk needs the checkpoint in order to free space.
@@ -144,7 +144,7 @@ pub fn write_local_copy(disk: &dyn Disk, checkpoint: &Checkpoint) {
     }
 }
 
-/// Reads the bytes of [`write_local_copy`]. They are empty if the file is missing or damaged.
+/// Reads the bytes of [`write_local_copy`]. They are empty if the file is missing or corrupted.
 pub(crate) fn read_local_copy(disk: &dyn Disk) -> io::Result<Vec<u8>> {
     small_file::read_checked(disk, LOCAL_COPY_FILE).map(Option::unwrap_or_default)
 }
@@ -262,7 +262,7 @@ pub fn read_part(
     Ok(None)
 }
 
-/// Decodes the contents of a checkpoint file; `None` if they are damaged.
+/// Decodes the contents of a checkpoint file; `None` if they are corrupted.
 pub fn parse(bytes: &[u8]) -> Option<Checkpoint> {
     decode(bytes)
 }
@@ -290,7 +290,7 @@ pub fn first_intact(disk: &dyn Disk, from: LogIndex) -> io::Result<Option<LogInd
     Ok(None)
 }
 
-/// Reads a checkpoint; `None` if it is damaged or unreadable.
+/// Reads a checkpoint; `None` if it is corrupted or unreadable.
 pub(crate) fn read(
     disk: &dyn Disk,
     index: LogIndex,

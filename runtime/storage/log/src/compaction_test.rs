@@ -187,7 +187,7 @@ fn export_has_exactly_the_requested_offsets() {
     }
 }
 
-/// The chunk is damaged after the first read, so only a reader that does not decompress it again gets to its end.
+/// The chunk is corrupted after the first read, so only a reader that does not decompress it again gets to its end.
 #[test]
 fn small_reads_decompress_a_chunk_once() {
     let disk = MemoryDisk::new();
@@ -215,7 +215,7 @@ fn wrong_uncompressed_size_is_refused() {
     }
 }
 
-/// The events of the first file are damaged, so a wipe that read them would fail.
+/// The events of the first file are corrupted, so a wipe that read them would fail.
 #[test]
 fn wipe_reads_only_the_files_with_an_erased_key() {
     let disk = MemoryDisk::new();

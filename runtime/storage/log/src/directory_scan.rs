@@ -5,17 +5,17 @@
 //!   frames, then zeros                                    the log ends there
 //!   frames, a bad one, no intact frame after it           torn write: truncate there
 //!   …, an intact one after it, mark not beyond the gap    stale frames: truncate there
-//!   …, an intact one after it, mark beyond the gap        damaged: refuse to start
+//!   …, an intact one after it, mark beyond the gap        corrupted: refuse to start
 //!   prepared, all zeros                                   spare: reuse
 //!   prepared, bad Head, no later mark beyond it           torn Head: create the segment again
-//!   prepared, bad Head, a later mark beyond it            damaged Head: refuse to start
+//!   prepared, bad Head, a later mark beyond it            corrupted Head: refuse to start
 //!   other log, gap, truncated file or bad header          refuse to start
 //! ```
 //!
-//! A log that is refused for damage needs a [`Survey`](crate::survey::Survey), and then a repair.
+//! A log that is refused for corruption needs a [`Survey`](crate::survey::Survey), and then a repair.
 //!
 //! Data after the newest durable mark may only be in the page cache. Recovery must write it again
-//! before it counts as durable. A damaged last batch looks like a torn write, so every truncation is
+//! before it counts as durable. A corrupted last batch looks like a torn write, so every truncation is
 //! recorded as a [`TailCut`](crate::identity::TailCut).
 
 use std::io;
@@ -180,7 +180,7 @@ fn read_segment_file(
     let file = open_file(disk, number)?;
     let segment = match Segment::read(&*file).map_err(failed("reading", number))? {
         HeaderRead::Intact(segment) => segment,
-        HeaderRead::Damaged => return Ok(SegmentFile::BadHeader),
+        HeaderRead::Corrupted => return Ok(SegmentFile::BadHeader),
         HeaderRead::OtherVersion(found) => {
             let file = segment::path(number);
             return Err(OpenError::OtherVersion { file, found, ours: identity::FORMAT });
@@ -209,7 +209,7 @@ fn split_used(
             SegmentFile::BadHeader => {
                 let position = Position::ZERO;
                 let why = "invalid header";
-                return Err(OpenError::Damaged { segment: number, position, why });
+                return Err(OpenError::Corrupted { segment: number, position, why });
             }
         };
         match read_segment_space(disk, segment, used.is_empty())? {
@@ -225,7 +225,7 @@ fn split_used(
             let segment = after.segment.number;
             let position = after.segment.first;
             let why = "it does not follow the previous segment";
-            return Err(OpenError::Damaged { segment, position, why });
+            return Err(OpenError::Corrupted { segment, position, why });
         }
     }
     Ok(used)
@@ -239,21 +239,21 @@ fn read_segment_space(
 ) -> Result<SegmentSpace, OpenError> {
     let number = segment.number;
     let position = segment.first_frame();
-    let damaged = |why| OpenError::Damaged { segment: number, position, why };
+    let corrupted = |why| OpenError::Corrupted { segment: number, position, why };
     let mut frames = Frames::new(segment, open_file(disk, number)?, HEAD_STEP_BYTES);
     let reading = || failed("reading", number);
     if let Some(frame) = frames.read(position).map_err(reading())? {
-        return head_of(&frame).map(SegmentSpace::Used).map_err(damaged);
+        return head_of(&frame).map(SegmentSpace::Used).map_err(corrupted);
     }
     if !may_be_empty {
-        return Err(damaged("invalid Head frame"));
+        return Err(corrupted("invalid Head frame"));
     }
     if frames.is_zero_from(position).map_err(reading())? {
         return Ok(SegmentSpace::Zeros);
     }
     let was_durable = |frame: &Frame| frame.header.durable > position;
     match frames.find(position, was_durable).map_err(reading())? {
-        Some(_) => Err(damaged("invalid Head frame that was durable before")),
+        Some(_) => Err(corrupted("invalid Head frame that was durable before")),
         None => Ok(SegmentSpace::Torn),
     }
 }
@@ -292,7 +292,7 @@ fn find_end(disk: &dyn Disk, last: &UsedSegment) -> Result<LogEnd, OpenError> {
     let UsedSegment { segment, head } = last;
     let mut frames = frames(disk, *segment)?;
     let reading = || failed("reading", segment.number);
-    let damaged = |position, why| OpenError::Damaged { segment: segment.number, position, why };
+    let corrupted = |position, why| OpenError::Corrupted { segment: segment.number, position, why };
     let mut head = head.clone();
     let mut entries = SegmentEntries::default();
     let mut cut = segment.first_frame();
@@ -300,11 +300,11 @@ fn find_end(disk: &dyn Disk, last: &UsedSegment) -> Result<LogEnd, OpenError> {
     let mut n_frames = 0;
     while let Some(frame) = frames.read(cut).map_err(reading())? {
         if frame.header.durable > cut {
-            return Err(damaged(cut, "a frame's durable mark is ahead of the frame"));
+            return Err(corrupted(cut, "a frame's durable mark is ahead of the frame"));
         }
         if n_frames > 0 {
             let added = add_frame(&mut head, &mut entries, &frame);
-            added.map_err(|why| damaged(cut, why))?;
+            added.map_err(|why| corrupted(cut, why))?;
         }
         mark = mark.max(frame.header.durable);
         cut = frame.end();
@@ -314,7 +314,7 @@ fn find_end(disk: &dyn Disk, last: &UsedSegment) -> Result<LogEnd, OpenError> {
     if is_torn {
         let was_durable = |frame: &Frame| frame.header.durable > cut;
         if frames.find(cut, was_durable).map_err(reading())?.is_some() {
-            return Err(damaged(cut, "invalid frame that was durable before"));
+            return Err(corrupted(cut, "invalid frame that was durable before"));
         }
     }
     Ok(LogEnd { head, entries, n_frames, cut, mark, is_torn })
@@ -337,7 +337,7 @@ pub(crate) fn read_segment(
     closed_at: Position,
 ) -> Result<(SegmentEntries, u64), OpenError> {
     let number = used.segment.number;
-    let damaged = |position, why| OpenError::Damaged { segment: number, position, why };
+    let corrupted = |position, why| OpenError::Corrupted { segment: number, position, why };
     let mut frames = frames(disk, used.segment)?;
     let mut head = used.head.clone();
     let mut entries = SegmentEntries::default();
@@ -345,16 +345,16 @@ pub(crate) fn read_segment(
     let mut n_frames = 0;
     while at < closed_at {
         let frame = frames.read(at).map_err(failed("reading", number))?;
-        let frame = frame.ok_or(damaged(at, "invalid frame"))?;
+        let frame = frame.ok_or(corrupted(at, "invalid frame"))?;
         if n_frames > 0 {
             let added = add_frame(&mut head, &mut entries, &frame);
-            added.map_err(|why| damaged(at, why))?;
+            added.map_err(|why| corrupted(at, why))?;
         }
         at = frame.end();
         n_frames += 1;
     }
     if at != closed_at {
-        return Err(damaged(at, "its end differs from the one recorded in the next segment"));
+        return Err(corrupted(at, "its end differs from the one recorded in the next segment"));
     }
     Ok((entries, n_frames))
 }

@@ -4,7 +4,7 @@
 //! the same or a higher index. Index files contain the positions of entries. Segments without an
 //! index file are scanned once, and the result is cached.
 //!
-//! A scan continues after damaged frames. Otherwise a leader could not send the intact end of its log, and without a
+//! A scan continues after corrupted frames. Otherwise a leader could not send the intact end of its log, and without a
 //! commit it could not retire the segment either.
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::index_file::{self, IndexHead};
 use crate::reader::Reader;
 use crate::salvage::SalvagedFile;
 use crate::segment::{self, Segment};
-use crate::segment_entries::{EntryLocation, PastDamage, SegmentEntries, SegmentScan};
+use crate::segment_entries::{EntryLocation, PastCorruption, SegmentEntries, SegmentScan};
 
 fn failed(number: u64) -> impl FnOnce(io::Error) -> ReadError {
     segment_failed("reading entries", number)
@@ -44,28 +44,37 @@ impl Reader {
         self.shared.purged()
     }
 
-    /// [`Reader::read_entries`], without noting damage.
+    /// [`Reader::read_entries`], without noting corruption.
     pub(crate) fn entries_on_disk(
         &self,
         first: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Entry>, ReadError> {
         let mut entries = self.find_entries(first, max_bytes)?;
-        let Some(damage) = self.damage_in_scans() else { return Ok(entries) };
-        // The damage may hide the frames that have replaced these entries.
+        let Some(corruption) = self.corruption_in_scans() else { return Ok(entries) };
+        // The corruption may hide the frames that have replaced these entries.
         let n_current = entries.iter().take_while(|it| self.shared.has_entry(it.id())).count();
         entries.truncate(n_current);
-        // A scan knows nothing of damaged entries at the start or at the end of its segment.
-        if entries.is_empty() && first > self.shared.purged() { Err(damage) } else { Ok(entries) }
+        // A scan knows nothing of corrupted entries at the start or at the end of its segment.
+        if entries.is_empty() && first > self.shared.purged() {
+            Err(corruption)
+        } else {
+            Ok(entries)
+        }
     }
 
-    /// A damaged frame that a scan has met in a segment of the log.
-    fn damage_in_scans(&self) -> Option<ReadError> {
+    /// A corrupted frame that a scan has met in a segment of the log.
+    fn corruption_in_scans(&self) -> Option<ReadError> {
         let segments: Vec<Segment> = self.shared.events().index.segments().collect();
         let is_kept = |number| segments.iter().any(|segment| segment.number == number);
         let scans = self.shared.scans();
-        let scan = scans.iter().find(|scan| scan.past_damage.is_some() && is_kept(scan.number))?;
-        Some(ReadError::Damaged { segment: scan.number, position: scan.end, why: "invalid frame" })
+        let scan =
+            scans.iter().find(|scan| scan.past_corruption.is_some() && is_kept(scan.number))?;
+        Some(ReadError::Corrupted {
+            segment: scan.number,
+            position: scan.end,
+            why: "invalid frame",
+        })
     }
 
     fn find_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
@@ -116,7 +125,8 @@ impl Reader {
         let rest = head.read_rest(&*self.shared.disk, segment.number);
         let rest = rest.map_err(failed(segment.number))?;
         let why = "crc does not match";
-        let (_, entries) = rest.ok_or(ReadError::DamagedIndex { segment: segment.number, why })?;
+        let (_, entries) =
+            rest.ok_or(ReadError::CorruptedIndex { segment: segment.number, why })?;
         Ok(cut(&entries))
     }
 
@@ -136,8 +146,8 @@ impl Reader {
                 header.kind == FrameKind::Entry && header.index == index && header.term == term
             });
             let why = "invalid frame";
-            let damaged = ReadError::Damaged { segment: segment.number, position, why };
-            let frame = is_it.ok_or(damaged)?;
+            let corrupted = ReadError::Corrupted { segment: segment.number, position, why };
+            let frame = is_it.ok_or(corrupted)?;
             n_bytes += frame.body.len();
             if n_bytes > max_bytes && !entries.is_empty() {
                 break;
@@ -163,7 +173,7 @@ impl Reader {
                 number: segment.number,
                 entries: SegmentEntries::default(),
                 end: segment.first_frame(),
-                past_damage: None,
+                past_corruption: None,
             },
         };
         let file =
@@ -171,25 +181,28 @@ impl Reader {
         let file = file.map_err(failed(segment.number))?;
         let mut frames = Frames::new(*segment, file, SCAN_STEP_BYTES);
         let end = durable.min(segment.end());
-        let mut is_damaged = false;
-        // The first damaged frame is read again each time, because the disk may yet return the right bytes.
+        let mut is_corrupted = false;
+        // The first corrupted frame is read again each time, because the disk may yet return the right bytes.
         while scan.end < end {
             let frame = frames.read(scan.end).map_err(failed(segment.number))?;
             let Some(frame) = frame else {
                 // Only zeros follow the last frame of a closed segment.
-                is_damaged = durable < segment.end()
+                is_corrupted = durable < segment.end()
                     || !frames.is_zero_from(scan.end).map_err(failed(segment.number))?;
                 break;
             };
             add_scanned(&mut scan.entries, &frame);
             scan.end = frame.end();
-            scan.past_damage = None;
+            scan.past_corruption = None;
         }
-        let seen = if is_damaged {
-            self.note_damaged_segment(segment.number);
-            look(scan_past_damage(&mut scan, &mut frames, end).map_err(failed(segment.number))?)
+        let seen = if is_corrupted {
+            self.note_corrupted_segment(segment.number);
+            look(
+                scan_past_corruption(&mut scan, &mut frames, end)
+                    .map_err(failed(segment.number))?,
+            )
         } else {
-            scan.past_damage = None;
+            scan.past_corruption = None;
             look(&scan.entries)
         };
         // Older segments usually have an index file by now.
@@ -214,24 +227,24 @@ fn add_scanned(entries: &mut SegmentEntries, frame: &Frame) {
     }
 }
 
-/// The entries of a scan that has met damage, and all later entries before `end`. An entry that damage hides gets the
-/// position of that damage, so its read fails.
-fn scan_past_damage<'a>(
+/// The entries of a scan that has met corruption, and all later entries before `end`. An entry that corruption hides gets the
+/// position of that corruption, so its read fails.
+fn scan_past_corruption<'a>(
     scan: &'a mut SegmentScan,
     frames: &mut Frames,
     end: Position,
 ) -> io::Result<&'a SegmentEntries> {
     let first = scan.end;
-    let past = scan.past_damage.get_or_insert_with(|| PastDamage {
+    let past = scan.past_corruption.get_or_insert_with(|| PastCorruption {
         entries: scan.entries.clone(),
-        damage: first,
+        corruption: first,
         end: first,
     });
     while past.end < end {
         let mut next = frames.read(past.end)?;
         if next.is_none() {
-            past.damage = past.end;
-            next = frames.find(past.damage, |_| true)?;
+            past.corruption = past.end;
+            next = frames.find(past.corruption, |_| true)?;
         }
         let Some(frame) = next.filter(|frame| frame.position < end) else {
             past.end = end;
@@ -241,9 +254,10 @@ fn scan_past_damage<'a>(
             && let Some(last) = past.entries.last()
         {
             let n_hidden = frame.header.index.get().saturating_sub(last.next().get());
-            // A greater distance means that the damage hides a Reset.
+            // A greater distance means that the corruption hides a Reset.
             if n_hidden <= frame.position.since(first) / FRAME_HEADER_BYTES as u64 {
-                let hidden = iter::repeat_n((frame.header.term, past.damage), n_hidden as usize);
+                let hidden =
+                    iter::repeat_n((frame.header.term, past.corruption), n_hidden as usize);
                 past.entries.entries.extend(hidden);
             }
         }
@@ -285,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_around_damaged_frames_can_be_read() {
+    fn entries_around_corrupted_frames_can_be_read() {
         let disk = MemoryDisk::new();
         let mut opened = start(&disk).unwrap();
         for number in 1..=9 {
@@ -299,11 +313,11 @@ mod tests {
         }
         let reader = opened.log.reader();
         assert_eq!(reader.read_entries(index(8), 10_000).unwrap().len(), 2);
-        assert_eq!(reader.damaged_segment(), Some(path));
+        assert_eq!(reader.corrupted_segment(), Some(path));
         let is_readable = |number: &u64| reader.read_entries(index(*number), 0).is_ok();
         assert_eq!((1..=9).filter(is_readable).collect::<Vec<_>>(), [1, 2, 4, 5, 8, 9]);
 
-        // The scan continues with new entries, and starts again once the first damage is gone.
+        // The scan continues with new entries, and starts again once the first corruption is gone.
         write(&mut opened.log, &mut opened.writer, vec![plain(10, 1, 1_000)], None).unwrap();
         assert_eq!(reader.read_entries(index(8), 10_000).unwrap().len(), 3);
         assert!(disk.flip(&segment::path(0), 8 * (SEGMENT_HEADER_BYTES + 1_050 * 3 - 300)));
@@ -312,7 +326,7 @@ mod tests {
 
     /// A backup does not know the terms, and would apply the old entry.
     #[test]
-    fn a_damaged_frame_does_not_bring_back_the_entry_that_it_has_replaced() {
+    fn a_corrupted_frame_does_not_bring_back_the_entry_that_it_has_replaced() {
         let disk = MemoryDisk::new();
         let mut opened = start(&disk).unwrap();
         for (number, term) in [(1, 1), (2, 1), (3, 1), (2, 2), (3, 2)] {

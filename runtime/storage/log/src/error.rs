@@ -20,7 +20,7 @@ use crate::archive_name::ArchiveName;
 const REPLACE: &str = "replace this node with one that has a new id. A lone node \
                        needs a backup: `tidings backup restore`";
 
-/// The advice for damage that a node repairs. It must suit a check of a stopped node, a failed start, and the log
+/// The advice for corruption that a node repairs. It must suit a check of a stopped node, a failed start, and the log
 /// line of the repair itself.
 const REPAIR: &str = "the repair takes copies from the other nodes of the cluster, and is a part \
                       of the node's start. A lone node needs a backup: `tidings backup restore`";
@@ -60,8 +60,8 @@ pub enum OpenError {
         "{file} belongs to another cluster or node; move files that were copied into the directory out of it"
     )]
     ForeignFile { file: String },
-    #[error("segment {segment} is damaged at position {position}: {why}; {REPAIR}")]
-    Damaged { segment: u64, position: Position, why: &'static str },
+    #[error("segment {segment} is corrupted at position {position}: {why}; {REPAIR}")]
+    Corrupted { segment: u64, position: Position, why: &'static str },
     #[error("segment {segment} is missing or truncated; {REPAIR}")]
     MissingSegment { segment: u64 },
     #[error(
@@ -75,9 +75,9 @@ pub enum OpenError {
         "entries up to index {purged} were purged, but no intact checkpoint covers them; {REPAIR}"
     )]
     MissingCheckpoint { purged: LogIndex },
-    #[error("{file} is damaged: {why}; {REPAIR}")]
-    DamagedFile { file: String, why: &'static str },
-    #[error("{file} is damaged: {why}; {REPLACE}")]
+    #[error("{file} is corrupted: {why}; {REPAIR}")]
+    CorruptedFile { file: String, why: &'static str },
+    #[error("{file} is corrupted: {why}; {REPLACE}")]
     IrreparableFile { file: String, why: &'static str },
     #[error("{file} is missing, but {beside} is not empty; {REPLACE}")]
     MissingFile { file: String, beside: &'static str },
@@ -104,11 +104,11 @@ impl OpenError {
     /// Whether a hole in the log can cause this error. A [`Survey`](crate::survey::Survey) finds out.
     pub fn may_be_hole(&self) -> bool {
         match self {
-            Self::Damaged { .. }
+            Self::Corrupted { .. }
             | Self::MissingSegment { .. }
             | Self::EndLost { .. }
             | Self::LogTooShort { .. }
-            | Self::DamagedFile { .. }
+            | Self::CorruptedFile { .. }
             | Self::IrreparableFile { .. } => true,
             Self::Io { source, .. } => {
                 !is_shortage(source) && source.kind() != io::ErrorKind::StorageFull
@@ -129,12 +129,12 @@ impl OpenError {
             | Self::OtherNode { .. }
             | Self::Foreign { .. }
             | Self::ForeignFile { .. }
-            | Self::Damaged { .. }
+            | Self::Corrupted { .. }
             | Self::MissingSegment { .. }
             | Self::EndLost { .. }
             | Self::LogTooShort { .. }
             | Self::MissingCheckpoint { .. }
-            | Self::DamagedFile { .. }
+            | Self::CorruptedFile { .. }
             | Self::IrreparableFile { .. }
             | Self::MissingFile { .. }
             | Self::RestoreInterrupted
@@ -148,18 +148,18 @@ impl OpenError {
 /// Why stored entries or events could not be read.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    #[error("segment {segment} is damaged at position {position}: {why}")]
-    Damaged { segment: u64, position: Position, why: &'static str },
-    #[error("the index of segment {segment} is damaged: {why}")]
-    DamagedIndex { segment: u64, why: &'static str },
+    #[error("segment {segment} is corrupted at position {position}: {why}")]
+    Corrupted { segment: u64, position: Position, why: &'static str },
+    #[error("the index of segment {segment} is corrupted: {why}")]
+    CorruptedIndex { segment: u64, why: &'static str },
     #[error("{what} of segment {segment} failed: {source}")]
     Unreadable { segment: u64, what: &'static str, source: io::Error },
-    #[error("checkpoint {index} is damaged: {why}")]
-    DamagedCheckpoint { index: LogIndex, why: &'static str },
-    #[error("archive/*-{name} is damaged: {why}")]
-    DamagedArchive { name: ArchiveName, why: String },
-    #[error("store/rows.redb is damaged: {why}")]
-    DamagedStore { why: String },
+    #[error("checkpoint {index} is corrupted: {why}")]
+    CorruptedCheckpoint { index: LogIndex, why: &'static str },
+    #[error("archive/*-{name} is corrupted: {why}")]
+    CorruptedArchive { name: ArchiveName, why: String },
+    #[error("store/rows.redb is corrupted: {why}")]
+    CorruptedStore { why: String },
     #[error("{file} cannot be used: {why}")]
     WrongFile { file: String, why: &'static str },
     #[error("the archive lacks the events of {topic} from offset {first} to before {end}")]
@@ -179,8 +179,10 @@ pub(crate) fn path_failed(what: &str, path: &str) -> impl FnOnce(io::Error) -> R
 pub(crate) fn archive_failed(name: ArchiveName) -> impl FnOnce(io::Error) -> ReadError {
     move |source| match source.kind() {
         _ if is_shortage(&source) => ReadError::Io { what: format!("reading {name}"), source },
-        io::ErrorKind::NotFound => ReadError::DamagedArchive { name, why: "it is missing".into() },
-        _ => ReadError::DamagedArchive { name, why: source.to_string() },
+        io::ErrorKind::NotFound => {
+            ReadError::CorruptedArchive { name, why: "it is missing".into() }
+        }
+        _ => ReadError::CorruptedArchive { name, why: source.to_string() },
     }
 }
 
@@ -192,7 +194,7 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
     )
 }
 
-/// Describes a failed operation on a part of a segment. Unless the process lacks resources, the segment is damaged.
+/// Describes a failed operation on a part of a segment. Unless the process lacks resources, the segment is corrupted.
 pub(crate) fn segment_failed(
     what: &'static str,
     number: u64,
@@ -210,11 +212,11 @@ impl ReadError {
     /// Whether the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::Damaged { .. }
-            | Self::DamagedIndex { .. }
-            | Self::DamagedCheckpoint { .. }
-            | Self::DamagedArchive { .. }
-            | Self::DamagedStore { .. }
+            Self::Corrupted { .. }
+            | Self::CorruptedIndex { .. }
+            | Self::CorruptedCheckpoint { .. }
+            | Self::CorruptedArchive { .. }
+            | Self::CorruptedStore { .. }
             | Self::WrongFile { .. }
             | Self::Missing { .. } => RetryClass::Never,
             Self::Purged { .. } => RetryClass::AfterRefresh,

@@ -213,7 +213,7 @@ fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
 }
 
 /// The last segment or IDENTITY cannot be read at the start. The start must fail without changing anything, so that
-/// the next start can succeed. A checkpoint that cannot be read is only damaged.
+/// the next start can succeed. A checkpoint that cannot be read is only corrupted.
 #[test]
 fn start_fails_if_a_file_is_unreadable() {
     let disk = MemoryDisk::new();

@@ -1,4 +1,4 @@
-//! Reads the frames of one segment, and searches for intact frames after a damaged frame.
+//! Reads the frames of one segment, and searches for intact frames after a corrupted frame.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Saves the intact entries that a repaired log gives up, because all other copies may be damaged too.
+//! Saves the intact entries that a repaired log gives up, because all other copies may be corrupted too.
 //!
 //! ```text
 //!   skipped or cut entries ─┬─▶ their events, if their offsets are known ─▶ archive ─▶ any repair of events
@@ -58,10 +58,10 @@ impl Survey {
     }
 
     /// Keeps the intact entries that a rewrite leaves out, and then [rewrites](Survey::rewrite) the log. If the disk has
-    /// no room for both, it keeps none, because the node could never start otherwise.
+    /// no capacity for both, it keeps none, because the node could never start otherwise.
     ///
     /// # Errors
-    /// If the disk has no room for the new segments, or fails.
+    /// If the disk has no capacity for the new segments, or fails.
     pub fn keep_and_rewrite(
         &self,
         options: &LogOptions,
@@ -72,7 +72,7 @@ impl Survey {
         match kept.and_then(|()| self.rewrite(options, rewrite)) {
             // This error comes only before the swap is decided.
             Err(error @ OpenError::NotEnoughSpace { .. }) if !given_up.is_empty() => {
-                tracing::warn!(%error, "no room to keep the entries that the log gives up");
+                tracing::warn!(%error, "no capacity to keep the entries that the log gives up");
                 self.remove_kept(&given_up).map_err(failed)?;
                 self.rewrite(options, rewrite)
             }

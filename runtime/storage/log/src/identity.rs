@@ -53,7 +53,7 @@ impl Identity {
     /// Reads the owner of a data directory; `None` if it is new.
     ///
     /// # Errors
-    /// If the file is damaged or cannot be read, and its copy does not help.
+    /// If the file is corrupted or cannot be read, and its copy does not help.
     pub fn read(disk: &dyn Disk) -> Result<Option<Self>, OpenError> {
         Ok(IdentityFile::read(disk)?.map(|file| file.identity))
     }
@@ -69,7 +69,7 @@ pub(crate) struct KnownEnd {
 
 /// The last time that a start found invalid bytes at the end of the log, and cut them off.
 ///
-/// They are an unfinished write or a damaged last batch, and the log cannot tell which. In the
+/// They are an unfinished write or a corrupted last batch, and the log cannot tell which. In the
 /// second case the node has forgotten entries or a vote that it had acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TailCut {
@@ -126,22 +126,22 @@ impl IdentityFile {
     }
 
     fn decode(name: &str, bytes: &[u8]) -> Result<Self, OpenError> {
-        let damaged = |why| OpenError::IrreparableFile { file: name.to_owned(), why };
-        let (magic, rest) = bytes.split_first_chunk().ok_or(damaged("too short"))?;
-        let (crc, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
+        let corrupted = |why| OpenError::IrreparableFile { file: name.to_owned(), why };
+        let (magic, rest) = bytes.split_first_chunk().ok_or(corrupted("too short"))?;
+        let (crc, rest) = rest.split_first_chunk().ok_or(corrupted("too short"))?;
         if UNRELEASED_MAGICS.contains(magic) {
             return Err(UnknownVersion::Unreleased.into());
         }
         if *magic != MAGIC {
-            return Err(damaged("wrong magic number"));
+            return Err(corrupted("wrong magic number"));
         }
         if crc32c::crc32c(rest) != u32::from_le_bytes(*crc) {
-            return Err(damaged("crc does not match"));
+            return Err(corrupted("crc does not match"));
         }
-        let (found, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
+        let (found, rest) = rest.split_first_chunk().ok_or(corrupted("too short"))?;
         let version = ClusterVersion::known(u32::from_le_bytes(*found))?;
         Self::decode_fields(version, Bytes::copy_from_slice(rest))
-            .map_err(|_| damaged("wrong length"))
+            .map_err(|_| corrupted("wrong length"))
     }
 
     fn decode_fields(version: ClusterVersion, bytes: Bytes) -> Result<Self, Malformed> {
@@ -165,7 +165,7 @@ impl IdentityFile {
         Ok(Self { version, identity, known, tail_cut, first_voters })
     }
 
-    /// Reads the file, or its copy if the file is lost, damaged or unreadable; `None` if neither exists.
+    /// Reads the file, or its copy if the file is lost, corrupted or unreadable; `None` if neither exists.
     pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Self>, OpenError> {
         let original = Self::read_one(disk, FILE);
         // A file of an unknown version is intact, and must be refused.

@@ -84,7 +84,7 @@ impl SectionList {
         self.n_sections as usize * SECTION_BYTES
     }
 
-    /// Reads the sections; `None` if the file does not exist or they are damaged.
+    /// Reads the sections; `None` if the file does not exist or they are corrupted.
     pub(crate) fn read(
         self,
         disk: &dyn Disk,
@@ -178,7 +178,7 @@ pub(crate) fn write(
     Ok(parse_head(segment, head.into()).expect("it was just encoded").topics)
 }
 
-/// An index file that the disk cannot read is built again, like a damaged one.
+/// An index file that the disk cannot read is built again, like a corrupted one.
 pub(crate) fn unless_unreadable<T>(read: io::Result<Option<T>>) -> io::Result<Option<T>> {
     read.or_else(|error| if is_shortage(&error) { Err(error) } else { Ok(None) })
 }
@@ -196,7 +196,7 @@ fn open(disk: &dyn Disk, segment: &Segment) -> io::Result<Option<Arc<dyn File>>>
     }
 }
 
-/// Reads part a; `None` if the file does not exist or is damaged.
+/// Reads part a; `None` if the file does not exist or is corrupted.
 pub(crate) fn read_head(disk: &dyn Disk, segment: &Segment) -> io::Result<Option<IndexHead>> {
     let Some(file) = open(disk, segment)? else { return Ok(None) };
     let file_bytes = usize::try_from(file.len_bytes()?).map_err(io::Error::other)?;
@@ -216,7 +216,7 @@ pub(crate) fn read_head(disk: &dyn Disk, segment: &Segment) -> io::Result<Option
     Ok(head.filter(is_whole))
 }
 
-/// Reads all sections of a segment that may be lost; `None` if the file does not exist or is damaged. Nothing ties the
+/// Reads all sections of a segment that may be lost; `None` if the file does not exist or is corrupted. Nothing ties the
 /// file to this log then, so the caller must verify each section.
 pub(crate) fn read_sections(
     disk: &dyn Disk,
@@ -338,7 +338,7 @@ impl IndexHead {
         self.n_sections as usize * SECTION_BYTES + self.n_entries as usize * 8
     }
 
-    /// Reads part b; `None` if it is damaged.
+    /// Reads part b; `None` if it is corrupted.
     pub(crate) fn read_rest(
         &self,
         disk: &dyn Disk,

@@ -1,4 +1,4 @@
-//! Builds a damaged index file again while the node runs. It needs no peer.
+//! Builds a corrupted index file again while the node runs. It needs no peer.
 //!
 //! Only the state machine knows which events it has accepted, and at which offsets. So the entries of the segment are
 //! applied again, to the state of an earlier checkpoint.
@@ -28,28 +28,28 @@ pub trait Reapply: Sized {
 
 impl Reader {
     /// Builds the index file of a segment again, blocking on the disk, and returns its path. `None` if that is not
-    /// needed any more, or not possible. In the second case the segment counts as [damaged](Reader::damaged_segment).
+    /// needed any more, or not possible. In the second case the segment counts as [corrupted](Reader::corrupted_segment).
     pub fn rebuild_index<S: Reapply>(&self, number: u64) -> Option<String> {
         let segment = self.shared.events().index.segments().find(|it| it.number == number)?;
         // A purge removes this segment soon.
-        if self.shared.log_damage().segment >= Some(number) {
+        if self.shared.log_corruption().segment >= Some(number) {
             return None;
         }
         self.verify_index(&segment).err()?;
         let rebuilt = self.write_index_again::<S>(segment).inspect_err(|error| {
             tracing::warn!(segment = number, %error, "cannot build the index file again");
-            self.note_damaged_segment(number);
+            self.note_corrupted_segment(number);
         });
         rebuilt.ok().map(|()| index_file::path(number))
     }
 
     fn write_index_again<S: Reapply>(&self, segment: Segment) -> Result<(), ReadError> {
-        let failed = |why| ReadError::DamagedIndex { segment: segment.number, why };
-        // The scan only guesses what a damaged frame hides, so all frames must be known to be intact.
+        let failed = |why| ReadError::CorruptedIndex { segment: segment.number, why };
+        // The scan only guesses what a corrupted frame hides, so all frames must be known to be intact.
         let end = self.end_of_frames(&segment)?;
         let entries = self.scanned(&segment, Clone::clone)?;
         if !self.shared.scans().iter().any(|it| it.number == segment.number && it.end == end) {
-            return Err(failed("its segment is damaged too"));
+            return Err(failed("its segment is corrupted too"));
         }
         let checkpoint = self.checkpoint_before(entries.first)?;
         let mut state = S::start(checkpoint.as_ref()).ok_or(failed("invalid checkpoint"))?;

@@ -1,6 +1,6 @@
-//! Reads around damage: finds the events that some file of this node still has.
+//! Reads around corruption: finds the events that some file of this node still has.
 //!
-//! Each chunk of an archive file and each section of the log has its own checksum, so damage costs only these.
+//! Each chunk of an archive file and each section of the log has its own checksum, so corruption costs only these.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use crate::archive_file::{self, ReadFrom};
 use crate::archive_index;
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
-use crate::damage::is_damage;
+use crate::corruption::is_corruption;
 use crate::error::{ReadError, archive_failed};
 use crate::reader::Reader;
 use crate::section_index::sections_from;
@@ -22,7 +22,7 @@ impl Reader {
     /// `max_bytes` uncompressed bytes. The result is empty if none can be read. The call waits for the disk.
     ///
     /// # Errors
-    /// If the process lacks file descriptors or memory. Damage is no error, and is noted as by any read.
+    /// If the process lacks file descriptors or memory. Corruption is no error, and is noted as by any read.
     pub fn read_intact(
         &self,
         topic: TopicId,
@@ -83,10 +83,12 @@ impl Reader {
     }
 }
 
-/// `None` if the read has failed because the data is damaged or gone.
+/// `None` if the read has failed because the data is corrupted or gone.
 fn unless_lost<T>(read: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
     match read {
-        Err(error) if is_damage(&error) || matches!(error, ReadError::Purged { .. }) => Ok(None),
+        Err(error) if is_corruption(&error) || matches!(error, ReadError::Purged { .. }) => {
+            Ok(None)
+        }
         read => read.map(Some),
     }
 }

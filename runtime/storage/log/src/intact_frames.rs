@@ -1,4 +1,4 @@
-//! Adds up the intact frames of a damaged log, and keeps track of everything that the holes between them may hide.
+//! Adds up the intact frames of a corrupted log, and keeps track of everything that the holes between them may hide.
 //!
 //! A hole can hide entries, a vote or a purge. It can also hide that a new leader has replaced the uncommitted entries
 //! before it. These entries are doubtful until the checksum chain confirms them.
@@ -25,7 +25,7 @@ pub(crate) struct FoundEntry {
     pub(crate) is_doubtful: bool,
 }
 
-/// What the end of a damaged log may have lost.
+/// What the end of a corrupted log may have lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TailLoss {
     Nothing,

@@ -57,7 +57,7 @@ impl Reader {
             Ok(Some(_)) => return wrong_identity(FOREIGN),
             Ok(None) => return wrong_identity(MISSING),
             Err(OpenError::Io { source, .. }) => return Err(source),
-            Err(_) => return wrong_identity("it is damaged"),
+            Err(_) => return wrong_identity("it is corrupted"),
         }
         if let Some(file) = find_foreign(disk, owner)?.or(self.find_foreign_segment()?) {
             return Ok(Some((file, FOREIGN)));

@@ -52,7 +52,7 @@ pub(crate) fn encode(entries: &[Entry]) -> Vec<u8> {
     bytes
 }
 
-/// The entries of a file; `None` if it is damaged.
+/// The entries of a file; `None` if it is corrupted.
 pub(crate) fn decode(name: KeptName, file: &Bytes) -> Option<Vec<Entry>> {
     let (content, crc) = file.split_last_chunk::<4>()?;
     if crc32c::crc32c(content) != u32::from_le_bytes(*crc) {

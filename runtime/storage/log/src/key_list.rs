@@ -27,7 +27,7 @@ impl KeyList {
         bytes
     }
 
-    /// Reads the list of an archive file; `None` if the list is damaged or cannot be read.
+    /// Reads the list of an archive file; `None` if the list is corrupted or cannot be read.
     pub(crate) fn read(disk: &dyn Disk, path: &str) -> Option<Self> {
         let file = disk.open(path).ok()?;
         let end = file.len_bytes().ok()?;

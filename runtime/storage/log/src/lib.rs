@@ -32,7 +32,7 @@ pub mod page_file;
 
 pub mod identity;
 
-pub mod damage_marker;
+pub mod corruption_marker;
 
 pub mod checkpoint;
 
@@ -80,7 +80,7 @@ mod archive_index;
 
 mod event_tail;
 
-mod damage;
+mod corruption;
 
 mod repair_record;
 
@@ -98,7 +98,7 @@ mod inventory;
 
 mod verify;
 
-mod damaged_segments;
+mod corrupted_segments;
 
 mod checked_reads;
 
@@ -183,7 +183,7 @@ pub use archive::Archive;
 pub use archive_file::ArchiveFile;
 pub use archive_index::TopicStarts;
 pub use archive_name::ArchiveName;
-pub use archive_patch::{Mended, Patch};
+pub use archive_patch::{Patch, Repaired};
 pub use archive_set::ArchiveSet;
 pub use block::{Block, DiskSpace, TailRead};
 pub use checkpoint::Checkpoint;
@@ -200,7 +200,7 @@ pub use log::Log;
 pub use open::{OpenedLog, ReadOnlyLog, open, open_read_only};
 pub use options::LogOptions;
 pub use reader::Reader;
-pub use repair_record::{DamagedPart, FinishedRepair, RepairProgress, RepairRecord, Repairs};
+pub use repair_record::{CorruptedPart, FinishedRepair, RepairProgress, RepairRecord, Repairs};
 pub use replay::Replay;
 pub use restore::Restore;
 pub use rewrite::Rewrite;

@@ -170,10 +170,10 @@ fn index_file_that_contradicts_the_log_is_rebuilt() {
     }
 }
 
-/// A start does not read old segments. It must not make the node forget their damage, and a purge of
-/// the segment ends the damage.
+/// A start does not read old segments. It must not make the node forget their corruption, and a purge of
+/// the segment ends the corruption.
 #[test]
-fn damage_outlasts_a_restart_and_ends_with_its_segment() {
+fn corruption_outlasts_a_restart_and_ends_with_its_segment() {
     let disk = MemoryDisk::new();
     let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 500);
@@ -181,24 +181,24 @@ fn damage_outlasts_a_restart_and_ends_with_its_segment() {
     assert!(disk.flip(&path(0), 8 * SEGMENT / 2));
     let reader = log.reader();
     assert!(reader.read_entries(index(1), usize::MAX).is_err());
-    reader.recheck_damage().unwrap();
-    let found = reader.damage();
-    assert!(matches!(&*found, [error] if error.starts_with("segment 0 is damaged")), "{found:?}");
+    reader.recheck_corruption().unwrap();
+    let found = reader.corruption();
+    assert!(matches!(&*found, [error] if error.starts_with("segment 0 is corrupted")), "{found:?}");
 
     drop((log, writer));
     let Resumed { mut log, mut writer, .. } = Model::resume(&disk);
     let reader = log.reader();
-    reader.recheck_damage().unwrap();
-    assert_eq!(reader.damage(), found);
+    reader.recheck_corruption().unwrap();
+    assert_eq!(reader.corruption(), found);
     let purge = log.purge(index(500));
     log.persisted(&writer.write(vec![purge]).unwrap());
-    reader.recheck_damage().unwrap();
-    assert!(!reader.is_damaged());
+    reader.recheck_corruption().unwrap();
+    assert!(!reader.is_corrupted());
 }
 
-/// A damaged index file must be rebuilt, from an older checkpoint or by a full replay.
+/// A corrupted index file must be rebuilt, from an older checkpoint or by a full replay.
 #[test]
-fn damaged_index_file_is_rebuilt() {
+fn corrupted_index_file_is_rebuilt() {
     let disk = MemoryDisk::new();
     let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 200);
@@ -219,7 +219,7 @@ fn damaged_index_file_is_rebuilt() {
     writer.prepare().unwrap();
     assert_eq!(disk.bytes(&newest).unwrap(), whole);
 
-    // Part b is only read on demand. The reader must report the damage, and the next start rebuild
+    // Part b is only read on demand. The reader must report the corruption, and the next start rebuild
     // the file. This byte is among the sections of the first topic.
     assert!(disk.flip(&newest, 8 * 400));
     let Resumed { log, .. } = Model::resume(&disk);
@@ -227,8 +227,8 @@ fn damaged_index_file_is_rebuilt() {
     let topic = TopicId::new(1);
     let failed =
         (0..2000).map(|at| reader.read_disk(topic, Offset::new(at), 1)).find_map(|read| read.err());
-    assert!(matches!(failed, Some(ReadError::DamagedIndex { .. })));
-    assert!(reader.is_damaged());
+    assert!(matches!(failed, Some(ReadError::CorruptedIndex { .. })));
+    assert!(reader.is_corrupted());
     drop(log);
     let Resumed { log, .. } = Model::resume(&disk);
     model.check(&log, true);
@@ -242,10 +242,10 @@ fn damaged_index_file_is_rebuilt() {
     model.check(&log, true);
 }
 
-/// A damaged checkpoint must be replaced by an older one, or by a full replay. If the entries for a
+/// A corrupted checkpoint must be replaced by an older one, or by a full replay. If the entries for a
 /// replay are purged, the start must be refused.
 #[test]
-fn start_falls_back_from_a_damaged_checkpoint() {
+fn start_falls_back_from_a_corrupted_checkpoint() {
     let disk = MemoryDisk::new();
     let Resumed { mut model, mut log, mut writer } = Model::resume(&disk);
     for _ in 0..2 {
@@ -257,7 +257,7 @@ fn start_falls_back_from_a_damaged_checkpoint() {
     assert_eq!(started_at(&disk), Some(index(200)));
     for (name, left) in [(&names[1], Some(index(100))), (&names[0], None)] {
         assert!(disk.flip(&format!("ckpt/0/{name}"), 777));
-        // A purge up to a damaged checkpoint would make the next start impossible.
+        // A purge up to a corrupted checkpoint would make the next start impossible.
         let counted_on: Vec<_> = left.into_iter().collect();
         assert_eq!(start(&disk).unwrap().log.checkpoints(), counted_on);
         assert_eq!(started_at(&disk), left);

@@ -16,7 +16,7 @@ use tidings_types::version::ClusterVersion;
 
 use crate::archive_index::{self, ArchiveIndex};
 use crate::checkpoint::{self, Checkpoint, Origin};
-use crate::damage_marker;
+use crate::corruption_marker;
 use crate::directory_scan::{DirectoryScan, LogEnd, failed, frames, scan};
 use crate::disk::{Disk, File};
 use crate::entry::HardState;
@@ -65,7 +65,7 @@ pub struct ReadOnlyLog {
     pub hard_state: HardState,
     /// The entries after the checkpoint.
     pub replay: Replay,
-    /// Whether an unfinished write or a damaged last batch follows the last entry.
+    /// Whether an unfinished write or a corrupted last batch follows the last entry.
     pub is_torn: bool,
     /// Why the node must not start again, if it has halted or was removed.
     pub halt_reason: Option<String>,
@@ -85,7 +85,7 @@ pub fn open(
     options: LogOptions,
     fresh: Identity,
 ) -> Result<OpenedLog, OpenError> {
-    damage_marker::check(&*disk)?;
+    corruption_marker::check(&*disk)?;
     open_unmarked(disk, options, fresh)
 }
 
@@ -94,7 +94,7 @@ pub fn open(
 /// # Errors
 /// If the directory has no log, or a start would refuse its files.
 pub fn open_read_only(disk: Arc<dyn Disk>) -> Result<ReadOnlyLog, OpenError> {
-    let halt_reason = match damage_marker::check(&*disk) {
+    let halt_reason = match corruption_marker::check(&*disk) {
         Err(OpenError::MustBeReplaced { why }) => Some(why),
         checked => checked.map(|()| None)?,
     };
@@ -161,7 +161,7 @@ fn record_cut(disk: &dyn Disk, file: &mut IdentityFile, log_end: &LogEnd) -> Res
     tracing::warn!(
         last_entry = %last,
         position = %log_end.cut,
-        "cutting off the end of the log: it is an unfinished write or a damaged last batch"
+        "cutting off the end of the log: it is an unfinished write or a corrupted last batch"
     );
     file.tail_cut =
         Some(TailCut { incarnation, last, is_pending: true, needs_peer: file.needs_peer() });
@@ -381,7 +381,7 @@ fn load(
     Ok(LoadedLog { log, replay, checkpoint: start.checkpoint, retained })
 }
 
-/// The damaged checkpoints that the start drops, and the damaged index files that it builds again.
+/// The corrupted checkpoints that the start drops, and the corrupted index files that it builds again.
 fn repaired_files(
     disk: &dyn Disk,
     earlier: &[EarlierSegment],
@@ -391,7 +391,7 @@ fn repaired_files(
         EarlierSegment::Unindexed(closed) => Some(index_file::path(closed.segment.number)),
         EarlierSegment::Indexed(_) => None,
     });
-    unused.filter(|path| disk.open(path).is_ok()).chain(start.damaged.iter().cloned()).collect()
+    unused.filter(|path| disk.open(path).is_ok()).chain(start.corrupted.iter().cloned()).collect()
 }
 
 /// A prepared segment and its file.
@@ -426,16 +426,16 @@ fn repair(
     let file = frames.file().clone();
     file.write_at(&mut [IoSlice::new(&unsynced)], last.at(from)).map_err(repairing())?;
     let cut = last.at(log_end.cut);
-    // No write reaches beyond `zero_bytes`, but damage can, and every start would find it again.
+    // No write reaches beyond `zero_bytes`, but corruption can, and every start would find it again.
     let beyond = log_end.cut.plus(options.zero_bytes).min(last.end());
-    let is_damaged = log_end.is_torn && !frames.is_zero_from(beyond).map_err(repairing())?;
-    let end = if is_damaged { last.size } else { last.size.min(cut + options.zero_bytes) };
+    let is_corrupted = log_end.is_torn && !frames.is_zero_from(beyond).map_err(repairing())?;
+    let end = if is_corrupted { last.size } else { last.size.min(cut + options.zero_bytes) };
     zero(&*file, cut, end).map_err(repairing())?;
     file.sync().map_err(repairing())?;
     Ok(file)
 }
 
-/// Removes unfinished files and damaged checkpoints. A purge up to a damaged checkpoint would make
+/// Removes unfinished files and corrupted checkpoints. A purge up to a corrupted checkpoint would make
 /// the next start impossible.
 fn remove_stale(
     disk: &dyn Disk,
@@ -443,7 +443,7 @@ fn remove_stale(
     start: &RecoveryStart,
 ) -> Result<(), OpenError> {
     remove(disk, segment::DIR, scan.stale.iter().cloned())?;
-    remove(disk, checkpoint::DIR, start.damaged.iter().cloned())
+    remove(disk, checkpoint::DIR, start.corrupted.iter().cloned())
 }
 
 fn remove(

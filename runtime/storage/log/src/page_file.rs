@@ -4,7 +4,7 @@
 //!   1,024 crc32c u32 · 1,024 pages · 1,024 crc32c u32 · 1,024 pages · …
 //! ```
 //!
-//! The store's B-tree does not verify the pages that it reads, so a damaged key or branch would look like a
+//! The store's B-tree does not verify the pages that it reads, so a corrupted key or branch would look like a
 //! missing row. A page and its checksum are not written atomically. That is safe, because the tree overwrites
 //! only pages that no commit uses. The exception is its header in page 0, which has checksums of its own.
 //! A page of checksums is written as a whole, but a torn write cannot harm the checksums that stay the same.
@@ -154,7 +154,7 @@ impl PageFile {
         Ok(result)
     }
 
-    /// Fills the buffer, with one call for each group. A mismatch is no damage if both the page and its checksum
+    /// Fills the buffer, with one call for each group. A mismatch is no corruption if both the page and its checksum
     /// are excused.
     fn read_with(
         &self,
@@ -179,7 +179,7 @@ impl PageFile {
                     {
                         let why =
                             format!("the page at byte {} has a wrong checksum", page_at(number));
-                        return Err(ReadError::DamagedStore { why });
+                        return Err(ReadError::CorruptedStore { why });
                     }
                 }
                 Ok(())
@@ -198,7 +198,7 @@ impl PageFile {
     fn read_exactly(&self, buffer: &mut [u8], at: u64) -> Result<(), ReadError> {
         if self.file.read_at(buffer, at).map_err(failed)? < buffer.len() {
             let why = format!("it ends before byte {}", at + buffer.len() as u64);
-            return Err(ReadError::DamagedStore { why });
+            return Err(ReadError::CorruptedStore { why });
         }
         Ok(())
     }
@@ -229,7 +229,7 @@ const fn checksums_at(group: u64) -> u64 {
     group * (GROUP_PAGES + 1) * PAGE_BYTES
 }
 
-/// The checksum of a page. Its number is the seed, so that a page at the wrong place is damage too.
+/// The checksum of a page. Its number is the seed, so that a page at the wrong place is corruption too.
 fn checksum(page: &[u8], number: u64) -> Checksum {
     crc32c::crc32c_append(number as u32, page).to_le_bytes()
 }
@@ -288,9 +288,9 @@ mod tests {
         assert!(pages.into_iter().all(|(number, byte)| has(&file, number..number + 1, byte)));
     }
 
-    /// The cache must neither hide damage, nor keep it after the file is whole again.
+    /// The cache must neither hide corruption, nor keep it after the file is whole again.
     #[test]
-    fn damage_is_found_in_each_page_of_a_run_and_in_each_checksum() {
+    fn corruption_is_found_in_each_page_of_a_run_and_in_each_checksum() {
         let (disk, file) = new_file();
         write(&file, 1..4, 7).unwrap();
         for at in (1..4).flat_map(|number| [page_at(number), number * CHECKSUM_BYTES]) {

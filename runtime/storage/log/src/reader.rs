@@ -69,7 +69,7 @@ impl Reader {
     }
 
     /// The number of these offsets whose events were compacted or erased. Offsets that cannot be read do not count, so
-    /// that an operator can still move a group past damage. The call waits for the disk.
+    /// that an operator can still move a group past corruption. The call waits for the disk.
     pub fn count_gaps(&self, topic: TopicId, offsets: Range<Offset>) -> u64 {
         let mut n_gaps = 0;
         let mut next = offsets.start;
@@ -134,7 +134,7 @@ impl Reader {
         }
     }
 
-    /// [`Reader::read_disk`], without noting damage.
+    /// [`Reader::read_disk`], without noting corruption.
     pub(crate) fn events_on_disk(
         &self,
         topic: TopicId,
@@ -154,7 +154,7 @@ impl Reader {
         self.wherever(find, in_archive, in_log)
     }
 
-    /// [`Reader::first_stored_since`], without noting damage.
+    /// [`Reader::first_stored_since`], without noting corruption.
     pub(crate) fn find_stored_since(
         &self,
         topic: TopicId,
@@ -280,13 +280,13 @@ impl Reader {
         events.index.newest_stored_ms().or_else(archived)
     }
 
-    /// Reads the whole index file of a segment, to find damage.
+    /// Reads the whole index file of a segment, to find corruption.
     pub(crate) fn verify_index(&self, segment: &Segment) -> Result<(), ReadError> {
         let head = self.intact_index(segment, index_file::read_head(self.disk(), segment))?;
         self.intact_index(segment, head.read_rest(self.disk(), segment.number)).map(drop)
     }
 
-    /// Unwraps a part of an index file. A damaged file is removed, so that no start uses it before it is built again.
+    /// Unwraps a part of an index file. A corrupted file is removed, so that no start uses it before it is built again.
     fn intact_index<T>(
         &self,
         segment: &Segment,
@@ -296,9 +296,12 @@ impl Reader {
         index_file::unless_unreadable(read)
             .map_err(segment_failed("reading the index", segment))?
             .ok_or_else(|| {
-                // If the file cannot be removed, the node stays damaged, and says so.
+                // If the file cannot be removed, the node stays corrupted, and says so.
                 let _ = self.disk().remove(&index_file::path(segment));
-                ReadError::DamagedIndex { segment, why: "it is missing, or its crc does not match" }
+                ReadError::CorruptedIndex {
+                    segment,
+                    why: "it is missing, or its crc does not match",
+                }
             })
     }
 

@@ -50,8 +50,8 @@ impl SegmentTerms {
 pub(crate) struct RecoveryStart {
     pub(crate) checkpoint: Option<Checkpoint>,
     pub(crate) local: BTreeMap<u64, SectionIndex>,
-    /// Paths of newer checkpoints that are damaged; they must be removed.
-    pub(crate) damaged: Vec<String>,
+    /// Paths of newer checkpoints that are corrupted; they must be removed.
+    pub(crate) corrupted: Vec<String>,
 }
 
 fn io_error(what: &'static str) -> impl FnOnce(io::Error) -> OpenError {
@@ -193,7 +193,7 @@ fn find_start(
     let purged = log_end.head.purged.index;
     let last = log_end.head.last.index;
     let mut unindexed = None;
-    let mut damaged = Vec::new();
+    let mut corrupted = Vec::new();
     for (index, origin) in checkpoint::list(disk).map_err(io_error("listing checkpoints"))? {
         // A received snapshot is only valid with its Reset frame, which purges the log up to it.
         let is_pending = origin == Origin::Installed && purged < index;
@@ -203,38 +203,38 @@ fn find_start(
         let checkpoint = checkpoint::read(disk, index, origin);
         let checkpoint = checkpoint.map_err(io_error("reading a checkpoint"))?;
         let Some(checkpoint) = checkpoint else {
-            tracing::warn!(%index, "checkpoint is damaged; trying an older one");
-            damaged.push(checkpoint::path(index, origin));
+            tracing::warn!(%index, "checkpoint is corrupted; trying an older one");
+            corrupted.push(checkpoint::path(index, origin));
             continue;
         };
         if last < index {
             return Err(OpenError::LogTooShort { last, what: "a checkpoint", index });
         }
         let Ok(local) = parse_local(checkpoint.local.clone().into()) else {
-            damaged.push(checkpoint::path(index, origin));
+            corrupted.push(checkpoint::path(index, origin));
             continue;
         };
         // The archive has the events of purged entries, so that checkpoint needs no index, and can come from a peer.
         let without_index = segment_without_index(used, earlier, log_end, &local, index);
         match without_index.filter(|_| index > purged) {
-            None => return Ok(RecoveryStart { checkpoint: Some(checkpoint), local, damaged }),
+            None => return Ok(RecoveryStart { checkpoint: Some(checkpoint), local, corrupted }),
             Some(number) => {
                 tracing::warn!(
                     %index,
                     segment = number,
-                    "index file is missing or damaged; rebuilding it from an older checkpoint"
+                    "index file is missing or corrupted; rebuilding it from an older checkpoint"
                 );
                 unindexed = Some(number);
             }
         }
     }
     if purged == LogIndex::ZERO {
-        return Ok(RecoveryStart { damaged, ..RecoveryStart::default() });
+        return Ok(RecoveryStart { corrupted, ..RecoveryStart::default() });
     }
     Err(match unindexed {
         Some(number) => {
             let why = "no checkpoint is old enough to rebuild it";
-            OpenError::DamagedFile { file: index_name(number), why }
+            OpenError::CorruptedFile { file: index_name(number), why }
         }
         None => OpenError::MissingCheckpoint { purged },
     })
@@ -290,7 +290,7 @@ fn entries_after(
         }
         let n_kept = segment_entries.first.get().saturating_sub(from.get() + 1) as usize;
         if entries.len() < n_kept {
-            return Err(OpenError::Damaged {
+            return Err(OpenError::Corrupted {
                 segment: segment.segment.number,
                 position: segment.segment.first,
                 why: "entries are missing",

@@ -8,7 +8,7 @@ use tidings_types::version::UnknownVersion;
 
 use crate::check::{Diagnosis, check};
 use crate::checkpoint::{self, Checkpoint};
-use crate::damage_marker;
+use crate::corruption_marker;
 use crate::disk::{Disk, DiskCall, Fault, MemoryDisk};
 use crate::error::OpenError;
 use crate::identity::Identity;
@@ -130,9 +130,9 @@ fn cut_tail_is_pending_until_it_is_recovered() {
     assert_eq!(check(&disk).tail_cut, Some(cut));
 }
 
-/// Damage far behind the end of the log must be found once, not at every start.
+/// Corruption far behind the end of the log must be found once, not at every start.
 #[test]
-fn damage_in_unused_space_is_removed() {
+fn corruption_in_unused_space_is_removed() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[3]);
     assert!(disk.flip(&first_segment(), 8 * (SEGMENT - 1)));
@@ -189,20 +189,20 @@ fn stale_frames_after_a_gap_never_reappear() {
     assert_eq!(replayed(start(&disk).unwrap()), [(1, 1), (2, 1), (3, 1), (4, 2)]);
 }
 
-/// Damage to a durable frame must be refused, because the mark of a later frame proves that it was
+/// Corruption to a durable frame must be refused, because the mark of a later frame proves that it was
 /// durable. Covers every frame except the frames of the last batch.
 #[test]
-fn damage_before_a_later_durable_mark_is_refused() {
+fn corruption_before_a_later_durable_mark_is_refused() {
     let disk = MemoryDisk::new();
     let positions = log_of(&disk, &[1, 1, 2, 1]);
     let last = positions[3];
     let bytes = disk.bytes(&first_segment()).unwrap();
     let mut at = SEGMENT_HEADER_BYTES;
     while at < last.get() {
-        let damaged = disk.durable_copy();
-        damaged.put(&first_segment(), at + 20, &[bytes[at as usize + 20] ^ 4]);
-        match refused(&damaged) {
-            OpenError::Damaged { segment: 0, position, .. } => assert_eq!(position.get(), at),
+        let corrupted = disk.durable_copy();
+        corrupted.put(&first_segment(), at + 20, &[bytes[at as usize + 20] ^ 4]);
+        match refused(&corrupted) {
+            OpenError::Corrupted { segment: 0, position, .. } => assert_eq!(position.get(), at),
             other => panic!("{other}"),
         }
         let header = FrameHeader::peek(bytes[at as usize..].first_chunk().unwrap()).unwrap();
@@ -211,15 +211,15 @@ fn damage_before_a_later_durable_mark_is_refused() {
     assert_eq!(at, last.get());
 }
 
-/// Before the idle Mark, damage to the last batch looks like an unfinished write. After it, the
-/// damage must be detected.
+/// Before the idle Mark, corruption to the last batch looks like an unfinished write. After it, the
+/// corruption must be detected.
 #[test]
-fn idle_mark_reveals_damage_to_the_last_batch() {
+fn idle_mark_reveals_corruption_to_the_last_batch() {
     let disk = MemoryDisk::new();
     let at = log_of(&disk, &[3])[0].get() + 2 * FRAME;
-    let damage = |disk: &MemoryDisk| disk.put(&first_segment(), at + 100, &[0xFF]);
+    let corruption = |disk: &MemoryDisk| disk.put(&first_segment(), at + 100, &[0xFF]);
     let unmarked = disk.durable_copy();
-    damage(&unmarked);
+    corruption(&unmarked);
     assert_eq!(replayed(start(&unmarked).unwrap()), upto(2));
 
     let OpenedLog { mut writer, .. } = start(&disk).unwrap();
@@ -227,8 +227,8 @@ fn idle_mark_reveals_damage_to_the_last_batch() {
     writer.idle_mark().unwrap();
     assert!(!writer.wants_mark());
     writer.idle_mark().unwrap();
-    damage(&disk);
-    assert!(matches!(refused(&disk), OpenError::Damaged { .. }));
+    corruption(&disk);
+    assert!(matches!(refused(&disk), OpenError::Corrupted { .. }));
 }
 
 /// After a failed fsync, the next process reads frames from the page cache that are not on disk.
@@ -358,14 +358,14 @@ fn log_over_segments_from(disk: &MemoryDisk, next: u64) -> u64 {
     last
 }
 
-/// A damaged Head must be refused if the mark of a later frame proves that it was durable.
+/// A corrupted Head must be refused if the mark of a later frame proves that it was durable.
 #[test]
-fn damaged_head_is_refused() {
+fn corrupted_head_is_refused() {
     let disk = MemoryDisk::new();
     log_over_segments(&disk, 1);
     disk.put(&path(1), SEGMENT_HEADER_BYTES + 60, &[0xEE]);
     match refused(&disk) {
-        OpenError::Damaged { segment: 1, position, .. } => {
+        OpenError::Corrupted { segment: 1, position, .. } => {
             assert_eq!(position.get(), SEGMENT + SEGMENT_HEADER_BYTES);
         }
         other => panic!("{other}"),
@@ -373,22 +373,22 @@ fn damaged_head_is_refused() {
 }
 
 #[test]
-fn damaged_head_or_header_of_an_earlier_segment_is_refused() {
+fn corrupted_head_or_header_of_an_earlier_segment_is_refused() {
     for at in [20, SEGMENT_HEADER_BYTES + 60] {
         let disk = MemoryDisk::new();
         log_over_segments(&disk, 2);
         disk.put(&path(1), at, &[0xEE]);
-        assert!(matches!(refused(&disk), OpenError::Damaged { segment: 1, .. }));
+        assert!(matches!(refused(&disk), OpenError::Corrupted { segment: 1, .. }));
     }
 }
 
-/// Damage in an earlier segment must be detected when it is read, and never be skipped.
+/// Corruption in an earlier segment must be detected when it is read, and never be skipped.
 #[test]
-fn damage_in_an_earlier_segment_is_never_skipped() {
+fn corruption_in_an_earlier_segment_is_never_skipped() {
     let disk = MemoryDisk::new();
     log_over_segments(&disk, 2);
     disk.put(&path(1), SEGMENT_HEADER_BYTES + 5 * FRAME, &[0xEE; 9]);
-    assert!(matches!(refused(&disk), OpenError::Damaged { segment: 1, .. }));
+    assert!(matches!(refused(&disk), OpenError::Corrupted { segment: 1, .. }));
 }
 
 /// A process is killed at each step of writing a checkpoint, and the power fails after the next
@@ -693,15 +693,15 @@ fn either_identity_file_is_enough_for_a_start() {
     assert_heals(&unreadable);
 }
 
-/// The power fails at each step of a start that cuts off a damaged tail, and then IDENTITY is lost. A node that forgot
+/// The power fails at each step of a start that cuts off a corrupted tail, and then IDENTITY is lost. A node that forgot
 /// the cut could vote twice, and one that repeated an incarnation would pass for its earlier process.
 #[test]
 fn copy_of_the_identity_is_never_older_than_the_file() {
-    let damaged = MemoryDisk::new();
-    let last_batch = log_of(&damaged, &[3, 1])[1];
-    assert!(damaged.flip(&first_segment(), 8 * (last_batch.get() + 50)));
+    let corrupted = MemoryDisk::new();
+    let last_batch = log_of(&corrupted, &[3, 1])[1];
+    assert!(corrupted.flip(&first_segment(), 8 * (last_batch.get() + 50)));
     for n_changes in 0.. {
-        let disk = damaged.durable_copy();
+        let disk = corrupted.durable_copy();
         disk.fail_after(n_changes);
         let is_complete = start(&disk).is_ok();
         disk.heal();
@@ -720,22 +720,22 @@ fn copy_of_the_identity_is_never_older_than_the_file() {
 /// A node that has lost acknowledged entries marks its directory and stops. The remaining log is
 /// intact, so without the marker the next start would vote again.
 #[test]
-fn directory_with_a_damage_marker_is_refused() {
+fn directory_with_a_corruption_marker_is_refused() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[9]);
-    damage_marker::mark(&disk, "n2 knows entry 12").unwrap();
+    corruption_marker::mark(&disk, "n2 knows entry 12").unwrap();
     disk.crash();
     let said = refused(&disk).to_string();
     assert!(said.contains("n2 knows entry 12") && said.contains("Replace"), "{said}");
 }
 
-/// The damage marker must be written even if the disk is completely full.
+/// The corruption marker must be written even if the disk is completely full.
 #[test]
-fn damage_is_marked_on_a_full_disk_too() {
+fn corruption_is_marked_on_a_full_disk_too() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[9]);
     disk.set_free_bytes(0);
-    damage_marker::mark(&disk, "n2 knows entry 12").unwrap();
+    corruption_marker::mark(&disk, "n2 knows entry 12").unwrap();
     disk.crash();
     disk.set_free_bytes(1 << 30);
     let said = refused(&disk).to_string();
@@ -744,25 +744,25 @@ fn damage_is_marked_on_a_full_disk_too() {
 
 /// Without the marker, the node would start from the copy and vote again.
 #[test]
-fn damage_is_marked_on_a_full_disk_that_has_lost_its_identity_file() {
+fn corruption_is_marked_on_a_full_disk_that_has_lost_its_identity_file() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[9]);
     disk.lose("IDENTITY");
     disk.set_free_bytes(0);
-    damage_marker::mark(&disk, "n2 knows entry 12").unwrap();
+    corruption_marker::mark(&disk, "n2 knows entry 12").unwrap();
     disk.crash();
     disk.set_free_bytes(1 << 30);
     assert!(matches!(refused(&disk), OpenError::MustBeReplaced { .. }));
 }
 
-/// The node is killed before the damage marker is durable. A start that finds the marker must make
+/// The node is killed before the corruption marker is durable. A start that finds the marker must make
 /// it durable.
 #[test]
-fn start_makes_the_damage_marker_durable() {
+fn start_makes_the_corruption_marker_durable() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[9]);
     disk.plan(Fault::on(DiskCall::SyncDir).of("").times(2));
-    damage_marker::mark(&disk, "n2 knows entry 12").unwrap_err();
+    corruption_marker::mark(&disk, "n2 knows entry 12").unwrap_err();
     disk.end_process();
     refused(&disk);
     disk.crash();

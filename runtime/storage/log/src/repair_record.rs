@@ -10,9 +10,9 @@ use tidings_types::offset::{LogIndex, Offset};
 /// The number of open repairs, and of finished repairs, that the record names.
 const PARTS_MAX: usize = 16;
 
-/// A part of a data directory that is damaged or missing.
+/// A part of a data directory that is corrupted or missing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DamagedPart {
+pub enum CorruptedPart {
     /// The events from `first` to before `end`.
     Events { topic: TopicId, first: Offset, end: Offset },
     /// The entries from `first` to `last`.
@@ -23,7 +23,7 @@ pub enum DamagedPart {
     File(String),
 }
 
-impl fmt::Display for DamagedPart {
+impl fmt::Display for CorruptedPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Events { topic, first, end } => {
@@ -50,7 +50,7 @@ pub enum RepairProgress {
 /// A repair that has finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FinishedRepair {
-    pub part: DamagedPart,
+    pub part: CorruptedPart,
     /// Wall time in milliseconds since 1970.
     pub at_ms: u64,
 }
@@ -59,7 +59,7 @@ pub struct FinishedRepair {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Repairs {
     /// At most 16 of the repairs that have not finished.
-    pub open: BTreeMap<DamagedPart, RepairProgress>,
+    pub open: BTreeMap<CorruptedPart, RepairProgress>,
     /// The latest 16 repairs, the oldest first.
     pub finished: VecDeque<FinishedRepair>,
     pub n_finished: u64,
@@ -73,7 +73,7 @@ pub struct RepairRecord {
 
 impl RepairRecord {
     /// Notes the progress of a repair, and logs a change.
-    pub fn update(&self, part: &DamagedPart, progress: RepairProgress) {
+    pub fn update(&self, part: &CorruptedPart, progress: RepairProgress) {
         let open = &mut self.lock().open;
         let before = open.get(part);
         if before == Some(&progress) || before.is_none() && open.len() >= PARTS_MAX {
@@ -89,7 +89,7 @@ impl RepairRecord {
     }
 
     /// Notes that a part is intact again. `at_ms` is wall time in milliseconds since 1970.
-    pub fn finish(&self, part: DamagedPart, at_ms: u64) {
+    pub fn finish(&self, part: CorruptedPart, at_ms: u64) {
         tracing::warn!(%part, "repaired");
         let mut repairs = self.lock();
         repairs.open.remove(&part);
@@ -101,7 +101,7 @@ impl RepairRecord {
     }
 
     /// Forgets an open repair that is not needed any more, for example because retention has deleted the part.
-    pub fn cancel(&self, part: &DamagedPart) {
+    pub fn cancel(&self, part: &CorruptedPart) {
         self.lock().open.remove(part);
     }
 

@@ -56,7 +56,7 @@ impl Replay {
             header.kind == FrameKind::Entry && header.index == index && header.term == term
         });
         let why = "invalid frame";
-        let frame = is_it.ok_or(ReadError::Damaged { segment: number, position, why })?;
+        let frame = is_it.ok_or(ReadError::Corrupted { segment: number, position, why })?;
         Ok(Entry { index, term, kind: frame.header.flags, data: frame.body })
     }
 }
@@ -68,7 +68,7 @@ impl Iterator for Replay {
         let &(term, position) = self.entries.get(self.n_read)?;
         let index = self.first.plus(self.n_read as u64);
         let entry = self.read(index, term, position);
-        // Stop after a damaged entry.
+        // Stop after a corrupted entry.
         self.n_read = if entry.is_ok() { self.n_read + 1 } else { usize::MAX };
         Some(entry)
     }

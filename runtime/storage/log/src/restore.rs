@@ -10,7 +10,7 @@ use tidings_types::version::ClusterVersion;
 
 use crate::archive_file::ArchiveFile;
 use crate::checkpoint::{self, Checkpoint};
-use crate::damage_marker::RESTORING;
+use crate::corruption_marker::RESTORING;
 use crate::disk::Disk;
 use crate::entry::HardState;
 use crate::error::OpenError;

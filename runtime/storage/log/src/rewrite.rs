@@ -1,6 +1,6 @@
-//! Writes a damaged log again, from its intact entries and the entries that peers have sent.
+//! Writes a corrupted log again, from its intact entries and the entries that peers have sent.
 //!
-//! The segments before the first damage stay. All others are replaced, because the positions in a hole are unknown,
+//! The segments before the first corruption stay. All others are replaced, because the positions in a hole are unknown,
 //! and because new files avoid bad sectors. The next start applies their entries again, and so builds their indexes.
 
 use std::collections::BTreeMap;
@@ -58,10 +58,10 @@ fn write_failed(error: WriteError) -> OpenError {
 }
 
 impl Survey {
-    /// Replaces the damaged log. After a crash, the next start finds the damaged log or the repaired log.
+    /// Replaces the corrupted log. After a crash, the next start finds the corrupted log or the repaired log.
     ///
     /// # Errors
-    /// If the disk has no room for the new segments beside the old segments, or fails.
+    /// If the disk has no capacity for the new segments beside the old segments, or fails.
     ///
     /// # Panics
     /// If an entry is neither intact nor fetched.

@@ -1,4 +1,4 @@
-//! Reads a segment in spite of unreadable sectors and a damaged header.
+//! Reads a segment in spite of unreadable sectors and a corrupted header.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -84,7 +84,7 @@ impl File for SalvagedFile {
 }
 
 /// Completes the header of a segment, of which only the salt is unknown. The crc of the Head frame gives the salt away.
-/// `None` unless the next frame confirms it, because some salt fits any damaged Head.
+/// `None` unless the next frame confirms it, because some salt fits any corrupted Head.
 pub(crate) fn with_salt(segment: Segment, file: &Arc<SalvagedFile>) -> io::Result<Option<Segment>> {
     let mut header = [0; FRAME_HEADER_BYTES];
     file.read_at(&mut header, SEGMENT_HEADER_BYTES)?;

@@ -1,6 +1,6 @@
-//! Scrubbing: reads every file in small steps, so that damage is known before anybody needs the data.
+//! Scrubbing: reads every file in small steps, so that corruption is known before anybody needs the data.
 //!
-//! Damage is remembered like the damage that any other read finds. The file SCRUBBED has the time at which the
+//! Corruption is remembered like the corruption that any other read finds. The file SCRUBBED has the time at which the
 //! last pass ended, and the last step of the current pass. So restarts neither repeat nor prevent a pass.
 
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use tidings_types::id::TopicId;
 use tidings_types::offset::Offset;
 
 use crate::checkpoint;
-use crate::damage::Read;
+use crate::corruption::Read;
 use crate::reader::Reader;
 use crate::small_file;
 
@@ -79,7 +79,7 @@ impl Scrubber {
     /// Checks the next file, or a part of it, at this wall time. Returns about how many bytes it has read.
     ///
     /// # Errors
-    /// If the progress cannot be saved. Damage is no error: [`Reader::damage`] has it.
+    /// If the progress cannot be saved. Corruption is no error: [`Reader::corruption`] has it.
     pub fn step(&mut self, wall_ms: u64) -> io::Result<u64> {
         let Some(step) = self.steps.pop_front() else { return Ok(0) };
         let n_bytes = match step {
@@ -119,7 +119,7 @@ impl Reader {
         self.verify_retained(topic, offsets).is_ok()
     }
 
-    /// Notes as damage that retained events at these offsets are missing, if they are. The node must lead, or have
+    /// Notes as corruption that retained events at these offsets are missing, if they are. The node must lead, or have
     /// applied all committed entries: otherwise an entry may yet trim these events.
     pub fn check_retained(&self, topic: TopicId, offsets: Range<Offset>) {
         let read = Read::Retained { topic, end: offsets.end };

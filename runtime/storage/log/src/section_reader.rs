@@ -45,7 +45,7 @@ pub(crate) fn read_blocks(
             section.add_blocks(topic, bytes.slice(from..to), &mut blocks).map_err(|malformed| {
                 let position = section.location.position;
                 let why = malformed.why;
-                ReadError::Damaged { segment: segment.number, position, why }
+                ReadError::Corrupted { segment: segment.number, position, why }
             })?;
         }
     }
@@ -213,7 +213,7 @@ mod tests {
             assert!(disk.flip(PATH, bit as u64));
             match read_runs(&disk, &whole, &[(0, 6)]) {
                 Ok(blocks) => assert_eq!(blocks, intact, "bit {bit}"),
-                Err(error) => assert!(matches!(error, ReadError::Damaged { .. }), "{error}"),
+                Err(error) => assert!(matches!(error, ReadError::Corrupted { .. }), "{error}"),
             }
             disk.flip(PATH, bit as u64);
         }

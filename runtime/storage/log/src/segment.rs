@@ -50,7 +50,7 @@ pub(crate) struct Segment {
 pub(crate) enum HeaderRead {
     Intact(Segment),
     OtherVersion(u32),
-    Damaged,
+    Corrupted,
 }
 
 /// Path of a segment file.
@@ -135,7 +135,7 @@ impl Segment {
         let mut bytes = vec![0; HEADER_BYTES];
         let n_read = file.read_at(&mut bytes, 0)?;
         bytes.truncate(n_read);
-        Ok(Self::decode(&bytes).unwrap_or(HeaderRead::Damaged))
+        Ok(Self::decode(&bytes).unwrap_or(HeaderRead::Corrupted))
     }
 
     /// Creates the segment file: all zeros, durable, under its final name. Replaces an unfinished

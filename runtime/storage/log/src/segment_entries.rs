@@ -41,16 +41,16 @@ pub(crate) struct SegmentScan {
     pub(crate) entries: SegmentEntries,
     /// Position of the next frame.
     pub(crate) end: Position,
-    /// The rest of the scan, if that frame is damaged.
-    pub(crate) past_damage: Option<PastDamage>,
+    /// The rest of the scan, if that frame is corrupted.
+    pub(crate) past_corruption: Option<PastCorruption>,
 }
 
-/// The part of a scan after its first damaged frame.
-pub(crate) struct PastDamage {
-    /// All entries, also those before the damage.
+/// The part of a scan after its first corrupted frame.
+pub(crate) struct PastCorruption {
+    /// All entries, also those before the corruption.
     pub(crate) entries: SegmentEntries,
-    /// Position of the latest damaged frame.
-    pub(crate) damage: Position,
+    /// Position of the latest corrupted frame.
+    pub(crate) corruption: Position,
     /// Position of the next frame.
     pub(crate) end: Position,
 }

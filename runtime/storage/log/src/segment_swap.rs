@@ -1,4 +1,4 @@
-//! Puts the segments of a repaired log in the place of the damaged segments, atomically.
+//! Puts the segments of a repaired log in the place of the corrupted segments, atomically.
 //!
 //! ```text
 //!   SWAP   first replaced segment u64 · first new segment u64 · last new segment u64 · end of the log u64
@@ -53,7 +53,7 @@ pub(crate) fn check_complete(disk: &dyn Disk) -> Result<(), OpenError> {
 }
 
 fn failed(source: io::Error) -> OpenError {
-    OpenError::Io { what: "replacing the damaged segments".to_owned(), source }
+    OpenError::Io { what: "replacing the corrupted segments".to_owned(), source }
 }
 
 impl SegmentSwap {

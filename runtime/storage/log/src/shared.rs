@@ -14,7 +14,7 @@ use tidings_types::offset::{EntryId, LogIndex, Offset, Position};
 use crate::archive_index::ArchiveIndex;
 use crate::block::DiskSpace;
 use crate::chunk_cache::ChunkCache;
-use crate::damage::FailedReads;
+use crate::corruption::FailedReads;
 use crate::disk::Disk;
 use crate::erasure_filter::ErasureFilter;
 use crate::error::ReadError;
@@ -55,12 +55,12 @@ impl EventLookup {
     }
 }
 
-/// The damage that reads have found in the log, by the numbers of its segments.
+/// The corruption that reads have found in the log, by the numbers of its segments.
 #[derive(Default)]
-pub(crate) struct LogDamage {
-    /// The newest damaged segment.
+pub(crate) struct LogCorruption {
+    /// The newest corrupted segment.
     pub(crate) segment: Option<u64>,
-    /// The segments whose index files are damaged.
+    /// The segments whose index files are corrupted.
     pub(crate) indexes: BTreeSet<u64>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct Shared {
     lacks_descriptor: AtomicBool,
     pub(crate) gauge: WriterGauge,
     pub(crate) failed_reads: FailedReads,
-    log_damage: Mutex<LogDamage>,
+    log_corruption: Mutex<LogCorruption>,
     pub(crate) repairs: RepairRecord,
 }
 
@@ -121,7 +121,7 @@ impl Shared {
             lacks_descriptor: AtomicBool::new(false),
             gauge: WriterGauge::default(),
             failed_reads: FailedReads::default(),
-            log_damage: Mutex::default(),
+            log_corruption: Mutex::default(),
             repairs: RepairRecord::default(),
         }
     }
@@ -164,8 +164,8 @@ impl Shared {
         assert!(position.get() >= before, "the durable position never moves back");
     }
 
-    pub(crate) fn log_damage(&self) -> MutexGuard<'_, LogDamage> {
-        self.log_damage.lock()
+    pub(crate) fn log_corruption(&self) -> MutexGuard<'_, LogCorruption> {
+        self.log_corruption.lock()
     }
 
     pub(crate) fn last_durable(&self) -> MutexGuard<'_, EntryId> {

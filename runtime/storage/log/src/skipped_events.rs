@@ -1,6 +1,6 @@
 //! Moves the events of the entries that a repaired log skips into the archive.
 //!
-//! If the checkpoint of the last purge is damaged, a repaired log starts after a later checkpoint. No state is left to
+//! If the checkpoint of the last purge is corrupted, a repaired log starts after a later checkpoint. No state is left to
 //! which the entries in between could be applied again. But the index files and the local part of that checkpoint say
 //! which events these entries have brought. They also have a crc of each section, so an entry can come from any peer.
 
@@ -46,7 +46,7 @@ struct Section {
 }
 
 fn failed(source: io::Error) -> OpenError {
-    OpenError::Io { what: "archiving the events of a damaged log".to_owned(), source }
+    OpenError::Io { what: "archiving the events of a corrupted log".to_owned(), source }
 }
 
 impl Survey {

@@ -77,7 +77,7 @@ pub(crate) fn replace_checked(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::
     replace(disk, "", name, &[bytes, &crc32c::crc32c(bytes).to_le_bytes()])
 }
 
-/// Reads the bytes of [`replace_checked`]; `None` if the file is missing, unreadable, or damaged beyond correction.
+/// Reads the bytes of [`replace_checked`]; `None` if the file is missing, unreadable, or corrupted beyond correction.
 pub(crate) fn read_checked(disk: &dyn Disk, name: &str) -> io::Result<Option<Vec<u8>>> {
     let check = |file: &[u8]| {
         let (bytes, crc) = file.split_last_chunk::<4>()?;
@@ -87,7 +87,7 @@ pub(crate) fn read_checked(disk: &dyn Disk, name: &str) -> io::Result<Option<Vec
     Ok(check(&file).or_else(|| correct_one_bit(name, &file, check)))
 }
 
-/// Flips each bit of a damaged file in turn, until `decode` accepts the bytes. It must verify a crc32c.
+/// Flips each bit of a corrupted file in turn, until `decode` accepts the bytes. It must verify a crc32c.
 pub(crate) fn correct_one_bit<T>(
     name: &str,
     file: &[u8],
@@ -108,7 +108,7 @@ mod tests {
     use crate::disk::{DiskCall, Fault, MemoryDisk};
 
     #[test]
-    fn checked_file_survives_one_flipped_bit_and_counts_as_missing_after_worse_damage() {
+    fn checked_file_survives_one_flipped_bit_and_counts_as_missing_after_worse_corruption() {
         let disk = MemoryDisk::new();
         assert_eq!(read_checked(&disk, "FILE").unwrap(), None);
         replace_checked(&disk, "FILE", b"abc").unwrap();

@@ -23,7 +23,7 @@ pub(crate) struct SpareSpace {
     for_log: AtomicU64,
     for_flush: AtomicU64,
     for_checkpoint: AtomicU64,
-    /// For the copies of a purge, beyond those that `for_log` has room for.
+    /// For the copies of a purge, beyond those that `for_log` has capacity for.
     for_purge: AtomicU64,
     has_ballast: AtomicBool,
 }

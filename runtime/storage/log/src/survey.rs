@@ -1,7 +1,7 @@
 //! The survey of a log that cannot be opened: which entries are intact, and which are missing. It changes nothing.
 //!
 //! A start refuses a log with a hole, which is a range of durable frames that cannot be read. The survey reads past
-//! every hole: a damaged frame, an unreadable sector, a truncated file or a missing file.
+//! every hole: a corrupted frame, an unreadable sector, a truncated file or a missing file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,11 +36,11 @@ pub struct Survey {
     segments: BTreeMap<Position, Segment>,
     /// The number after the numbers of all segments.
     pub(crate) next_number: u64,
-    /// The segments that have no damage before them, each with its Head.
+    /// The segments that have no corruption before them, each with its Head.
     pub(crate) clean_starts: Vec<(Segment, SegmentHead)>,
     pub(crate) frames: IntactFrames,
-    /// The numbers of the damaged and the missing segments.
-    damaged: BTreeSet<u64>,
+    /// The numbers of the corrupted and the missing segments.
+    corrupted: BTreeSet<u64>,
     /// Whether an unfinished write may follow the last durable frame.
     is_torn: bool,
 }
@@ -57,7 +57,7 @@ pub struct Gap {
 pub struct LogBase {
     /// `None` if the log starts with the first entry.
     pub checkpoint: Option<Checkpoint>,
-    /// Whether it is beyond the last purge, because the checkpoint of that purge is damaged. The archive then lacks the
+    /// Whether it is beyond the last purge, because the checkpoint of that purge is corrupted. The archive then lacks the
     /// events in between.
     pub skips_entries: bool,
 }
@@ -74,7 +74,7 @@ impl Survey {
     /// Reads every frame of the log.
     ///
     /// # Errors
-    /// If IDENTITY is missing or damaged, or a segment belongs to another log.
+    /// If IDENTITY is missing or corrupted, or a segment belongs to another log.
     pub fn read(disk: Arc<dyn Disk>) -> Result<Self, OpenError> {
         segment_swap::check_complete(&*disk)?;
         let identity = IdentityFile::read(&*disk)?.ok_or(OpenError::NoLog)?;
@@ -89,7 +89,7 @@ impl Survey {
             next_number,
             clean_starts: Vec::new(),
             frames: IntactFrames::default(),
-            damaged: BTreeSet::new(),
+            corrupted: BTreeSet::new(),
             is_torn: false,
         };
         let headers = survey.read_headers(&numbers)?;
@@ -101,9 +101,9 @@ impl Survey {
         self.identity.identity
     }
 
-    /// The paths of the damaged and the missing segments.
-    pub fn damaged_files(&self) -> impl Iterator<Item = String> {
-        self.damaged.iter().copied().map(segment::path)
+    /// The paths of the corrupted and the missing segments.
+    pub fn corrupted_files(&self) -> impl Iterator<Item = String> {
+        self.corrupted.iter().copied().map(segment::path)
     }
 
     /// The last entry that the log knows to be committed.
@@ -233,7 +233,7 @@ impl Survey {
             let frame = frame.map_err(failed("reading", segment.number))?;
             let why = "invalid frame";
             let frame =
-                frame.ok_or(OpenError::Damaged { segment: segment.number, position, why })?;
+                frame.ok_or(OpenError::Corrupted { segment: segment.number, position, why })?;
             n_bytes += FrameHeader::frame_bytes(frame.body.len());
             entries.push(Entry { index, term, kind: frame.header.flags, data: frame.body });
             if n_bytes >= max_bytes {
@@ -260,7 +260,7 @@ impl Survey {
         file.map_err(failed("opening", number))
     }
 
-    /// The headers of the segments. A damaged header follows from a neighbour and the frames, if they are intact.
+    /// The headers of the segments. A corrupted header follows from a neighbour and the frames, if they are intact.
     fn read_headers(&self, numbers: &[u64]) -> Result<BTreeMap<u64, Header>, OpenError> {
         let Identity { cluster, node, .. } = self.identity();
         let mut intact = BTreeMap::new();
@@ -278,7 +278,7 @@ impl Survey {
                     let file = segment::path(number);
                     return Err(OpenError::OtherVersion { file, found, ours: identity::FORMAT });
                 }
-                HeaderRead::Damaged => {}
+                HeaderRead::Corrupted => {}
             }
         }
         let mut headers = BTreeMap::new();
@@ -331,8 +331,8 @@ impl Survey {
         }
         // Nothing but the entries before the first Head shows that the oldest segments are lost, and were not purged.
         let lacks_start = self.frames.before_first.is_some_and(|before| self.purged() < before);
-        if self.damaged.is_empty() && lacks_start {
-            self.damaged.extend(first.checked_sub(1));
+        if self.corrupted.is_empty() && lacks_start {
+            self.corrupted.extend(first.checked_sub(1));
         }
         let reading = |source| OpenError::Io { what: "listing checkpoints".to_owned(), source };
         let checkpoints = checkpoint::list(&*self.disk).map_err(reading)?;
@@ -370,7 +370,7 @@ impl Survey {
         let may_be_truncated = file.n_bytes() < segment.size || !is_intact && is_clean;
         let is_cut_off = may_be_truncated && !shows_end;
         if !is_intact || file.n_bytes() < segment.size || file.has_bad_sector() {
-            self.damaged.insert(number);
+            self.corrupted.insert(number);
         }
         if !is_closed && is_cut_off {
             self.add_hole(number, UNKNOWN_BYTES);
@@ -401,7 +401,7 @@ impl Survey {
         match head {
             Some(head) => {
                 self.frames.add_head(&head);
-                if self.damaged.is_empty() {
+                if self.corrupted.is_empty() {
                     self.clean_starts.push((segment, head));
                 }
             }
@@ -436,7 +436,7 @@ impl Survey {
         header: Option<&Header>,
     ) -> Result<(), OpenError> {
         if !exists {
-            self.damaged.insert(number);
+            self.corrupted.insert(number);
             return Ok(());
         }
         let file = self.open(number)?;
@@ -449,13 +449,13 @@ impl Survey {
         self.is_torn |= !is_zero.map_err(failed("reading", number))?;
         if header.is_none_or(|it| !it.is_intact || size < it.segment.size) || file.has_bad_sector()
         {
-            self.damaged.insert(number);
+            self.corrupted.insert(number);
         }
         Ok(())
     }
 
     fn add_hole(&mut self, number: u64, n_bytes: u64) {
-        self.damaged.insert(number);
+        self.corrupted.insert(number);
         self.frames.add_hole(n_bytes);
     }
 }

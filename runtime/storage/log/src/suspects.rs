@@ -8,15 +8,15 @@ use tidings_types::offset::Offset;
 
 use crate::archive_name::ArchiveName;
 
-/// The maximum number of suspects. Further damage is noted when a read finds it again after a repair has made room.
+/// The maximum number of suspects. Further corruption is noted when a read finds it again after a repair has made room.
 const SUSPECTS_MAX: usize = 16_384;
 
 /// Events that may need a repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Suspect {
-    /// An archive file that is damaged or missing.
+    /// An archive file that is corrupted or missing.
     File(ArchiveName),
-    /// The events from `first` to before `end`. No archive file has them, and the log lacks them or is damaged.
+    /// The events from `first` to before `end`. No archive file has them, and the log lacks them or is corrupted.
     Events { topic: TopicId, first: Offset, end: Offset },
 }
 

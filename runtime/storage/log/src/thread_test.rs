@@ -56,7 +56,7 @@ fn jobs_are_confirmed_in_order_and_survive_a_restart() {
     assert_eq!(opened.replay.map(Result::unwrap).count() as u64, n_jobs);
 }
 
-/// An idle writer must add a Mark, so that damage to the last batch can be detected.
+/// An idle writer must add a Mark, so that corruption to the last batch can be detected.
 #[test]
 fn idle_writer_marks_the_last_batch() {
     let disk = MemoryDisk::new();

@@ -1,4 +1,4 @@
-//! Reads whole files past the page cache, only to find damage.
+//! Reads whole files past the page cache, only to find corruption.
 
 use std::io;
 use std::ops::Range;
@@ -27,14 +27,14 @@ impl Reader {
         let Some(segment) = self.shared.events().index.segment_at(from) else { return Ok(None) };
         let number = segment.number;
         let end = self.end_of_frames(&segment)?;
-        let damaged = |position, why| ReadError::Damaged { segment: number, position, why };
+        let corrupted = |position, why| ReadError::Corrupted { segment: number, position, why };
         let mut frames = self.frames(&segment, SCAN_STEP_BYTES)?;
         if from == segment.first_frame() {
             frames.file().drop_cache();
             let header = Segment::read(&**frames.file())
                 .map_err(segment_failed("reading the header", number))?;
             if header != HeaderRead::Intact(segment) {
-                return Err(damaged(segment.first, "invalid header"));
+                return Err(corrupted(segment.first, "invalid header"));
             }
             if self.shared.events().index.open_sections(number).is_none() {
                 self.verify_index(&segment)?;
@@ -43,7 +43,7 @@ impl Reader {
         let mut at = from;
         while at < end.min(from.plus(FRAMES_STEP_BYTES)) {
             let frame = frames.read(at).map_err(segment_failed("reading the file", number))?;
-            at = frame.ok_or(damaged(at, "invalid frame"))?.end();
+            at = frame.ok_or(corrupted(at, "invalid frame"))?.end();
         }
         Ok((at < end).then_some(at))
     }
@@ -62,9 +62,9 @@ impl Reader {
             let last = EntryId { index: it.header.index, term: it.header.term };
             SegmentHead::parse(last, it.body).ok()
         });
-        let damaged =
-            ReadError::Damaged { segment: next.number, position, why: "invalid Head frame" };
-        Ok(head.ok_or(damaged)?.closed_at)
+        let corrupted =
+            ReadError::Corrupted { segment: next.number, position, why: "invalid Head frame" };
+        Ok(head.ok_or(corrupted)?.closed_at)
     }
 
     /// Verifies an archive file, unless it is no longer needed.
@@ -74,24 +74,25 @@ impl Reader {
         if !self.shared.events().archive.files.contains(name) {
             return Ok(());
         }
-        let damaged = |why: &str| ReadError::DamagedArchive { name, why: why.to_owned() };
-        let bytes = read.map_err(archive_failed(name))?.ok_or_else(|| damaged("it is missing"))?;
+        let corrupted = |why: &str| ReadError::CorruptedArchive { name, why: why.to_owned() };
+        let bytes =
+            read.map_err(archive_failed(name))?.ok_or_else(|| corrupted("it is missing"))?;
         ArchiveFile::verify(name, bytes.into())
             .map(drop)
-            .map_err(|malformed| damaged(malformed.why))
+            .map_err(|malformed| corrupted(malformed.why))
     }
 
     /// Verifies the file that [`checkpoint::read_part`] reads. Only the checkpoint of the last purge must exist.
     pub(crate) fn verify_checkpoint(&self, index: LogIndex) -> Result<(), ReadError> {
-        let damaged = |why| ReadError::DamagedCheckpoint { index, why };
+        let corrupted = |why| ReadError::CorruptedCheckpoint { index, why };
         for origin in [Origin::Own, Origin::Installed] {
             let bytes = self.read_uncached(&checkpoint::path(index, origin));
             if let Some(bytes) = bytes.map_err(checkpoint_failed(index))? {
                 let found = checkpoint::parse(&bytes).filter(|found| found.index == index);
-                return found.map(drop).ok_or(damaged("checksum does not match"));
+                return found.map(drop).ok_or(corrupted("checksum does not match"));
             }
         }
-        if index == self.shared.purged() { Err(damaged("its file is missing")) } else { Ok(()) }
+        if index == self.shared.purged() { Err(corrupted("its file is missing")) } else { Ok(()) }
     }
 
     /// Verifies that the archive has the retained events at these offsets, up to the events that the log has

@@ -24,7 +24,7 @@ const STEP_FILES: usize = 256;
 
 /// All of these calls wait for the disk.
 impl Reader {
-    /// Reads the entry up to which the files have no bytes of erasures. Zero if its record is missing or damaged, which
+    /// Reads the entry up to which the files have no bytes of erasures. Zero if its record is missing or corrupted, which
     /// only costs another wipe.
     ///
     /// # Errors

@@ -267,7 +267,7 @@ impl Writer {
     }
 
     /// Adds a Mark frame without a sync if no mark covers the durable end of the log. With it,
-    /// recovery can distinguish a damaged last batch from an unfinished write.
+    /// recovery can distinguish a corrupted last batch from an unfinished write.
     pub fn idle_mark(&mut self) -> Result<(), WriteError> {
         self.writer.mark()
     }

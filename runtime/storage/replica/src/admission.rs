@@ -31,7 +31,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 160;
 enum Need {
     /// It adds data that stays.
     Growth,
-    /// It adds a dead letter, which also lets its group go on. The state machine decides whether there is room.
+    /// It adds a dead letter, which also lets its group go on. The state machine decides whether there is capacity.
     DeadLetter,
     /// It lets groups go on, so that retention can delete their events.
     Delivery,
@@ -141,13 +141,13 @@ enum Writer {
 
 /// Shares the write buffers of the stores among the writers of rows.
 #[derive(Debug)]
-pub(crate) struct BufferShares {
+pub(crate) struct BufferQuotas {
     allowance_bytes: usize,
     /// The bytes of each writer since the buffers were last low.
     written: BTreeMap<Writer, usize>,
 }
 
-impl BufferShares {
+impl BufferQuotas {
     pub(crate) fn new(buffer_bytes_max: usize) -> Self {
         // The buffer that is high may belong to a follower with the smallest store.
         let allowance_bytes = buffer_bytes_max.min(STORE_BUFFER_BYTES_MAX) / ALLOWANCE_FRACTION;
@@ -189,7 +189,7 @@ fn buffered_bytes(proposal: &Proposal) -> usize {
     n_bytes
 }
 
-/// The writer of a proposal, and whether it writes rows. Deleting a whole table takes no room in the buffer.
+/// The writer of a proposal, and whether it writes rows. Deleting a whole table takes no capacity in the buffer.
 fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
     let body = proposal.body.clone();
     let (group, has_rows) = match proposal.kind {
@@ -292,20 +292,20 @@ mod tests {
         let change = EntryChange { before: totals, after: totals, writes };
         let proposal = row_with(1, 9, Some(Box::new(change)));
         assert!(proposal.body.len() < 200);
-        let mut shares = BufferShares::new(ALLOWANCE_FRACTION * 1_000);
-        assert!(shares.admit(&proposal, BufferLevel::High));
-        assert!(!shares.admit(&proposal, BufferLevel::High));
+        let mut quotas = BufferQuotas::new(ALLOWANCE_FRACTION * 1_000);
+        assert!(quotas.admit(&proposal, BufferLevel::High));
+        assert!(!quotas.admit(&proposal, BufferLevel::High));
     }
 
     #[test]
     fn high_buffer_stops_only_the_writer_of_many_rows() {
-        let mut shares = BufferShares::new(ALLOWANCE_FRACTION * 1_000);
+        let mut quotas = BufferQuotas::new(ALLOWANCE_FRACTION * 1_000);
         let admitted = [(1, 1_000), (1, 9), (2, 9), (2, 9)]
-            .map(|(group, n_bytes)| shares.admit(&row(group, n_bytes), BufferLevel::High));
+            .map(|(group, n_bytes)| quotas.admit(&row(group, n_bytes), BufferLevel::High));
         assert_eq!(admitted, [true, false, true, true]);
-        assert!(!shares.admit(&row(2, 9), BufferLevel::Critical));
-        assert!(shares.admit(&proposal(SectionKind::Records, vec![1]), BufferLevel::Critical));
-        assert!(shares.admit(&row(1, 9), BufferLevel::Low));
-        assert!(shares.admit(&row(1, 9), BufferLevel::High));
+        assert!(!quotas.admit(&row(2, 9), BufferLevel::Critical));
+        assert!(quotas.admit(&proposal(SectionKind::Records, vec![1]), BufferLevel::Critical));
+        assert!(quotas.admit(&row(1, 9), BufferLevel::Low));
+        assert!(quotas.admit(&row(1, 9), BufferLevel::High));
     }
 }

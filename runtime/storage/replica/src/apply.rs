@@ -12,7 +12,7 @@ use tidings_types::layout::entry::stored_ms;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::store::StoreWrite;
 
-use crate::interface::Damage;
+use crate::interface::Corruption;
 
 /// The state machine, and the effects of the current turn.
 pub(crate) struct Applier {
@@ -42,17 +42,17 @@ impl Applier {
         entry: EntryId,
         data: &Bytes,
         log: &mut Log,
-    ) -> Result<&[Effect], Damage> {
+    ) -> Result<&[Effect], Corruption> {
         let EntryId { index, term } = entry;
         assert_eq!(index, self.state.applied().next(), "entries are applied without gaps");
         let newest = self.store.newest();
         if index == newest.index && term != newest.term {
-            return Err(Damage::StoreAhead { index });
+            return Err(Corruption::StoreAhead { index });
         }
         let n_before = self.effects.len();
         self.state.apply(index, data, &mut self.effects).map_err(|error| match error {
-            ApplyError::Malformed(_) => Damage::BadEntry { index },
-            ApplyError::Version(unknown) => Damage::Version(unknown),
+            ApplyError::Malformed(_) => Corruption::BadEntry { index },
+            ApplyError::Version(unknown) => Corruption::Version(unknown),
         })?;
         self.term = term;
         let mut has_changed = !data.is_empty();

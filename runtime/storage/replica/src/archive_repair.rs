@@ -1,7 +1,7 @@
 //! The repair of events: one suspect after another gets a patch, whose holes the peers fill.
 //!
 //! ```text
-//!   salvaging ─▶ fetching, one hole at a time ─┬─▶ mending
+//!   salvaging ─▶ fetching, one hole at a time ─┬─▶ repairing
 //!                                              └─▶ no good copy: the suspect waits, and is tried again
 //! ```
 //!
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use tidings_log::{ArchiveFile, DamagedPart, Mended, Patch, Reader, RepairProgress, Suspect};
+use tidings_log::{ArchiveFile, CorruptedPart, Patch, Reader, RepairProgress, Repaired, Suspect};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
@@ -59,7 +59,7 @@ struct Job {
 struct Waiting {
     retry_at: Duration,
     /// The parts that the record of repairs shows for the suspect.
-    shown: Vec<DamagedPart>,
+    shown: Vec<CorruptedPart>,
 }
 
 impl ArchiveRepair {
@@ -105,7 +105,7 @@ impl ArchiveRepair {
         self.search.want(None);
         if let Some(patch) = job.patch.take_if(|patch| patch.is_worth_writing()) {
             let erasures = cluster.state.erasures().after(LogIndex::ZERO).collect();
-            out.push(Output::Run(DiskTask::MendArchive { patch, erasures }));
+            out.push(Output::Run(DiskTask::RepairArchive { patch, erasures }));
         } else {
             self.end_without_copy(now, cluster);
         }
@@ -150,8 +150,8 @@ impl ArchiveRepair {
         }
     }
 
-    pub(crate) fn mended(&mut self, mended: Mended, now: TurnTime) {
-        match self.end().filter(|_| mended == Mended::Wholly) {
+    pub(crate) fn repaired(&mut self, repaired: Repaired, now: TurnTime) {
+        match self.end().filter(|_| repaired == Repaired::Wholly) {
             Some(Job { suspect, has_given_up: true, .. }) => {
                 tracing::warn!(part = %part_of(suspect), "events that were given up are gaps now");
             }
@@ -178,7 +178,7 @@ impl ArchiveRepair {
         let mut lost: Vec<_> = retained.filter(|hole| !hole.is_empty()).collect();
         if cluster.is_leader {
             lost.iter().for_each(|hole| self.reader.check_retained(topic, hole.clone()));
-        } else if !self.reader.is_damaged() {
+        } else if !self.reader.is_corrupted() {
             // A follower can lack events because an entry that it has not applied yet trims them.
             lost.clear();
         }
@@ -190,7 +190,7 @@ impl ArchiveRepair {
     fn wait(
         &mut self,
         suspect: Suspect,
-        shown: Vec<DamagedPart>,
+        shown: Vec<CorruptedPart>,
         progress: &RepairProgress,
         now: Duration,
     ) {
@@ -207,7 +207,7 @@ impl ArchiveRepair {
     }
 
     /// Takes the parts of a suspect out of the record of repairs, except for the `kept` parts.
-    fn hide(&mut self, suspect: Suspect, kept: &[DamagedPart]) {
+    fn hide(&mut self, suspect: Suspect, kept: &[CorruptedPart]) {
         let shown =
             self.waiting.remove(&suspect).map_or_else(|| vec![part_of(suspect)], |it| it.shown);
         for part in shown.iter().filter(|part| !kept.contains(part)) {
@@ -216,10 +216,10 @@ impl ArchiveRepair {
     }
 }
 
-const fn part_of(suspect: Suspect) -> DamagedPart {
+const fn part_of(suspect: Suspect) -> CorruptedPart {
     events_part(suspect.topic(), suspect.offsets())
 }
 
-const fn events_part(topic: TopicId, offsets: Range<Offset>) -> DamagedPart {
-    DamagedPart::Events { topic, first: offsets.start, end: offsets.end }
+const fn events_part(topic: TopicId, offsets: Range<Offset>) -> CorruptedPart {
+    CorruptedPart::Events { topic, first: offsets.start, end: offsets.end }
 }

@@ -127,7 +127,7 @@ impl ArchiveSchedule {
     }
 
     /// Records that a repair has added events, which may need a compaction.
-    pub(crate) fn mended(&mut self) {
+    pub(crate) fn repaired(&mut self) {
         self.compacted = None;
     }
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_log::{Checkpoint, DamagedPart, Disk, OpenError, checkpoint};
+use tidings_log::{Checkpoint, CorruptedPart, Disk, OpenError, checkpoint};
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
@@ -95,13 +95,13 @@ impl CheckpointFetch {
         self.fetched.take()
     }
 
-    /// Writes the checkpoint, once it has arrived. Returns the part that was damaged.
-    pub(crate) fn finish(&self, disk: &dyn Disk) -> Result<Option<DamagedPart>, OpenError> {
+    /// Writes the checkpoint, once it has arrived. Returns the part that was corrupted.
+    pub(crate) fn finish(&self, disk: &dyn Disk) -> Result<Option<CorruptedPart>, OpenError> {
         let Some(fetched) = &self.fetched else { return Ok(None) };
         let what = "writing the checkpoint of a peer".to_owned();
         checkpoint::write_keeping(disk, fetched, &[fetched.index])
             .map_err(|source| OpenError::Io { what, source })?;
-        Ok(Some(DamagedPart::File(checkpoint::own_path(self.purged))))
+        Ok(Some(CorruptedPart::File(checkpoint::own_path(self.purged))))
     }
 
     /// What the repair waits for, and what an operator can do.

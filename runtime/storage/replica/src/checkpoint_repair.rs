@@ -1,16 +1,16 @@
-//! Checkpoint repair: a running replica makes a damaged or missing checkpoint unnecessary.
+//! Checkpoint repair: a running replica makes a corrupted or missing checkpoint unnecessary.
 //!
 //! ```text
-//!   damage ─▶ a later checkpoint, of the applied state if there is none ─▶ the log is purged up to it
+//!   corruption ─▶ a later checkpoint, of the applied state if there is none ─▶ the log is purged up to it
 //! ```
 //!
-//! The replica has its state in memory, so it needs no peer. The damaged file leaves with the old checkpoints. If no
+//! The replica has its state in memory, so it needs no peer. The corrupted file leaves with the old checkpoints. If no
 //! entry was applied since, the new checkpoint simply replaces it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tidings_log::{DamagedPart, Reader, RepairProgress, checkpoint};
+use tidings_log::{CorruptedPart, Reader, RepairProgress, checkpoint};
 use tidings_types::offset::LogIndex;
 use tidings_types::seam::TurnTime;
 
@@ -22,16 +22,16 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// The checkpoints that one replica must replace.
 #[derive(Default)]
 pub(crate) struct CheckpointRepair {
-    damaged: BTreeSet<LogIndex>,
+    corrupted: BTreeSet<LogIndex>,
     paused_until: Duration,
 }
 
 impl CheckpointRepair {
     pub(crate) fn is_idle(&self) -> bool {
-        self.damaged.is_empty()
+        self.corrupted.is_empty()
     }
 
-    /// Ends the repairs that are complete, and begins one for each checkpoint that the reader has found damaged. The
+    /// Ends the repairs that are complete, and begins one for each checkpoint that the reader has found corrupted. The
     /// schedule forgets such a checkpoint, so that no purge ends there.
     pub(crate) fn tick(
         &mut self,
@@ -40,8 +40,8 @@ impl CheckpointRepair {
         purged: LogIndex,
         now: TurnTime,
     ) {
-        let part = |index| DamagedPart::File(checkpoint::own_path(index));
-        self.damaged.retain(|&index| {
+        let part = |index| CorruptedPart::File(checkpoint::own_path(index));
+        self.corrupted.retain(|&index| {
             let is_replaced = index < purged || schedule.has(index);
             if is_replaced {
                 reader.repairs().finish(part(index), now.wall_ms);
@@ -50,8 +50,8 @@ impl CheckpointRepair {
         });
         // A start does without this checkpoint if it finds a later one, but a snapshot needs it.
         let missing = (purged > LogIndex::ZERO && !schedule.has(purged)).then_some(purged);
-        for index in reader.damaged_checkpoints().into_iter().chain(missing) {
-            if self.damaged.insert(index) {
+        for index in reader.corrupted_checkpoints().into_iter().chain(missing) {
+            if self.corrupted.insert(index) {
                 schedule.forget(index);
                 reader.repairs().update(&part(index), RepairProgress::Running);
             }
@@ -60,7 +60,7 @@ impl CheckpointRepair {
 
     /// The entry that an intact checkpoint must cover, and that the log must then lose.
     pub(crate) fn needed(&self) -> Option<LogIndex> {
-        self.damaged.last().copied()
+        self.corrupted.last().copied()
     }
 
     /// Whether a checkpoint of the applied state must start now, because none covers the entry `needed`.

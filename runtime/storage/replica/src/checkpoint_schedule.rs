@@ -145,7 +145,7 @@ impl CheckpointSchedule {
         self.durable.contains(&index)
     }
 
-    /// Stops counting on a checkpoint whose file is damaged.
+    /// Stops counting on a checkpoint whose file is corrupted.
     pub(crate) fn forget(&mut self, index: LogIndex) {
         self.durable.remove(&index);
     }

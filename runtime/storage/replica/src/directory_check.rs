@@ -5,14 +5,14 @@ use tidings_log::{HardState, ReadOnlyLog};
 use tidings_store::Store;
 
 use crate::apply::topic_starts;
-use crate::interface::Damage;
+use crate::interface::Corruption;
 use crate::membership::is_lone_voter;
 use crate::open::{OpenError, RecoveredLog, open};
 
 /// Replays the whole log in memory, and reads all rows of the store. No file is changed.
 ///
 /// # Errors
-/// If a start would refuse the directory, a file is missing, or the store is damaged.
+/// If a start would refuse the directory, a file is missing, or the store is corrupted.
 pub fn check_directory(stopped: ReadOnlyLog) -> Result<(), OpenError> {
     let ReadOnlyLog { identity, log, checkpoint, hard_state, replay, .. } = stopped;
     let reader = log.reader();
@@ -33,7 +33,7 @@ pub fn check_directory(stopped: ReadOnlyLog) -> Result<(), OpenError> {
         return Ok(());
     }
     if is_store_ahead {
-        return Err(Damage::StoreAhead { index }.into());
+        return Err(Corruption::StoreAhead { index }.into());
     }
     reader.archive().trim(topic_starts(state));
     let checked =

@@ -1,7 +1,7 @@
 //! The health of a replica's disk, which a follower reports in each reply to a heartbeat.
 //!
 //! ```text
-//!   bits 0-1 disk space · 2-3 buffer level · 4 damaged · 5-7 class of the sync time · 8-39 spare space in units of 64 KiB
+//!   bits 0-1 disk space · 2-3 buffer level · 4 corrupted · 5-7 class of the sync time · 8-39 spare space in units of 64 KiB
 //! ```
 
 use tidings_log::DiskSpace;
@@ -37,7 +37,7 @@ pub(crate) struct DiskHealth {
     /// The free bytes of the disk beyond its reserve; see [`Reader::spare_bytes`](tidings_log::Reader::spare_bytes).
     pub(crate) spare_bytes: u64,
     pub(crate) buffer: BufferLevel,
-    pub(crate) is_damaged: bool,
+    pub(crate) is_corrupted: bool,
     pub(crate) sync_class: SyncClass,
 }
 
@@ -50,7 +50,7 @@ impl DiskHealth {
         let n_units = self.spare_bytes.div_ceil(SPARE_UNIT_BYTES).min(u32::MAX.into());
         self.space as u64
             | (self.buffer as u64) << 2
-            | u64::from(self.is_damaged) << 4
+            | u64::from(self.is_corrupted) << 4
             | self.sync_class.to_bits() << 5
             | n_units << 8
     }
@@ -68,7 +68,7 @@ impl DiskHealth {
                 1 => BufferLevel::High,
                 _ => BufferLevel::Critical,
             },
-            is_damaged: bits >> 4 & 1 == 1,
+            is_corrupted: bits >> 4 & 1 == 1,
             sync_class: SyncClass::of_bits(bits >> 5),
         }
     }

@@ -43,7 +43,7 @@ pub enum Written {
 }
 
 impl DiskTask {
-    /// Runs the task, blocking on the disk. The reader logs and remembers every read that fails because of damage.
+    /// Runs the task, blocking on the disk. The reader logs and remembers every read that fails because of corruption.
     pub fn run(self, disk: &dyn Disk, reader: &Reader, store: &Store) -> DiskTaskResult {
         match self {
             Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
@@ -53,7 +53,7 @@ impl DiskTask {
                 if written.is_ok() {
                     checkpoint::write_local_copy(disk, &made);
                 }
-                // It may have replaced a damaged file of the same entry.
+                // It may have replaced a corrupted file of the same entry.
                 reader.recheck_checkpoints();
                 let input = match written {
                     Ok(()) => Input::CheckpointWritten { index },
@@ -125,12 +125,12 @@ impl DiskTask {
                     DiskTaskResult::without_write(Input::ArchiveRepairFailed)
                 }
             },
-            Self::MendArchive { patch, erasures } => {
-                let mended = reader.archive().mend(*patch, &erasures);
-                let input = mended
+            Self::RepairArchive { patch, erasures } => {
+                let repaired = reader.archive().repair(*patch, &erasures);
+                let input = repaired
                     .as_ref()
-                    .map_or(Input::ArchiveRepairFailed, |it| Input::ArchiveMended(*it));
-                DiskTaskResult::with_write(input, Written::Archive(outcome(mended)))
+                    .map_or(Input::ArchiveRepairFailed, |it| Input::ArchiveRepaired(*it));
+                DiskTaskResult::with_write(input, Written::Archive(outcome(repaired)))
             }
             Self::RebuildIndex { segment } => DiskTaskResult::without_write(Input::IndexRebuilt(
                 reader.rebuild_index::<EarlierState>(segment),

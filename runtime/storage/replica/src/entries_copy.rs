@@ -1,4 +1,4 @@
-//! A peer's copy of entries that a damaged log lacks, with the facts that decide whether that log may be cut instead.
+//! A peer's copy of entries that a corrupted log lacks, with the facts that decide whether that log may be cut instead.
 
 use std::ops::Range;
 
@@ -34,14 +34,14 @@ pub(crate) enum Coverage {
     #[default]
     Complete = 0,
     Purged = 1,
-    Damaged = 2,
+    Corrupted = 2,
 }
 
 impl EntriesCopy {
     /// Reads the copy of a running node, blocking on the disk.
     pub(crate) fn of_open_log(reader: &Reader, range: Range<LogIndex>) -> Self {
         let running_end = Some(reader.last_durable());
-        // One damaged entry fails the read of all entries around it.
+        // One corrupted entry fails the read of all entries around it.
         let read = reader
             .read_entries(range.start, COPY_BYTES_MAX)
             .or_else(|_| reader.read_entries(range.start, 0));
@@ -53,7 +53,7 @@ impl EntriesCopy {
                 let next = entries.last().map_or(range.end, |last| last.index.next());
                 (entries, next, Coverage::Complete)
             }
-            Err(_) => (Vec::new(), range.start.next(), Coverage::Damaged),
+            Err(_) => (Vec::new(), range.start.next(), Coverage::Corrupted),
         };
         if entries.is_empty() {
             entries = reader.read_kept(&(range.start..next.min(range.end)), COPY_BYTES_MAX);
@@ -75,7 +75,7 @@ impl EntriesCopy {
             || survey.has_doubtful(range.start..next)
             || end < next && survey.tail_loss() == TailLoss::Entries
         {
-            Coverage::Damaged
+            Coverage::Corrupted
         } else if range.start <= survey.purged() {
             Coverage::Purged
         } else {
@@ -111,7 +111,7 @@ impl EntriesCopy {
         let coverage = match reader.u8()? {
             0 => Coverage::Complete,
             1 => Coverage::Purged,
-            2 => Coverage::Damaged,
+            2 => Coverage::Corrupted,
             _ => return Err(reader.malformed("unknown coverage")),
         };
         let is_running = reader.u8()? != 0;

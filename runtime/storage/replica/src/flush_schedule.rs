@@ -6,7 +6,7 @@
 //!
 //! A replay starts at a checkpoint, so the file must have the writes of all earlier entries before the
 //! checkpoint is written. And the store cannot undo an entry, whereas a start cuts off the last batch of the
-//! log if that batch is damaged. So a flush waits until its entries are no longer in the last batch.
+//! log if that batch is corrupted. So a flush waits until its entries are no longer in the last batch.
 
 use std::time::Duration;
 

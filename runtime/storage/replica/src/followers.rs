@@ -39,8 +39,8 @@ pub struct MemberStatus {
     pub long_round_trip: Option<Duration>,
     /// Whether the member's disk is full.
     pub is_full: bool,
-    /// Whether a read has found damage in its data.
-    pub is_damaged: bool,
+    /// Whether a read has found corruption in its data.
+    pub is_corrupted: bool,
 }
 
 impl MemberStatus {
@@ -54,7 +54,7 @@ impl MemberStatus {
             entries_behind: 0,
             long_round_trip: None,
             is_full: false,
-            is_damaged: false,
+            is_corrupted: false,
         }
     }
 }

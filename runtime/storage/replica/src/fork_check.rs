@@ -12,7 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 use tidings_types::offset::LogIndex;
 
 use crate::history::{History, checksum_after, is_chained};
-use crate::interface::Damage;
+use crate::interface::Corruption;
 use crate::message_check::{LocalState, MessageRejection};
 use crate::wire::{self, Lineage};
 
@@ -63,7 +63,7 @@ pub(crate) fn check(
 fn forked(message: &Message, index: u64) -> MessageRejection {
     let peer = wire::node(message.from);
     let index = LogIndex::new(index);
-    MessageRejection::Damage(Damage::Forked { peer, index })
+    MessageRejection::Corruption(Corruption::Forked { peer, index })
 }
 
 /// Checks a message of the current leader.
@@ -83,7 +83,7 @@ fn check_leader(
         MessageType::MsgHeartbeat if differs => {
             let leader = wire::node(message.from);
             let known = LogIndex::new(index);
-            Err(MessageRejection::Damage(Damage::TailLost { leader, known }))
+            Err(MessageRejection::Corruption(Corruption::TailLost { leader, known }))
         }
         // raft-rs takes entries with the same term for equal, and would append to this entry.
         MessageType::MsgAppend if history.term(index).unwrap_or(0) == message.log_term => {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     fn halts(result: Result<(), MessageRejection>) -> bool {
-        matches!(result, Err(MessageRejection::Damage(Damage::Forked { .. })))
+        matches!(result, Err(MessageRejection::Corruption(Corruption::Forked { .. })))
     }
 
     /// Index and term match, so raft-rs alone would accept each of these appends.

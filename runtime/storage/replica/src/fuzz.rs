@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::standstill_wire::Notice;
+use crate::stall_wire::Notice;
 use crate::wipe_reports::WipeReport;
 use crate::{recovery_wire, repair_wire, snapshot_wire, wire};
 

@@ -8,8 +8,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use thiserror::Error;
 use tidings_log::{
-    ArchiveFile, Block, Checkpoint, Compactor, Entry, ErasureFilter, Horizons, Mended, Patch,
-    Persisted, Suspect, WriteJob,
+    ArchiveFile, Block, Checkpoint, Compactor, Entry, ErasureFilter, Horizons, Patch, Persisted,
+    Repaired, Suspect, WriteJob,
 };
 use tidings_state_machine::StateMachine;
 use tidings_store::{ExportedPage, RepairStep, UsedTables};
@@ -110,9 +110,9 @@ pub enum Input {
     WipeTaskFailed,
     /// [`DiskTask::SalvageEvents`] has succeeded. `None` if nothing needs a repair.
     EventsSalvaged(Option<Box<Patch>>),
-    /// [`DiskTask::MendArchive`] has succeeded.
-    ArchiveMended(Mended),
-    /// [`DiskTask::SalvageEvents`] or [`DiskTask::MendArchive`] has failed. The repair starts again after a pause.
+    /// [`DiskTask::RepairArchive`] has succeeded.
+    ArchiveRepaired(Repaired),
+    /// [`DiskTask::SalvageEvents`] or [`DiskTask::RepairArchive`] has failed. The repair starts again after a pause.
     ArchiveRepairFailed,
     /// The result of [`DiskTask::RebuildIndex`]: the path of the file, if it was written.
     IndexRebuilt(Option<String>),
@@ -178,8 +178,8 @@ pub enum Output {
     /// The state was replaced by the state of a snapshot. Readers of effects must start again from
     /// this state. The log entry of the snapshot is not durable yet.
     SnapshotInstalled,
-    /// The replica has found damage in its log and has halted.
-    Damaged(Damage),
+    /// The replica has found corruption in its log and has halted.
+    Corrupted(Corruption),
 }
 
 /// Disk work that a replica requests. It runs on another thread, and its result is an [`Input`]; see
@@ -246,8 +246,8 @@ pub enum DiskTask {
     Wipe(WipeTask),
     /// Call [`tidings_log::Archive::salvage`]. Reply with [`Input::EventsSalvaged`] or [`Input::ArchiveRepairFailed`].
     SalvageEvents(Suspect),
-    /// Call [`tidings_log::Archive::mend`]. Reply with [`Input::ArchiveMended`] or [`Input::ArchiveRepairFailed`].
-    MendArchive { patch: Box<Patch>, erasures: ErasureFilter },
+    /// Call [`tidings_log::Archive::repair`]. Reply with [`Input::ArchiveRepaired`] or [`Input::ArchiveRepairFailed`].
+    RepairArchive { patch: Box<Patch>, erasures: ErasureFilter },
     /// Call [`Reader::rebuild_index`](tidings_log::Reader::rebuild_index). It returns as [`Input::IndexRebuilt`]. One at a time.
     RebuildIndex { segment: u64 },
     /// Read the data that a peer needs for a repair. It returns as [`Input::RepairAnswered`].
@@ -257,7 +257,7 @@ pub enum DiskTask {
 /// Where a step of the repair of the store finds the next rows.
 #[derive(Debug)]
 pub enum RowSource {
-    /// The damaged file, as far as it can be read.
+    /// The corrupted file, as far as it can be read.
     OwnFile,
     /// The page of a peer.
     Peer(ExportedPage),
@@ -301,7 +301,7 @@ impl ProposeRefused {
 /// Proof that the log of this replica contradicts its cluster. It must not vote any more: replace
 /// the node with a node that has a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Damage {
+pub enum Corruption {
     /// The leader has seen more of this replica's log than there is.
     #[error(
         "this node has acknowledged entry {known} to {leader}, but its log does not have that \
@@ -350,7 +350,7 @@ pub enum Damage {
     Version(UnknownVersion),
 }
 
-impl Damage {
+impl Corruption {
     /// Whether acknowledged data is lost. Otherwise another version of the program may be able to
     /// read the log.
     pub const fn is_loss(&self) -> bool {

@@ -31,11 +31,11 @@ mod recovery_wire;
 
 mod wipe_reports;
 
-mod standstill;
+mod stall;
 
-mod standstill_wire;
+mod stall_wire;
 
-mod standstill_watch;
+mod stall_watch;
 
 mod entries_copy;
 
@@ -132,7 +132,7 @@ pub use directory_check::check_directory;
 pub use disk_speed::DiskSpeed;
 pub use disk_task::{DiskTaskResult, Written};
 pub use followers::MemberStatus;
-pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, RowSource};
+pub use interface::{Corruption, DiskTask, Input, Output, Proposal, ProposeRefused, RowSource};
 pub use membership::{MembershipChange, MembershipStep};
 pub use membership_plan::RemovalRefused;
 pub use new_cluster::{apply_whole_log, first_checkpoint};
@@ -140,7 +140,7 @@ pub use open::{OpenError, RecoveredLog};
 pub use options::{ReplicaOptions, TimeoutProfile};
 pub use repair_wire::{RepairReply, RepairRequest};
 pub use replica::Replica;
-pub use standstill::{Standstill, StandstillCause};
+pub use stall::{Stall, StallCause};
 pub use start_repair::{StartFailure, StartInput, StartRepair};
 pub use state_export::{EntriesExport, StateExport};
 pub use status::{ReplicaStatus, Role};

@@ -26,7 +26,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tidings_log::{
-    Checkpoint, DamagedPart, Disk, Entry, EntrySpool, FetchedEntry, Gap, LogBase, LogOptions,
+    Checkpoint, CorruptedPart, Disk, Entry, EntrySpool, FetchedEntry, Gap, LogBase, LogOptions,
     OpenError, Rewrite, Survey, TailLoss, checkpoint,
 };
 use tidings_state_machine::StateMachine;
@@ -49,7 +49,7 @@ use crate::wire;
 /// The pause after all peers were asked in vain.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// The time in which peers that start together fill each other's gaps, before any of them gives up entries. A node that
-/// gives them up can lose its rows too, and the store of the running peer may be the one that is damaged.
+/// gives them up can lose its rows too, and the store of the running peer may be the one that is corrupted.
 const HEAD_START: Duration = Duration::from_secs(5);
 /// The runs of missing entries that the problem names.
 const NAMED_RUNS_MAX: usize = 8;
@@ -77,7 +77,7 @@ pub(crate) struct LogRepair {
     /// The peers that were silent in the last round, if that round has failed.
     silent: Option<Vec<NodeId>>,
     next_base: Option<NextBase>,
-    /// The base of the damaged log, if `base` is a later checkpoint.
+    /// The base of the corrupted log, if `base` is a later checkpoint.
     old_base: Option<LogIndex>,
     seed: u64,
 }
@@ -129,7 +129,7 @@ impl LogRepair {
         seed: u64,
     ) -> Result<Option<Self>, OpenError> {
         let gaps = survey.gaps(base.id());
-        if gaps.is_empty() && survey.damaged_files().next().is_none() && !base.skips_entries {
+        if gaps.is_empty() && survey.corrupted_files().next().is_none() && !base.skips_entries {
             return Ok(None);
         }
         let last = survey.last(base.id()).index;
@@ -177,12 +177,12 @@ impl LogRepair {
         self.gaps.is_empty() && !self.awaits_cover
     }
 
-    /// Writes the repaired log, and returns the parts that were damaged.
+    /// Writes the repaired log, and returns the parts that were corrupted.
     pub(crate) fn finish(
         &self,
         disk: &dyn Disk,
         options: &LogOptions,
-    ) -> Result<Vec<DamagedPart>, OpenError> {
+    ) -> Result<Vec<CorruptedPart>, OpenError> {
         assert!(self.is_ready(), "every gap is filled or cut off");
         let state =
             self.base.checkpoint.as_ref().and_then(|it| StateMachine::decode(&it.state).ok());
@@ -195,7 +195,7 @@ impl LogRepair {
                 .map_err(|source| OpenError::Io { what, source })?;
         }
         self.survey.keep_and_rewrite(options, &self.rewrite)?;
-        let files = self.survey.damaged_files().map(DamagedPart::File);
+        let files = self.survey.corrupted_files().map(CorruptedPart::File);
         Ok(files.chain(self.missing(self.rewrite.base.index.next())).collect())
     }
 
@@ -281,7 +281,7 @@ impl LogRepair {
             anchor: EntryId { index: it.end, ..self.rewrite.base },
         });
         let Some(gap) = self.gaps.front().copied().or(skipped) else {
-            return "the log and the checkpoint at its start are damaged; this node waits for a \
+            return "the log and the checkpoint at its start are corrupted; this node waits for a \
                     running node that has their entries. Start the other nodes"
                 .to_owned();
         };
@@ -307,10 +307,10 @@ impl LogRepair {
     }
 
     /// The entries from this index on that have no intact frame.
-    fn missing(&self, first: LogIndex) -> impl Iterator<Item = DamagedPart> {
+    fn missing(&self, first: LogIndex) -> impl Iterator<Item = CorruptedPart> {
         let end = self.survey.last(self.rewrite.base).index.next();
         let runs = self.survey.missing(first..end).into_iter();
-        runs.map(|run| DamagedPart::Entries { first: *run.start(), last: *run.end() })
+        runs.map(|run| CorruptedPart::Entries { first: *run.start(), last: *run.end() })
     }
 
     fn own_entries(
@@ -337,7 +337,7 @@ impl LogRepair {
         let own = self.survey.last(self.rewrite.base);
         let reaches = |facts: &PeerFacts, last: EntryId| {
             let is_up_to_date = |end: EntryId| (end.term, end.index) >= (last.term, last.index);
-            facts.coverage != Coverage::Damaged && facts.running_end.is_some_and(is_up_to_date)
+            facts.coverage != Coverage::Corrupted && facts.running_end.is_some_and(is_up_to_date)
         };
         let covers = |facts: &PeerFacts| reaches(facts, own);
         // The base is committed, so a log that reaches it has all the entries that it skips.
@@ -517,7 +517,7 @@ impl Round {
             // A peer also sends entries that it has given up, or doubts. A later leader may have replaced those.
             let is_in_log = match copy.running_end {
                 Some(end) => copy.coverage == Coverage::Complete && entry.index <= end.index,
-                None => copy.coverage != Coverage::Damaged,
+                None => copy.coverage != Coverage::Corrupted,
             };
             facts.n_entries += u64::from(is_in_log);
             self.hold(entry)?;
@@ -536,8 +536,8 @@ impl Round {
         if known.as_ref() == Some(&entry) {
             return Ok(());
         }
-        let has_room = self.n_bytes < FETCHED_BYTES_MAX;
-        let held = if has_room { entry.into() } else { self.spool.put(&entry)? };
+        let has_capacity = self.n_bytes < FETCHED_BYTES_MAX;
+        let held = if has_capacity { entry.into() } else { self.spool.put(&entry)? };
         self.n_bytes += held.memory_bytes();
         self.n_bytes -= self.entries.insert(index, held).map_or(0, |old| old.memory_bytes());
         Ok(())

@@ -75,9 +75,9 @@ impl Nodes<'_> {
             learners.iter().copied().filter(|it| self.current.contains(it)).collect();
         ready.sort_unstable();
         let n_wanted = if voters.len().is_multiple_of(2) { 1 } else { 2 };
-        let has_room = voters.len() + n_wanted <= VOTERS_MAX && n_wanted <= ready.len();
+        let has_capacity = voters.len() + n_wanted <= VOTERS_MAX && n_wanted <= ready.len();
         let new = ready.into_iter().take(n_wanted).map(|it| (MembershipStep::Voter, name(it)));
-        has_room.then(|| MembershipChange::new(new.collect()))
+        has_capacity.then(|| MembershipChange::new(new.collect()))
     }
 
     /// The change that removes these nodes. `successor` takes over their vote. If the number of voters

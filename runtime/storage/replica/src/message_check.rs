@@ -1,7 +1,7 @@
 //! Message check: stops impossible messages of other replicas before they reach raft-rs.
 //!
 //! raft-rs panics on some of them. A message that no correct peer sends is dropped. A message that
-//! a correct leader sends only if this replica has lost acknowledged data is [`Damage`]: the
+//! a correct leader sends only if this replica has lost acknowledged data is [`Corruption`]: the
 //! replica must not vote any more, and halts.
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use raft::eraftpb::{Message, MessageType};
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
-use crate::interface::Damage;
+use crate::interface::Corruption;
 use crate::wire::{self, Leadership};
 
 /// The state of this replica that messages are compared with.
@@ -55,7 +55,7 @@ pub(crate) enum MessageRejection {
     /// either, the two logs have different histories.
     VoterAhead,
     /// The message proves that this replica has lost data, or has another history than its leader.
-    Damage(Damage),
+    Corruption(Corruption),
 }
 
 /// Checks that a message of the peer `from` names that sender, and this replica as its receiver.
@@ -79,7 +79,7 @@ pub(crate) fn check(local_state: &LocalState, message: &Message) -> Result<(), M
     let tail_lost = |known: u64| {
         let leader = wire::node(message.from);
         let known = LogIndex::new(known);
-        Err(MessageRejection::Damage(Damage::TailLost { leader, known }))
+        Err(MessageRejection::Corruption(Corruption::TailLost { leader, known }))
     };
     match message.get_msg_type() {
         // Entries that this replica has acknowledged in this term, and entries that are committed,
@@ -135,17 +135,21 @@ pub(crate) fn check_snapshot(
     term: u64,
     is_to_voter: bool,
     acked: u64,
-) -> Result<(), Damage> {
+) -> Result<(), Corruption> {
     check_wiped(local_state, peer, is_to_voter)?;
     if local_state.term <= term && local_state.last_index < acked {
-        return Err(Damage::TailLost { leader: peer, known: LogIndex::new(acked) });
+        return Err(Corruption::TailLost { leader: peer, known: LogIndex::new(acked) });
     }
     Ok(())
 }
 
-fn check_wiped(local_state: &LocalState, peer: NodeId, is_to_voter: bool) -> Result<(), Damage> {
+fn check_wiped(
+    local_state: &LocalState,
+    peer: NodeId,
+    is_to_voter: bool,
+) -> Result<(), Corruption> {
     let is_wiped = if local_state.is_voter { !local_state.has_voted } else { is_to_voter };
-    if local_state.last_index == 0 && is_wiped { Err(Damage::Wiped { peer }) } else { Ok(()) }
+    if local_state.last_index == 0 && is_wiped { Err(Corruption::Wiped { peer }) } else { Ok(()) }
 }
 
 /// Checks a message to a replica with an empty log. If its cluster is new, there is no leader yet, and the first leader
@@ -159,7 +163,7 @@ fn check_empty(local_state: &LocalState, message: &Message) -> Result<(), Messag
         MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgTimeoutNow
     ) {
         let checked = check_wiped(local_state, peer, wire::is_to_voter(message));
-        return checked.map_err(MessageRejection::Damage);
+        return checked.map_err(MessageRejection::Corruption);
     }
     let is_request = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
     if !local_state.is_voter && is_request {
@@ -169,7 +173,7 @@ fn check_empty(local_state: &LocalState, message: &Message) -> Result<(), Messag
         return Ok(());
     }
     if is_request && message.index > 0 {
-        return Err(MessageRejection::Damage(Damage::Wiped { peer }));
+        return Err(MessageRejection::Corruption(Corruption::Wiped { peer }));
     }
     let is_pre_vote = kind == MessageType::MsgRequestPreVoteResponse && !message.reject;
     // Its term is the sign that it has voted.
@@ -197,7 +201,7 @@ mod tests {
         assert_eq!(check(&LOCAL_STATE, &heartbeat), Ok(()));
         heartbeat.commit = 10;
         let result = check(&LOCAL_STATE, &heartbeat);
-        assert!(matches!(result, Err(MessageRejection::Damage(Damage::TailLost { .. }))));
+        assert!(matches!(result, Err(MessageRejection::Corruption(Corruption::TailLost { .. }))));
         heartbeat.term = 4;
         assert_eq!(check(&LOCAL_STATE, &heartbeat), Ok(()));
     }

@@ -21,7 +21,7 @@ use tidings_types::version::UnknownVersion;
 
 use crate::apply::Applier;
 use crate::history::is_chained;
-use crate::interface::Damage;
+use crate::interface::Corruption;
 use crate::membership::{self, MembershipChange};
 use crate::storage::{self, ConsensusState, RaftStorage};
 use crate::wire;
@@ -75,7 +75,7 @@ pub enum OpenError {
     StoreBehind { flushed: LogIndex, needed: LogIndex },
     /// A committed entry is malformed, or contradicts the store.
     #[error("{0}; replace this node")]
-    Damaged(#[source] Damage),
+    Corrupted(#[source] Corruption),
     /// The log has fewer entries than were committed.
     #[error("the log ends at entry {last}, but entry {commit} was committed; replace this node")]
     LogTooShort {
@@ -109,12 +109,12 @@ impl From<DecodeError> for OpenError {
     }
 }
 
-impl From<Damage> for OpenError {
-    fn from(damage: Damage) -> Self {
-        if let Damage::Version(unknown) = damage {
+impl From<Corruption> for OpenError {
+    fn from(corruption: Corruption) -> Self {
+        if let Corruption::Version(unknown) = corruption {
             Self::Version(unknown)
         } else {
-            Self::Damaged(damage)
+            Self::Corrupted(corruption)
         }
     }
 }
@@ -130,7 +130,7 @@ impl OpenError {
             | Self::Incomplete(_)
             | Self::StoreLost(_)
             | Self::StoreBehind { .. }
-            | Self::Damaged(_)
+            | Self::Corrupted(_)
             | Self::Malformed(_)
             | Self::LogTooShort { .. }
             | Self::BrokenChain { .. }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_types::disk_share::ShareLimits;
+use tidings_types::disk_quota::QuotaLimits;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{
     SHARD_UNCOMMITTED_BYTES_MAX, STORE_BUFFER_BYTES_MAX, STORE_CACHE_BYTES, STORE_FLUSH_BYTES,
@@ -51,7 +51,7 @@ pub struct ReplicaOptions {
     /// The memory for the pages of the store's file.
     pub cache_bytes: usize,
     /// The limits for a disk with these spare bytes. A simulation scales them down to the size of its events.
-    pub share_limits: fn(u64) -> ShareLimits,
+    pub quota_limits: fn(u64) -> QuotaLimits,
 }
 
 /// Heartbeat and election timeouts.
@@ -109,7 +109,7 @@ impl ReplicaOptions {
             flush_bytes,
             buffer_bytes_max,
             cache_bytes: STORE_CACHE_BYTES,
-            share_limits: ShareLimits::of_spare,
+            quota_limits: QuotaLimits::of_spare,
         }
     }
 

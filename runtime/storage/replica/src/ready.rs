@@ -60,7 +60,7 @@ mod recovery;
 
 mod snapshot;
 
-mod standstill;
+mod stall;
 
 mod pending_writes;
 
@@ -236,8 +236,8 @@ impl Consensus {
 
     /// Writes the hard state by itself, unless the log is about to run out of space. Returns the id of the job.
     pub(crate) fn write_hard_state(&mut self, out: &mut Vec<Output>) -> Option<u64> {
-        let has_room = self.bytes_left().is_none_or(|n_left| n_left >= LAST_LOG_BYTES);
-        has_room.then(|| self.force_hard_state(out))
+        let has_capacity = self.bytes_left().is_none_or(|n_left| n_left >= LAST_LOG_BYTES);
+        has_capacity.then(|| self.force_hard_state(out))
     }
 
     /// As [`Consensus::write_hard_state`], but may use the last bytes of the log.

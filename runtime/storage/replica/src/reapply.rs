@@ -1,4 +1,4 @@
-//! Applies committed entries a second time, so that the log can build a damaged index file again.
+//! Applies committed entries a second time, so that the log can build a corrupted index file again.
 
 use bytes::Bytes;
 use raft::eraftpb::EntryType;

@@ -1,4 +1,4 @@
-//! The search for a good copy of damaged data: a node asks its peers in turn, with one request in flight.
+//! The search for a good copy of corrupted data: a node asks its peers in turn, with one request in flight.
 //!
 //! ```text
 //!   want ─▶ ask a peer ─┬─ a copy ─▶ the caller checks it ─┬─ good: want the next part, or stop

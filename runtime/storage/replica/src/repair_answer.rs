@@ -12,7 +12,7 @@ use crate::snapshot_wire::{EVENTS_BYTES_MAX, PART_BYTES_MAX, ROW_PAGE_BYTES_MAX}
 pub(crate) const ANSWERS_MAX: usize = 8;
 
 impl RepairRequest {
-    /// Reads the wanted data, blocking on the disk. Damage that the read finds is noted, and so repaired too.
+    /// Reads the wanted data, blocking on the disk. Corruption that the read finds is noted, and so repaired too.
     pub(crate) fn answer(self, reader: &Reader, store: &Store) -> RepairReply {
         let answer = match self.wanted {
             Wanted::Entries(range) => Answer::Entries(EntriesCopy::of_open_log(reader, range)),

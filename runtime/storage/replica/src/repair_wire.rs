@@ -1,4 +1,4 @@
-//! Repair messages: a node asks a peer for a good copy of damaged data. Any node answers, also without a leader.
+//! Repair messages: a node asks a peer for a good copy of corrupted data. Any node answers, also without a leader.
 //!
 //! ```text
 //!   all       version u8 · kind u8 · variant u8 · 0 u8 · id u64
@@ -78,7 +78,7 @@ pub(crate) enum Wanted {
 /// The content of a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// The peer lacks the data, or its own copy is damaged.
+    /// The peer lacks the data, or its own copy is corrupted.
     NoCopy,
     Entries(EntriesCopy),
     /// An archive file with some of the wanted events.

@@ -8,12 +8,12 @@
 //!
 //! The modules below this one have the stages of a turn: [`committed`] applies entries, [`leadership`] follows the role
 //! and proposes, [`members`] changes the membership, [`checkpoints`] shortens the log, [`space`] guards the disk,
-//! [`standstill`] finds out why nothing is committed, [`wipe`] removes erased bytes, and [`repairs`] replaces damaged data.
+//! [`stall`] finds out why nothing is committed, [`wipe`] removes erased bytes, and [`repairs`] replaces corrupted data.
 //!
 //! Invariants:
 //! - Each proposal has exactly one result: applied, refused or unknown. The result of a batch is an
 //!   effect.
-//! - After it has found damage it neither votes nor replies, because its acknowledgements are worth
+//! - After it has found corruption it neither votes nor replies, because its acknowledgements are worth
 //!   nothing.
 
 use std::time::Duration;
@@ -23,7 +23,7 @@ use raft::StateRole;
 use tidings_log::{Persisted, Reader, TailCut};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
-use tidings_types::disk_share::{DiskShares, ShareLimits};
+use tidings_types::disk_quota::{DiskQuotas, QuotaLimits};
 use tidings_types::id::{NodeId, Token};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::limits::TICK;
@@ -32,7 +32,7 @@ use tidings_types::retention::Retention;
 use tidings_types::seam::TurnTime;
 use tidings_types::version::ClusterVersion;
 
-use crate::admission::BufferShares;
+use crate::admission::BufferQuotas;
 use crate::apply::{Applier, topic_starts};
 use crate::archive_repair::ArchiveRepair;
 use crate::archive_schedule::ArchiveSchedule;
@@ -42,7 +42,7 @@ use crate::cluster_clock::ClusterClock;
 use crate::disk_health::DiskHealth;
 use crate::disk_speed::DiskSpeed;
 use crate::flush_schedule::FlushSchedule;
-use crate::interface::{Damage, Input, Output, ProposeRefused};
+use crate::interface::{Corruption, Input, Output, ProposeRefused};
 use crate::open::{OpenError, RecoveredLog, open, open_store};
 use crate::options::ReplicaOptions;
 use crate::proposal_queue::ProposalQueue;
@@ -52,8 +52,8 @@ use crate::repair_wire;
 use crate::row_repair::RowRepair;
 use crate::snapshot_transfers::SnapshotTransfers;
 use crate::snapshot_wire::{self, SnapshotPayload};
-use crate::standstill_watch::StandstillWatch;
-use crate::standstill_wire::Notice;
+use crate::stall_watch::StallWatch;
+use crate::stall_wire::Notice;
 use crate::status::{ReplicaStatus, Role};
 use crate::wipe_reports::{WipeReport, WipeReports};
 use crate::wipe_schedule::WipeSchedule;
@@ -64,7 +64,7 @@ mod leadership;
 mod members;
 mod repairs;
 mod space;
-mod standstill;
+mod stall;
 mod wipe;
 
 /// Sets the ids of the requests for rows apart from the ids of other repairs.
@@ -76,14 +76,14 @@ pub struct Replica {
     consensus: Consensus,
     applier: Applier,
     proposals: ProposalQueue,
-    buffer_shares: BufferShares,
+    buffer_quotas: BufferQuotas,
     /// The disks on which a commit depends, as of the last tick as leader or later.
     majority: DiskHealth,
-    /// The time and the applied bytes of log, at either of which the shares of the disk are checked.
-    shares_due: (Duration, u64),
-    /// The shares that this leader has proposed. No other shares are proposed until these are applied or lost.
-    proposed_shares: Option<DiskShares>,
-    share_limits: fn(u64) -> ShareLimits,
+    /// The time and the applied bytes of log, at either of which the disk quotas are checked.
+    quotas_due: (Duration, u64),
+    /// The quotas that this leader has proposed. No other quotas are proposed until these are applied or lost.
+    proposed_quotas: Option<DiskQuotas>,
+    quota_limits: fn(u64) -> QuotaLimits,
     checkpoints: CheckpointSchedule,
     checkpoint_repair: CheckpointRepair,
     flushes: FlushSchedule,
@@ -93,7 +93,7 @@ pub struct Replica {
     snapshots: SnapshotTransfers,
     wipes: WipeSchedule,
     wipe_reports: WipeReports,
-    watch: StandstillWatch,
+    watch: StallWatch,
     /// The repair requests of peers for which the disk is being read.
     n_answers: usize,
     is_rebuilding_index: bool,
@@ -109,7 +109,7 @@ pub struct Replica {
     is_leader: bool,
     change_in_flight: Option<ChangeInFlight>,
     ticked_at: Option<Duration>,
-    damage: Option<Damage>,
+    corruption: Option<Corruption>,
     /// Replies to entries of this turn. They follow the effects.
     replies: Vec<Output>,
 }
@@ -154,11 +154,11 @@ impl Replica {
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max)
                 .with_gathering(options.gathers_sections),
-            buffer_shares: BufferShares::new(options.buffer_bytes_max),
+            buffer_quotas: BufferQuotas::new(options.buffer_bytes_max),
             majority: DiskHealth::default(),
-            shares_due: Default::default(),
-            proposed_shares: None,
-            share_limits: options.share_limits,
+            quotas_due: Default::default(),
+            proposed_quotas: None,
+            quota_limits: options.quota_limits,
             checkpoints,
             checkpoint_repair: CheckpointRepair::default(),
             flushes: FlushSchedule::new(options.flush_bytes, options.timeouts),
@@ -168,7 +168,7 @@ impl Replica {
             snapshots: SnapshotTransfers::default(),
             wipes,
             wipe_reports: WipeReports::default(),
-            watch: StandstillWatch::new(options.node, options.timeouts),
+            watch: StallWatch::new(options.node, options.timeouts),
             n_answers: 0,
             is_rebuilding_index: false,
             reader,
@@ -176,7 +176,7 @@ impl Replica {
             is_leader: false,
             change_in_flight: None,
             ticked_at: None,
-            damage: None,
+            corruption: None,
             replies: Vec::new(),
         };
         // Before the first checkpoint with rows, the replay has repeated all writes.
@@ -199,7 +199,7 @@ impl Replica {
 
     /// Takes one input, and appends the resulting actions to `out`, in order.
     pub fn turn(&mut self, now: TurnTime, input: Input, out: &mut Vec<Output>) {
-        if self.damage.is_some() {
+        if self.corruption.is_some() {
             return self.refuse(input, out);
         }
         self.clock.advance(now);
@@ -210,8 +210,8 @@ impl Replica {
             Input::Gathered => self.proposals.end_gathering(),
             Input::AnnounceCommit => self.consensus.announce_commit(),
             Input::Message { from, bytes } => {
-                if let Err(damage) = self.message(from, bytes, now, out) {
-                    return self.halt(damage, out);
+                if let Err(corruption) = self.message(from, bytes, now, out) {
+                    return self.halt(corruption, out);
                 }
             }
             Input::Propose(proposals) => {
@@ -270,9 +270,9 @@ impl Replica {
                 self.archive_repair.salvaged(patch);
                 self.repair_archive(now, out);
             }
-            Input::ArchiveMended(mended) => {
-                self.archive.mended();
-                self.archive_repair.mended(mended, now);
+            Input::ArchiveRepaired(repaired) => {
+                self.archive.repaired();
+                self.archive_repair.repaired(repaired, now);
                 self.repair_archive(now, out);
             }
             Input::ArchiveRepairFailed => self.archive_repair.failed(now.mono),
@@ -331,7 +331,7 @@ impl Replica {
 
     pub fn status(&self) -> ReplicaStatus {
         let role = match self.consensus.role() {
-            _ if self.damage.is_some() => Role::Halted,
+            _ if self.corruption.is_some() => Role::Halted,
             _ if self.is_leader => Role::Leader,
             StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
             StateRole::Follower | StateRole::Leader => Role::Follower,
@@ -412,7 +412,7 @@ impl Replica {
         bytes: Bytes,
         now: TurnTime,
         out: &mut Vec<Output>,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         // A node that repairs its directory before it starts takes no part in elections.
         if !repair_wire::is_repair_message(&bytes) {
             self.watch.heard_from(from);
@@ -439,7 +439,7 @@ impl Replica {
             self.consensus.message(from, bytes, out)
         };
         match result {
-            Err(Damage::TailLost { .. }) if self.consensus.request_resend(from, out) => Ok(()),
+            Err(Corruption::TailLost { .. }) if self.consensus.request_resend(from, out) => Ok(()),
             result => result,
         }
     }
@@ -497,8 +497,8 @@ impl Replica {
                 if let Some(last) = work.restored {
                     self.restore(last, now, out);
                 }
-                if let Err(damage) = self.apply(work.committed, now, out) {
-                    return self.halt(damage, out);
+                if let Err(corruption) = self.apply(work.committed, now, out) {
+                    return self.halt(corruption, out);
                 }
             }
             self.emit(out);
@@ -508,8 +508,8 @@ impl Replica {
                 self.consensus.write(job, out);
             }
             self.consensus.settle_recovery(out);
-            if let Err(damage) = self.check_store() {
-                return self.halt(damage, out);
+            if let Err(corruption) = self.check_store() {
+                return self.halt(corruption, out);
             }
             self.settle_role(now, out);
             self.settle_change(out);
@@ -551,21 +551,21 @@ impl Replica {
         }
     }
 
-    fn halt(&mut self, damage: Damage, out: &mut Vec<Output>) {
-        match damage {
-            Damage::Version(_) => tracing::error!("replica halted: {damage}"),
+    fn halt(&mut self, corruption: Corruption, out: &mut Vec<Output>) {
+        match corruption {
+            Corruption::Version(_) => tracing::error!("replica halted: {corruption}"),
             _ => tracing::error!(
-                "replica halted: {damage}. Replace this node with one that has a new id"
+                "replica halted: {corruption}. Replace this node with one that has a new id"
             ),
         }
         self.emit(out);
-        self.damage = Some(damage);
+        self.corruption = Some(corruption);
         self.leadership_lost(out);
         self.elected = None;
-        if damage.is_loss() {
+        if corruption.is_loss() {
             self.announce_halt(out);
         }
-        out.push(Output::Damaged(damage));
+        out.push(Output::Corrupted(corruption));
     }
 
     fn refuse(&self, input: Input, out: &mut Vec<Output>) {

@@ -1,7 +1,7 @@
 //! Row repair: drives the [repair of the store](tidings_store::Store::repair), and fetches the pages that it needs.
 //!
 //! ```text
-//!   damage ─▶ step ─┬─ copied ───────────────────────────────▶ next step
+//!   corruption ─▶ step ─┬─ copied ───────────────────────────────▶ next step
 //!                   ├─ needs rows ─▶ a page of any peer ─────▶ next step
 //!                   └─ replaced
 //! ```
@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use tidings_log::page_file::STORE_PATH;
-use tidings_log::{DamagedPart, RepairProgress, RepairRecord};
+use tidings_log::{CorruptedPart, RepairProgress, RepairRecord};
 use tidings_state_machine::StateMachine;
 use tidings_store::{ExportedPage, MissingRows, RepairStep, TableKey, UsedTables};
 use tidings_types::id::NodeId;
@@ -35,7 +35,7 @@ pub(crate) struct RowRepair {
     /// The page of a peer, until a step takes it.
     page: Option<ExportedPage>,
     /// The rows that the search is for.
-    missing: Option<DamagedPart>,
+    missing: Option<CorruptedPart>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -115,13 +115,13 @@ impl RowRepair {
             _ => None,
         };
         self.search.want(missing.map(|rows| Wanted::Rows { start: rows.start.clone() }));
-        let missing = missing.map(|rows| DamagedPart::Rows(describe(rows, state)));
+        let missing = missing.map(|rows| CorruptedPart::Rows(describe(rows, state)));
         if let Some(earlier) = self.missing.take_if(|earlier| Some(&*earlier) != missing.as_ref()) {
             record.cancel(&earlier);
         }
         self.missing = missing;
 
-        let file = DamagedPart::File(STORE_PATH.to_owned());
+        let file = CorruptedPart::File(STORE_PATH.to_owned());
         let pause = match step {
             Some(RepairStep::Copied) => Duration::ZERO,
             Some(RepairStep::Needs(_)) | None => RETRY_AFTER,

@@ -1,7 +1,7 @@
 //! Send window: limits the bytes of entries that a follower has not acknowledged.
 //!
 //! raft-rs counts only messages, whose size is between a few bytes and the largest entry. So its limit is set
-//! anew before it can send: to the messages in flight, and a few more while the window has room.
+//! anew before it can send: to the messages in flight, and a few more while the window has capacity.
 
 use std::collections::VecDeque;
 
@@ -31,8 +31,10 @@ impl SendWindow {
         let open = self.0.iter().filter(|&&(last, _)| last > acked);
         let (n_open, n_bytes) =
             open.fold((0, 0), |(n_open, sum), (_, n_bytes)| (n_open + 1, sum + n_bytes));
-        let room = if is_slow { SLOW_WINDOW_BYTES } else { WINDOW_BYTES }.saturating_sub(n_bytes);
-        (n_open + room.div_ceil(MESSAGE_BYTES_MAX).min(MESSAGES_AT_ONCE)).min(ENTRIES_IN_FLIGHT_MAX)
+        let capacity =
+            if is_slow { SLOW_WINDOW_BYTES } else { WINDOW_BYTES }.saturating_sub(n_bytes);
+        (n_open + capacity.div_ceil(MESSAGE_BYTES_MAX).min(MESSAGES_AT_ONCE))
+            .min(ENTRIES_IN_FLIGHT_MAX)
     }
 }
 

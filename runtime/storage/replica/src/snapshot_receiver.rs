@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Before raft-rs has accepted the snapshot, the replica only adds to its archive, and gives its store
-//! newer rows. Until then a crash, another leader or a damaged part only costs time.
+//! newer rows. Until then a crash, another leader or a corrupted part only costs time.
 
 use bytes::Bytes;
 use raft::eraftpb::ConfState;
@@ -162,9 +162,9 @@ pub(crate) struct ValidSnapshot {
     pub(crate) checkpoint: Checkpoint,
 }
 
-/// Refuses a snapshot that is damaged or belongs to another entry.
+/// Refuses a snapshot that is corrupted or belongs to another entry.
 pub(crate) fn validate(index: LogIndex, bytes: &[u8]) -> Result<ValidSnapshot, String> {
-    let sent = checkpoint::parse(bytes).ok_or("it is damaged")?;
+    let sent = checkpoint::parse(bytes).ok_or("it is corrupted")?;
     if sent.index != index {
         return Err(OTHER_ENTRY.to_owned());
     }

@@ -16,7 +16,7 @@ use tidings_types::id::{NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::event_fetch::FetchStep;
-use crate::interface::{Damage, DiskTask, Output};
+use crate::interface::{Corruption, DiskTask, Output};
 use crate::ready::Consensus;
 use crate::row_fetch::RowStep;
 use crate::snapshot_receiver::{Fetch, SnapshotContents, SnapshotReceiver};
@@ -172,7 +172,7 @@ impl SnapshotTransfers {
         bytes: Bytes,
         consensus: &mut Consensus,
         out: &mut Vec<Output>,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         let message = match snapshot_wire::decode(bytes) {
             Ok(message) => message,
             Err(malformed) => {
@@ -301,7 +301,7 @@ impl SnapshotTransfers {
         bytes: &Bytes,
         consensus: &mut Consensus,
         out: &mut Vec<Output>,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         let leader = Leadership { node: message.from.get().into(), term: message.term };
         let position = message.position;
         if message.term < consensus.term().get() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
-use tidings_log::{DamagedPart, Disk, LogOptions, Survey};
+use tidings_log::{CorruptedPart, Disk, LogOptions, Survey};
 use tidings_types::id::NodeId;
 
 use crate::checkpoint_fetch::CheckpointFetch;
@@ -50,8 +50,8 @@ pub struct StartRepair {
     options: LogOptions,
     job: Job,
     peers: Vec<NodeId>,
-    /// The parts that were damaged, once the directory is repaired.
-    repaired: Option<Vec<DamagedPart>>,
+    /// The parts that were corrupted, once the directory is repaired.
+    repaired: Option<Vec<CorruptedPart>>,
 }
 
 enum Job {
@@ -112,8 +112,8 @@ impl StartRepair {
         Ok(())
     }
 
-    /// The parts that were damaged, once the repair is done. The directory must then be opened again.
-    pub fn repaired(&self) -> Option<&[DamagedPart]> {
+    /// The parts that were corrupted, once the repair is done. The directory must then be opened again.
+    pub fn repaired(&self) -> Option<&[CorruptedPart]> {
         self.repaired.as_deref()
     }
 

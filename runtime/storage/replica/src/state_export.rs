@@ -62,7 +62,7 @@ impl EntriesExport {
     /// they are purged.
     ///
     /// # Errors
-    /// If the entries are damaged or cannot be read.
+    /// If the entries are corrupted or cannot be read.
     pub fn read(
         reader: &Reader,
         indexes: RangeInclusive<LogIndex>,

@@ -27,6 +27,6 @@ pub enum Role {
     Candidate,
     /// The replica leads, and has applied everything that was committed before.
     Leader,
-    /// The replica has found damage and has stopped.
+    /// The replica has found corruption and has stopped.
     Halted,
 }

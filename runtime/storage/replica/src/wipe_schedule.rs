@@ -8,11 +8,11 @@
 //! passed the filter of the reader, and its checkpoint has flushed the deletions of rows. Each step can be
 //! repeated, so after a crash the wipe simply starts again.
 //!
-//! A damaged segment is retired with three of these steps: the roll, the checkpoint and the purge.
+//! A corrupted segment is retired with three of these steps: the roll, the checkpoint and the purge.
 
 use std::time::Duration;
 
-use tidings_log::{DamagedPart, Persisted, Rolled};
+use tidings_log::{CorruptedPart, Persisted, Rolled};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::limits::TICK;
@@ -50,8 +50,8 @@ pub(crate) struct WipeSchedule {
 
 #[derive(Debug)]
 struct Wipe {
-    /// The damaged segment, if the wipe only retires the segments so far.
-    damaged: Option<DamagedPart>,
+    /// The corrupted segment, if the wipe only retires the segments so far.
+    corrupted: Option<CorruptedPart>,
     through: LogIndex,
     rolled: Rolled,
     phase: Phase,
@@ -87,7 +87,7 @@ pub(crate) enum WipeStep {
     Checkpoint,
     Run(WipeTask),
     /// Record that this segment is retired.
-    Retired(DamagedPart),
+    Retired(CorruptedPart),
 }
 
 impl WipeSchedule {
@@ -134,15 +134,15 @@ impl WipeSchedule {
         self.due_for.is_some() && !self.is_running()
     }
 
-    /// Whether the retirement of a damaged segment can start.
+    /// Whether the retirement of a corrupted segment can start.
     pub(crate) fn can_retire(&self, now: Duration) -> bool {
         !self.is_running() && now >= self.retire_at
     }
 
-    /// Starts a wipe, or else the retirement of a damaged segment.
-    pub(crate) fn start(&mut self, through: LogIndex, damaged: Option<DamagedPart>) {
+    /// Starts a wipe, or else the retirement of a corrupted segment.
+    pub(crate) fn start(&mut self, through: LogIndex, corrupted: Option<CorruptedPart>) {
         self.running = Some(Wipe {
-            damaged,
+            corrupted,
             through,
             rolled: Rolled::default(),
             phase: Phase::RollDue,
@@ -167,11 +167,11 @@ impl WipeSchedule {
                 wipe.back_off(now);
                 Some(WipeStep::Checkpoint)
             }
-            Phase::Purging if log.purged >= needed => match wipe.damaged.take() {
-                Some(damaged) => {
+            Phase::Purging if log.purged >= needed => match wipe.corrupted.take() {
+                Some(corrupted) => {
                     self.running = None;
                     self.retire_at = now + RETIRE_PAUSE;
-                    Some(WipeStep::Retired(damaged))
+                    Some(WipeStep::Retired(corrupted))
                 }
                 None => Some(wipe.run(WipeTask::RewriteStore)),
             },
@@ -194,7 +194,7 @@ impl WipeSchedule {
         let has_waited = self.due_for.is_none_or(|time| time >= self.delay / RESTART_FRACTION);
         self.running
             .as_ref()
-            .is_some_and(|wipe| wants(wipe) && (has_waited || wipe.damaged.is_some()))
+            .is_some_and(|wipe| wants(wipe) && (has_waited || wipe.corrupted.is_some()))
     }
 
     pub(crate) const fn roll_started(&mut self, job: u64) {
@@ -207,7 +207,7 @@ impl WipeSchedule {
         let Some(wipe) = &mut self.running else { return };
         if let Some(rolled) = done.rolled {
             wipe.rolled = rolled;
-            wipe.phase = match wipe.damaged {
+            wipe.phase = match wipe.corrupted {
                 Some(_) => Phase::Checkpointing,
                 None => Phase::TaskDue(WipeTask::RewriteArchive { from: Default::default() }),
             };

@@ -8,7 +8,7 @@ use tidings_types::offset::{LogIndex, TopicOffset};
 /// One step of a wipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WipeTask {
-    /// Find out whether the disk has room for another segment, after the log could not be rolled.
+    /// Find out whether the disk has capacity for another segment, after the log could not be rolled.
     CheckSpace,
     /// Call [`Reader::wipe_archive_file`].
     RewriteArchive { from: TopicOffset },

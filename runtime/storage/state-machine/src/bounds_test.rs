@@ -26,7 +26,7 @@ use crate::support_test::{
     with_events,
 };
 
-/// A failed attempt must count even if the quota has no room for its error text. Settling events
+/// A failed attempt must count even if the quota has no capacity for its error text. Settling events
 /// must release their quota.
 #[test]
 fn error_texts_of_failed_attempts_are_limited() {

@@ -591,11 +591,11 @@ impl Model {
             }
             Command::CreateTopic { creator: Some(_), .. }
             | Command::CreateGroup { credential: Some(_), .. } => {
-                unreachable!("`shares_test` covers shares")
+                unreachable!("`quotas_test` covers shares")
             }
             Command::ReportWipes { .. } => unreachable!("`wipes_test` covers wipes"),
-            Command::SetStateLimit { .. } | Command::SetDiskShares(_) => {
-                unreachable!("`disk_usage_test` covers the shares of the disk")
+            Command::SetStateLimit { .. } | Command::SetDiskQuotas(_) => {
+                unreachable!("`disk_usage_test` covers the disk quotas")
             }
             Command::RegisterSchema { .. } | Command::RemoveSchemas { .. } => {
                 unreachable!("`schemas_test` covers schemas")

@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::disk_share::DiskShares;
+use tidings_types::disk_quota::DiskQuotas;
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::name::GroupName;
 use tidings_types::offset::LogIndex;
@@ -97,7 +97,7 @@ pub struct StateMachine {
     pub(crate) instances: Arc<BTreeMap<NodeId, Instance>>,
     pub(crate) schemas: Schemas,
     pub(crate) losses: Losses,
-    pub(crate) disk_shares: DiskShares,
+    pub(crate) disk_quotas: DiskQuotas,
     pub(crate) erasures: Erasures,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,

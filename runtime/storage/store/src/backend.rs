@@ -18,7 +18,7 @@ const SYNC_EVERY_PAGES: usize = (1 << 20) / PAGE_BYTES as usize;
 /// The most pages of rows that one transaction of a flush changes, however large the cache is. At its commit, all of
 /// them wait here.
 pub(crate) const TRANSACTION_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 64 << 20 };
-/// The room for the other pages of a transaction, such as branches.
+/// The capacity for the other pages of a transaction, such as branches.
 const UNWRITTEN_SPARE_BYTES: usize = 4 << 20;
 
 /// One use of a file by redb. Clones share it.
@@ -107,7 +107,7 @@ impl Backend {
 
     /// Sets whether the header is deferred. While this is set, a header is written only after the pages of its commit
     /// are durable. A compaction commits in one phase. After a crash, redb would read its unfinished pages, which look
-    /// like damage.
+    /// like corruption.
     pub(crate) fn defer_header(&self, defers_header: bool) {
         self.0.defers_header.store(defers_header, Relaxed);
     }
@@ -198,7 +198,7 @@ impl redb::StorageBackend for Backend {
             self.write_unwritten()?;
         }
         self.0.reader.read_store(&self.0.pages, buffer, at).map_err(|error| match error {
-            ReadError::DamagedStore { why } => io::Error::new(io::ErrorKind::InvalidData, why),
+            ReadError::CorruptedStore { why } => io::Error::new(io::ErrorKind::InvalidData, why),
             error => io::Error::other(error),
         })
     }

@@ -18,8 +18,8 @@ pub enum StoreError {
          entry {applied}"
     )]
     CatchingUp { applied: LogIndex, newest: LogIndex },
-    #[error("{STORE_PATH} is damaged: {why}")]
-    Damaged { why: String },
+    #[error("{STORE_PATH} is corrupted: {why}")]
+    Corrupted { why: String },
     /// The file is intact, so no repair overwrites it.
     #[error(
         "{STORE_PATH} cannot be used: it belongs to cluster {found}, not to {expected}; move it out of the data \
@@ -35,7 +35,7 @@ pub enum StoreError {
         .needed.div_ceil(1 << 20),
         .spare >> 20
     )]
-    NoRoomForCopy { needed: u64, spare: u64 },
+    NoCapacityForCopy { needed: u64, spare: u64 },
     /// The process must end: the kernel may have dropped the written pages, so that a second sync
     /// would succeed without them.
     #[error("syncing {STORE_PATH} failed: {why}")]
@@ -46,10 +46,10 @@ impl StoreError {
     /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::CatchingUp { .. } | Self::Io { .. } | Self::NoRoomForCopy { .. } => {
+            Self::CatchingUp { .. } | Self::Io { .. } | Self::NoCapacityForCopy { .. } => {
                 RetryClass::SameRequest
             }
-            Self::Damaged { .. } | Self::Foreign { .. } | Self::SyncFailed { .. } => {
+            Self::Corrupted { .. } | Self::Foreign { .. } | Self::SyncFailed { .. } => {
                 RetryClass::Never
             }
         }
@@ -59,7 +59,7 @@ impl StoreError {
 impl From<io::Error> for StoreError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::InvalidData => Self::Damaged { why: error.to_string() },
+            io::ErrorKind::InvalidData => Self::Corrupted { why: error.to_string() },
             _ => Self::Io { why: error.to_string() },
         }
     }
@@ -70,6 +70,6 @@ pub(crate) fn failed(error: impl Into<redb::Error>) -> StoreError {
     match error.into() {
         redb::Error::Io(error) => error.into(),
         error @ redb::Error::PreviousIo => StoreError::Io { why: error.to_string() },
-        error => StoreError::Damaged { why: error.to_string() },
+        error => StoreError::Corrupted { why: error.to_string() },
     }
 }

@@ -1,7 +1,7 @@
 //! The files of the store in the data directory.
 //!
 //! A file gets the name of the store's file only after its first commit is durable. So a file with that name
-//! that cannot be opened is damaged, and never unfinished.
+//! that cannot be opened is corrupted, and never unfinished.
 
 use std::io;
 
@@ -23,7 +23,7 @@ pub(crate) const INCOMING_PATH: &str = "store/incoming.redb";
 
 /// The right to open and to write the files.
 pub(crate) struct Files {
-    /// The log of the same node, for its disk and for its list of damage.
+    /// The log of the same node, for its disk and for its list of corruption.
     pub(crate) reader: Reader,
     /// The memory for the pages of each open file. The kernel caches the files too.
     cache_bytes: usize,
@@ -105,29 +105,29 @@ impl Files {
         disk.sync_dir(STORE_DIR).map_err(|error| StoreError::SyncFailed { why: error.to_string() })
     }
 
-    /// The incoming file, unless it is missing, unfinished or damaged.
+    /// The incoming file, unless it is missing, unfinished or corrupted.
     pub(crate) fn take_incoming(&mut self) -> Result<Option<RowFile>, StoreError> {
         if let Some(file) = self.incoming.take() {
             return Ok(Some(file));
         }
         match self.open(INCOMING_PATH).inspect_err(|error| self.import_failed(error)) {
-            Err(error) if self.is_damage(&error) => Ok(None),
+            Err(error) if self.is_corruption(&error) => Ok(None),
             opened => opened,
         }
     }
 
-    /// Removes the incoming file after damage, so that the import starts again with its first page.
+    /// Removes the incoming file after corruption, so that the import starts again with its first page.
     pub(crate) fn import_failed(&self, error: &StoreError) {
-        if self.is_damage(error) {
+        if self.is_corruption(error) {
             self.remove_incoming();
         }
     }
 
     /// Whether a file cannot be used any more. Only the log knows whether a failed call was the read of a bad sector.
-    fn is_damage(&self, error: &StoreError) -> bool {
+    fn is_corruption(&self, error: &StoreError) -> bool {
         match error {
-            StoreError::Damaged { .. } | StoreError::Foreign { .. } => true,
-            StoreError::Io { .. } => self.reader.is_store_damaged(),
+            StoreError::Corrupted { .. } | StoreError::Foreign { .. } => true,
+            StoreError::Io { .. } => self.reader.is_store_corrupted(),
             _ => false,
         }
     }

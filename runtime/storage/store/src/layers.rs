@@ -17,7 +17,7 @@ pub(crate) struct Layers {
     /// The flushed rows; `None` until the first flush, and while the file is lost.
     pub(crate) file: Option<Arc<RowFile>>,
     /// Why the file must be replaced.
-    pub(crate) damage: Option<String>,
+    pub(crate) corruption: Option<String>,
     /// The entry up to which a lost file had the writes. The buffers have all later writes.
     pub(crate) lost_through: LogIndex,
     /// A counter that changes whenever writes leave `buffer`.
@@ -49,12 +49,12 @@ impl Layers {
 
     /// Whether no flushed row can be read, because the start has found no usable file.
     pub(crate) const fn is_file_lost(&self) -> bool {
-        self.file.is_none() && self.damage.is_some()
+        self.file.is_none() && self.corruption.is_some()
     }
 
     /// Fails if the file must be replaced.
-    pub(crate) fn check_damage(&self) -> Result<(), StoreError> {
-        self.damage.clone().map_or(Ok(()), |why| Err(StoreError::Damaged { why }))
+    pub(crate) fn check_corruption(&self) -> Result<(), StoreError> {
+        self.corruption.clone().map_or(Ok(()), |why| Err(StoreError::Corrupted { why }))
     }
 
     /// The entry from which the newest row comes.
@@ -67,7 +67,7 @@ impl Layers {
     /// applied yet.
     pub(crate) fn base(&self) -> Result<Base, StoreError> {
         if self.is_file_lost() {
-            self.check_damage()?;
+            self.check_corruption()?;
         }
         let applied = self.applied;
         let newest = self.newest();
@@ -85,7 +85,7 @@ impl Layers {
         let complete = file.coverage.complete;
         let is_older = |buffer: &Buffer| buffer.last.is_none_or(|last| last.index <= complete);
         self.generation += 1;
-        self.damage = None;
+        self.corruption = None;
         Self {
             buffer: if is_older(&self.buffer) {
                 std::mem::take(&mut self.buffer)

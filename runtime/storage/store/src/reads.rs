@@ -43,7 +43,7 @@ impl Store {
     /// The value of each key, in the order of `keys`.
     ///
     /// # Errors
-    /// If the node is catching up, or the file is damaged or cannot be read. Damage never looks like a missing row.
+    /// If the node is catching up, or the file is corrupted or cannot be read. Corruption never looks like a missing row.
     pub fn get(
         &self,
         table: Table,
@@ -94,7 +94,7 @@ impl Store {
         n_rows_max: usize,
         bytes_max: usize,
     ) -> Result<Read<Page>, StoreError> {
-        let limits = PageLimits { n_rows_max, bytes_max, ends_before_damage: false };
+        let limits = PageLimits { n_rows_max, bytes_max, ends_before_corruption: false };
         let (base, mut page) = self.scan_keys(key::range(table, keys), limits)?;
         page.rows.iter_mut().for_each(|(key, _)| *key = key::without_prefix(key));
         Ok(Read { applied: base.applied, value: page })
@@ -123,7 +123,7 @@ impl Store {
                 value: WithRow { row: value.row, entries: Page::default() },
             });
         }
-        let limits = PageLimits { n_rows_max, bytes_max, ends_before_damage: false };
+        let limits = PageLimits { n_rows_max, bytes_max, ends_before_corruption: false };
         let (base, mut value) = self.scan_layers(&keys, direction, limits, Some(&row_key))?;
         value.entries.rows.iter_mut().for_each(|(key, _)| *key = key::without_prefix(key));
         Ok(Read { applied: base.applied, value })

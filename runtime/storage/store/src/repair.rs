@@ -1,11 +1,11 @@
-//! Replaces a damaged or lost file by a fresh copy, which takes each row from any store that can read it.
+//! Replaces a corrupted or lost file by a fresh copy, which takes each row from any store that can read it.
 //!
 //! ```text
 //!   store/rows.redb ── the rows that can be read ──┬──▶ store/new.redb ── last step ──▶ store/rows.redb
 //!   a peer's export ── the other rows ─────────────┘
 //! ```
 //!
-//! It is the copy of a [rewrite](crate::rewrite), so flushes go on unless they meet the damage. The damaged file stays
+//! It is the copy of a [rewrite](crate::rewrite), so flushes go on unless they meet the corruption. The corrupted file stays
 //! until its copy is durable, and peers can have its other rows meanwhile. After a crash the repair starts again.
 //!
 //! A page of a peer must have all writes that this store has flushed. The buffers have all later writes, and repeat
@@ -23,7 +23,7 @@ use crate::error::StoreError;
 use crate::exported_page::ExportedPage;
 use crate::files::Files;
 use crate::key::{self, TableKey};
-use crate::rewrite::{Part, check_room};
+use crate::rewrite::{Part, check_capacity};
 use crate::store::Store;
 use crate::write_batch::WriteBatch;
 
@@ -67,23 +67,23 @@ impl MissingRows {
 }
 
 impl Store {
-    /// Whether the file is damaged or lost, as far as is known. Does not block.
+    /// Whether the file is corrupted or lost, as far as is known. Does not block.
     pub fn needs_repair(&self) -> bool {
-        let is_known = self.layers().damage.is_some();
-        is_known || self.reader().is_store_damaged()
+        let is_known = self.layers().corruption.is_some();
+        is_known || self.reader().is_store_corrupted()
     }
 
     /// Why no flushed row can be read, if the start has found no usable file. Does not block.
     pub fn lost_file(&self) -> Option<StoreError> {
         let layers = self.layers();
-        layers.check_damage().err().filter(|_| layers.is_file_lost())
+        layers.check_corruption().err().filter(|_| layers.is_file_lost())
     }
 
     /// Takes a step towards an intact file. It uses `page` if that is the next page and new enough, and otherwise its
     /// own file. The call blocks on the disk.
     ///
     /// # Errors
-    /// If the disk has no room for a copy, or the copy cannot be written. The next step starts again then.
+    /// If the disk has no capacity for a copy, or the copy cannot be written. The next step starts again then.
     pub fn repair(&self, page: Option<ExportedPage>) -> Result<RepairStep, StoreError> {
         self.repair_step(page, None)
     }
@@ -102,12 +102,12 @@ impl Store {
         used: Option<&UsedTables>,
     ) -> Result<RepairStep, StoreError> {
         let mut files = self.files();
-        // Only the log knows of a bad sector, and of damage that an earlier process has found.
-        let known = self.layers().damage.clone();
+        // Only the log knows of a bad sector, and of corruption that an earlier process has found.
+        let known = self.layers().corruption.clone();
         let Some(why) = known.or_else(|| self.reader().recheck_store()) else {
             return Ok(RepairStep::Intact);
         };
-        self.note_damage(why);
+        self.note_corruption(why);
         let start = self.resume_copy(&mut files)?;
         let flushed = self.flushed();
         let original = self.layers().file.clone();
@@ -128,8 +128,8 @@ impl Store {
         };
         let Some(part) = part.or_else(|| self.deleted_part(&files, &start, used?)) else {
             // The wait can be long, and other writes may need the disk space of the copy.
-            check_room(&files, 1).inspect_err(|_| files.remove_copy())?;
-            let before = self.row_after_damage(&files, &start);
+            check_capacity(&files, 1).inspect_err(|_| files.remove_copy())?;
+            let before = self.row_after_corruption(&files, &start);
             return Ok(RepairStep::Needs(MissingRows { start, before }));
         };
         let is_complete = self.extend_copy(&mut files, &part)?;
@@ -141,7 +141,7 @@ impl Store {
     /// The keys from `start` on that have no flushed row any more, as a part without rows. Like the page of a peer, it
     /// is ahead of the file. It ends at a readable row at the latest.
     fn deleted_part(&self, files: &Files, start: &Bytes, used: &UsedTables) -> Option<Part> {
-        let readable = self.row_after_damage(files, start);
+        let readable = self.row_after_corruption(files, start);
         let readable = readable.map_or(key::END, |row| key::full(row.table, &row.key));
         let layers = self.layers();
         // The file may have rows of a table that is newer than the list.
@@ -162,9 +162,9 @@ impl Store {
         (end > *start).then(|| Part { rows: WriteBatch::default(), end, newest: layers.newest() })
     }
 
-    /// A readable row after the damage at `start`. It scans backward from keys that are further and further away, so the
+    /// A readable row after the corruption at `start`. It scans backward from keys that are further and further away, so the
     /// row is the first one unless many rows lie in between.
-    fn row_after_damage(&self, files: &Files, start: &Bytes) -> Option<TableKey> {
+    fn row_after_corruption(&self, files: &Files, start: &Bytes) -> Option<TableKey> {
         let prefix_lengths =
             std::iter::successors(Some(start.len()), |&n| (n > 0).then_some(n / 2));
         let ends = prefix_lengths.map(|n| KeyRange::with_prefix(start.slice(..n)).end);

@@ -27,9 +27,9 @@ use crate::write_batch::WriteBatch;
 
 /// The rows and the bytes that one step copies.
 pub(crate) const STEP_LIMITS: PageLimits = if cfg!(test) {
-    PageLimits { n_rows_max: 16, bytes_max: 1 << 10, ends_before_damage: true }
+    PageLimits { n_rows_max: 16, bytes_max: 1 << 10, ends_before_corruption: true }
 } else {
-    PageLimits { n_rows_max: 16_384, bytes_max: 4 << 20, ends_before_damage: true }
+    PageLimits { n_rows_max: 16_384, bytes_max: 4 << 20, ends_before_corruption: true }
 };
 
 /// The rows that one step adds to the copy.
@@ -46,11 +46,11 @@ impl Store {
     /// whether that is reached, durably. The call blocks on the disk.
     ///
     /// # Errors
-    /// If the disk has no room for a copy, or the rows cannot be copied. They are unchanged then.
+    /// If the disk has no capacity for a copy, or the rows cannot be copied. They are unchanged then.
     pub fn rewrite(&self) -> Result<bool, StoreError> {
         let mut files = self.files();
         // The copy belongs to a repair then, and may be older than the deletions.
-        self.layers().check_damage()?;
+        self.layers().check_corruption()?;
         let start = self.resume_copy(&mut files)?;
         let Some(file) = self.layers().file.clone() else { return Ok(true) };
         let part = self.read_part(&files, &file, start).inspect_err(|_| files.remove_copy())?;
@@ -95,7 +95,7 @@ impl Store {
         Ok(Part { rows: page.rows.into_iter().collect(), end, newest: file.coverage.newest })
     }
 
-    /// The rows of one step, or the rows before the first damage. It fails if damage comes first.
+    /// The rows of one step, or the rows before the first corruption. It fails if corruption comes first.
     pub(crate) fn scan_file(
         &self,
         files: &Files,
@@ -120,9 +120,9 @@ impl Store {
         files.rename_into_place(NEW_PATH)?;
         let mut layers = self.layers();
         layers.file = Some(Arc::new(file));
-        layers.damage = None;
+        layers.corruption = None;
         drop(layers);
-        self.end_damage(files);
+        self.end_corruption(files);
         Ok(true)
     }
 
@@ -130,19 +130,19 @@ impl Store {
         // Pages may be half empty.
         let part_bytes = 2 * part.rows.n_bytes() as u64;
         if let Some(FreshCopy { file, .. }) = files.copy.take() {
-            check_room(files, part_bytes)?;
+            check_capacity(files, part_bytes)?;
             return file.write(&part.rows, file.coverage.including(part.newest));
         }
         let original = self.layers().file.clone();
-        check_room(files, original.map_or(Ok(part_bytes), |it| it.used_bytes())?)?;
+        check_capacity(files, original.map_or(Ok(part_bytes), |it| it.used_bytes())?)?;
         let coverage = self.layers().coverage();
         files.create(NEW_PATH, &part.rows, coverage.including(part.newest))
     }
 }
 
-/// Checks that the disk has room for a copy, which leaves its reserve alone.
-pub(crate) fn check_room(files: &Files, needed: u64) -> Result<(), StoreError> {
+/// Checks that the disk has capacity for a copy, which leaves its reserve alone.
+pub(crate) fn check_capacity(files: &Files, needed: u64) -> Result<(), StoreError> {
     files.reader.measure_space();
     let spare = files.reader.spare_bytes().min(files.reader.disk().free_bytes()?);
-    if spare < needed { Err(StoreError::NoRoomForCopy { needed, spare }) } else { Ok(()) }
+    if spare < needed { Err(StoreError::NoCapacityForCopy { needed, spare }) } else { Ok(()) }
 }

@@ -76,7 +76,7 @@ impl RowFile {
         guarded(backend, || {
             // redb would take the file for a new one.
             if redb::StorageBackend::len(backend)? == 0 {
-                return Err(StoreError::Damaged { why: "it is empty".to_owned() });
+                return Err(StoreError::Corrupted { why: "it is empty".to_owned() });
             }
             Database::open(backend)?.newest()
         })
@@ -170,9 +170,9 @@ impl Database {
             transaction.set_quick_repair(true);
             let mut n_bytes = 0;
             let fitting = iter::from_fn(|| {
-                let has_room =
+                let has_capacity =
                     n_bytes < TRANSACTION_BYTES_MAX && !self.backend.has_unwritten_pages();
-                let (key, value) = rows.next_if(|_| has_room)?;
+                let (key, value) = rows.next_if(|_| has_capacity)?;
                 // Each row may be the only changed row of its page.
                 n_bytes += PAGE_BYTES as usize + value.as_ref().map_or(0, Bytes::len);
                 Some((key, value))
@@ -256,7 +256,7 @@ fn write_head(
 }
 
 /// Runs calls of redb that may write. A failed sync takes precedence over their result. Parts of redb's header
-/// have no checksum, and redb panics if they are damaged.
+/// have no checksum, and redb panics if they are corrupted.
 fn guarded<T>(
     backend: &Backend,
     run: impl FnOnce() -> Result<T, StoreError>,
@@ -265,5 +265,5 @@ fn guarded<T>(
     if let Some(why) = backend.sync_error() {
         return Err(StoreError::SyncFailed { why: why.clone() });
     }
-    result.unwrap_or_else(|_| Err(StoreError::Damaged { why: "redb has panicked".to_owned() }))
+    result.unwrap_or_else(|_| Err(StoreError::Corrupted { why: "redb has panicked".to_owned() }))
 }

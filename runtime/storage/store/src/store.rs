@@ -50,10 +50,10 @@ impl Store {
     /// Opens the store in the directory of this log. The directory gets a file only when rows are flushed.
     ///
     /// # Errors
-    /// If the file is damaged, or cannot be read or written.
+    /// If the file is corrupted, or cannot be read or written.
     pub fn open(reader: Reader) -> Result<Self, StoreError> {
         let store = Self::open_for_replica(reader, CACHE_BYTES, LogIndex::ZERO)?;
-        store.layers().check_damage()?;
+        store.layers().check_corruption()?;
         Ok(store)
     }
 
@@ -64,7 +64,7 @@ impl Store {
     /// The memory for the pages of the file is taken only as pages are used.
     ///
     /// # Errors
-    /// If the file belongs to another cluster, or a call of the disk fails without a sign of damage.
+    /// If the file belongs to another cluster, or a call of the disk fails without a sign of corruption.
     pub fn open_for_replica(
         reader: Reader,
         cache_bytes: usize,
@@ -76,20 +76,20 @@ impl Store {
             Ok(None) if needed > LogIndex::ZERO => MISSING.to_owned(),
             Ok(Some(file)) if file.coverage.complete < needed => OLD_COPY.to_owned(),
             Ok(file) => return Ok(Self::new(file, files)),
-            Err(StoreError::Damaged { why }) => why,
+            Err(StoreError::Corrupted { why }) => why,
             Err(StoreError::Io { why }) if files.reader.recheck_store().is_some() => why,
             Err(error) => return Err(error),
         };
         let store = Self::new(None, files);
         store.layers().lost_through = needed;
-        store.note_damage(why);
+        store.note_corruption(why);
         Ok(store)
     }
 
     /// Opens the store of a stopped node without changing its directory. It must not be flushed.
     ///
     /// # Errors
-    /// If the file is damaged or cannot be read.
+    /// If the file is corrupted or cannot be read.
     pub fn open_read_only(reader: Reader) -> Result<Self, StoreError> {
         let files = Files::new(reader, CACHE_BYTES);
         Ok(Self::new(files.open_read_only()?, files))
@@ -144,7 +144,7 @@ impl Store {
     /// least half to the spare space of the disk. Otherwise new rows reuse the space of deleted rows.
     pub fn needs_compaction(&self) -> bool {
         let layers = self.layers();
-        let intact = layers.file.as_ref().filter(|_| layers.damage.is_none());
+        let intact = layers.file.as_ref().filter(|_| layers.corruption.is_none());
         let unused_bytes = intact.map_or(0, |file| file.unused_bytes);
         drop(layers);
         unused_bytes >= COMPACTION_BYTES_MIN.max(self.0.reader.spare_bytes() / 2)
@@ -226,7 +226,7 @@ impl Store {
                 file.write(batch, coverage).inspect_err(|error| self.failed(files, file, error))?
             }
             None => {
-                self.layers().check_damage()?;
+                self.layers().check_corruption()?;
                 let file = files.create(NEW_PATH, batch, coverage)?;
                 files.rename_into_place(NEW_PATH)?;
                 file
@@ -250,23 +250,25 @@ impl Store {
     /// Checks that the file in the directory is the file that this store has open.
     ///
     /// # Errors
-    /// If it was deleted or replaced. The log remembers that like its own damage, until a later check succeeds.
+    /// If it was deleted or replaced. The log remembers that like its own corruption, until a later check succeeds.
     pub fn check_file(&self) -> Result<(), StoreError> {
         self.open_again(&self.files()).map(drop)
     }
 
     fn open_again(&self, files: &Files) -> Result<Option<RowFile>, StoreError> {
-        self.layers().check_damage()?;
+        self.layers().check_corruption()?;
         let own = self.layers().file.as_ref().map(|file| file.coverage.complete);
-        let damaged = |why: &str| Err(StoreError::Damaged { why: why.to_owned() });
+        let corrupted = |why: &str| Err(StoreError::Corrupted { why: why.to_owned() });
         let opened = files.open_read_only().and_then(|found| match &found {
-            None if own.is_some() => damaged(MISSING),
-            Some(found) if Some(found.coverage.complete) < own => damaged(OLD_COPY),
+            None if own.is_some() => corrupted(MISSING),
+            Some(found) if Some(found.coverage.complete) < own => corrupted(OLD_COPY),
             _ => Ok(found),
         });
         match &opened {
             Ok(_) => self.0.reader.report_store_file(None),
-            Err(StoreError::Damaged { why }) => self.0.reader.report_store_file(Some(why.clone())),
+            Err(StoreError::Corrupted { why }) => {
+                self.0.reader.report_store_file(Some(why.clone()))
+            }
             Err(StoreError::Foreign { found, .. }) => {
                 self.0.reader.report_store_file(Some(format!("it belongs to cluster {found}")));
             }
@@ -275,11 +277,11 @@ impl Store {
         opened
     }
 
-    /// Reads about `n_bytes` of the file's rows past all caches, only to find damage. A pass starts at the empty
+    /// Reads about `n_bytes` of the file's rows past all caches, only to find corruption. A pass starts at the empty
     /// key. Returns the key at which it continues.
     ///
     /// # Errors
-    /// If the file is damaged or cannot be read. The log remembers a damaged page like its own damage.
+    /// If the file is corrupted or cannot be read. The log remembers a corrupted page like its own corruption.
     pub fn scrub(&self, start: Bytes, n_bytes: usize) -> Result<Option<Bytes>, StoreError> {
         let files = self.files();
         if start.is_empty() {
@@ -288,7 +290,7 @@ impl Store {
         let Some(file) = self.open_again(&files)? else { return Ok(None) };
         let mut n_read = 0;
         for row in file.range(&(start..key::END)) {
-            let (key, value) = row.inspect_err(|error| self.note_if_damage(error))?;
+            let (key, value) = row.inspect_err(|error| self.note_if_corruption(error))?;
             n_read += key.len() + value.len();
             if n_read >= n_bytes {
                 return Ok(Some(successor(&key)));
@@ -302,31 +304,31 @@ impl Store {
     pub(crate) fn failed(&self, _locked: &Files, failed: &RowFile, error: &StoreError) {
         let current = self.layers().file.clone().filter(|it| it.has_failed_with(failed));
         let Some(current) = current else { return };
-        self.note_if_damage(error);
+        self.note_if_corruption(error);
         match current.reopen() {
             // The byte of the header that names the last commit has no checksum.
             Ok(file) if file.coverage.complete < current.coverage.complete => {
-                self.note_damage(OLD_COPY.to_owned());
+                self.note_corruption(OLD_COPY.to_owned());
             }
             Ok(file) => self.layers().file = Some(Arc::new(file)),
-            Err(error) => self.note_if_damage(&error),
+            Err(error) => self.note_if_corruption(&error),
         }
     }
 
-    fn note_if_damage(&self, error: &StoreError) {
-        if let StoreError::Damaged { why } = error {
-            self.note_damage(why.clone());
+    fn note_if_corruption(&self, error: &StoreError) {
+        if let StoreError::Corrupted { why } = error {
+            self.note_corruption(why.clone());
         }
     }
 
-    /// Records that the file must be replaced. The log shows the first reason as damage until then.
-    pub(crate) fn note_damage(&self, why: String) {
-        let first = self.layers().damage.get_or_insert(why).clone();
+    /// Records that the file must be replaced. The log shows the first reason as corruption until then.
+    pub(crate) fn note_corruption(&self, why: String) {
+        let first = self.layers().corruption.get_or_insert(why).clone();
         self.0.reader.report_store_file(Some(first));
     }
 
     /// Tells the log that the file was replaced.
-    pub(crate) fn end_damage(&self, _locked: &Files) {
+    pub(crate) fn end_corruption(&self, _locked: &Files) {
         self.0.reader.report_store_file(None);
         self.0.reader.recheck_store();
     }

@@ -1,4 +1,4 @@
-//! The store against a map in memory, with crashes, failing disks and damage.
+//! The store against a map in memory, with crashes, failing disks and corruption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -461,7 +461,7 @@ fn flush_is_repeated_after_a_full_disk_but_not_after_a_failed_sync() {
 
 /// One bit of a key is flipped. The B-tree alone would say that the key has no row.
 #[test]
-fn damaged_key_is_an_error_and_no_missing_row() {
+fn corrupted_key_is_an_error_and_no_missing_row() {
     const KEY: u64 = 0x0123_4567_89AB_CDEF;
     let mut subject = Subject::new();
     subject.apply((0..30).map(|it| put(KEY - 15 + it, vec![1; 900])).collect());
@@ -472,13 +472,13 @@ fn damaged_key_is_an_error_and_no_missing_row() {
     subject.disk.flip(STORE_PATH, bit);
     subject.restart(CrashOutcome::NOTHING);
     subject.replay(0);
-    assert!(matches!(subject.store.get(TABLE, &[last]), Err(StoreError::Damaged { .. })));
+    assert!(matches!(subject.store.get(TABLE, &[last]), Err(StoreError::Corrupted { .. })));
     assert!(subject.store.get(TABLE, &[key(KEY - 15)]).unwrap().value[0].is_some());
-    subject.reader.recheck_damage().unwrap();
-    assert!(subject.reader.damage()[0].contains(STORE_PATH));
+    subject.reader.recheck_corruption().unwrap();
+    assert!(subject.reader.corruption()[0].contains(STORE_PATH));
     subject.disk.flip(STORE_PATH, bit);
-    subject.reader.recheck_damage().unwrap();
-    assert!(!subject.reader.is_damaged());
+    subject.reader.recheck_corruption().unwrap();
+    assert!(!subject.reader.is_corrupted());
     subject.check_all();
 }
 
@@ -561,9 +561,9 @@ fn page_with_a_changed_row_is_refused() {
     assert!(ExportedPage::decode(bytes.into()).is_err());
 }
 
-/// Reads are answered from the cache, and would not notice the damage before the next start.
+/// Reads are answered from the cache, and would not notice the corruption before the next start.
 #[test]
-fn scrubbing_finds_damage_behind_the_cache() {
+fn scrubbing_finds_corruption_behind_the_cache() {
     let mut subject = Subject::new();
     subject.apply((0..30).map(|it| put(it, vec![it as u8; 900])).collect());
     subject.flush().unwrap();
@@ -571,8 +571,8 @@ fn scrubbing_finds_damage_behind_the_cache() {
     subject.scrub().unwrap();
     let file = subject.disk.bytes(STORE_PATH).unwrap();
     subject.disk.flip(STORE_PATH, 8 * file.windows(9).position(|it| it == [29; 9]).unwrap() as u64);
-    assert!(matches!(subject.scrub(), Err(StoreError::Damaged { .. })));
-    assert!(subject.reader.is_damaged());
+    assert!(matches!(subject.scrub(), Err(StoreError::Corrupted { .. })));
+    assert!(subject.reader.is_corrupted());
 }
 
 /// A store with 120 kB of rows that are deleted in its buffer, and with a row behind them, on a disk that is low.
@@ -627,7 +627,7 @@ fn crash_on_a_low_disk_loses_no_row() {
         subject.replay(0);
         subject.flush().unwrap();
         subject.check_all();
-        assert!(!subject.reader.is_damaged(), "{n_changes}");
+        assert!(!subject.reader.is_corrupted(), "{n_changes}");
         if is_complete {
             return;
         }
@@ -635,7 +635,7 @@ fn crash_on_a_low_disk_loses_no_row() {
 }
 
 #[test]
-fn file_that_is_deleted_or_replaced_while_it_is_open_is_damage() {
+fn file_that_is_deleted_or_replaced_while_it_is_open_is_corruption() {
     let mut subject = Subject::new();
     let copies = [1, 2].map(|number| {
         subject.apply(vec![put(number, "value")]);
@@ -644,14 +644,14 @@ fn file_that_is_deleted_or_replaced_while_it_is_open_is_damage() {
     });
     subject.disk.lose(STORE_PATH);
     assert!(subject.scrub().is_err());
-    subject.reader.recheck_damage().unwrap();
-    assert_eq!(subject.reader.damage(), ["store/rows.redb is damaged: it is missing"]);
+    subject.reader.recheck_corruption().unwrap();
+    assert_eq!(subject.reader.corruption(), ["store/rows.redb is corrupted: it is missing"]);
     subject.check_all();
-    for (copy, is_damaged) in copies.iter().zip([true, false]) {
+    for (copy, is_corrupted) in copies.iter().zip([true, false]) {
         subject.disk.put(STORE_PATH, 0, copy);
-        assert_eq!(subject.store.check_file().is_err(), is_damaged);
-        subject.reader.recheck_damage().unwrap();
-        assert_eq!(subject.reader.is_damaged(), is_damaged);
+        assert_eq!(subject.store.check_file().is_err(), is_corrupted);
+        subject.reader.recheck_corruption().unwrap();
+        assert_eq!(subject.reader.is_corrupted(), is_corrupted);
         subject.disk.lose(STORE_PATH);
     }
 }
@@ -687,7 +687,7 @@ fn rewritten_file_has_all_rows_and_no_deleted_bytes() {
     assert!(has_secret(&subject.disk), "a free page has the row");
 
     subject.disk.set_free_bytes(4 << 10);
-    assert!(matches!(subject.store.rewrite(), Err(StoreError::NoRoomForCopy { .. })));
+    assert!(matches!(subject.store.rewrite(), Err(StoreError::NoCapacityForCopy { .. })));
     subject.disk.set_free_bytes(1 << 30);
     let mut n_steps = 0;
     while !subject.store.rewrite().unwrap() {

@@ -36,7 +36,8 @@ impl Store {
     /// # Errors
     /// As [`Store::get`].
     pub fn export(&self, start: Bytes, bytes_max: usize) -> Result<ExportedPage, StoreError> {
-        let limits = PageLimits { n_rows_max: PAGE_ROWS_MAX, bytes_max, ends_before_damage: true };
+        let limits =
+            PageLimits { n_rows_max: PAGE_ROWS_MAX, bytes_max, ends_before_corruption: true };
         let (base, page) = self.scan_keys(start.clone()..key::END, limits)?;
         let rows = page.rows.into_iter().collect();
         Ok(ExportedPage {
@@ -88,7 +89,7 @@ impl Store {
         let replaced = self.layers().install(Arc::new(file));
         // Their memory is freed after the lock is released.
         drop(replaced);
-        self.end_damage(&files);
+        self.end_corruption(&files);
         Ok(None)
     }
 

@@ -32,7 +32,7 @@ pub(crate) struct PageLimits {
     /// The page ends after the row with which its keys and values exceed this size.
     pub(crate) bytes_max: usize,
     /// Whether the page ends before a row that cannot be read. Otherwise such a row fails the whole scan.
-    pub(crate) ends_before_damage: bool,
+    pub(crate) ends_before_corruption: bool,
 }
 
 /// The result of [`View::scan`].
@@ -87,7 +87,7 @@ impl<'a> View<'a> {
         };
         for row in self.rows(keys.clone(), direction) {
             let row = match row {
-                Err(error) if limits.ends_before_damage && !page.rows.is_empty() => {
+                Err(error) if limits.ends_before_corruption && !page.rows.is_empty() => {
                     page.has_more = true;
                     return Ok(Scan { page, tombstone_runs: runs, error: Some(error) });
                 }

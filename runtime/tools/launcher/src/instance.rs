@@ -116,7 +116,7 @@ pub(crate) async fn stop(
         let told = daemon.started().and_then(|process| told_drain_timeout(process.pid, &listed));
         let (signal, drain_timeout) = match instance.record() {
             Ok(record) => (record.stop_signal, record.drain_timeout),
-            // A damaged record must not keep any instance running.
+            // A corrupted record must not keep any instance running.
             Err(_) => (StopSignal::Term, DRAIN_TIMEOUT),
         };
         (daemon, signal, drain_timeout.max(told.unwrap_or_default()))

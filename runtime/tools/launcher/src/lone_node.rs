@@ -22,7 +22,7 @@ const PARTS: [&str; 18] = [
     "outbox.jsonl",
     "running",
     "peers",
-    "DAMAGED",
+    "CORRUPTED",
     "RESTORING",
     "COMPACTED",
     "WIPED",

@@ -99,7 +99,7 @@ mod tests {
             assert_eq!(owner(), None, "{left:?}");
         }
         let held = File::open(&path).unwrap();
-        held.lock();
+        held.lock().unwrap();
         assert_eq!(owner(), Some(own));
         assert!(!is_suspended(own));
         drop(held);

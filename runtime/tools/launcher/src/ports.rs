@@ -29,8 +29,8 @@ pub fn choose(first: u16, n_nodes: u16) -> Result<Vec<u16>, LaunchError> {
     if first == 0 {
         return (0..n_nodes).map(|_| free_row(&mut open)).collect();
     }
-    let has_room = |port: &u16| port.checked_add(PORTS_PER_NODE - 1).is_some();
-    let ports = (0..n_nodes).map(|idx| first.checked_add(idx * STEP).filter(has_room));
+    let has_capacity = |port: &u16| port.checked_add(PORTS_PER_NODE - 1).is_some();
+    let ports = (0..n_nodes).map(|idx| first.checked_add(idx * STEP).filter(has_capacity));
     let ports: Option<Vec<u16>> = ports.collect();
     let ports = ports.ok_or(LaunchError::TooFewPorts { first, n_nodes })?;
     for port in ports.iter().flat_map(|port| row(*port)) {

@@ -101,6 +101,6 @@ fn describe(envelope: Option<Envelope>) -> String {
         return format!("from {from}: {:.600}", format!("{message:?}"));
     };
     let [after, through] =
-        [pack.after, pack.through].map(|it| format!("{}/{}", it.era, it.place.index));
+        [pack.after, pack.through].map(|it| format!("{}/{}", it.restore_epoch, it.place.index));
     format!("from {from}: pack {after}..{through} {:?}", ids_in(&message))
 }

@@ -64,7 +64,7 @@ pub(crate) fn check_pools(
     let largest = model.running.iter().map(|it| it.n_bytes).max().unwrap_or_default();
     if n_bytes - largest > n_bytes_max {
         return Err(format!(
-            "I29: handlers hold {n_bytes} bytes, and the group's share is {n_bytes_max}"
+            "I29: handlers hold {n_bytes} bytes, and the group's quota is {n_bytes_max}"
         ));
     }
     if model.unsettled.len() <= n_events_max {

@@ -254,7 +254,7 @@ impl Moment<'_> {
         stats.turn_checks += u64::from(!self.model.running.is_empty());
         let later =
             self.model.recent.iter().filter(|it| it.started_us > since_us + PATIENCE_US / 2);
-        // A new leader reads only as far as its cache has room. It finds an event that failed under
+        // A new leader reads only as far as its cache has capacity. It finds an event that failed under
         // its predecessor when the earlier events of the log have left the cache.
         let may_be_unread = self.workload.payload_bytes < PAYLOAD_BYTES_DEFAULT
             && event.failures.last().is_some_and(|failure| failure.at_us < self.from_us);

@@ -21,7 +21,7 @@ struct Known {
 }
 
 impl Steps {
-    /// The disk of a node was damaged, so it may go back.
+    /// The disk of a node was corrupted, so it may go back.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.known.remove(&node);
     }

@@ -1,6 +1,6 @@
 //! Flips bits in the files of a stopped node, which must then refuse to start or lose nothing.
 //!
-//! All acknowledged data is before a mark, so damage to it must not be taken for a torn write.
+//! All acknowledged data is before a mark, so corruption to it must not be taken for a torn write.
 
 use tidings_log::MemoryDisk;
 use tidings_log::disk::Disk;

@@ -114,10 +114,12 @@ impl<'a> Node<'a> {
     pub(crate) fn rows(&self) -> Result<ExportedPage, Stop> {
         let export = |start| self.replica().store().export(start, usize::MAX);
         let page = export(bytes::Bytes::new())?;
-        // A page ends before damage, and the read of the next page reports it.
+        // A page ends before corruption, and the read of the next page reports it.
         if let Some(start) = page.next() {
             export(start)?;
-            return Err(Stop::wrong("a page of rows has ended early, although no damage follows"));
+            return Err(Stop::wrong(
+                "a page of rows has ended early, although no corruption follows",
+            ));
         }
         Ok(page)
     }
@@ -255,7 +257,7 @@ impl<'a> Node<'a> {
                 effects.iter().try_for_each(|effect| self.applied(effect))?;
             }
             NodeOutput::Note(_) => {}
-            NodeOutput::Damaged(damage) => return Err(Stop::wrong(damage.to_string())),
+            NodeOutput::Corrupted(corruption) => return Err(Stop::wrong(corruption.to_string())),
             NodeOutput::Process(output) => {
                 inputs.extend(self.execute_of_process(output)?.map(NodeInput::Process))
             }

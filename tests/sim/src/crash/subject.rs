@@ -57,8 +57,8 @@ impl From<StoreError> for Stop {
         match error {
             StoreError::Io { .. }
             | StoreError::SyncFailed { .. }
-            | StoreError::NoRoomForCopy { .. } => Self::Disk(error.to_string()),
-            StoreError::Damaged { .. } | StoreError::Foreign { .. } => {
+            | StoreError::NoCapacityForCopy { .. } => Self::Disk(error.to_string()),
+            StoreError::Corrupted { .. } | StoreError::Foreign { .. } => {
                 Self::Refused(error.to_string())
             }
             StoreError::CatchingUp { .. } => Self::Wrong(error.to_string()),

@@ -89,7 +89,7 @@ fn fill(node: &mut Node<'_>) -> Result<(), Stop> {
             source: "test".to_owned(),
             after,
             through: after + 1,
-            bookmarks: [].into(),
+            source_offsets: [].into(),
             sections,
         }
     };

@@ -88,15 +88,15 @@ fn every_situation_occurs() {
         ("expired_tickets", stats.expired_tickets, 10),
         ("surplus_ticket_answers", stats.surplus_ticket_answers, 20),
         ("forbidden_ticket_answers", stats.forbidden_ticket_answers, 10),
-        ("objections", stats.objections, 1),
+        ("rejections", stats.rejections, 1),
         ("reused_ids", stats.reused_ids, 3),
         ("refused_instances", stats.refused_instances, 1),
         ("forbidden_writes", stats.forbidden_writes, 20),
         ("closings", stats.closings, 2),
         ("counted_crashes", stats.counted_crashes, 20),
         ("erased_events", stats.erased_events, 50),
-        ("emits_at_share", stats.emits_at_share, 50),
-        ("backlogs_at_share", stats.backlogs_at_share, 3),
+        ("emits_at_quota", stats.emits_at_quota, 50),
+        ("backlogs_at_quota", stats.backlogs_at_quota, 3),
         ("wipes", stats.wipes, 10),
     ];
     let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();

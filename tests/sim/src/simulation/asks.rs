@@ -44,7 +44,7 @@ pub(crate) struct Asking {
     pub(crate) model: Asks,
     doubted: Vec<DoubtedSuccess>,
     /// Those that a leader has turned into failures. Until the next attempt, their members can still report them to the
-    /// next leader, which may have no objection.
+    /// next leader, which may have no rejection.
     objected: Vec<DoubtedSuccess>,
 }
 
@@ -180,13 +180,13 @@ impl Simulation {
             && self.admin.groups().contains(&ASKED_GROUP)
             && sections.is_empty()
             && !self.is_calm
-            && (may_be_doubted || !self.plan.may_lack_room());
+            && (may_be_doubted || !self.plan.may_lack_capacity());
         if may_ask && self.rng.percent(12) {
             match self.ask(at, delivery) {
                 DeliveryResult::DoneEmitting(asked) => sections = asked,
                 refused => return refused,
             }
-            is_doubted = self.plan.may_lack_room();
+            is_doubted = self.plan.may_lack_capacity();
         }
         if group == ASKED_GROUP {
             sections.extend(self.reply(delivery));
@@ -349,7 +349,7 @@ impl Simulation {
         let failed: Vec<_> =
             self.asking.doubted.extract_if(.., |it| it.is_of(group, place)).collect();
         for success in failed {
-            self.stats.objections += 1;
+            self.stats.rejections += 1;
             self.record.correct_outcome(success.n_lines, HandlerOutcome::Again);
             let after = Duration::ZERO;
             let class = FailureClass::Error;

@@ -21,7 +21,7 @@ use tidings_types::sync::ByteGate;
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::{Exit, Running, Store};
 use crate::process::AnyProcess;
-use crate::simulation::disk_shares::scaled_limits;
+use crate::simulation::disk_quotas::scaled_limits;
 use crate::simulation::{MS, SECOND, Simulation};
 use crate::workers::GroupEvent;
 
@@ -166,10 +166,10 @@ impl Simulation {
         let options = ReplicaOptions::new(node, seed);
         let flush_bytes = self.plan.flush_bytes;
         let buffer_bytes_max = self.plan.buffer_bytes_max();
-        let share_limits =
-            if self.plan.shortage.is_some() { scaled_limits } else { options.share_limits };
+        let quota_limits =
+            if self.plan.shortage.is_some() { scaled_limits } else { options.quota_limits };
         let options = ReplicaOptions {
-            share_limits,
+            quota_limits,
             uncommitted_bytes_max,
             gathers_sections: true,
             retention,

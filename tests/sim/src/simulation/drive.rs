@@ -56,7 +56,7 @@ impl Simulation {
                 self.execute_outputs(at, out);
                 self.note_leader_time(at, now.wall_ms);
             }
-            self.invalidate_without_room(at);
+            self.invalidate_without_capacity(at);
             let has_delivered = self.deliver(at);
             self.update_member_lease(at);
             if !has_delivered && is_done {
@@ -123,7 +123,7 @@ impl Simulation {
                 }
                 NodeOutput::Run(task) => self.run_task(at, task),
                 NodeOutput::Process(output) => self.execute_process_output(at, output),
-                NodeOutput::Damaged(damage) => return self.damaged(at, &damage),
+                NodeOutput::Corrupted(corruption) => return self.corrupted(at, &corruption),
                 NodeOutput::Note(note) => self.node_note(at, note),
             }
         }
@@ -294,7 +294,7 @@ impl Simulation {
                 | DiskTask::Compact { .. }
                 | DiskTask::StoreEvents { .. }
                 | DiskTask::SalvageEvents(_)
-                | DiskTask::MendArchive { .. }
+                | DiskTask::RepairArchive { .. }
                 | DiskTask::RebuildIndex { .. }
                 | DiskTask::AnswerRepair { .. },
             ) => {

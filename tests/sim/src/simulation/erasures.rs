@@ -123,10 +123,10 @@ impl Simulation {
         if (before.0, before.2) != (start, wiped) {
             self.stats.wipes += u64::from(wiped > before.2);
             // Later entries may repeat erased events, and need another wipe.
-            // After a damaged frame, the entries of the bytes are unknown.
-            let is_rotten = self.node(at).is_rotten;
+            // After a corrupted frame, the entries of the bytes are unknown.
+            let has_bit_rot = self.node(at).has_bit_rot;
             let is_unknown =
-                |it: &Remains| is_rotten && it.entry.is_none() && it.is_among_entries();
+                |it: &Remains| has_bit_rot && it.entry.is_none() && it.is_among_entries();
             self.require(self.check_files(at, |it| it.entry <= Some(wiped) && !is_unknown(it)));
         }
     }

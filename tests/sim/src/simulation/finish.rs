@@ -41,7 +41,7 @@ impl Simulation {
         match unfinished {
             None if self.may_fork => {
                 let has_leader = self.nodes.iter().any(Node::leads);
-                self.stats.standstills += u64::from(!has_leader);
+                self.stats.stalls += u64::from(!has_leader);
                 self.is_done = true;
             }
             None if self.plan.closes_instances && !is_closing => {
@@ -58,7 +58,7 @@ impl Simulation {
 
     /// Describes work that is not done yet.
     fn unfinished(&mut self) -> Option<String> {
-        if self.stores().into_iter().any(|at| self.node(at).is_rotten) {
+        if self.stores().into_iter().any(|at| self.node(at).has_bit_rot) {
             let is_late = self.now_us > self.plan.load_us + DRAIN_US;
             return if is_late {
                 self.unhealed()
@@ -73,7 +73,7 @@ impl Simulation {
             let replicas: String = stores.iter().map(|at| self.describe_replica(*at)).collect();
             return Some(format!("{} replicas lead{replicas}", leaders.len()));
         };
-        if let Some(alarm) = self.false_standstill() {
+        if let Some(alarm) = self.false_stall() {
             return Some(alarm);
         }
         if let Some(backlog) = self.unworked_backlog(leader) {
@@ -245,9 +245,11 @@ impl Simulation {
         };
         if let Some(next) = page.next() {
             // A page also ends early after a failed sync, because the store then reads nothing more from its file.
-            let is_unreadable = self.node(at).is_rotten || rows.export(next, usize::MAX).is_err();
+            let is_unreadable = self.node(at).has_bit_rot || rows.export(next, usize::MAX).is_err();
             assert!(is_unreadable, "the rows of a run fit into one page");
-            return Some(StoreError::Damaged { why: "only its first rows can be read".to_owned() });
+            return Some(StoreError::Corrupted {
+                why: "only its first rows can be read".to_owned(),
+            });
         }
         let index = page.last_write.index.get();
         let compared = self.agreement.rows(self.id(at), index, page.rows);

@@ -181,7 +181,7 @@ impl Simulation {
 
     /// Ends a job that has waited too long for its steps. That needs a fault.
     pub(crate) fn job_overdue(&mut self, at: usize, key: WorkerKey, run: u64) {
-        let quiet_from_us = self.quiet_from_us().filter(|_| !self.plan.may_lack_room());
+        let quiet_from_us = self.quiet_from_us().filter(|_| !self.plan.may_lack_capacity());
         let Some((job, delivery)) = self.job(at, key, run) else { return };
         if quiet_from_us.is_some_and(|from_us| from_us <= job.started_us) {
             let event = GroupEvent::of(key.group, &delivery);

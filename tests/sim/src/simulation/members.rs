@@ -1,8 +1,8 @@
 //! Raft membership: replicas are added, removed and replaced.
 
 use tidings_checker::history::HistoryEvent;
-use tidings_log::damage_marker::mark;
-use tidings_replica::Damage;
+use tidings_log::corruption_marker::mark;
+use tidings_replica::Corruption;
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
 use tidings_types::offset::LogIndex;
@@ -20,7 +20,7 @@ impl Simulation {
         if self.leaders.n_terms() == 0
             || self.node(at).disk.is_none()
             || self.node(at).is_gone
-            || self.has_damaged_disk()
+            || self.has_corrupted_disk()
         {
             return;
         }
@@ -29,18 +29,18 @@ impl Simulation {
         self.replace_node(at);
     }
 
-    /// A replica reports that its log is damaged, which is valid only after a rollback. It stops,
+    /// A replica reports that its log is corrupted, which is valid only after a rollback. It stops,
     /// and the operator replaces it, unless the history may have forked.
-    pub(crate) fn damaged(&mut self, at: usize, damage: &Damage) {
+    pub(crate) fn corrupted(&mut self, at: usize, corruption: &Corruption) {
         let id = self.id(at);
         if !self.node(at).is_rolled_back && !self.may_fork {
-            return self.fail(format!("{id} reports damage: {damage}"));
+            return self.fail(format!("{id} reports corruption: {corruption}"));
         }
-        self.trace.line(self.now_us, || format!("{id} is damaged: {damage}"));
-        self.stats.damages += 1;
+        self.trace.line(self.now_us, || format!("{id} is corrupted: {corruption}"));
+        self.stats.corruptions += 1;
         self.kill(at);
         let disk = self.node(at).disk.as_ref();
-        let marked = disk.map(|disk| mark(disk, &damage.to_string()));
+        let marked = disk.map(|disk| mark(disk, &corruption.to_string()));
         if self.may_fork {
             self.node_mut(at).is_gone = true;
             return;
@@ -48,7 +48,7 @@ impl Simulation {
         assert!(matches!(marked, Some(Ok(()))), "no fault is planned for its disk");
         self.start(at);
         if self.node(at).running.is_some() {
-            return self.fail(format!("{id} restarts although it is damaged"));
+            return self.fail(format!("{id} restarts although it is corrupted"));
         }
         self.replace_node(at);
     }
@@ -73,7 +73,7 @@ impl Simulation {
         let is_store = self.node(at).disk.is_some() && !self.node(at).is_gone;
         let others: Vec<usize> = self.stores().into_iter().filter(|other| *other != at).collect();
         let Some(other) = self.rng.pick(&others).filter(|_| is_store) else { return };
-        if !self.has_damaged_disk() {
+        if !self.has_corrupted_disk() {
             let nodes = vec![self.id(at), self.id(other)];
             self.admin.request(AdminRequest::Remove(nodes, None));
         }

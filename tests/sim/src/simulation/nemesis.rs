@@ -14,15 +14,15 @@ const DRAIN_POLL_US: u64 = 10 * MS;
 /// Number of partitions of a flapping cut.
 const FLAPS: u64 = 4;
 /// The time by which rot is postponed while the cluster has not recovered from another fault.
-const ROT_RETRY_US: u64 = 300 * MS;
+const BIT_ROT_RETRY_US: u64 = 300 * MS;
 
 impl Simulation {
     pub(crate) fn inject(&mut self, fault: Fault) {
         if self.is_calm {
             return;
         }
-        if matches!(fault, Fault::Rot(..)) && !self.can_rot() {
-            return self.after(ROT_RETRY_US, SimEvent::Fault(fault));
+        if matches!(fault, Fault::BitRot(..)) && !self.allows_bit_rot() {
+            return self.after(BIT_ROT_RETRY_US, SimEvent::Fault(fault));
         }
         self.trace.line(self.now_us, || format!("fault: {}", fault.text()));
         let hit = match fault {
@@ -75,8 +75,10 @@ impl Simulation {
             }),
             Fault::Flip(target, down_us) => self.each(target, |sim, at| sim.flip(at, down_us)),
             Fault::FlipAfterAck => self.prepare_flip(),
-            Fault::DamageArchive(target) => self.each(target, Self::damage_archive),
-            Fault::Rot(stopped_percent, down_us) => self.rot(stopped_percent, down_us),
+            Fault::CorruptArchive(target) => self.each(target, Self::corrupt_archive),
+            Fault::BitRot(stopped_percent, down_us) => {
+                self.inject_bit_rot(stopped_percent, down_us)
+            }
             Fault::Revoke(for_us) => {
                 self.each(FaultTarget::Instance, |sim, at| sim.revoke(at, for_us))
             }

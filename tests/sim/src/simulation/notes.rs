@@ -64,7 +64,7 @@ impl Simulation {
                     self.isolation_began();
                 }
             }
-            NodeNote::ShareExceeded(..) => {
+            NodeNote::QuotaExceeded(..) => {
                 unreachable!("simulated credentials have no publish rate")
             }
         }

@@ -379,7 +379,7 @@ impl Simulation {
         }
         let buffer_high_us = self.scheduling.buffer_high_us;
         self.check_timers(from_us.max(buffer_high_us));
-        let is_throttled = self.is_any_buffer_high() || self.is_state_at_its_share();
+        let is_throttled = self.is_any_buffer_high() || self.is_state_at_its_quota();
         for group in self.admin.groups().to_vec() {
             let workers = self.workers_of(group);
             let Self { scheduling, plan, stats, now_us, .. } = self;

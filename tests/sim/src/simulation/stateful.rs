@@ -195,9 +195,9 @@ impl Simulation {
         }
     }
 
-    /// Allows the rejection of all outcomes if the leader has no room for state. While the disks are full, a leader
+    /// Allows the rejection of all outcomes if the leader has no capacity for state. While the disks are full, a leader
     /// drops the outcomes that make a row larger.
-    pub(crate) fn invalidate_without_room(&mut self, at: usize) {
+    pub(crate) fn invalidate_without_capacity(&mut self, at: usize) {
         let may_be_full =
             self.plan.is_stateful && (self.stats.disk_errors > 0 || self.plan.shortage.is_some());
         let Some(running) = self.running_mut(at).filter(|_| may_be_full) else { return };
@@ -206,7 +206,7 @@ impl Simulation {
             && running
                 .process
                 .as_node()
-                .is_some_and(|it| it.replica().state_room_bytes(STATEFUL_GROUP) == 0)
+                .is_some_and(|it| it.replica().state_capacity_bytes(STATEFUL_GROUP) == 0)
         {
             self.invalidate(None);
         }

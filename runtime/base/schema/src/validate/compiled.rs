@@ -1,12 +1,12 @@
-//! The compiled schemas of a node. A short text can need much memory, so each credential has a share of it.
+//! The compiled schemas of a node. A short text can need much memory, so each credential has a quota of it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 use tidings_types::name::CredentialName;
+use tidings_types::quota::{Quota, Usage};
 use tidings_types::schema::RegisteredSchema;
-use tidings_types::share::{Share, Usage};
 
 use crate::validate::schema::{InvalidSchema, Schema};
 
@@ -42,7 +42,7 @@ impl CompiledSchemas {
         entries.retain(|_, entry| entry.text.strong_count() > 0);
         if credential.is_some() {
             let held = entries.values().map(|it| (it.credential == *credential, it.schema.n_bytes));
-            Share::CompiledSchemaBytes.check(
+            Quota::CompiledSchemaBytes.check(
                 COMPILED_BYTES_MAX,
                 Usage::of(held),
                 schema.n_bytes,
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_has_a_share_of_the_memory_until_its_schemas_are_deleted() {
+    fn a_credential_has_a_quota_of_the_memory_until_its_schemas_are_deleted() {
         let compiled = CompiledSchemas::default();
         let schemas = ["noise"; 20].map(registered);
         assert_eq!(schemas.iter().filter(|it| compiled.compile(it).is_ok()).count(), 15);

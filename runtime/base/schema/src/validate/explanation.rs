@@ -9,7 +9,7 @@ use tidings_api::FieldError;
 
 use crate::validate::complexity::Complexity;
 use crate::validate::field_errors::{field_errors, in_payload};
-use crate::validate::meter::{self, ErrorRoom};
+use crate::validate::meter::{self, ErrorCapacity};
 use crate::validate::metered_json::{Metered, MeteredJson};
 
 /// The memory of the errors after which the validator is stopped.
@@ -30,13 +30,14 @@ pub(crate) fn explain(
     complexity: Complexity,
     payload: JsonTextNode<'_>,
 ) -> Vec<FieldError> {
-    let Some(room) = meter::allow_slow_work().then(|| room(complexity, payload)).flatten() else {
+    let Some(capacity) = meter::allow_slow_work().then(|| capacity(complexity, payload)).flatten()
+    else {
         return vec![in_payload("", TOO_LARGE)];
     };
-    if let Ok(all) = meter::limit_errors(room, || validator.iter_errors(Metered(payload))) {
+    if let Ok(all) = meter::limit_errors(capacity, || validator.iter_errors(Metered(payload))) {
         return field_errors(all);
     }
-    match meter::limit_errors(room, || validator.validate(Metered(payload)).err()) {
+    match meter::limit_errors(capacity, || validator.validate(Metered(payload)).err()) {
         Ok(first) => field_errors(first.into_iter()),
         // The first error is a union with the errors of all its branches. It was found before they were made.
         Err(union) => {
@@ -47,14 +48,14 @@ pub(crate) fn explain(
 
 /// The memory that the errors of a payload may take before the validator is stopped. `None` if a stop would come too
 /// late: the validator still applies each subschema to the values that it has entered.
-fn room(complexity: Complexity, payload: JsonTextNode<'_>) -> Option<ErrorRoom> {
+fn capacity(complexity: Complexity, payload: JsonTextNode<'_>) -> Option<ErrorCapacity> {
     let Complexity { n_subschemas, n_required, n_quoted_bytes, is_recursive } = complexity;
     let Depth { n_levels, n_pointer_bytes } = Depth::of(payload);
     let n_bytes_each = ERROR_BYTES + n_pointer_bytes + n_quoted_bytes;
     let n_recursions = if is_recursive { n_levels } else { 0 };
     let n_late_errors = (n_subschemas + n_required).saturating_mul(1 + n_recursions);
     (n_recursions <= LEVELS_MAX && n_late_errors <= LATE_ERRORS_BYTES_MAX / n_bytes_each)
-        .then_some(ErrorRoom { n_bytes_left: ERRORS_BYTES_MAX, n_bytes_each })
+        .then_some(ErrorCapacity { n_bytes_left: ERRORS_BYTES_MAX, n_bytes_each })
 }
 
 /// The most steps, and the most bytes, of any JSON Pointer into a value.

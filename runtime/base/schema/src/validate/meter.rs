@@ -37,14 +37,14 @@ struct Meter {
 
 /// The memory that the errors of a validation may take.
 #[derive(Clone, Copy)]
-pub(crate) struct ErrorRoom {
+pub(crate) struct ErrorCapacity {
     pub(crate) n_bytes_left: usize,
     /// The memory of one error, without the parts of the payload that it quotes.
     pub(crate) n_bytes_each: usize,
 }
 
 thread_local! {
-    static ERROR_ROOM: Cell<Option<ErrorRoom>> = const { Cell::new(None) };
+    static ERROR_CAPACITY: Cell<Option<ErrorCapacity>> = const { Cell::new(None) };
     static METER: Cell<Option<Meter>> = const { Cell::new(None) };
     /// The steps that are left until the next reading of the clock. It is apart from the meter, so that a step is
     /// cheap.
@@ -57,7 +57,7 @@ struct Measuring;
 impl Drop for Measuring {
     fn drop(&mut self) {
         METER.set(None);
-        ERROR_ROOM.set(None);
+        ERROR_CAPACITY.set(None);
     }
 }
 
@@ -72,21 +72,25 @@ pub(crate) fn measure<T>(budget: Budget, check: impl FnOnce() -> T) -> T {
     check()
 }
 
-/// Runs a validation that makes errors. Returns `Err` if they have filled their room. All later work was then left
+/// Runs a validation that makes errors. Returns `Err` if they have filled their capacity. All later work was then left
 /// out, so the later errors mean nothing.
-pub(crate) fn limit_errors<T>(room: ErrorRoom, validate: impl FnOnce() -> T) -> Result<T, T> {
-    ERROR_ROOM.set(Some(room));
+pub(crate) fn limit_errors<T>(
+    capacity: ErrorCapacity,
+    validate: impl FnOnce() -> T,
+) -> Result<T, T> {
+    ERROR_CAPACITY.set(Some(capacity));
     let errors = validate();
     let result = if is_full_of_errors() { Err(errors) } else { Ok(errors) };
-    ERROR_ROOM.set(None);
+    ERROR_CAPACITY.set(None);
     result
 }
 
 /// Counts an error that quotes so much of the payload.
 pub(crate) fn spend_on_error(n_quoted_bytes: usize) {
-    let Some(mut room) = ERROR_ROOM.get() else { return };
-    room.n_bytes_left = room.n_bytes_left.saturating_sub(room.n_bytes_each + n_quoted_bytes);
-    ERROR_ROOM.set(Some(room));
+    let Some(mut capacity) = ERROR_CAPACITY.get() else { return };
+    capacity.n_bytes_left =
+        capacity.n_bytes_left.saturating_sub(capacity.n_bytes_each + n_quoted_bytes);
+    ERROR_CAPACITY.set(Some(capacity));
     if is_full_of_errors() {
         STEPS_LEFT.set(0);
     }
@@ -119,7 +123,7 @@ pub(crate) fn allow_slow_work() -> bool {
     !is_exhausted()
 }
 
-/// Updates the elapsed time. Returns `false` if the budget is exhausted, or the room for errors is full.
+/// Updates the elapsed time. Returns `false` if the budget is exhausted, or the capacity for errors is full.
 #[cold]
 pub(crate) fn read_clock() -> bool {
     if is_full_of_errors() {
@@ -147,7 +151,7 @@ pub(crate) fn is_exhausted() -> bool {
 }
 
 fn is_full_of_errors() -> bool {
-    ERROR_ROOM.get().is_some_and(|room| room.n_bytes_left == 0)
+    ERROR_CAPACITY.get().is_some_and(|capacity| capacity.n_bytes_left == 0)
 }
 
 fn exhaust() {

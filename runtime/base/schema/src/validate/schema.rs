@@ -8,8 +8,8 @@ use serde_json::{Map, Value};
 use thiserror::Error;
 use tidings_api::FieldError;
 use tidings_types::limits::SCHEMA_BYTES_MAX;
+use tidings_types::quota::QuotaExceeded;
 use tidings_types::schema::SchemaOwner;
-use tidings_types::share::ShareExceeded;
 
 use crate::formats::{self, INTEGER_FORMATS, TEXT_FORMATS, is_integer_within};
 use crate::subschemas::{ANNOTATIONS, KEY, WRITTEN, descendants, edit_all, pointer_of};
@@ -41,7 +41,7 @@ pub enum InvalidSchema {
     )]
     NoKeyword,
     #[error("schema cannot be used: {0}")]
-    ShareExceeded(#[from] ShareExceeded),
+    QuotaExceeded(#[from] QuotaExceeded),
 }
 
 impl InvalidSchema {

@@ -27,18 +27,27 @@ impl Stamp {
     pub fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split('.').map(|it| u64::from_str_radix(it, 16).ok());
         let epoch = numbers.next()??.try_into().ok()?;
-        let era = numbers.next()??;
+        let restore_epoch = numbers.next()??;
         let index = LogIndex::new(numbers.next()??);
         let at = numbers.next()??.try_into().ok()?;
         let offset = Offset::new(numbers.next()??);
-        Some(Self { epoch, serial: Serial { era, place: LogPlace { index, at }, offset } })
+        Some(Self {
+            epoch,
+            serial: Serial { restore_epoch, place: LogPlace { index, at }, offset },
+        })
     }
 }
 
 impl fmt::Display for Stamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { epoch, serial: Serial { era, place, offset } } = self;
-        write!(f, "{epoch:x}.{era:x}.{:x}.{:x}.{:x}", place.index.get(), place.at, offset.get())
+        let Self { epoch, serial: Serial { restore_epoch, place, offset } } = self;
+        write!(
+            f,
+            "{epoch:x}.{restore_epoch:x}.{:x}.{:x}.{:x}",
+            place.index.get(),
+            place.at,
+            offset.get()
+        )
     }
 }
 
@@ -102,7 +111,10 @@ mod tests {
 
     fn stamp(epoch: u32, index: u64) -> Stamp {
         let place = LogPlace { index: LogIndex::new(index), at: 17 };
-        Stamp { epoch, serial: Serial { era: 1 << 40, place, offset: Offset::new(3 * index) } }
+        Stamp {
+            epoch,
+            serial: Serial { restore_epoch: 1 << 40, place, offset: Offset::new(3 * index) },
+        }
     }
 
     #[test]

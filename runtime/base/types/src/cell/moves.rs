@@ -199,14 +199,14 @@ pub enum MoveRefused {
     NoDiskSpace { cell: u16, n_bytes: u64, spare_bytes: u64 },
     #[error(
         "{n_bytes} bytes of state of the service {service} would move, but its limit in cell {cell} leaves room for \
-         {room_bytes} bytes"
+         {capacity_bytes} bytes"
     )]
-    NoStateRoom { cell: u16, service: GroupName, n_bytes: u64, room_bytes: u64 },
+    NoStateCapacity { cell: u16, service: GroupName, n_bytes: u64, capacity_bytes: u64 },
     #[error(
         "{n_bytes} bytes of dead letters of the service {service} would move, but its quota in cell {cell} leaves \
-         room for {room_bytes} bytes"
+         room for {capacity_bytes} bytes"
     )]
-    NoDeadLetterRoom { cell: u16, service: GroupName, n_bytes: u64, room_bytes: u64 },
+    NoDeadLetterCapacity { cell: u16, service: GroupName, n_bytes: u64, capacity_bytes: u64 },
     #[error("no partitions are moving away from cell {cell}")]
     NoMove { cell: u16 },
     #[error("the partitions are being handed over, so the move can no longer be aborted")]

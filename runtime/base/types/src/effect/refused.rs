@@ -6,12 +6,12 @@ use crate::cell::moves::MoveRefused;
 use crate::cell::{CellConflict, ForeignKey};
 use crate::credential::{Forbidden, TopicPattern};
 use crate::cron::ScheduleRefused;
-use crate::disk_share::{DiskShares, Emission, Holder};
+use crate::disk_quota::{DiskQuotas, Emission, Holder};
 use crate::erasure::ALL_ERASURES_BYTES_MAX;
 use crate::event::EventTiming;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
-    ALL_BOOKMARKS_BYTES_MAX, ALL_HANDED_OVER_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
+    ALL_HANDED_OVER_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SOURCE_OFFSETS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
     ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX,
     GROUP_HANDED_OVER_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX,
     GROUPS_MAX, INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
@@ -19,8 +19,8 @@ use crate::limits::{
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
+use crate::quota::QuotaExceeded;
 use crate::retry::RetryClass;
-use crate::share::ShareExceeded;
 use crate::step::StepRefused;
 use crate::version::ClusterVersion;
 
@@ -90,7 +90,7 @@ pub enum Refused {
     /// An edit changed more than the payload.
     #[error("only the payload of a dead letter can be edited")]
     NotOnlyPayload,
-    /// The quota has no room for the edited payload beside the original payload.
+    /// The quota has no capacity for the edited payload beside the original payload.
     #[error("the service has used up its quota for dead letters; fix their cause and redrive them")]
     DeadLettersFull,
     /// A seek must go to an existing event or to the end of the topic.
@@ -196,15 +196,15 @@ pub enum Refused {
     )]
     TooManySchemas,
     #[error(
-        "the topic has used up its share of the disk, which is {} MiB for its events and as much for its \
+        "the topic has used up its disk quota, which is {} MiB for its events and as much for its \
          scheduled events; `tidings status` says how to free space",
-        .share_bytes >> 20
+        .quota_bytes >> 20
     )]
-    DiskShareUsedUp { share_bytes: u64 },
+    DiskQuotaUsedUp { quota_bytes: u64 },
     #[error("the disk is full; `tidings status` says how to free space")]
     DiskFull,
     #[error(transparent)]
-    ShareExceeded(#[from] ShareExceeded),
+    QuotaExceeded(#[from] QuotaExceeded),
     #[error(
         "the service would read the topic again through its pattern {pattern}; unsubscribe from that pattern"
     )]
@@ -217,7 +217,7 @@ pub enum Refused {
     /// Another reader has stored events of the source, or this batch was stored before.
     #[error("the batch does not continue its source, which is at position {position}")]
     SourceMoved { position: u64 },
-    #[error("limit of {SOURCES_MAX} sources, or of {} MiB for their positions, reached", ALL_BOOKMARKS_BYTES_MAX >> 20)]
+    #[error("limit of {SOURCES_MAX} sources, or of {} MiB for their positions, reached", ALL_SOURCE_OFFSETS_BYTES_MAX >> 20)]
     TooManySources,
     #[error(transparent)]
     Cron(Box<ScheduleRefused>),
@@ -239,7 +239,7 @@ pub enum Refused {
     NeedsUpgrade { needed: ClusterVersion },
     /// It concerns one request. The other events of its batch are stored.
     #[error(
-        "the caller has used up its share of open requests to this service, which is at most a quarter of {} MiB; \
+        "the caller has used up its quota of open requests to this service, which is at most a quarter of {} MiB; \
          try again when the service has answered some of them",
         OPEN_REQUESTS_BYTES_MAX >> 20
     )]
@@ -257,7 +257,7 @@ pub enum Refused {
     Move(Box<MoveRefused>),
 }
 
-impl DiskShares {
+impl DiskQuotas {
     /// Checks that a topic may get further events, or further scheduled events.
     pub fn check_topic(&self, topic: TopicId, timing: EventTiming) -> Result<(), Refused> {
         // Scheduled events end up in their topic.
@@ -268,7 +268,7 @@ impl DiskShares {
         } else if self.is_disk_full {
             Err(Refused::DiskFull)
         } else {
-            Err(Refused::DiskShareUsedUp { share_bytes: self.share_bytes })
+            Err(Refused::DiskQuotaUsedUp { quota_bytes: self.quota_bytes })
         }
     }
 
@@ -308,7 +308,7 @@ impl Refused {
     /// Whether the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::ShareExceeded(exceeded) => exceeded.share.retry(),
+            Self::QuotaExceeded(exceeded) => exceeded.quota.retry(),
             Self::Step(refused) => refused.retry(),
             Self::Move(refused) => match **refused {
                 MoveRefused::HandingOver => RetryClass::SameRequest,
@@ -317,7 +317,7 @@ impl Refused {
             Self::ResultExpired { .. } | Self::ProducerExpired => RetryClass::Unknown,
             Self::SequenceGap { .. }
             | Self::ScheduleFull
-            | Self::DiskShareUsedUp { .. }
+            | Self::DiskQuotaUsedUp { .. }
             | Self::DiskFull
             | Self::TooManyInstances
             | Self::TooManyHandOvers

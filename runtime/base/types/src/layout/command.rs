@@ -27,7 +27,7 @@ use crate::attachment::Attachment;
 use crate::codec;
 use crate::credential::{Credential, Expiry, Permissions, Verifier};
 use crate::cron::ScheduleChange;
-use crate::disk_share::DiskShares;
+use crate::disk_quota::DiskQuotas;
 use crate::filter::EventFilters;
 use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
@@ -47,7 +47,7 @@ pub enum Command {
     /// Creates a topic if it does not exist.
     CreateTopic {
         name: TopicName,
-        /// The party towards whose share it counts; `None` for an operator, or a service in a node.
+        /// The party towards whose quota it counts; `None` for an operator, or a service in a node.
         creator: Option<TopicCreator>,
     },
     /// Replaces the retention settings of a topic.
@@ -83,7 +83,7 @@ pub enum Command {
         /// The events that the group's service handles. The group also subscribes to the present and later topics of
         /// their patterns.
         types: DeclaredTypes,
-        /// The credential towards whose [shares](crate::share) the group and its new topics count.
+        /// The credential towards whose [quotas](crate::quota) the group and its new topics count.
         credential: Option<CredentialName>,
     },
     /// Removes filters that a group remembers. Their events then no longer wait for a member that handles them, and
@@ -170,7 +170,7 @@ pub enum Command {
         edited: DeadLetterRow,
     },
     /// Delivers dead letters again, ahead of queued events with the same key. It takes the first dead
-    /// letters, as far as the window of redriven events has room.
+    /// letters, as far as the window of redriven events has capacity.
     Redrive {
         group: GroupId,
         /// The entry after which the proposer has read the rows. The command is refused if a later entry
@@ -201,7 +201,7 @@ pub enum Command {
     /// Replaces the limit of a stateful group for its keyed state. A lower limit deletes no state.
     SetStateLimit {
         group: GroupId,
-        /// The new limit; `None` if only the share of the disk limits the state.
+        /// The new limit; `None` if only the disk quota limits the state.
         n_bytes: Option<u64>,
     },
     /// Deletes the state, the timers and the dead letters of a stateful group, and moves the group to the earliest
@@ -241,7 +241,7 @@ pub enum Command {
         /// The new position, which must be higher.
         through: u64,
         /// The reader's new notes on parts of the source, such as its offset in each partition. Other parts keep theirs.
-        bookmarks: BTreeMap<u32, Bytes>,
+        source_offsets: BTreeMap<u32, Bytes>,
         /// Records sections, which may be marked as scheduled.
         sections: Vec<Attachment>,
     },
@@ -300,7 +300,7 @@ pub enum Command {
     /// Lowers the sizes of topics whose events were compressed or removed in the archive. The leader proposes it.
     ShrinkTopics(Vec<ArchivedSize>),
     /// Replaces the holders that may not grow. The leader proposes it whenever they change.
-    SetDiskShares(DiskShares),
+    SetDiskQuotas(DiskQuotas),
 
     // Tickets and asks
     /// Answers the requests whose tickets have reached their deadline, up to a limit for one command.
@@ -361,12 +361,12 @@ pub enum Command {
     /// Ends these hand-overs. A later hand-over of the same event stays.
     EndHandOver { group: GroupId, events: Vec<HandedOverEvent> },
 
-    // Damage
+    // Corruption
     /// Gives up events of which no node has a good copy. Each replica that cannot read them puts gaps in their place.
     GiveUpEvents { topic: TopicId, offsets: Vec<Range<Offset>> },
 }
 
-/// A party that has a [share](crate::share) of the topics. The order is persisted.
+/// A party that has a [quota](crate::quota) of the topics. The order is persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopicCreator {
     Credential(CredentialName),
@@ -496,7 +496,7 @@ impl From<ScheduleChange> for Command {
 }
 
 impl Command {
-    /// Makes a command that takes room in the replicated state count towards the shares of a credential, whichever
+    /// Makes a command that takes room in the replicated state count towards the quotas of a credential, whichever
     /// party it has named before. Other commands stay as they are.
     #[must_use]
     pub fn on_behalf_of(mut self, name: Option<&CredentialName>) -> Self {
@@ -510,7 +510,7 @@ impl Command {
         self
     }
 
-    /// The credential towards whose shares the command counts.
+    /// The credential towards whose quotas the command counts.
     pub const fn credential(&self) -> Option<&CredentialName> {
         match self {
             Self::CreateTopic { creator: Some(TopicCreator::Credential(name)), .. } => Some(name),
@@ -569,7 +569,7 @@ impl Command {
             | Self::ReportWipes { .. }
             | Self::Trim { .. }
             | Self::ShrinkTopics(_)
-            | Self::SetDiskShares(_)
+            | Self::SetDiskQuotas(_)
             | Self::ExpireTickets { .. }
             | Self::DeliverAnswers { .. }
             | Self::SendRequests { .. }
@@ -677,7 +677,7 @@ impl Command {
             | Self::ReportWipes { .. }
             | Self::Trim { .. }
             | Self::ShrinkTopics(_)
-            | Self::SetDiskShares(_)
+            | Self::SetDiskQuotas(_)
             | Self::ExpireTickets { .. }
             | Self::DiscardAsks { .. }
             | Self::Checkpoint

@@ -204,7 +204,7 @@ impl DeadLetterRow {
 }
 
 /// Number of the first rows whose steps together take at most these bytes.
-pub fn n_with_room_for_steps(rows: &[DeadLetterRow], n_bytes_max: usize) -> usize {
+pub fn n_with_capacity_for_steps(rows: &[DeadLetterRow], n_bytes_max: usize) -> usize {
     let mut n_bytes = 0;
     let fits = |row: &&DeadLetterRow| {
         n_bytes += steps_bytes(&row.steps);

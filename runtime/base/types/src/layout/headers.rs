@@ -183,9 +183,9 @@ pub fn put_mirrored(encoded: &[u8], target: &mut Vec<u8>) {
 /// Appends the headers that an event has after it has moved away from the place of this stamp.
 pub fn put_moved(encoded: &[u8], stamp: Stamp, target: &mut Vec<u8>) {
     let name = split_publisher(encoded).map_or("", |(publisher, _)| split_note(publisher).name);
-    let room = usize::from(u8::MAX).saturating_sub(NOTE_START.len() + 1 + name.len());
+    let capacity = usize::from(u8::MAX).saturating_sub(NOTE_START.len() + 1 + name.len());
     let mut stamps: Vec<_> = stamps_of(encoded).chain([stamp]).map(|it| format!(" {it}")).collect();
-    while stamps.len() > STAMPS_MAX || stamps.len() > 2 && stamps.concat().len() > room {
+    while stamps.len() > STAMPS_MAX || stamps.len() > 2 && stamps.concat().len() > capacity {
         stamps.remove(1);
     }
     put_with_note(encoded, &stamps.concat(), target);

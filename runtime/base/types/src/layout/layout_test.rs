@@ -18,7 +18,7 @@ use super::transaction::Transaction;
 use crate::attachment::Attachment;
 use crate::credential::Verifier;
 use crate::cron::ScheduleChange;
-use crate::disk_share::{DiskShares, Holder, Overdraft};
+use crate::disk_quota::{BurstAllowance, DiskQuotas, Holder};
 use crate::event::NewEvent;
 use crate::filter::{EventFilter, EventFilters};
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
@@ -211,12 +211,12 @@ fn publishing() -> impl Strategy<Value = Command> {
         (any::<(u64, u32)>(), prop::collection::vec(attachment(), 0..4))
             .prop_map(|((ask, end), sections)| Command::SendRequests { ask, end, sections }),
         (any::<(String, u64, u64)>(), content()).prop_map(|((source, after, through), section)| {
-            let bookmarks = [(7, section.clone().into())].into();
+            let source_offsets = [(7, section.clone().into())].into();
             Command::AppendFromSource {
                 source,
                 after,
                 through,
-                bookmarks,
+                source_offsets,
                 sections: vec![Bytes::from(section).into()],
             }
         }),
@@ -301,10 +301,16 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
             .prop_map(|(group, n_bytes)| Command::SetDeadLetterQuota { group, n_bytes }),
         (group(), any::<Option<u64>>())
             .prop_map(|(group, n_bytes)| Command::SetStateLimit { group, n_bytes }),
-        (group(), any::<(u64, bool)>()).prop_map(|(group, (share_bytes, is_disk_full))| {
+        (group(), any::<(u64, bool)>()).prop_map(|(group, (quota_bytes, is_disk_full))| {
             let used_up = [Holder::State(group)].into();
-            let overdrafts = [(GroupName::new("ledger").unwrap(), Overdraft::HalfUsed)].into();
-            Command::SetDiskShares(DiskShares { share_bytes, used_up, overdrafts, is_disk_full })
+            let burst_allowances =
+                [(GroupName::new("ledger").unwrap(), BurstAllowance::HalfUsed)].into();
+            Command::SetDiskQuotas(DiskQuotas {
+                quota_bytes,
+                used_up,
+                burst_allowances,
+                is_disk_full,
+            })
         }),
     ]
 }
@@ -451,7 +457,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::ReportWipes { .. } => 36,
         Command::Trim { .. } => 37,
         Command::ShrinkTopics(_) => 38,
-        Command::SetDiskShares(_) => 39,
+        Command::SetDiskQuotas(_) => 39,
         Command::ExpireTickets { .. } => 40,
         Command::DeliverAnswers { .. } => 41,
         Command::SendRequests { .. } => 42,

@@ -331,11 +331,11 @@ pub enum Record {
         key: Bytes,
         next_ms: u64,
     },
-    /// How far the channel of a partition was read, and the entrance of each topic.
+    /// How far the channel of a partition was read, and the ingress topic of each topic.
     Partition {
         partition: u16,
         cursor: ChannelCursor,
-        bookmarks: BTreeMap<TopicId, Bytes>,
+        source_offsets: BTreeMap<TopicId, Bytes>,
     },
     /// The receiver begins to read the channels.
     Acquire,

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use tidings_types::disk_share::{DiskShares, Emission};
+use tidings_types::disk_quota::{DiskQuotas, Emission};
 use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
@@ -33,8 +33,8 @@ pub struct TopicTable {
     /// The services and the clients that have published to each topic through this process.
     publishers: RwLock<BTreeMap<TopicId, BTreeSet<String>>>,
     limits: RwLock<Limits>,
-    /// Whether any share of the disk is used up, which spares each publish the lock of `limits`.
-    is_any_share_used_up: AtomicBool,
+    /// Whether any disk quota is used up, which spares each publish the lock of `limits`.
+    is_any_quota_used_up: AtomicBool,
 }
 
 /// The limits that decide whether a topic takes further events.
@@ -42,7 +42,7 @@ pub struct TopicTable {
 struct Limits {
     /// The topics whose scheduled events have used up their quota.
     full_schedules: BTreeSet<TopicId>,
-    shares: DiskShares,
+    quotas: DiskQuotas,
 }
 
 #[derive(Debug, Default)]
@@ -123,33 +123,33 @@ impl TopicTable {
     }
 
     /// Checks that a topic takes further events, or further scheduled events. `emission` is `None` for a publisher.
-    pub fn check_room(
+    pub fn check_capacity(
         &self,
         topic: TopicId,
         timing: EventTiming,
         emission: Option<&Emission<'_>>,
     ) -> Result<(), Refused> {
-        if timing == EventTiming::Immediate && !self.is_any_share_used_up.load(Ordering::Relaxed) {
+        if timing == EventTiming::Immediate && !self.is_any_quota_used_up.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let Limits { full_schedules, shares } = &*self.limits.read();
+        let Limits { full_schedules, quotas } = &*self.limits.read();
         if timing == EventTiming::Scheduled && full_schedules.contains(&topic) {
             return Err(Refused::ScheduleFull);
         }
         match emission {
-            Some(emission) => shares.check_emission(topic, timing, emission),
-            None => shares.check_topic(topic, timing),
+            Some(emission) => quotas.check_emission(topic, timing, emission),
+            None => quotas.check_topic(topic, timing),
         }
     }
 
     /// Takes the newest limits. This is cheap if nothing has changed.
-    pub fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, shares: &DiskShares) {
+    pub fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, quotas: &DiskQuotas) {
         let known = self.limits.read();
-        if known.full_schedules != *full_schedules || known.shares != *shares {
+        if known.full_schedules != *full_schedules || known.quotas != *quotas {
             drop(known);
             *self.limits.write() =
-                Limits { full_schedules: full_schedules.clone(), shares: shares.clone() };
-            self.is_any_share_used_up.store(!shares.used_up.is_empty(), Ordering::Relaxed);
+                Limits { full_schedules: full_schedules.clone(), quotas: quotas.clone() };
+            self.is_any_quota_used_up.store(!quotas.used_up.is_empty(), Ordering::Relaxed);
         }
     }
 
@@ -166,11 +166,11 @@ impl TopicTable {
 
     /// Records a client over HTTP as a publisher of a topic.
     pub(crate) fn add_client(&self, topic: TopicId, name: Option<&str>) {
-        let has_room = |name: &&str| {
+        let has_capacity = |name: &&str| {
             let known = self.publishers.read();
             known.get(&topic).is_none_or(|it| it.len() < NAMED_PUBLISHERS_MAX || it.contains(*name))
         };
-        self.add_publisher(topic, name.filter(has_room).unwrap_or(UNNAMED_CLIENTS));
+        self.add_publisher(topic, name.filter(has_capacity).unwrap_or(UNNAMED_CLIENTS));
     }
 
     pub fn publishers_of(&self, name: &TopicName) -> Option<BTreeSet<String>> {

@@ -214,7 +214,7 @@ mod tests {
     }
 
     /// The events that were running when a process crashed must be found, and nothing else:
-    /// finished batches, cleared slots and damaged files yield no possible poison events.
+    /// finished batches, cleared slots and corrupted files yield no possible poison events.
     #[test]
     fn running_events_are_found_after_a_crash() {
         let folder = tempfile::tempdir().unwrap();

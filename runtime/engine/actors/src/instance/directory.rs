@@ -152,9 +152,9 @@ fn read_id(dir: &Path) -> io::Result<Option<(GroupOwner, String)>> {
     let (owner, cluster) = line.trim().split_once(' ').unwrap_or_default();
     match GroupOwner::parse(owner) {
         Some(owner @ GroupOwner::Directory(_)) => Ok(Some((owner, cluster.to_owned()))),
-        _ => {
-            Err(io::Error::other(format!("the file {ID_FILE} is damaged; choose a new directory")))
-        }
+        _ => Err(io::Error::other(format!(
+            "the file {ID_FILE} is corrupted; choose a new directory"
+        ))),
     }
 }
 

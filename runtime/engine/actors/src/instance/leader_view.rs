@@ -63,7 +63,7 @@ impl LeaderView {
         catalog.topics.renew(&topics, view.topics);
         catalog.cell.send_replace(view.cell);
         self.has_view.store(true, Ordering::Release);
-        catalog.topics.set_limits(&view.full_schedules, &view.disk_shares);
+        catalog.topics.set_limits(&view.full_schedules, &view.disk_quotas);
         Ok(view.nodes)
     }
 }

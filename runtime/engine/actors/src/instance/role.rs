@@ -106,10 +106,10 @@ impl Role for InstanceRole {
                     self.driver.clocks.time_told(from, asked, reading);
                     return self.agree_on_time();
                 }
-                Some(PeerMessage::Standstill { explanation }) => {
+                Some(PeerMessage::Stall { explanation }) => {
                     // The text can speak of "this node".
                     let explanation = format!("Node {from} reports: {explanation}");
-                    return self.driver.process().condition().note_standstill(explanation);
+                    return self.driver.process().condition().note_stall(explanation);
                 }
                 // Nodes send all other messages only to each other.
                 _ => return,

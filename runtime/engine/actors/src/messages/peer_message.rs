@@ -50,7 +50,7 @@ pub enum PeerMessage {
     /// The sender cannot start before its files are repaired. Until then it answers only the requests of repairs.
     Repairing { reason: String },
     /// From a node to its instances: why it gets nothing committed, and the way out. It is repeated while that lasts.
-    Standstill { explanation: String },
+    Stall { explanation: String },
 }
 
 /// Identifies a link that a node relays for an instance. Events of an earlier link are dropped.

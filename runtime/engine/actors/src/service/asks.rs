@@ -213,7 +213,7 @@ impl Asks {
         let ask = Some(AskPlace { number: draft.number, idx: draft.n_requests });
         let address =
             ReplyAddress { group: group.as_str(), caller: None, asked_ms: call.now_ms, ask };
-        // A queued request gets such headers from the leader, so it must have room for them too.
+        // A queued request gets such headers from the leader, so it must have capacity for them too.
         let headers = address.before(&call.headers_of(&event)?);
         NewEvent { headers: &headers, ..event }.check()?;
         draft.n_requests += 1;

@@ -242,12 +242,12 @@ mod tests {
         let totals = |name: usize| MapTotals { name: name.to_string(), n_entries: 2, n_bytes: 9 };
         let maps = (0..KEY_MAPS_MAX).map(totals).collect();
         let mut row = Row { revision: Some(ORIGIN), maps, ..Row::default() };
-        let has_room = ["a", "b"].map(|name| {
+        let has_capacity = ["a", "b"].map(|name| {
             let mut edits = RowEdits::default();
             edits.entries.set("0", name.to_owned(), None);
             edits.apply(&mut row, ORIGIN, || 0).unwrap();
             inserting("new").apply(&mut row, ORIGIN, || 0).is_ok()
         });
-        assert_eq!(has_room, [false, true]);
+        assert_eq!(has_capacity, [false, true]);
     }
 }

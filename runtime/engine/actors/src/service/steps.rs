@@ -40,7 +40,7 @@ pub enum StepLogError {
     Fenced,
     /// The steps of the group have used up their memory.
     #[error("{0}")]
-    NoRoom(String),
+    NoCapacity(String),
     /// The step exceeds a fixed limit, so it can never be recorded.
     #[error("{0}")]
     TooLarge(String),
@@ -53,7 +53,7 @@ impl From<StepRefused> for StepLogError {
     fn from(refused: StepRefused) -> Self {
         match refused {
             StepRefused::Fenced => Self::Fenced,
-            StepRefused::NoRoom => Self::NoRoom(refused.to_string()),
+            StepRefused::NoCapacity => Self::NoCapacity(refused.to_string()),
             StepRefused::BadName
             | StepRefused::ResultTooLarge { .. }
             | StepRefused::TooMany

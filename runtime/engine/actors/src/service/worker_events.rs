@@ -34,9 +34,9 @@ use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 const RETRY_IN_MIN: Duration = Duration::from_millis(100);
 /// Longest delay that a handler can ask for. An endless delay would mean a paused key.
 const RETRY_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
-/// The delays of an event whose handler emits to a topic without room.
-const ROOM_WAIT_MIN: Duration = Duration::from_secs(1);
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The delays of an event whose handler emits to a topic without capacity.
+const CAPACITY_WAIT_MIN: Duration = Duration::from_secs(1);
+const CAPACITY_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The delays of an event whose handler needs a system that is down. The circuit breaker limits the load on it.
 const OUTAGE_WAIT_MIN: Duration = Duration::from_millis(250);
 const OUTAGE_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -359,9 +359,9 @@ impl WorkerEvents {
         DeliveryResult::Retry { after: after.clamp(RETRY_IN_MIN, RETRY_IN_MAX), class, message }
     }
 
-    /// Result of an attempt whose emitted events have found no room. The event waits for as long as that takes.
-    pub fn wait_for_room(delivery: &Delivery, message: String) -> DeliveryResult {
-        let after = (delivery.failing_for / 2).clamp(ROOM_WAIT_MIN, ROOM_WAIT_MAX);
+    /// Result of an attempt whose emitted events have found no capacity. The event waits for as long as that takes.
+    pub fn wait_for_capacity(delivery: &Delivery, message: String) -> DeliveryResult {
+        let after = (delivery.failing_for / 2).clamp(CAPACITY_WAIT_MIN, CAPACITY_WAIT_MAX);
         DeliveryResult::Retry { after, class: FailureClass::RetryIn, message }
     }
 

@@ -122,7 +122,7 @@ impl BridgeStatus {
         report.set_state(BridgeState::Failing, wall_ms);
     }
 
-    /// Whether the link or an entrance of a cell has stored the messages that gathered at the broker before its turn, or
+    /// Whether the link or an ingress topic of a cell has stored the messages that gathered at the broker before its turn, or
     /// during its last failure. Read models wait for that.
     pub fn has_caught_up(&self) -> bool {
         self.lock().has_caught_up
@@ -339,7 +339,7 @@ mod tests {
         assert_eq!(status.info(90_000).state, BridgeState::Failing, "nothing has succeeded since");
     }
 
-    /// A full topic makes an entrance fail, and that is when its messages grow old.
+    /// A full topic makes an ingress topic fail, and that is when its messages grow old.
     #[test]
     fn the_oldest_unread_message_ages_until_the_lag_is_zero() {
         let status = BridgeStatus::new(BridgeInfo::default());

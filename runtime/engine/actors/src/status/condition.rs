@@ -16,9 +16,9 @@ use crate::status::blockage::Blockage;
 use crate::status::failure::ServiceFailure;
 use crate::time::clock_agreement::ClockStatus;
 
-/// How long the explanation of a standstill counts. Nodes repeat it several times in each second, so it ends by itself
+/// How long the explanation of a stall counts. Nodes repeat it several times in each second, so it ends by itself
 /// when the cluster commits again, or when its node is gone.
-const STANDSTILL_KEPT: Duration = Duration::from_secs(2);
+const STALL_KEPT: Duration = Duration::from_secs(2);
 
 /// The latest failed attempt, crash of a worker, or refusal by the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct LastError {
 }
 
 /// Why a node gets nothing committed, and the way out.
-struct StandstillReport {
+struct StallReport {
     explanation: String,
     /// The monotonic time at which it has arrived.
     at: Duration,
@@ -39,7 +39,7 @@ struct StandstillReport {
 pub struct Condition {
     clock: Arc<dyn Clock>,
     leader: Mutex<Leader>,
-    standstill: Mutex<Option<StandstillReport>>,
+    stall: Mutex<Option<StallReport>>,
     clock_status: Mutex<ClockStatus>,
     /// The result of the last check for blocked handlers.
     blockage: Mutex<Blockage>,
@@ -61,7 +61,7 @@ impl Condition {
         Self {
             clock,
             leader: Mutex::new(Leader::Unknown),
-            standstill: Mutex::default(),
+            stall: Mutex::default(),
             clock_status: Mutex::default(),
             blockage: Mutex::default(),
             is_draining: watch::Sender::new(false),
@@ -85,14 +85,14 @@ impl Condition {
     }
 
     /// Why nothing is committed, and the way out, if a node has just reported that. The text has full sentences.
-    pub fn standstill(&self) -> Option<String> {
-        let report = self.standstill.lock();
-        let current = report.as_ref().filter(|it| self.clock.now() < it.at + STANDSTILL_KEPT);
+    pub fn stall(&self) -> Option<String> {
+        let report = self.stall.lock();
+        let current = report.as_ref().filter(|it| self.clock.now() < it.at + STALL_KEPT);
         current.map(|it| it.explanation.clone())
     }
 
-    pub fn note_standstill(&self, explanation: String) {
-        *self.standstill.lock() = Some(StandstillReport { explanation, at: self.clock.now() });
+    pub fn note_stall(&self, explanation: String) {
+        *self.stall.lock() = Some(StallReport { explanation, at: self.clock.now() });
     }
 
     pub fn clock_status(&self) -> ClockStatus {

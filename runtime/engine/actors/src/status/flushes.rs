@@ -18,7 +18,7 @@ struct Finished {
 
 impl Flushes {
     /// Requests a flush, and waits for its end. That never comes while the relay does not run. Returns `false` if
-    /// rows still wait for room in their topics.
+    /// rows still wait for capacity in their topics.
     pub async fn request(&self) -> bool {
         let mut number = 0;
         self.n_requested.send_modify(|n_requested| {
@@ -35,7 +35,7 @@ impl Flushes {
         *self.n_requested.borrow()
     }
 
-    /// Ends the flushes up to this number. They are not complete if rows wait for room in their topics.
+    /// Ends the flushes up to this number. They are not complete if rows wait for capacity in their topics.
     pub fn finish(&self, number: u64, is_complete: bool) {
         self.finished.send_replace(Finished { number, is_complete });
     }

@@ -292,7 +292,7 @@ impl PublishSpans {
             })
         };
         let mut headers: Vec<_> = events.iter().map(start).collect();
-        if !has_room(events, &headers) {
+        if !has_capacity(events, &headers) {
             headers.clear();
         }
         Self { open: OpenSpans(open), headers }
@@ -313,7 +313,7 @@ impl PublishSpans {
 }
 
 /// Whether the events of a request keep all limits with these headers.
-fn has_room(events: &[NewEvent<'_>], headers: &[TracedHeaders]) -> bool {
+fn has_capacity(events: &[NewEvent<'_>], headers: &[TracedHeaders]) -> bool {
     let mut n_bytes = section_bytes(events);
     for (event, headers) in events.iter().zip(headers) {
         let traced = headers.apply(event);

@@ -127,11 +127,12 @@ impl Arrivals {
                     item.awaited = item.awaited.map(|it| self.group(it).unwrap_or_default());
                 }
             }
-            Record::Partition { partition, bookmarks, .. } => {
+            Record::Partition { partition, source_offsets, .. } => {
                 self.epochs.get(&*partition)?;
-                let own =
-                    bookmarks.iter().filter_map(|(&id, it)| Some((self.topic(id)?, it.clone())));
-                *bookmarks = own.collect();
+                let own = source_offsets
+                    .iter()
+                    .filter_map(|(&id, it)| Some((self.topic(id)?, it.clone())));
+                *source_offsets = own.collect();
             }
             Record::Schedule { .. } | Record::Acquire => {}
         }

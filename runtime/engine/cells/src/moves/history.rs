@@ -175,7 +175,7 @@ impl History {
         let statuses = link.read(move |state| statuses(state, &asked)).await?;
         let mut events = events.into_iter();
         let mut history = Vec::new();
-        let eras = link.layout.borrow().eras.clone();
+        let restore_epochs = link.layout.borrow().restore_epochs.clone();
         for (spot, status) in spots.into_iter().zip(statuses) {
             let scanned = events.next();
             let position = spot.position;
@@ -193,7 +193,8 @@ impl History {
                 event.check = DuplicateCheck::Off;
             }
             let epoch = self.ownership.tenure_of(&event).epoch;
-            let stamp = Some(Stamp { epoch, serial: eras.serial(spot.place, position.offset) });
+            let stamp =
+                Some(Stamp { epoch, serial: restore_epochs.serial(spot.place, position.offset) });
             history.push(MovedEvent { position, stamp, event, fate });
         }
         Ok(Some(history))

@@ -214,7 +214,7 @@ impl Reception<'_> {
             state.moves().translate_offer(&offer)?;
             state.moves().check_handlers(&load)?;
             state.moves().check_retention(&load)?;
-            state.moves().check_room(&load, spare_bytes)
+            state.moves().check_capacity(&load, spare_bytes)
         });
         checked.await??;
         Ok(MoveReply::Accepted)

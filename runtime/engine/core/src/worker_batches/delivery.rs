@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_types::disk_share::Emission;
+use tidings_types::disk_quota::Emission;
 use tidings_types::hand_over::Resumption;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};

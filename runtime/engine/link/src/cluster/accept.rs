@@ -32,7 +32,7 @@ use crate::tls::prepare;
 /// Delay after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Connections without a certificate may have 1/8 of the process's file descriptors.
-const STRANGERS_SHARE: usize = 8;
+const STRANGERS_QUOTA: usize = 8;
 
 /// Accepts connections for the peers that dial this node.
 pub(crate) struct Acceptor {
@@ -66,7 +66,7 @@ impl Strangers {
 impl Acceptor {
     pub(crate) async fn run(self, listener: TcpListener) {
         let acceptor = Arc::new(self);
-        let n_max = (descriptors::limit() / STRANGERS_SHARE).clamp(1, LINK_STRANGERS_MAX);
+        let n_max = (descriptors::limit() / STRANGERS_QUOTA).clamp(1, LINK_STRANGERS_MAX);
         let mut strangers = Strangers::default();
         let errors = LogLimit::new();
         loop {

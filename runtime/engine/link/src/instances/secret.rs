@@ -21,7 +21,7 @@ pub struct Secret {
     bytes: Key,
 }
 
-/// The text is not a secret. The error does not quote it, because it may be a damaged secret.
+/// The text is not a secret. The error does not quote it, because it may be a corrupted secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a credential has the form `tidings:NAME:` and 64 hexadecimal digits, as `tidings credential create` \

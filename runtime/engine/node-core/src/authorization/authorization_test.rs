@@ -271,7 +271,7 @@ fn an_instance_runs_only_its_own_commands() {
             source: "shop".to_owned(),
             after: 0,
             through: 1,
-            bookmarks: [].into(),
+            source_offsets: [].into(),
             sections: Vec::new(),
         },
         Command::RemoveScheduled {

@@ -94,9 +94,9 @@ impl Dispatcher {
     /// Notes that deliveries have arrived at a member, so that its link can take more.
     fn received(&mut self, member: NodeId, n_bytes: usize) {
         let Some(session) = self.sessions.get_mut(&member) else { return };
-        let had_room = session.has_room();
+        let had_capacity = session.has_capacity();
         session.unreceived_bytes = session.unreceived_bytes.saturating_sub(n_bytes);
-        if !had_room {
+        if !had_capacity {
             let groups = self.groups.iter().filter(|(_, it)| it.members.find(member).is_some());
             for group in groups.map(|(&group, _)| group).collect::<Vec<_>>() {
                 self.mark_dirty(group);

@@ -89,7 +89,7 @@ impl Session {
     }
 
     /// Whether the link can take another batch.
-    pub(super) const fn has_room(&self) -> bool {
+    pub(super) const fn has_capacity(&self) -> bool {
         self.unreceived_bytes < MEMBER_UNRECEIVED_BYTES_MAX
     }
 }

@@ -204,7 +204,7 @@ fn next_requests(
         }
         if let Some(group) = group {
             if held.contains_in(topic, key_hash)
-                || state.disk().disk_shares().check_topic(topic, EventTiming::Immediate).is_err()
+                || state.disk().disk_quotas().check_topic(topic, EventTiming::Immediate).is_err()
             {
                 break;
             }

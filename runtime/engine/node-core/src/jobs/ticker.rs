@@ -75,7 +75,7 @@ impl Ticker {
             && state.cron().makes_ticks(&schedule.definition)
             && state
                 .disk()
-                .disk_shares()
+                .disk_quotas()
                 .check_topic(schedule.definition.topic, EventTiming::Immediate)
                 .is_ok()
             && !self.unreadable.contains(&schedule.revision)

@@ -44,21 +44,21 @@ impl<R> NodeProcess<R> {
         result: &mut DeliveryResult,
     ) {
         let DeliveryResult::DoneEmitting(sections) = &*result else { return };
-        let room_bytes = || self.replica.state_room_bytes(group);
-        if let Err(objection) =
-            self.replica.state().asks().check_success(group, event, sections, room_bytes)
+        let capacity_bytes = || self.replica.state_capacity_bytes(group);
+        if let Err(rejection) =
+            self.replica.state().asks().check_success(group, event, sections, capacity_bytes)
         {
-            let is_temporary = objection.is_temporary();
+            let is_temporary = rejection.is_temporary();
             *result = DeliveryResult::Retry {
                 after: back_off(attempt),
                 class: if is_temporary { FailureClass::Unavailable } else { FailureClass::Error },
-                message: cut_message(&objection.to_string()).to_owned(),
+                message: cut_message(&rejection.to_string()).to_owned(),
             };
         }
     }
 }
 
-/// The wait after an objection. It starts short, because a service that starts a moment later is the usual cause.
+/// The wait after a rejection. It starts short, because a service that starts a moment later is the usual cause.
 fn back_off(attempt: u32) -> Duration {
     RETRY_DELAY_MAX.min(RETRY_DELAY_MIN.saturating_mul(attempt.saturating_pow(2)))
 }

@@ -29,7 +29,7 @@ impl<R> NodeProcess<R> {
             Work::Effects(effects, first) => self.deliver_effects(now, effects, first),
             Work::ProposalApplied(token) => {
                 if let Some(group) = self.delivery.dispatcher.proposer(token) {
-                    self.update_state_room(group);
+                    self.update_state_capacity(group);
                 }
                 self.dispatch(now, |dispatcher, now| dispatcher.proposal_applied(now, token));
             }
@@ -41,10 +41,10 @@ impl<R> NodeProcess<R> {
                 self.dispatch(now, |dispatcher, now| dispatcher.end_read(now, read, result));
             }
             Work::StoreRead(result) => {
-                self.update_state_room(result.group);
+                self.update_state_capacity(result.group);
                 self.dispatch(now, |it, now| it.end_store_read(now, result));
             }
-            Work::OfferStateRoom => self.offer_state_room(now),
+            Work::OfferStateCapacity => self.offer_state_capacity(now),
             Work::EditState(token, group, edit) => {
                 self.dispatch(now, |it, now| it.edit_state(now, token, group, edit));
             }
@@ -84,14 +84,16 @@ impl<R> NodeProcess<R> {
         true
     }
 
-    fn update_state_room(&mut self, group: GroupId) {
-        self.delivery.dispatcher.set_state_room(group, || self.replica.state_room_bytes(group));
+    fn update_state_capacity(&mut self, group: GroupId) {
+        self.delivery
+            .dispatcher
+            .set_state_capacity(group, || self.replica.state_capacity_bytes(group));
     }
 
-    fn offer_state_room(&mut self, now: TurnTime) {
-        for group in self.delivery.dispatcher.waiting_for_room().collect::<Vec<_>>() {
-            self.update_state_room(group);
-            self.dispatch(now, |dispatcher, now| dispatcher.offer_state_room(now, group));
+    fn offer_state_capacity(&mut self, now: TurnTime) {
+        for group in self.delivery.dispatcher.waiting_for_capacity().collect::<Vec<_>>() {
+            self.update_state_capacity(group);
+            self.dispatch(now, |dispatcher, now| dispatcher.offer_state_capacity(now, group));
         }
     }
 

@@ -7,7 +7,7 @@ mod entries_test;
 mod idle_test;
 
 #[cfg(test)]
-mod objections_test;
+mod rejections_test;
 
 #[cfg(test)]
 mod steps_test;
@@ -216,8 +216,7 @@ fn unknown_version_halts_the_replica_without_a_loss() {
         request: Command::RaiseVersion(ClusterVersion::new(999)).into(),
         reply: 7,
     });
-    let has_halted =
-        |it: &NodeOutput<u32>| matches!(it, NodeOutput::Damaged(damage) if !damage.is_loss());
+    let has_halted = |it: &NodeOutput<u32>| matches!(it, NodeOutput::Corrupted(corruption) if !corruption.is_loss());
     assert!(node.outputs.iter().any(has_halted), "{:?}", node.outputs);
 }
 

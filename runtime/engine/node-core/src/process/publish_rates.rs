@@ -1,6 +1,6 @@
 //! The publish rates of credentials. Only the leader counts, so a rate holds for the whole cluster.
 //!
-//! Each credential has a leaky bucket with room for the events of one second. A batch is admitted while the bucket
+//! Each credential has a leaky bucket with capacity for the events of one second. A batch is admitted while the bucket
 //! is not full, and may overfill it. So no batch is too large, and the average still holds.
 //!
 //! Emitted events are never refused, because their handler would have to run again. Their group is *throttled*
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tidings_types::id::GroupId;
 use tidings_types::name::CredentialName;
-use tidings_types::share::{Share, ShareExceeded};
+use tidings_types::quota::{Quota, QuotaExceeded};
 
 /// The buckets of the credentials that have a rate and have published.
 #[derive(Debug, Default)]
@@ -45,8 +45,8 @@ impl PublishRates {
         rate: NonZeroU32,
         n_events: u32,
         emitter: Option<GroupId>,
-    ) -> Result<(), ShareExceeded> {
-        let exceeded = ShareExceeded { share: Share::PublishRate, limit: rate.get().into() };
+    ) -> Result<(), QuotaExceeded> {
+        let exceeded = QuotaExceeded { quota: Quota::PublishRate, limit: rate.get().into() };
         let bucket = self.buckets.entry(credential.clone()).or_default();
         bucket.leak(now, Some(rate), &mut self.changes);
         if emitter.is_none() && bucket.is_full(rate) {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emitter_is_throttled_until_there_is_room_or_no_rate() {
+    fn an_emitter_is_throttled_until_there_is_capacity_or_no_rate() {
         let name = CredentialName::new("shop").unwrap();
         let group = GroupId::new(1);
         for (seconds, rate) in [(3, Some(RATE)), (2, None)] {

@@ -93,7 +93,7 @@ impl<R> NodeProcess<R> {
                 out.push(NodeOutput::Note(NodeNote::SnapshotInstalled))
             }
             ReplicaOutput::Run(task) => out.push(NodeOutput::Run(Task::Replica(task))),
-            ReplicaOutput::Damaged(damage) => out.push(NodeOutput::Damaged(damage)),
+            ReplicaOutput::Corrupted(corruption) => out.push(NodeOutput::Corrupted(corruption)),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The requests about steps that a leader holds, and the room that their records take.
+//! The requests about steps that a leader holds, and the capacity that their records take.
 
 use std::collections::BTreeMap;
 
@@ -25,22 +25,23 @@ pub(super) struct StepCalls {
 }
 
 impl StepCalls {
-    /// Reserves room for a record, within half of the room that other groups leave. The first record of a group always
-    /// has room.
+    /// Reserves capacity for a record, within half of the capacity that other groups leave. The first record of a group always
+    /// has capacity.
     pub(super) fn reserve(&mut self, group: GroupId, n_bytes: usize) -> bool {
         let all_bytes: usize = self.proposed_bytes.values().sum();
         let own_bytes = self.proposed_bytes.entry(group).or_default();
-        let share_bytes = PROPOSED_STEP_BYTES_MAX.saturating_sub(all_bytes - *own_bytes) / 2;
-        let has_room = *own_bytes == 0 || *own_bytes + n_bytes <= share_bytes;
-        if has_room {
+        let quota_bytes = PROPOSED_STEP_BYTES_MAX.saturating_sub(all_bytes - *own_bytes) / 2;
+        let has_capacity = *own_bytes == 0 || *own_bytes + n_bytes <= quota_bytes;
+        if has_capacity {
             *own_bytes += n_bytes;
         }
-        has_room
+        has_capacity
     }
 
-    /// Releases the room of a record that has its result.
+    /// Releases the capacity of a record that has its result.
     pub(super) fn release(&mut self, group: GroupId, n_bytes: usize) {
-        let own_bytes = self.proposed_bytes.get_mut(&group).expect("the record has reserved room");
+        let own_bytes =
+            self.proposed_bytes.get_mut(&group).expect("the record has reserved capacity");
         *own_bytes -= n_bytes;
         if *own_bytes == 0 {
             self.proposed_bytes.remove(&group);

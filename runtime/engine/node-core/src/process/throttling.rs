@@ -11,8 +11,8 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Records;
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::CredentialName;
+use tidings_types::quota::QuotaExceeded;
 use tidings_types::seam::TurnTime;
-use tidings_types::share::ShareExceeded;
 
 use crate::output::{NodeNote, NodeOutput};
 use crate::process::{NodeProcess, Work};
@@ -29,7 +29,7 @@ impl<R> NodeProcess<R> {
         n_events: u32,
         emitter: Option<GroupId>,
         out: &mut Vec<NodeOutput<R>>,
-    ) -> Result<(), ShareExceeded> {
+    ) -> Result<(), QuotaExceeded> {
         let state = self.replica.state();
         // An instance may name any group that does not exist. It emits nothing, and must not be remembered.
         let counts =
@@ -42,7 +42,7 @@ impl<R> NodeProcess<R> {
         out.extend(
             counted
                 .err()
-                .map(|it| NodeOutput::Note(NodeNote::ShareExceeded(credential.clone(), it))),
+                .map(|it| NodeOutput::Note(NodeNote::QuotaExceeded(credential.clone(), it))),
         );
         if emitter.is_some() { Ok(()) } else { counted }
     }
@@ -63,7 +63,7 @@ impl<R> NodeProcess<R> {
         };
         match message {
             Message::Propose { id, section, .. } => {
-                let reason = NotProposed::ShareExceeded(count(n_events(section), None)?);
+                let reason = NotProposed::QuotaExceeded(count(n_events(section), None)?);
                 return Some(Message::BatchRefused { id: *id, reason });
             }
             Message::Request {
@@ -90,7 +90,7 @@ impl<R> NodeProcess<R> {
         None
     }
 
-    /// Releases the groups whose credentials have room again.
+    /// Releases the groups whose credentials have capacity again.
     pub(super) fn advance_publish_rates(&mut self, now: TurnTime) {
         let state = self.replica.state();
         self.publish_rates.advance(now.mono, |credential| state.access().publish_rate(credential));

@@ -52,7 +52,7 @@ impl AskRead {
             n_rows += page.rows.len().max(1);
             let mut events = Vec::with_capacity(page.rows.len());
             for (key, value) in &page.rows {
-                let event = EventRow::parse(key, value).map_err(damaged)?;
+                let event = EventRow::parse(key, value).map_err(corrupted)?;
                 start = event.offset.next();
                 if seen.insert(event.ask) {
                     events.push(event);
@@ -60,7 +60,8 @@ impl AskRead {
             }
             let keys: Vec<_> = events.iter().map(|it| KeysRow::asker_key(it.ask)).collect();
             for (event, value) in events.iter().zip(store.get(table, &keys)?.value) {
-                let row = value.map(|value| KeysRow::parse(&value)).transpose().map_err(damaged)?;
+                let row =
+                    value.map(|value| KeysRow::parse(&value)).transpose().map_err(corrupted)?;
                 // An erasure has removed the ask between the reads.
                 let Some(KeysRow::Asker { ask, .. }) = row else { continue };
                 if n_events > 0 && n_events + ask.events.len() > READ_EVENTS_MAX {
@@ -88,6 +89,6 @@ impl AskRead {
     }
 }
 
-fn damaged(error: Malformed) -> StoreError {
-    StoreError::Damaged { why: error.to_string() }
+fn corrupted(error: Malformed) -> StoreError {
+    StoreError::Corrupted { why: error.to_string() }
 }

@@ -159,7 +159,7 @@ impl Host for Leader {
             for section in command.attachments_mut() {
                 let records =
                     Records::parse(section.body.clone()).map_err(|_| Refused::Malformed)?;
-                self.0.publisher().check_room(records.topic, EventTiming::Immediate)?;
+                self.0.publisher().check_capacity(records.topic, EventTiming::Immediate)?;
             }
             self.0.run(command).await.map_err(|error| match error {
                 CommandError::Refused(refused) => HostError::Refused(refused),

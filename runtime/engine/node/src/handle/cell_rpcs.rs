@@ -83,7 +83,7 @@ impl NamedEvent {
             key: Bytes::copy_from_slice(event.key()),
             id: event.id().to_owned(),
             sender: is_sent.then_some(ownership.cell.number),
-            serial: state.cells().link().eras.serial(*place, *offset),
+            serial: state.cells().link().restore_epochs.serial(*place, *offset),
         })
     }
 

@@ -1,4 +1,4 @@
-//! The shares of the credentials that call this node over HTTP, and the end of these credentials.
+//! The quotas of the credentials that call this node over HTTP, and the end of these credentials.
 
 use std::sync::Arc;
 
@@ -10,14 +10,14 @@ use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tokio::sync::watch;
 
-use crate::credentials::shares::Shares;
+use crate::credentials::quotas::Quotas;
 use crate::credentials::turns::Turns;
 use crate::handle::NodeHandle;
 
 impl NodeHandle {
     /// The parts of this node's resources that credentials hold.
-    pub fn shares(&self) -> &Shares {
-        &self.parts.shares
+    pub fn quotas(&self) -> &Quotas {
+        &self.parts.quotas
     }
 
     /// The queue for work whose cost a caller controls.

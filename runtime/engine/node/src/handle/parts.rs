@@ -14,8 +14,8 @@ use tokio::sync::Semaphore;
 use crate::bridges::Bridges;
 use crate::cell::CellParts;
 use crate::credentials::group_topics::GroupTopics;
+use crate::credentials::quotas::Quotas;
 use crate::credentials::refused_services::RefusedServices;
-use crate::credentials::shares::Shares;
 use crate::credentials::table::CredentialTable;
 use crate::credentials::turns::Turns;
 use crate::instances::Instances;
@@ -43,7 +43,7 @@ pub(crate) struct ServerParts {
     pub(crate) cell: CellParts,
     pub(crate) credentials: CredentialTable,
     pub(crate) group_topics: Arc<GroupTopics>,
-    pub(crate) shares: Shares,
+    pub(crate) quotas: Quotas,
     pub(crate) refused_services: RefusedServices,
     pub(crate) turns: Turns,
     /// The turns of the cancellations that read a large backlog.

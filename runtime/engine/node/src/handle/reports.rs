@@ -27,8 +27,8 @@ use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::SERVICES_SILENT_MAX;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::TopicOffset;
+use tidings_types::quota::QuotaExceeded;
 use tidings_types::retention::Retention;
-use tidings_types::share::ShareExceeded;
 
 use crate::credentials::refused_services::RefusedService;
 use crate::handle::NodeHandle;
@@ -77,7 +77,7 @@ pub struct NodeReport {
 
     pub log: LogReport,
     /// The credentials that it has refused or throttled within the last five minutes.
-    pub exceeded_shares: Vec<(CredentialName, ShareExceeded)>,
+    pub exceeded_quotas: Vec<(CredentialName, QuotaExceeded)>,
     /// The services whose credentials it has refused within the last seconds.
     pub refused_services: Vec<RefusedService>,
     /// Why the last spans have not reached the OpenTelemetry collector.
@@ -141,7 +141,7 @@ impl Reports {
             certificates: carrier.and_then(|carrier| carrier.certificates()),
             halted,
             log: node.parts.storage.report(),
-            exceeded_shares: node.parts.shares.refusals(|name| credentials.get(name).is_some()),
+            exceeded_quotas: node.parts.quotas.refusals(|name| credentials.get(name).is_some()),
             refused_services: node.parts.refused_services.recent(),
             span_export_error: spans::export_error(),
             services: node.selected_summaries(|services| scope.groups_in(services)),

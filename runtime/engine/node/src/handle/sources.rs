@@ -41,7 +41,7 @@ pub struct Destination {
 pub struct SourceBatch {
     after: u64,
     through: u64,
-    bookmarks: BTreeMap<u32, Bytes>,
+    source_offsets: BTreeMap<u32, Bytes>,
     sections: Runs<Section>,
     n_event_bytes: usize,
 }
@@ -63,10 +63,10 @@ impl SourceBatch {
         self.through
     }
 
-    /// Ends the batch at a position, with new bookmarks for some parts of the source. It need not have events.
-    pub fn end_at(&mut self, position: u64, bookmarks: BTreeMap<u32, Bytes>) {
+    /// Ends the batch at a position, with new source offsets for some parts of the source. It need not have events.
+    pub fn end_at(&mut self, position: u64, source_offsets: BTreeMap<u32, Bytes>) {
         self.through = position;
-        self.bookmarks = bookmarks;
+        self.source_offsets = source_offsets;
     }
 
     /// Adds an event that has passed [`NewEvent::check`], unless the batch is full. An empty batch takes every event.
@@ -106,7 +106,7 @@ impl NodeHandle {
         Ok(self.read_state(move |state| state.sources().get_or_default(&name)).await?)
     }
 
-    /// The id of a topic. A new topic counts towards the shares of the outbox whose relay has this name.
+    /// The id of a topic. A new topic counts towards the quotas of the outbox whose relay has this name.
     ///
     /// # Errors
     /// If creating the topic fails.
@@ -165,19 +165,20 @@ impl NodeHandle {
         source: &str,
         batch: SourceBatch,
     ) -> Result<u64, CommandError> {
-        let SourceBatch { after, through, bookmarks, sections: builders, .. } = batch;
+        let SourceBatch { after, through, source_offsets, sections: builders, .. } = batch;
         let mut sections = Vec::with_capacity(builders.n_runs());
         for Section { destination: Destination { topic, timing }, mut records } in builders.finish()
         {
             // The state machine would refuse them too, but only after they have taken space in the log.
-            self.publisher().check_room(topic, timing)?;
+            self.publisher().check_capacity(topic, timing)?;
             if timing == EventTiming::Scheduled {
                 records.mark_scheduled();
             }
             sections.push(records.finish_compressed(topic).into());
         }
         let source = source.to_owned();
-        let command = Command::AppendFromSource { source, after, through, bookmarks, sections };
+        let command =
+            Command::AppendFromSource { source, after, through, source_offsets, sections };
         match self.run(command).await? {
             CommandReply::Appended { n_duplicates } => Ok(n_duplicates),
             _ => Err(CommandError::Unknown),

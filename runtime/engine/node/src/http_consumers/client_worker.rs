@@ -253,7 +253,7 @@ impl ClientWorker {
         self.run.iter_mut().for_each(|run| run.renew_attempts(event.delivery.address()));
     }
 
-    /// Takes the stack trace that comes with the outcome of a leased event. The waiting traces get no more room than
+    /// Takes the stack trace that comes with the outcome of a leased event. The waiting traces get no more capacity than
     /// those of a report.
     pub(super) fn set_trace(&mut self, event: &LeasedEvent, mut trace: StackTrace) {
         let held_bytes: usize = self.stack_traces.values().map(StackTrace::n_bytes).sum();

@@ -220,7 +220,7 @@ pub enum Outcome {
     RetryIn(Duration, String),
     Timeout(String),
     /// The emitted events cannot be stored now.
-    WaitForRoom(String),
+    WaitForCapacity(String),
     /// A system that the handler needs is down.
     Unavailable(String),
     DeadLetter(String),

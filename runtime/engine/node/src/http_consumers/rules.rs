@@ -107,7 +107,7 @@ impl Rules<'_> {
             Outcome::Retry(error) => policy().failed(delivery, FailureClass::Error, error),
             Outcome::RetryIn(delay, error) => policy().retry_in(delivery, delay, error),
             Outcome::Timeout(error) => policy().failed(delivery, FailureClass::Timeout, error),
-            Outcome::WaitForRoom(error) => WorkerEvents::wait_for_room(delivery, error),
+            Outcome::WaitForCapacity(error) => WorkerEvents::wait_for_capacity(delivery, error),
             Outcome::Unavailable(error) => WorkerEvents::unavailable(delivery, error),
             Outcome::DeadLetter(error) => policy().fatal(delivery, error),
             Outcome::Undecodable(error) => policy().undecodable(delivery, error),

@@ -18,7 +18,7 @@ use tidings_api::SupervisorState;
 use tidings_replica::Replica;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
-use tidings_types::disk_share::Holder;
+use tidings_types::disk_quota::Holder;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 
@@ -141,11 +141,11 @@ fn view(
         |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_publish(name));
     let may_use =
         |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_use(name));
-    let mut disk_shares = state.disk().disk_shares().clone();
-    disk_shares
+    let mut disk_quotas = state.disk().disk_quotas().clone();
+    disk_quotas
         .used_up
         .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_use(id)));
-    disk_shares.overdrafts.retain(|group, _| permissions.may_join(group));
+    disk_quotas.burst_allowances.retain(|group, _| permissions.may_join(group));
     let mut cell = state.cells().settings();
     cell.iter_mut().for_each(|it| it.topics.retain(|name| permissions.may_use(name)));
     ClusterView {
@@ -153,7 +153,7 @@ fn view(
         nodes: replica.members().into_keys().collect(),
 
         full_schedules: state.scheduled().full().iter().copied().filter(may_publish).collect(),
-        disk_shares,
+        disk_quotas,
         topics: topics.into_iter().filter_map(describe).collect(),
     }
 }

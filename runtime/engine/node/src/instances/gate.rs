@@ -19,20 +19,20 @@ use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_core::{Input, Leader};
 use tidings_link::instances::End;
 use tidings_node_core::{NodeInput, NodeProcess};
-use tidings_replica::{Replica, Standstill};
+use tidings_replica::{Replica, Stall};
 use tidings_state_machine::StateMachine;
 use tidings_types::codec::decode_shared;
 use tidings_types::id::{NodeId, ProcessId};
 use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
 use tidings_types::name::CredentialName;
-use tidings_types::share::Share;
+use tidings_types::quota::Quota;
 use tidings_types::version::ClusterVersion;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::debug;
 
 use crate::bridges::Bridges;
-use crate::credentials::shares::Shares;
+use crate::credentials::quotas::Quotas;
 use crate::instances::Instances;
 use crate::instances::answers::{Answer, Sources, answer, authorize_read};
 use crate::instances::links::{InstanceEvent, InstanceLink, LinkSender};
@@ -53,7 +53,7 @@ pub(crate) struct Gate {
     transport: Arc<dyn Transport>,
     storage: Arc<Storage>,
     bridges: Arc<Bridges>,
-    shares: Shares,
+    quotas: Quotas,
     inputs: VecDeque<NodeInput<CommandPort>>,
     /// When the links are checked again.
     check_at: Duration,
@@ -74,7 +74,7 @@ impl Gate {
         transport: Arc<dyn Transport>,
         storage: Arc<Storage>,
         bridges: Arc<Bridges>,
-        shares: Shares,
+        quotas: Quotas,
     ) -> Self {
         Self {
             process,
@@ -82,7 +82,7 @@ impl Gate {
             transport,
             storage,
             bridges,
-            shares,
+            quotas,
             inputs: VecDeque::new(),
             check_at: Duration::ZERO,
         }
@@ -179,24 +179,24 @@ impl Gate {
     }
 
     /// Closes the links of instances that are closed, or whose secret is no longer valid, if that is due. It also
-    /// reports a standstill to the publishers of this process and of the instances.
-    pub(crate) fn check_links_and_standstill(&mut self, now: Duration, replica: &Replica) {
+    /// reports a stall to the publishers of this process and of the instances.
+    pub(crate) fn check_links_and_stall(&mut self, now: Duration, replica: &Replica) {
         if now < self.check_at {
             return;
         }
         self.check_at = now + CHECK_INTERVAL;
         self.instances.relay.follow(self.process.condition().leader());
         let state = replica.state();
-        let standstill = replica.standstill().map(Standstill::explanation);
+        let stall = replica.stall().map(Stall::explanation);
         for link in self.instances.links.sweep(state) {
             if let Err(reason) = link.check(state, self.process.wall_ms()) {
                 link.sender.close(reason);
-            } else if let Some(explanation) = standstill.clone() {
-                self.transport.send_message(link.instance, PeerMessage::Standstill { explanation });
+            } else if let Some(explanation) = stall.clone() {
+                self.transport.send_message(link.instance, PeerMessage::Stall { explanation });
             }
         }
-        if let Some(explanation) = standstill {
-            self.process.condition().note_standstill(explanation);
+        if let Some(explanation) = stall {
+            self.process.condition().note_stall(explanation);
         }
     }
 
@@ -274,7 +274,7 @@ impl Gate {
         let Some((credential, link)) = by.as_ref().zip(self.instances.links.get(to)) else {
             return;
         };
-        let mut held = self.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
+        let mut held = self.quotas.reservation(credential, Quota::WaitingCalls, INSTANCE_WAITS_MAX);
         if held.grow(1).is_err() {
             return self.transport.decline(to, id);
         }
@@ -302,7 +302,7 @@ impl Gate {
     ) {
         let credential = state.instance(to).and_then(|instance| instance.credential.as_ref());
         let Some((credential, link)) = credential.zip(self.instances.links.get(to)) else { return };
-        let mut held = self.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
+        let mut held = self.quotas.reservation(credential, Quota::WaitingCalls, INSTANCE_WAITS_MAX);
         if held.grow(1).is_err() {
             return self.transport.decline(to, id);
         }
@@ -346,7 +346,7 @@ impl Gate {
         };
         // Without the lease, another leader may have committed more.
         let commit = leader.has_leader_lease(cx.clocks.now()).then(|| leader.status().commit);
-        let mut read = self.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);
+        let mut read = self.quotas.reservation(credential, Quota::StateReads, INSTANCE_READS_MAX);
         if (commit.is_none() && !is_self_checking) || read.grow(1).is_err() {
             return self.transport.decline(to, id);
         }

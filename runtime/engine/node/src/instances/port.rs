@@ -110,8 +110,8 @@ pub(crate) async fn admit(port: &Port, mut connection: Connection) -> Result<(),
     let credential = applicant.credential.clone();
     applicant.answer(&mut connection, answer).await?;
     let (admission, verifier) = decision?;
-    let room = port.instances.inbound_room.of(credential, CREDENTIAL_INBOUND_BYTES_MAX);
-    port.process.core().spawn(run_link(port.clone(), connection, admission, verifier, room));
+    let capacity = port.instances.inbound_capacity.of(credential, CREDENTIAL_INBOUND_BYTES_MAX);
+    port.process.core().spawn(run_link(port.clone(), connection, admission, verifier, capacity));
     Ok(())
 }
 
@@ -175,7 +175,7 @@ async fn run_link(
     connection: Connection,
     admission: Admission,
     verifier: Verifier,
-    credential_room: Arc<Semaphore>,
+    credential_capacity: Arc<Semaphore>,
 ) {
     let Admission { instance, incarnation, timeout_factor, .. } = admission;
     let (sender, outbound) = channel();
@@ -190,14 +190,15 @@ async fn run_link(
             link.sender.close("the node is stopping");
         }
     };
-    let room = Arc::new(Semaphore::new(INSTANCE_INBOUND_BYTES_MAX));
+    let capacity = Arc::new(Semaphore::new(INSTANCE_INBOUND_BYTES_MAX));
     let receive = |body: Bytes| {
-        let rooms = [&room, &credential_room].map(Arc::clone);
+        let capacities = [&capacity, &credential_capacity].map(Arc::clone);
         let link = &link;
         async move {
             let n_bytes =
                 u32::try_from(body.len().max(MESSAGE_BYTES_MIN)).expect("frames are limited");
-            let [of_link, of_credential] = rooms.map(|room| room.acquire_many_owned(n_bytes));
+            let [of_link, of_credential] =
+                capacities.map(|capacity| capacity.acquire_many_owned(n_bytes));
             let permits = [of_link.await, of_credential.await]
                 .map(|it| it.expect("the semaphores are never closed"));
             match decode_shared(&body) {

@@ -53,7 +53,7 @@ struct Hosted {
 #[derive(Default)]
 struct Window {
     unconfirmed_bytes: usize,
-    /// The messages that wait for room in the window, each with its size. The leader limits the events in flight, and
+    /// The messages that wait for capacity in the window, each with its size. The leader limits the events in flight, and
     /// so the deliveries and outcomes that can wait here.
     waiting: VecDeque<(usize, Body)>,
     /// Bytes that have arrived since the last confirmation.

@@ -13,7 +13,7 @@ use tidings_core::Message;
 use tidings_link::cluster::remote::{BoxedDowncastErr, SerializedMessage, frame};
 use tidings_link::cluster::{Carrier, LinkError, Links};
 use tidings_link::{Body, LinkEvent};
-use tidings_log::DamagedPart;
+use tidings_log::CorruptedPart;
 use tidings_replica::{Output, StartFailure, StartInput, StartRepair};
 use tidings_types::codec::decode_shared;
 use tidings_types::id::NodeId;
@@ -53,8 +53,8 @@ pub(crate) struct RepairDriver {
 }
 
 impl RepairDriver {
-    /// Runs the repair to its end, on the runtime of the links. Returns the parts that were damaged.
-    pub(crate) async fn run(self) -> Result<Vec<DamagedPart>, RepairError> {
+    /// Runs the repair to its end, on the runtime of the links. Returns the parts that were corrupted.
+    pub(crate) async fn run(self) -> Result<Vec<CorruptedPart>, RepairError> {
         let (tx, messages) = mpsc::channel(WAITING_MESSAGES_MAX);
         let Some(links) = self.links.clone() else { return self.take_steps(messages).await };
         let inbox = Inbox { links: Arc::clone(&links), messages: tx };
@@ -74,7 +74,7 @@ impl RepairDriver {
     async fn take_steps(
         self,
         mut messages: mpsc::Receiver<StartInput>,
-    ) -> Result<Vec<DamagedPart>, RepairError> {
+    ) -> Result<Vec<CorruptedPart>, RepairError> {
         let Self { mut repair, links, clock, core, problem } = self;
         let delay = if links.is_some() { CONNECT_DELAY } else { Duration::ZERO };
         let mut ticks = interval_at(Instant::now() + delay, TICK_INTERVAL);

@@ -29,8 +29,8 @@ use tracing::warn;
 
 use crate::bridges::Bridges;
 use crate::cell::CellParts;
+use crate::credentials::quotas::Quotas;
 use crate::credentials::refused_services::RefusedServices;
-use crate::credentials::shares::Shares;
 use crate::credentials::table::CredentialTable;
 use crate::credentials::turns::Turns;
 use crate::handle::NodeHandle;
@@ -47,7 +47,7 @@ use crate::replica::ReplicaClient;
 use crate::schemas::SchemaTable;
 use crate::storage::Storage;
 use crate::storage::log_writer::LogWriter;
-use crate::storage::scrub::recheck_damage;
+use crate::storage::scrub::recheck_corruption;
 use crate::test_mode::TestMode;
 
 /// How long another node may take to say that it is shutting down.
@@ -167,7 +167,7 @@ fn server_parts(
         cell: CellParts::default(),
         credentials: CredentialTable::default(),
         group_topics: Arc::default(),
-        shares: Shares::default(),
+        quotas: Quotas::default(),
         refused_services: RefusedServices::default(),
         turns: Turns::new(),
         large_searches: Semaphore::new(LARGE_SEARCHES_MAX),
@@ -189,7 +189,7 @@ fn server_parts(
 fn note_tail_cut(node: &NodeHandle, replica: &Replica) {
     if let Some(cut) = replica.tail_cut().filter(|cut| cut.is_pending) {
         let message = format!(
-            "{} cut off its log after entry {}: the rest was an unfinished write or damaged",
+            "{} cut off its log after entry {}: the rest was an unfinished write or corrupted",
             node.id(),
             cut.last
         );
@@ -203,7 +203,7 @@ fn start_monitors(node: &NodeHandle, poison_events: Vec<PoisonEvent>) {
     if !poison_events.is_empty() {
         node.core().spawn(log_poison_events(node.clone(), poison_events));
     }
-    node.core().spawn(recheck_damage(Arc::clone(storage), node.process().clone()));
+    node.core().spawn(recheck_corruption(Arc::clone(storage), node.process().clone()));
     node.core().spawn(Arc::clone(suspensions).watch(node.process().clone()));
 }
 

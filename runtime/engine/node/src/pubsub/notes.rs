@@ -48,8 +48,8 @@ impl NodeRole {
                 self.note_snapshot(self.core.replica().state());
             }
 
-            NodeNote::ShareExceeded(credential, exceeded) => {
-                self.node.parts.shares.note_refusal(credential.clone(), *exceeded);
+            NodeNote::QuotaExceeded(credential, exceeded) => {
+                self.node.parts.quotas.note_refusal(credential.clone(), *exceeded);
             }
         }
         self.node
@@ -113,10 +113,10 @@ impl NodeRole {
                     self.node.parts.invalidate_caches()
                 }
                 // Otherwise every node would report it, and again after each restart.
-                Effect::ShareExceeded(credential, exceeded)
+                Effect::QuotaExceeded(credential, exceeded)
                     if self.node.condition().leader() == Leader::This =>
                 {
-                    self.node.parts.shares.note_refusal(credential.clone(), *exceeded);
+                    self.node.parts.quotas.note_refusal(credential.clone(), *exceeded);
                 }
                 Effect::Erased(erasure) => {
                     self.backlogs.clear();

@@ -10,7 +10,7 @@ use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEv
 use tidings_actors::messages::pending_requests::PeerResult;
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_core::{Input, Leader};
-use tidings_log::damage_marker::mark;
+use tidings_log::corruption_marker::mark;
 use tidings_node_core::NodeInput;
 use tidings_types::id::NodeId;
 use tidings_types::layout::acks::cut_message;
@@ -102,7 +102,7 @@ impl NodeRole {
             }
             PeerMessage::RelayReceived { n_bytes } => relay.confirmed(from, n_bytes),
             // Only instances need it. A node finds the cause itself.
-            PeerMessage::Standstill { .. } => {}
+            PeerMessage::Stall { .. } => {}
         }
     }
 

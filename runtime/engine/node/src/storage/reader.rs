@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tidings_actors::catalog::Catalog;
 use tidings_actors::error::CallError;
 use tidings_actors::publish::TopicStore;
-use tidings_log::{Block, DamagedPart, Reader, RepairProgress, TailRead};
+use tidings_log::{Block, CorruptedPart, Reader, RepairProgress, TailRead};
 use tidings_node_core::task::scheduled::read_earliest;
 use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
@@ -36,7 +36,7 @@ use crate::storage::Storage;
 /// The size of one page of rows, or of the entries of one request, for a backup.
 const EXPORT_BYTES: usize = 4 << 20;
 
-/// How long a read of damaged events waits for their repair, and how often it is repeated meanwhile.
+/// How long a read of corrupted events waits for their repair, and how often it is repeated meanwhile.
 const REPAIR_WAIT: Duration = Duration::from_secs(3);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -339,7 +339,7 @@ impl EventReader {
         self.read_from_disk(topic, move |reader| reader.read_disk(topic, from, max_bytes)).await
     }
 
-    /// Runs a read of a topic that can wait for the disk, and for the repair of damage that it finds.
+    /// Runs a read of a topic that can wait for the disk, and for the repair of corruption that it finds.
     async fn read_from_disk<T: Send + 'static>(
         &self,
         topic: TopicId,
@@ -372,7 +372,7 @@ impl EventReader {
     fn expects_repair(&self, topic: TopicId) -> bool {
         let reader = &self.storage.reader;
         let has_failed = reader.repairs().get().open.iter().any(|(part, progress)| {
-            matches!(*part, DamagedPart::Events { topic: of, .. } if of == topic)
+            matches!(*part, CorruptedPart::Events { topic: of, .. } if of == topic)
                 && *progress != RepairProgress::Running
         });
         !has_failed && reader.archive().suspects().iter().any(|it| it.topic() == topic)

@@ -1,4 +1,4 @@
-//! Checks the files of a node in the background, slowly, so that damage is known before anybody needs the data.
+//! Checks the files of a node in the background, slowly, so that corruption is known before anybody needs the data.
 
 use std::io;
 use std::ops::Range;
@@ -37,15 +37,15 @@ pub(crate) struct Files {
     pub(crate) scrubbed_at: Gauge,
 }
 
-/// Repeats the reads that have found damage, until the node stops.
-pub(crate) async fn recheck_damage(storage: Arc<Storage>, process: ProcessHandle) {
+/// Repeats the reads that have found corruption, until the node stops.
+pub(crate) async fn recheck_corruption(storage: Arc<Storage>, process: ProcessHandle) {
     let mut has_failed = false;
     while process.pubsub().address.takes_messages() {
         let reader = storage.reader.clone();
-        let recheck = move || reader.recheck_damage();
+        let recheck = move || reader.recheck_corruption();
         let result = storage.run_blocking(recheck).await.unwrap_or_else(|it| Err(it.into()));
         if let (Err(error), false) = (&result, has_failed) {
-            warn!(%error, "cannot load or save which data is damaged; a restart may forget it");
+            warn!(%error, "cannot load or save which data is corrupted; a restart may forget it");
         }
         has_failed = result.is_err();
         beat::wait(process.now(), RECHECK_INTERVAL).await;
@@ -68,7 +68,7 @@ pub(crate) async fn scrub(files: Files, interval: Duration) {
     }
 }
 
-/// Looks for missing and foreign files. The log remembers them as damage, and other errors can wait for the next check.
+/// Looks for missing and foreign files. The log remembers them as corruption, and other errors can wait for the next check.
 async fn check_inventory(files: &Files, reader: &Reader) {
     let log = reader.clone();
     let store = files.storage.store.clone();
@@ -121,7 +121,7 @@ async fn run_due_pass(files: &Files, reader: Reader, interval: Duration) -> io::
         let n_bytes;
         (scrubber, n_bytes) = files.storage.core.spawn_blocking(step).await??;
         if !scrubber.is_running() {
-            info!(is_damaged = files.storage.reader.is_damaged(), "all files were checked");
+            info!(is_corrupted = files.storage.reader.is_corrupted(), "all files were checked");
         }
         sleep(Duration::from_millis(1_000 * n_bytes / SCRUB_BYTES_PER_SECOND)).await;
     }
@@ -130,7 +130,7 @@ async fn run_due_pass(files: &Files, reader: Reader, interval: Duration) -> io::
     Ok(())
 }
 
-/// Reads the rows of the store up to the first damage. After a restart it begins again.
+/// Reads the rows of the store up to the first corruption. After a restart it begins again.
 async fn scrub_store(files: &Files) -> io::Result<()> {
     let mut start = Bytes::new();
     loop {
@@ -144,7 +144,7 @@ async fn scrub_store(files: &Files) -> io::Result<()> {
             Ok(Some(next)) => start = next,
             Ok(None) => return Ok(()),
             // The log remembers a page that cannot be read.
-            Err(_) if files.storage.reader.is_damaged() => return Ok(()),
+            Err(_) if files.storage.reader.is_corrupted() => return Ok(()),
             Err(error) => {
                 files.storage.note_store_error(error.to_string());
                 return Ok(());

@@ -14,7 +14,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, Channel, SENDER_GROUP};
 use tidings_types::ownership::Role;
 
-use crate::cell_facts::is_entrance;
+use crate::cell_facts::is_ingress;
 use crate::cells::Cells;
 use crate::cells::moves::AllHoldings;
 use crate::error::{FindError, RetireError};
@@ -111,7 +111,7 @@ impl Cells<'_> {
         if cell == 1 {
             let bridges = self.reports.node().bridges.into_values();
             let readers =
-                bridges.filter(|it| it.direction == BridgeDirection::In && !is_entrance(it));
+                bridges.filter(|it| it.direction == BridgeDirection::In && !is_ingress(it));
             reasons
                 .extend(readers.map(|it| format!("it reads for the outbox or bridge {}", it.name)));
         }

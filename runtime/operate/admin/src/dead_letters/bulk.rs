@@ -12,7 +12,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
-use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow, n_with_room_for_steps};
+use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow, n_with_capacity_for_steps};
 use tidings_types::limits::DEAD_LETTER_BYTES_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{EventPosition, LogIndex, Offset};
@@ -59,7 +59,7 @@ pub struct BulkStep {
     /// Number of dead letters that this step has counted, redriven or discarded.
     pub n_done: u32,
     /// The start of the next step; `None` if the action is complete. It is the cursor of this step if a
-    /// redrive has only waited for room.
+    /// redrive has only waited for capacity.
     pub next: Option<BulkCursor>,
 }
 
@@ -219,16 +219,17 @@ impl DeadLetters<'_> {
             }
             BulkAction::Redrive => {
                 // Rows that do not fit into the window would only fill the log.
-                let room = self
+                let capacity = self
                     .node
-                    .read_state(move |state| state.dead_letters().redrive_room(group))
+                    .read_state(move |state| state.dead_letters().redrive_capacity(group))
                     .await?;
-                let mut room = room.ok_or(CommandError::from(Refused::NoSuchGroup { group }))?;
-                room.n_bytes = room.n_bytes.min(DEAD_LETTER_BYTES_MAX as u64);
-                let (fitting, _) = rows.split_at(room.n_fitting(rows));
+                let mut capacity =
+                    capacity.ok_or(CommandError::from(Refused::NoSuchGroup { group }))?;
+                capacity.n_bytes = capacity.n_bytes.min(DEAD_LETTER_BYTES_MAX as u64);
+                let (fitting, _) = rows.split_at(capacity.n_fitting(rows));
                 let step_bytes =
                     self.node.read_state(move |it| it.steps().free_bytes(group)).await?;
-                let (fitting, _) = fitting.split_at(n_with_room_for_steps(fitting, step_bytes));
+                let (fitting, _) = fitting.split_at(n_with_capacity_for_steps(fitting, step_bytes));
                 if fitting.is_empty() {
                     return Ok(0);
                 }

@@ -8,7 +8,7 @@ use crate::cell_facts::is_link;
 
 /// The places at brokers that these bridges connect with the topics.
 ///
-/// The entrances of cells, topics at a broker and their dead letters all have bridges, too. The channels of cells are
+/// The ingress topics of cells, topics at a broker and their dead letters all have bridges, too. The channels of cells are
 /// named apart.
 pub(super) fn copies_at_brokers(
     bridges: impl Iterator<Item = BridgeInfo>,

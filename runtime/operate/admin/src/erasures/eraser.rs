@@ -109,7 +109,7 @@ impl Eraser {
         self.insist(|| self.admin.node.run(request.clone())).await
     }
 
-    /// Repeats a change for which the leader has no room at the moment.
+    /// Repeats a change for which the leader has no capacity at the moment.
     pub(super) async fn insist<T, F: Future<Output = Result<T, CommandError>>>(
         &self,
         change: impl Fn() -> F,

@@ -53,7 +53,7 @@ type Cut = (Box<StateMachine>, KeyHold);
 impl Eraser {
     pub(super) async fn run_steps(self: &Arc<Self>) -> Result<EraseInfo, EraseError> {
         let state = self.state().await?;
-        state.erasures().check_room(&self.scope).map_err(|it| FindError::Command(it.into()))?;
+        state.erasures().check_capacity(&self.scope).map_err(|it| FindError::Command(it.into()))?;
         if !self.request.dry_run {
             // The log would refuse it too, but only after some of its data is gone.
             let no_move = state.moves().check_no_move().map_err(Refused::from);

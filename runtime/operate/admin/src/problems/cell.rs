@@ -9,11 +9,11 @@ use tidings_api::{
 };
 use tidings_config::quantity::show_duration;
 use tidings_state_machine::StateMachine;
-use tidings_types::cell::{CellSettings, ENTRANCE_PREFIX};
+use tidings_types::cell::{CellSettings, INGRESS_PREFIX};
 use tidings_types::layout::cell_command::RecoveryReport;
 use tidings_types::seam::millis;
 
-use crate::cell_facts::{CellFacts, is_entrance, link_bridge};
+use crate::cell_facts::{CellFacts, is_ingress, link_bridge};
 use crate::problems::text::{count, problem};
 
 /// The age from which a backlog between a cell and its broker is a problem.
@@ -58,7 +58,7 @@ fn old_lags(cell: &CellInfo, bridges: &[BridgeInfo], wall_ms: u64) -> Vec<Proble
         problems.push(lag("has unsent events", detail, "cell"));
     }
     if let Some(age) = old(cell.unread_age_ms) {
-        let is_oldest = |it: &&BridgeInfo| is_entrance(it) && it.lag_age_ms == cell.unread_age_ms;
+        let is_oldest = |it: &&BridgeInfo| is_ingress(it) && it.lag_age_ms == cell.unread_age_ms;
         let bridge = bridges.iter().find(is_oldest).map_or("cell", |it| &it.name);
         let detail = format!(
             "The oldest has waited for more than {age}. The broker deletes messages at the end of its retention."
@@ -145,7 +145,7 @@ pub(crate) fn unlisted_topics(
     bridges: &[BridgeInfo],
 ) -> Vec<ProblemInfo> {
     let is_read = |topic: &str| {
-        bridges.iter().any(|it| bridge_group(&it.name).strip_prefix(ENTRANCE_PREFIX) == Some(topic))
+        bridges.iter().any(|it| bridge_group(&it.name).strip_prefix(INGRESS_PREFIX) == Some(topic))
     };
     let describe = |topic| ProblemInfo {
         detail: format!(

@@ -12,7 +12,7 @@ use tidings_log::DiskSpace;
 use tidings_node::storage::LogReport;
 use tidings_replica::DiskSpeed;
 use tidings_state_machine::StateMachine;
-use tidings_types::disk_share::Holder;
+use tidings_types::disk_quota::Holder;
 use tidings_types::name::service_of;
 
 use crate::problems::text::problem;
@@ -161,21 +161,21 @@ pub(crate) fn flushes_slow(node: &str, flush_time: Duration) -> ProblemInfo {
     }
 }
 
-/// One problem for each share that is used up, with its largest holder. The problem of a full disk replaces them.
-pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
-    let shares = state.disk().disk_shares();
+/// One problem for each quota that is used up, with its largest holder. The problem of a full disk replaces them.
+pub(crate) fn used_up_quotas(state: &StateMachine) -> Vec<ProblemInfo> {
+    let quotas = state.disk().disk_quotas();
     let used_up =
-        state.disk().usage().filter(|(it, _)| !shares.is_disk_full && shares.used_up.contains(it));
+        state.disk().usage().filter(|(it, _)| !quotas.is_disk_full && quotas.used_up.contains(it));
     let mut used_up: Vec<_> = used_up.collect();
     let mut owners = BTreeSet::new();
     used_up.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
     used_up
-        .retain(|&(holder, _)| state.disk().share_owner(holder).is_none_or(|it| owners.insert(it)));
+        .retain(|&(holder, _)| state.disk().quota_owner(holder).is_none_or(|it| owners.insert(it)));
     let describe = |(holder, n_bytes)| {
-        let mut problem = used_up_share(&Holding::new(state, holder, n_bytes)?, shares.share_bytes);
-        if let Some(owner) = state.disk().share_owner(holder) {
+        let mut problem = used_up_quota(&Holding::new(state, holder, n_bytes)?, quotas.quota_bytes);
+        if let Some(owner) = state.disk().quota_owner(holder) {
             problem.detail += &format!(
-                " All topics that the credential {owner} has created under its prefix have this share together."
+                " All topics that the credential {owner} has created under its prefix have this quota together."
             );
         }
         if matches!(holder, Holder::Events(_) | Holder::Scheduled(_)) {
@@ -188,22 +188,23 @@ pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
 
 /// A sentence about the groups whose handlers wait instead of emitting to full topics, if there are any.
 fn overdrawn_groups(state: &StateMachine) -> String {
-    let overdrafts = &state.disk().disk_shares().overdrafts;
-    if overdrafts.is_empty() {
+    let burst_allowances = &state.disk().disk_quotas().burst_allowances;
+    if burst_allowances.is_empty() {
         return String::new();
     }
-    let names: Vec<_> = overdrafts.keys().take(HOLDERS_MAX).map(|name| name.as_str()).collect();
+    let names: Vec<_> =
+        burst_allowances.keys().take(HOLDERS_MAX).map(|name| name.as_str()).collect();
     format!(
         " Handlers of these services wait, because they have emitted too much to full topics: {}{}.",
         names.join(", "),
-        if overdrafts.len() > names.len() { ", and others" } else { "" }
+        if burst_allowances.len() > names.len() { ", and others" } else { "" }
     )
 }
 
-fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
+fn used_up_quota(holding: &Holding, quota_bytes: u64) -> ProblemInfo {
     let (consequence, group) = match holding.holder {
         Holder::Events(_) | Holder::Scheduled(_) => (
-            "Publishers of such events get an error, and handlers emit them within the overdraft of their service",
+            "Publishers of such events get an error, and handlers emit them within the burst allowance of their service",
             None,
         ),
         Holder::State(_) => ("Events wait if they make a state larger", Some(&holding.name)),
@@ -213,9 +214,9 @@ fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
     };
     ProblemInfo {
         detail: format!(
-            "The size is {}, and the free space allows a share of {}. {consequence}; other topics and services go on. {}",
+            "The size is {}, and the free space allows a quota of {}. {consequence}; other topics and services go on. {}",
             show_rounded_size(holding.n_bytes),
-            show_rounded_size(share_bytes),
+            show_rounded_size(quota_bytes),
             holding.remedy()
         ),
         base_service: group.map(|name| service_of(name).0.to_owned()),
@@ -223,7 +224,7 @@ fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
         command: holding.command(),
         ..problem(
             Severity::Critical,
-            ProblemKind::DiskShareUsedUp,
+            ProblemKind::DiskQuotaUsedUp,
             format!("No disk space is left for {}", holding.subject()),
         )
     }

@@ -20,8 +20,8 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
         format!("Duplicates in {} are recognized for a shorter time", topics(topic, n_topics));
     ProblemInfo {
         detail: format!(
-            "The cluster has room for about {DUPLICATE_WINDOW_IDS_PER_SECOND} ids a second from publishers and bridges, \
-             and for {RECENTLY_SCHEDULED_IDS_MAX} ids of newly scheduled events. The share of {topic} covers \
+            "The cluster has capacity for about {DUPLICATE_WINDOW_IDS_PER_SECOND} ids a second from publishers and bridges, \
+             and for {RECENTLY_SCHEDULED_IDS_MAX} ids of newly scheduled events. The quota of {topic} covers \
              {window_s} s instead of {whole_s} s. An event that is published again after that time is stored \
              twice. Generated ids do not count."
         ),
@@ -38,7 +38,7 @@ pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemIn
     let n_mib = ALL_REQUESTS_BYTES_MAX >> 20;
     ProblemInfo {
         detail: format!(
-            "The cluster keeps {n_mib} MiB of requests and replies. Open requests come first, and the share of the largest caller covers \
+            "The cluster keeps {n_mib} MiB of requests and replies. Open requests come first, and the quota of the largest caller covers \
              {window_s} s instead of {whole_s} s. A request that is repeated after that time does not get its \
              first answer. Smaller replies are kept longer."
         ),
@@ -58,7 +58,7 @@ pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
             "The cluster remembers the chosen ids of {WAITING_IDS_MAX} scheduled events, and {topic} has exceeded \
-             its share. All its events still come at their time, but their oldest ids no longer count as duplicates."
+             its quota. All its events still come at their time, but their oldest ids no longer count as duplicates."
         ),
         command: format!("tidings event scheduled --topic {topic}"),
         ..problem(Severity::Notice, ProblemKind::DuplicateWindow, title)

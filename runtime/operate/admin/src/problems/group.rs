@@ -7,7 +7,7 @@ use tidings_api::{
     WaitReason, WorkersState, printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
-use tidings_state_machine::Objection;
+use tidings_state_machine::Rejection;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
@@ -238,9 +238,9 @@ impl GroupProblems<'_> {
         let title = format!("{service} is failing");
         let breakers = &self.backlog.circuit_breakers;
         if let Some(error) = &self.group.unavailable {
-            // An ask or a step without room waits as if a system were down, and has a problem that says more.
-            let lacks_step_room = error.contains(&StepRefused::NoRoom.to_string());
-            if self.asks_full().is_some() || self.lacks_state_room() || lacks_step_room {
+            // An ask or a step without capacity waits as if a system were down, and has a problem that says more.
+            let lacks_step_capacity = error.contains(&StepRefused::NoCapacity.to_string());
+            if self.asks_full().is_some() || self.lacks_state_capacity() || lacks_step_capacity {
                 return None;
             }
             let detail = format!(
@@ -364,11 +364,11 @@ impl GroupProblems<'_> {
         let ServiceInfo { name, patterns, pattern_scope, members, .. } = self.group;
         let scope = pattern_scope.as_ref()?;
         let credentials = scope.credentials.join(", ");
-        let cause = if scope.topics_without_room > 0 {
+        let cause = if scope.topics_without_capacity > 0 {
             format!(
-                "It has no room for {}: beyond {GROUP_SUBSCRIPTIONS_MAX} topics, a service reads only those of creators with few topics, and a \
-                 credential has a share of all subscriptions. Divide the patterns among several services, or remove unused topics.",
-                count(scope.topics_without_room, "topic", "topics")
+                "It has no capacity for {}: beyond {GROUP_SUBSCRIPTIONS_MAX} topics, a service reads only those of creators with few topics, and a \
+                 credential has a quota of all subscriptions. Divide the patterns among several services, or remove unused topics.",
+                count(scope.topics_without_capacity, "topic", "topics")
             )
         } else if scope.topics_disputed > 0 && scope.credentials.len() < 2 {
             format!(
@@ -399,13 +399,13 @@ impl GroupProblems<'_> {
         let waiting = self.backlog.waiting_for(WaitReason::DeadLetterQuota).next()?;
         let ServiceInfo { name, dead_letters, dead_letter_bytes_max, .. } = self.group;
         let detail = format!(
-            "{name} has used up its quota of {} MiB, or its share of the disk, with {}. {} with a failed event; all other keys go on. \
+            "{name} has used up its quota of {} MiB, or its disk quota, with {}. {} with a failed event; all other keys go on. \
              Fix the cause, then redrive the dead letters of {name}.",
             dead_letter_bytes_max >> 20,
             count(*dead_letters, "dead letter", "dead letters"),
             count(waiting.keys, "key waits", "keys wait"),
         );
-        let title = format!("{} has no room for dead letters", self.group.base_service);
+        let title = format!("{} has no capacity for dead letters", self.group.base_service);
         let command = format!("tidings dead ls {name}");
         Some(ProblemInfo {
             command,
@@ -419,19 +419,19 @@ impl GroupProblems<'_> {
         state.bytes_max.filter(|&it| state.bytes.saturating_sub(state.answer_bytes) >= it)
     }
 
-    /// Whether events wait because the state has no room for their asks. Only their error tells that of a share of the disk.
-    fn lacks_state_room(&self) -> bool {
+    /// Whether events wait because the state has no capacity for their asks. Only their error tells that of a disk quota.
+    fn lacks_state_capacity(&self) -> bool {
         self.group.unavailable.as_ref().is_some_and(|error| {
             self.reached_state_limit().is_some()
-                || error.contains(&Objection::StateFull.to_string())
+                || error.contains(&Rejection::StateFull.to_string())
         })
     }
 
     fn state_full(&self) -> Option<ProblemInfo> {
         let keys_wait = match self.backlog.waiting_for(WaitReason::StateLimit).next() {
             Some(waiting) => count(waiting.keys, "key waits", "keys wait"),
-            // The backlog counts a key whose ask has no room among the retries.
-            None if self.lacks_state_room() => "Keys wait".to_owned(),
+            // The backlog counts a key whose ask has no capacity among the retries.
+            None if self.lacks_state_capacity() => "Keys wait".to_owned(),
             None => return None,
         };
         let name = &self.group.name;
@@ -442,7 +442,7 @@ impl GroupProblems<'_> {
                 format!("Raise the limit with `tidings service set {name} --state-bytes SIZE`"),
             ),
             None => (
-                "its share of the disk".to_owned(),
+                "its disk quota".to_owned(),
                 "Add disk space, or free the space of handled events in a large topic (try `tidings topic set TOPIC \
                  --bytes SIZE --dry-run`)"
                     .to_owned(),
@@ -460,7 +460,7 @@ impl GroupProblems<'_> {
             "{name} has reached {limit}. {keys_wait} with an event that makes its state larger. Nothing is lost, and all \
              other keys go on. {remedy}, or let the service delete or expire states.{answers}",
         );
-        let title = format!("{} has no room for more state", self.group.base_service);
+        let title = format!("{} has no capacity for more state", self.group.base_service);
         let error = self.group.unavailable.clone();
         Some(ProblemInfo {
             error,
@@ -475,7 +475,7 @@ impl GroupProblems<'_> {
             state.filter(|it| is_nearly_full(it.ask_memory_bytes, it.ask_memory_bytes_max))?;
         let detail = format!(
             "Its asks use {} of {} MiB of memory, and {} open. Beyond that share, an event whose handler asks waits, \
-             and uses no attempt. An ask keeps its room until each request has an answer, also after its timeout. So look \
+             and uses no attempt. An ask keeps its capacity until each request has an answer, also after its timeout. So look \
              for an asked service that is down or behind; `tidings state get {name} KEY` names it. If that is {service} \
              itself, or has too many asks as well, the requests may be behind events that wait for their answers. Then \
              give up these events with `tidings service dead-letter` and redrive them later, or let the asked service \

@@ -80,8 +80,8 @@ fn describe(Loss { group, source, cause, n_events }: &Loss) -> String {
         LossCause::TopicRemoved => {
             format!("The topic {source} was removed with {events} scheduled")
         }
-        LossCause::Damaged => {
-            format!("{events} of {source} that {group} had not handled were damaged on all nodes")
+        LossCause::Corrupted => {
+            format!("{events} of {source} that {group} had not handled were corrupted on all nodes")
         }
     }
 }
@@ -103,6 +103,6 @@ const fn advice(cause: LossCause) -> &'static str {
         LossCause::TopicRemoved => {
             "If they are needed, their publishers have to schedule them again."
         }
-        LossCause::Damaged => "They were given up. A backup may still have them.",
+        LossCause::Corrupted => "They were given up. A backup may still have them.",
     }
 }

@@ -21,12 +21,12 @@ use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::service_of;
 use tidings_types::offset::LogIndex;
 
+use crate::problems::corruption::{corruption_problems, repaired_topics};
 use crate::problems::credentials::refused_service;
-use crate::problems::damage::{damage_problems, repaired_topics};
 use crate::problems::disk::{Holding, disk_full, disk_slow, flushes_slow};
+use crate::problems::quotas::quota_exceeded;
 use crate::problems::schemas::schema_problems;
 use crate::problems::service::Trouble;
-use crate::problems::shares::share_exceeded;
 use crate::problems::text::problem;
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
@@ -83,13 +83,13 @@ pub(crate) fn node_problems(
         Some(Trouble::of(&it.state)?.problem(service_of(group).0, name, it.reason.as_ref()?))
     }));
     problems.extend(node.blocked_threads.as_ref().map(|it| handlers_blocked(name, it)));
-    problems.extend(damage_problems(name, node, &findings.repaired_topics, now_ms));
+    problems.extend(corruption_problems(name, node, &findings.repaired_topics, now_ms));
     problems.extend(checkpoint_failed(name, &node.log));
     problems.extend(archive_failed(name, &node.log));
     problems.extend(store_failed(name, &node.log));
     problems.extend(wipe_failed(name, &node.log));
     problems.extend(schema_problems(schemas));
-    problems.extend(node.exceeded_shares.iter().map(|(name, share)| share_exceeded(name, share)));
+    problems.extend(node.exceeded_quotas.iter().map(|(name, quota)| quota_exceeded(name, quota)));
     problems.extend(node.refused_services.iter().map(refused_service));
     problems.extend(spans_not_exported(name, node));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
@@ -202,7 +202,7 @@ fn store_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
 
 fn wipe_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
     Some(ProblemInfo {
-        detail: "No read returns the erased data, but its bytes stay in the files of this node. A wipe needs room \
+        detail: "No read returns the erased data, but its bytes stay in the files of this node. A wipe needs capacity \
                  for a second copy of store/rows.redb. Free some disk space, or replace the node. It tries again \
                  at least every two minutes."
             .to_owned(),
@@ -358,7 +358,7 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
 
 fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
     let cause = format!(
-        "At its start, {name} cut off the end of its log, which was an unfinished write or damaged."
+        "At its start, {name} cut off the end of its log, which was an unfinished write or corrupted."
     );
     let names: Vec<_> = awaited.iter().map(ToString::to_string).collect();
     if names.is_empty() {

@@ -7,12 +7,12 @@ use tidings_types::name::service_of;
 use crate::problems::text::{count, problem};
 use crate::recorder::missed_tickets::MissedCounts;
 
-/// Whether a share is as good as used up. While requests come and go, a full share is seldom full to the last byte.
+/// Whether a quota is as good as used up. While requests come and go, a full quota is seldom full to the last byte.
 pub(crate) const fn is_nearly_full(n_used: u64, n_max: u64) -> bool {
     n_used > 0 && n_used >= n_max / 10 * 9
 }
 
-/// The problem of a caller whose open requests to a group fill its share.
+/// The problem of a caller whose open requests to a group fill its quota.
 pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
     let CallerLoad { group, caller, n_open, n_open_max } = load;
     if !is_nearly_full(*n_open, *n_open_max) {
@@ -24,8 +24,8 @@ pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
     };
     Some(ProblemInfo {
         detail: format!(
-            "{} for an answer of {group}, and the share has room for {n_open_max}. Further requests are refused with \
-             T0150 and are not stored; other callers and other services go on. Room returns when {group} handles these \
+            "{} for an answer of {group}, and the quota has capacity for {n_open_max}. Further requests are refused with \
+             T0150 and are not stored; other callers and other services go on. Capacity returns when {group} handles these \
              requests, and when their tickets are answered or expire.",
             count(*n_open, "request waits", "requests wait"),
         ),

@@ -1,4 +1,4 @@
-//! The problems of work for later: a topic without room for scheduled events, and a cron schedule that does not tick.
+//! The problems of work for later: a topic without capacity for scheduled events, and a cron schedule that does not tick.
 
 use tidings_api::{ProblemInfo, ProblemKind, Severity, time_text};
 use tidings_config::quantity::show_rounded_size;
@@ -43,11 +43,11 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
         state.cron().schedules().iter().filter(|(_, it)| state.cron().makes_ticks(&it.definition));
     let overdue = own.filter(|(_, it)| wall_ms > it.next_ms + LATE_MS);
     let describe = |(name, schedule): (&ScheduleName, &CronSchedule)| {
-        let room = state
+        let capacity = state
             .disk()
-            .disk_shares()
+            .disk_quotas()
             .check_topic(schedule.definition.topic, EventTiming::Immediate);
-        let cause = match room {
+        let cause = match capacity {
             _ if state.cron().awaits_last_tick(schedule) => {
                 "its service has not finished the last tick".to_owned()
             }

@@ -9,19 +9,19 @@ use crate::problems::text::{count, problem};
 
 /// The problem of a group whose further events cannot begin their steps, or soon cannot.
 pub(crate) fn steps_full(load: &StepLoad) -> Option<ProblemInfo> {
-    let StepLoad { group, n_events, n_bytes, share_bytes } = load;
-    if !is_nearly_full(*n_bytes, *share_bytes) {
+    let StepLoad { group, n_events, n_bytes, quota_bytes } = load;
+    if !is_nearly_full(*n_bytes, *quota_bytes) {
         return None;
     }
     let service = service_of(group.as_str()).0;
     Some(ProblemInfo {
         detail: format!(
-            "{} steps of {} KiB, and the share of the service is {} KiB. Beyond it, events without steps wait and use no \
-             attempt, while events with steps go on. Room returns when these are handled or become dead letters. Let \
+            "{} steps of {} KiB, and the quota of the service is {} KiB. Beyond it, events without steps wait and use no \
+             attempt, while events with steps go on. Capacity returns when these are handled or become dead letters. Let \
              steps return less, or let fewer events wait between their steps.",
             count(*n_events, "unsettled event has", "unsettled events have"),
             n_bytes >> 10,
-            share_bytes >> 10,
+            quota_bytes >> 10,
         ),
         base_service: Some(service.to_owned()),
         svc__: Some(group.to_string()),
@@ -29,7 +29,7 @@ pub(crate) fn steps_full(load: &StepLoad) -> Option<ProblemInfo> {
         ..problem(
             Severity::Error,
             ProblemKind::StepsFull,
-            format!("{service} has no room for further steps"),
+            format!("{service} has no capacity for further steps"),
         )
     })
 }
@@ -43,9 +43,9 @@ mod tests {
     #[test]
     fn a_service_is_named_shortly_before_its_events_wait() {
         let group = GroupName::new("exports").unwrap();
-        let load = StepLoad { group, n_events: 2, n_bytes: 899, share_bytes: 1_000 };
+        let load = StepLoad { group, n_events: 2, n_bytes: 899, quota_bytes: 1_000 };
         assert_eq!(steps_full(&load), None);
         let found = steps_full(&StepLoad { n_bytes: 900, ..load }).unwrap();
-        assert_eq!(found.title, "exports has no room for further steps");
+        assert_eq!(found.title, "exports has no capacity for further steps");
     }
 }

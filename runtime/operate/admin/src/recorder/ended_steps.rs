@@ -10,7 +10,7 @@ use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
 use tidings_types::step::{Step, StepResult};
 
-/// The memory of the ring. It has room for about 15,000 jobs of three steps.
+/// The memory of the ring. It has capacity for about 15,000 jobs of three steps.
 const BYTES_MAX: usize = 6 << 20;
 
 /// A ring buffer of the steps of events, oldest first.

@@ -1,4 +1,4 @@
-//! Gives up damaged events, after all nodes have confirmed that they cannot read them.
+//! Gives up corrupted events, after all nodes have confirmed that they cannot read them.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::topics::Topics;
 
 /// The maximum number of ranges in one command.
 const RANGES_MAX: usize = 100;
-/// Time limit of the RPC to another node, which tries to read each damaged part.
+/// Time limit of the RPC to another node, which tries to read each corrupted part.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The replica's facts about a loss.
@@ -92,7 +92,7 @@ impl Topics<'_> {
         Ok(None)
     }
 
-    /// Also finds the topics that users cannot read, such as timers, because their files can be damaged too.
+    /// Also finds the topics that users cannot read, such as timers, because their files can be corrupted too.
     async fn loss_facts(
         self,
         name: &TopicName,

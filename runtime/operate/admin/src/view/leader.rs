@@ -96,7 +96,9 @@ impl<'a> LeaderView<'a> {
         match member {
             _ if view.is_some_and(|it| it.node.role == NodeRole::Halted) => Some("has halted"),
             _ if view.is_some_and(|it| it.is_disk_outlier) => Some("has a slow disk"),
-            MemberStatus { is_damaged: true, .. } => Some("is damaged and must be repaired first"),
+            MemberStatus { is_corrupted: true, .. } => {
+                Some("is corrupted and must be repaired first")
+            }
             MemberStatus { is_full: true, .. } => Some("must have disk space first"),
             MemberStatus { is_caught_up: false, .. } => Some("must catch up first"),
             MemberStatus { long_round_trip: Some(_), .. } => Some("answers too slowly"),
@@ -151,14 +153,14 @@ impl<'a> LeaderView<'a> {
     fn not_catching_up(&self, member: &MemberStatus) -> ProblemInfo {
         let &MemberStatus { node, entries_behind, .. } = member;
         let leader = self.leader;
-        let is_leader_damaged = self.member(leader).is_some_and(|it| it.is_damaged);
+        let is_leader_corrupted = self.member(leader).is_some_and(|it| it.is_corrupted);
         let cause = if !member.responds {
             format!(
                 "It runs, but the leader {leader} gets no answer from it. Check the network between \
                  the two, and their logs."
             )
-        } else if is_leader_damaged {
-            format!("The leader {leader} is damaged, and no healthy node can take over.")
+        } else if is_leader_corrupted {
+            format!("The leader {leader} is corrupted, and no healthy node can take over.")
         } else {
             format!(
                 "It answers the leader {leader}, but comes no closer. Check its disk and its log."
@@ -251,7 +253,7 @@ mod tests {
         check("only 1 of 3 nodes would remain, and 2 are needed", |_, it| it.responds = false);
         check("n3 must catch up first", |_, it| it.is_caught_up = false);
         check("n3 must have disk space first", |_, it| it.is_full = true);
-        check("n3 is damaged and must be repaired first", |_, it| it.is_damaged = true);
+        check("n3 is corrupted and must be repaired first", |_, it| it.is_corrupted = true);
         check("n3 answers too slowly", |_, it| it.long_round_trip = Some(Default::default()));
         check("n3 has halted", |node, _| node.role = NodeRole::Halted);
     }

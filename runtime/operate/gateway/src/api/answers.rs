@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use tidings_api::error_codes;
 use tidings_api::routes::ReadAnswers;
 use tidings_api::{AnswerPage, AnswerPageQuery};
-use tidings_node::credentials::shares::Reservation;
+use tidings_node::credentials::quotas::Reservation;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::LeasedEvent;
 use tidings_types::ask::{AnswersPage, AnswersQuery, EndedAsk, is_answers_type};
 use tidings_types::codec::encoded_bytes;
 use tidings_types::name::GroupName;
-use tidings_types::share::Share;
+use tidings_types::quota::Quota;
 
 use crate::api::{Api, ApiResult, Call, ok_cleared};
 use crate::caller::Caller;
@@ -43,11 +43,11 @@ pub(crate) async fn read(api: Api, call: Call<ReadAnswers>) -> ApiResult<AnswerP
 pub(super) struct FirstPages {
     /// The pages by the index of their event.
     pages: BTreeMap<usize, AnswersPage>,
-    share: Option<Reservation>,
+    quota: Option<Reservation>,
 }
 
 impl FirstPages {
-    /// Reads the pages that this node has, as far as the response and the caller's share of the memory have room.
+    /// Reads the pages that this node has, as far as the response and the caller's memory quota have capacity.
     pub(super) async fn read(
         node: &NodeHandle,
         caller: &Caller,
@@ -62,11 +62,11 @@ impl FirstPages {
         }
         // Boxed, because most leases have no answers, and their futures should stay small.
         let pages = Box::pin(node.read_answer_pages(group, queries, LEASE_ANSWERS_BYTES_MAX)).await;
-        let reserve = |name| node.shares().reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
-        let mut first = Self { pages: BTreeMap::new(), share: caller.credential().map(reserve) };
+        let reserve = |name| node.quotas().reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
+        let mut first = Self { pages: BTreeMap::new(), quota: caller.credential().map(reserve) };
         for (idx, page) in indices.into_iter().zip(pages) {
             let Some(page) = page else { continue };
-            if first.share.as_mut().is_some_and(|share| share.grow(encoded_bytes(&page)).is_err()) {
+            if first.quota.as_mut().is_some_and(|quota| quota.grow(encoded_bytes(&page)).is_err()) {
                 break;
             }
             first.pages.insert(idx, page);

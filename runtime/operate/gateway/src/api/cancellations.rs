@@ -10,7 +10,7 @@ use tidings_types::credential::Role;
 use tidings_types::limits::INSTANCE_WAITS_MAX;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
-use tidings_types::share::Share;
+use tidings_types::quota::Quota;
 
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Action;
@@ -37,7 +37,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
         _ => false,
     };
     let reserve =
-        |name| api.handle().shares().reservation(name, Share::WaitingCalls, INSTANCE_WAITS_MAX);
+        |name| api.handle().quotas().reservation(name, Quota::WaitingCalls, INSTANCE_WAITS_MAX);
     let mut held = caller.credential().map(reserve);
     if let Some(held) = &mut held {
         held.grow(1)?;
@@ -45,7 +45,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
     let request =
         CancelRequest { group: name, target, except, by: identity.name, is_operator, audit };
     let node = api.handle().clone();
-    // The work goes on if the client disconnects, and so must its part of the caller's share.
+    // The work goes on if the client disconnects, and so must its part of the caller's quota.
     let cancelling = api.handle().core().spawn(async move {
         let result = node.cluster().cancel(request).await;
         drop(held);

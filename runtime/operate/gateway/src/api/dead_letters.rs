@@ -98,9 +98,9 @@ fn bounded(page: DeadLetterPage) -> DeadLetterList {
     let DeadLetterPage { mut dead_letters, n_more, has_uncounted, mut next } = page;
     let mut bytes = Vec::new();
     let fits = |dead_letter: &&DeadLetterInfo| {
-        let has_room = bytes.len() < PAGE_BYTES_MAX;
+        let has_capacity = bytes.len() < PAGE_BYTES_MAX;
         append(&mut bytes, dead_letter);
-        has_room
+        has_capacity
     };
     let n_shown = dead_letters.iter().take_while(fits).count();
     let n_cut = dead_letters.split_off(n_shown).len();

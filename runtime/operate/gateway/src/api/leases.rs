@@ -18,8 +18,8 @@ use tidings_types::hand_over::Resumption;
 use tidings_types::layout::reply::ticket_of;
 use tidings_types::layout::row::Row;
 use tidings_types::offset::TopicOffset;
+use tidings_types::quota::Quota;
 use tidings_types::seam::millis;
-use tidings_types::share::Share;
 
 use crate::api::answers::FirstPages;
 use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
@@ -135,7 +135,7 @@ async fn wait(
 ) -> Result<Result<Grant, LeaseError>, Problem> {
     let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone(), Vec::new()));
     let reserve =
-        |name| api.handle().shares().reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
+        |name| api.handle().quotas().reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
     let mut memory = caller.credential().map(reserve);
     if let Some(memory) = &mut memory {
         memory.grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(terms.n_events_max))?;

@@ -11,13 +11,13 @@ use tidings_api::error_codes;
 use tidings_api::routes::WaitForReply;
 use tidings_api::{EventResult, PublishQuery, PublishedInfo, ReplyQuery, RequestOutcome};
 use tidings_core::error::PublishError;
-use tidings_node::credentials::shares::Reservation;
+use tidings_node::credentials::quotas::Reservation;
 use tidings_types::answer::Answer;
 use tidings_types::event::ID_BYTES;
 use tidings_types::layout::headers::ReplyAddress;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
-use tidings_types::share::Share;
+use tidings_types::quota::Quota;
 
 use crate::api::{Api, ApiResult, Call, json};
 use crate::caller::Caller;
@@ -61,11 +61,11 @@ pub(super) struct ReplyWait {
     group: GroupName,
     topic: TopicName,
     wait_max: Duration,
-    _share: Option<Reservation>,
+    _quota: Option<Reservation>,
 }
 
 impl ReplyWait {
-    /// Checks the parameters, and takes a place in the caller's share of the waiting requests.
+    /// Checks the parameters, and takes a place in the caller's quota of the waiting requests.
     fn new(
         api: &Api,
         caller: &Caller,
@@ -81,12 +81,12 @@ impl ReplyWait {
                 "`wait_ms` is {wait_ms}; choose 0 to {REPLY_WAIT_MS_MAX}"
             )));
         }
-        let shares = api.handle().shares();
-        let reserve = |name| shares.reservation(name, Share::WaitingRequests, WAITING_REQUESTS_MAX);
-        let mut share = caller.credential().map(reserve);
-        share.iter_mut().try_for_each(|share| share.grow(1))?;
+        let quotas = api.handle().quotas();
+        let reserve = |name| quotas.reservation(name, Quota::WaitingRequests, WAITING_REQUESTS_MAX);
+        let mut quota = caller.credential().map(reserve);
+        quota.iter_mut().try_for_each(|quota| quota.grow(1))?;
         let wait_max = Duration::from_millis(wait_ms).max(WAIT_MIN);
-        Ok(Self { group, topic, wait_max, _share: share })
+        Ok(Self { group, topic, wait_max, _quota: quota })
     }
 
     /// Makes the event a request, if the query asks for a reply. `event` is `None` for a batch.

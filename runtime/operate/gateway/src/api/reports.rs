@@ -82,7 +82,7 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
                 match emitted.seal(&id.group, event, api.publisher(), &caller).await {
                     Ok(sections) => outcome(body, sections, now_ms),
                     Err(problem) if lease.consumer.plan.workers.is_none() => return Err(problem),
-                    Err(problem) => Outcome::WaitForRoom(refuse(problem)),
+                    Err(problem) => Outcome::WaitForCapacity(refuse(problem)),
                 }
             }
             Err(problem) if is_unstorable(&problem) => Outcome::Unstorable(refuse(problem)),

@@ -1,9 +1,9 @@
-//! The only ways for a handler to make its response, so that no data leaves a route unconcealed.
+//! The only ways for a handler to make its response, so that no data leaves a route unredacted.
 //!
 //! | the type of the response | function | the compiler demands |
 //! |---|---|---|
 //! | has no data | [`ok`], [`json`] | that the type is listed as [`NoData`] |
-//! | has some data | [`ok_for`] | that the type can [`Conceal`] its data |
+//! | has some data | [`ok_for`] | that the type can [`Redact`] its data |
 //! | is little else than data | [`ok_cleared`], [`cleared`] | a [`Clearance`] of the caller |
 //!
 //! The fields of a [`Reply`] are private to this module, and a route compiles only if its handler returns a `Reply`
@@ -18,9 +18,9 @@ use serde::Serialize;
 use serde_json::Value;
 use tidings_api::JSON;
 
-use crate::conceal::{Conceal, NoData};
 use crate::identity::{Clearance, Identity};
 use crate::problem::Problem;
+use crate::redact::{NoData, Redact};
 
 /// A response whose body is a `T`.
 pub(crate) struct Reply<T>(Response, PhantomData<T>);
@@ -60,7 +60,7 @@ pub(super) fn json<T: Serialize + NoData>(status: StatusCode, value: &T) -> ApiR
 }
 
 /// Responds without the data that the caller may not read.
-pub(super) fn ok_for<T: Serialize + Conceal>(identity: &Identity, value: T) -> ApiResult<T> {
+pub(super) fn ok_for<T: Serialize + Redact>(identity: &Identity, value: T) -> ApiResult<T> {
     Ok(Reply::new(encode(StatusCode::OK, &value.shown_to(identity))))
 }
 

@@ -18,7 +18,7 @@ use tidings_api::{
 };
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
-use tidings_types::share::Share;
+use tidings_types::quota::Quota;
 
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared};
 use crate::consumer::wrong;
@@ -47,10 +47,10 @@ pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Em
     let name = group(call.path.service)?;
     let awaited = event("event", &call.query.event)?;
     let caller = call.request.caller();
-    let shares = api.handle().shares();
-    let reserve = |name| shares.reservation(name, Share::WaitingRequests, WAITING_REQUESTS_MAX);
-    let mut share = caller.credential().map(reserve);
-    share.iter_mut().try_for_each(|share| share.grow(1))?;
+    let quotas = api.handle().quotas();
+    let reserve = |name| quotas.reservation(name, Quota::WaitingRequests, WAITING_REQUESTS_MAX);
+    let mut quota = caller.credential().map(reserve);
+    quota.iter_mut().try_for_each(|quota| quota.grow(1))?;
     api.admin().keyed_states().wait_for_event(&name, awaited).await?;
     ok(&Empty {})
 }

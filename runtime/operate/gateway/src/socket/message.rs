@@ -20,7 +20,7 @@ use tidings_node::http_consumers::Notice;
 use crate::limits::SOCKET_HEADERS_MAX;
 use crate::problem::Problem;
 
-/// Room for the head of a message to a client.
+/// Capacity for the head of a message to a client.
 const SENT_HEAD_BYTES: usize = 48;
 
 /// The number by which a client tells its requests on one socket apart.

@@ -4,7 +4,7 @@
 //! everything beyond counts as a body of the caller:
 //!
 //! - The last read of a large message ends exactly with it, so the library's buffer, which never shrinks, is empty and
-//!   can be replaced. Without room, the message is skipped below the library, and only its head is received.
+//!   can be replaced. Without capacity, the message is skipped below the library, and only its head is received.
 //! - The library writes into a buffer, which goes to the client only when the socket says so, in one system call.
 
 use std::future::poll_fn;
@@ -27,7 +27,7 @@ use crate::limits::{PAGE_BYTES_MAX, SOCKET_BUFFER_BYTES, SOCKET_MESSAGE_BYTES_MA
 use crate::problem::Problem;
 use crate::socket::frames::{FrameCursor, MessageHead};
 
-/// Largest response that needs no room, because the problem that would replace it is hardly smaller.
+/// Largest response that needs no capacity, because the problem that would replace it is hardly smaller.
 const BRIEF_RESPONSE_BYTES_MAX: usize = 512;
 /// The size of the reads that skip a message.
 const SKIP_STEP_BYTES: usize = 8 << 10;
@@ -152,7 +152,7 @@ impl<'a> Wire<'a> {
     /// Takes the memory for a response that is about to be queued.
     ///
     /// # Errors
-    /// If the caller has no room for it.
+    /// If the caller has no capacity for it.
     pub(super) fn make_room(&mut self, n_bytes: usize) -> Result<(), Problem> {
         let is_congested = self.is_congested();
         let Metered { api, caller, outgoing, .. } = self.metered_mut();
@@ -160,7 +160,7 @@ impl<'a> Wire<'a> {
         if is_free || n_bytes <= BRIEF_RESPONSE_BYTES_MAX {
             return Ok(());
         }
-        // Otherwise a response that is larger than a share could never be sent.
+        // Otherwise a response that is larger than a quota could never be sent.
         let n_counted = if is_congested { n_bytes } else { n_bytes.min(PAGE_BYTES_MAX) };
         outgoing.memory.get_or_insert_with(|| api.memory_of(caller)).grow(n_counted)
     }
@@ -247,7 +247,7 @@ impl Outgoing {
 impl Metered<'_> {
     /// Takes the memory for the current message, or refuses the message. A frame gets all of its memory at once, so that
     /// sockets with half a frame each do not refuse each other.
-    fn take_room(&mut self) {
+    fn take_capacity(&mut self) {
         let Incoming { cursor, memory, refusal, .. } = &mut self.incoming;
         let n_bytes = cursor.n_message_bytes();
         if refusal.is_some() || cursor.n_bytes_missing().is_none() || n_bytes <= SOCKET_BUFFER_BYTES
@@ -287,7 +287,7 @@ impl AsyncRead for Metered<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.take_room();
+        this.take_capacity();
         if this.incoming.refusal.is_some() {
             // The wire skips the message next, which registers the waker.
             return Poll::Pending;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tidings_api::routes::Route;
-use tidings_node::credentials::shares::AUDIT_BYTES_MAX;
+use tidings_node::credentials::quotas::AUDIT_BYTES_MAX;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::retention::{Retention, TopicRetention};
@@ -172,7 +172,7 @@ fn a_team_that_floods_the_audit_topic_stops_only_its_own_changes() {
         people.map(|(name, role)| Person::new(&node, name, role, Some(("mail", "users"))));
     for name in ["ann", "bob"] {
         let name = CredentialName::new(name).unwrap();
-        node.admin.node().shares().count_audit(&name, AUDIT_BYTES_MAX - 20_000).unwrap();
+        node.admin.node().quotas().count_audit(&name, AUDIT_BYTES_MAX - 20_000).unwrap();
     }
     let large = json!({"age": "x".repeat(8_000)}).to_string();
     for (person, expected) in [(&bob, [422, 429]), (&ann, [422, 422]), (&cy, [422, 422])] {

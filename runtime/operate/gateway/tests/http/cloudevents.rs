@@ -101,7 +101,7 @@ fn invalid_cloud_events_are_refused_with_the_reason() {
 }
 
 #[test]
-fn batch_without_room_for_the_trace_context_is_stored() {
+fn batch_without_capacity_for_the_trace_context_is_stored() {
     let served = served();
     let head =
         format!("traceparent: {}\r\ncontent-type: application/x-ndjson\r\n", "0".repeat(500));

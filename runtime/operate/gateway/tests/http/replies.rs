@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tidings_gateway::limits::WAITING_REQUESTS_MAX;
 use tidings_types::limits::REPLY_BYTES_MAX;
 use tidings_types::name::CredentialName;
-use tidings_types::share::Share;
+use tidings_types::quota::Quota;
 
 use crate::EVENTS;
 use crate::common::{Answer, Served};
@@ -105,9 +105,9 @@ fn a_refused_request_stores_nothing() {
     assert_eq!(node.post("/v1/topics", r#"{"name":"unread"}"#).status, 201);
     assert_eq!(node.post("/v1/topics/unread/events?reply_from=mail", event).code(), "T0301");
 
-    let shares = node.admin.node().shares();
+    let quotas = node.admin.node().quotas();
     let greedy = CredentialName::new("greedy").unwrap();
-    let mut waiting = shares.reservation(&greedy, Share::WaitingRequests, WAITING_REQUESTS_MAX);
+    let mut waiting = quotas.reservation(&greedy, Quota::WaitingRequests, WAITING_REQUESTS_MAX);
     waiting.grow(WAITING_REQUESTS_MAX / 4).unwrap();
     assert_eq!(ask(&node, &publisher(&node, "greedy"), None, 0).code(), "T0150");
     assert_eq!(ask(&node, &publisher(&node, "web"), None, 0).json()["offset"], 0);

@@ -1,4 +1,4 @@
-//! The socket keeps its protocol, gives each request the checks of HTTP, and holds no more than its caller's share.
+//! The socket keeps its protocol, gives each request the checks of HTTP, and holds no more than its caller's quota.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use crate::{EVENTS, end_of, served};
 
 const EVENT: &str = r#"{"type":"a.v1","data":1}"#;
 const WHOAMI: &str = "/v1/whoami";
-const SHARE_BYTES: usize = BODIES_BYTES_MAX / 4;
+const QUOTA_BYTES: usize = BODIES_BYTES_MAX / 4;
 
 /// A program that may publish to `users`, and consume it as `mail`.
 fn program(node: &Served, name: &'static str) -> Person {
@@ -267,15 +267,15 @@ fn a_lease_that_cannot_be_written_is_given_back_without_costing_an_attempt() {
 }
 
 #[test]
-fn half_sent_messages_hold_only_the_share_of_their_credential_and_further_ones_are_refused() {
+fn half_sent_messages_hold_only_the_quota_of_their_credential_and_further_ones_are_refused() {
     let node = served();
     let [noise, quiet] = ["noise", "quiet"].map(|name| program(&node, name));
-    let large = frame(TEXT, &vec![b' '; SHARE_BYTES / 8]);
+    let large = frame(TEXT, &vec![b' '; QUOTA_BYTES / 8]);
     let begin = |_| Socket::open_with(&node, &noise.headers, &large[..1_000]);
     let stalled: Vec<_> = (0..40).map(begin).collect();
-    wait_for_line(&node, "/v1/status", "Credential noise has reached its share");
+    wait_for_line(&node, "/v1/status", "Credential noise has reached its quota");
     let mut refused = Socket::open(&node, &noise.headers);
-    refused.send(&[post(1, EVENTS, &event_of(SHARE_BYTES / 8)), get(2, WHOAMI)].concat());
+    refused.send(&[post(1, EVENTS, &event_of(QUOTA_BYTES / 8)), get(2, WHOAMI)].concat());
     refused.expect(1, 429);
     refused.expect(2, 200);
 
@@ -292,7 +292,7 @@ fn half_sent_messages_hold_only_the_share_of_their_credential_and_further_ones_a
 }
 
 #[test]
-fn unread_responses_hold_only_the_share_of_their_credential() {
+fn unread_responses_hold_only_the_quota_of_their_credential() {
     const N_PAGES: usize = 60;
     let node = served();
     assert_eq!(node.post(EVENTS, &event_of(1_000_000)).status, 201);

@@ -1,6 +1,6 @@
-//! Stores the events of messages together with their bookmarks, so that each message counts exactly once.
+//! Stores the events of messages together with their source offsets, so that each message counts exactly once.
 //!
-//! After any failure the appender is dropped, and the next one begins with the committed bookmarks.
+//! After any failure the appender is dropped, and the next one begins with the committed source offsets.
 
 use std::mem;
 
@@ -17,7 +17,6 @@ use tidings_types::layout::headers;
 use tracing::warn;
 
 use crate::backoff::wall_ms;
-use crate::bookmarks::{Bookmarks, Extent};
 use crate::broker::{Bridge, Reader, Resume};
 use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, decoded_bytes};
@@ -26,13 +25,14 @@ use crate::inbound::failure::Failure;
 use crate::inbound::reports;
 use crate::message::{Message, Received};
 use crate::refusal;
+use crate::source_offsets::{Extent, SourceOffsets};
 
 pub(super) struct Appender<'a> {
     bridge: &'a Bridge,
     node: &'a NodeHandle,
     topic: TopicId,
     types: &'a CopiedTypes,
-    bookmarks: Bookmarks,
+    source_offsets: SourceOffsets,
     erased: ErasedKeys,
     /// The number of commits so far, which is the position of the source in the log.
     n_commits: u64,
@@ -67,15 +67,18 @@ impl<'a> Appender<'a> {
         types: &'a CopiedTypes,
         source: Source,
     ) -> Result<Self, Failure> {
-        let bookmarks =
-            Bookmarks::decode(&bridge.config.read, R::HAS_ORDERED_TIMES, &source.bookmarks)?;
+        let source_offsets = SourceOffsets::decode(
+            &bridge.config.read,
+            R::HAS_ORDERED_TIMES,
+            &source.source_offsets,
+        )?;
         let erased = node.erased_keys().await?;
         Ok(Self {
             bridge,
             node,
             topic,
             types,
-            bookmarks,
+            source_offsets,
             erased,
             n_commits: source.position,
             uncommitted: Uncommitted::after(source.position),
@@ -84,27 +87,29 @@ impl<'a> Appender<'a> {
     }
 
     pub(super) const fn resume(&mut self) -> Resume<'_> {
-        Resume { bookmarks: &mut self.bookmarks, partitions: None }
+        Resume { source_offsets: &mut self.source_offsets, partitions: None }
     }
 
-    /// See [`Bookmarks::has_backlog`].
+    /// See [`SourceOffsets::has_backlog`].
     #[cfg(any(feature = "nats", feature = "kafka"))]
     pub(super) fn has_backlog(&self) -> bool {
-        self.bookmarks.has_backlog()
+        self.source_offsets.has_backlog()
     }
 
-    /// Stores the new events of these messages, the reports of losses, and all changes of the bookmarks.
+    /// Stores the new events of these messages, the reports of losses, and all changes of the source offsets.
     pub(super) async fn append(
         &mut self,
         messages: &[Message],
         decoder: &mut Decoder<'_>,
         extents: Vec<Extent>,
     ) -> Result<(), Failure> {
-        let is_rewound = !messages.iter().all(|message| self.bookmarks.check_history(message));
-        extents.into_iter().for_each(|extent| self.bookmarks.check_deletions(extent, messages));
-        for loss in self.bookmarks.take_losses() {
+        let is_rewound = !messages.iter().all(|message| self.source_offsets.check_history(message));
+        extents
+            .into_iter()
+            .for_each(|extent| self.source_offsets.check_deletions(extent, messages));
+        for loss in self.source_offsets.take_losses() {
             // The status shows the loss too.
-            if reports::has_room(self.bridge, &self.node.publisher()).await? {
+            if reports::has_capacity(self.bridge, &self.node.publisher()).await? {
                 self.push_report(&self.bridge.config.read, &loss, &Fields::default()).await?;
             }
             self.uncommitted.losses.push(loss);
@@ -127,13 +132,15 @@ impl<'a> Appender<'a> {
 
     async fn push_message(&mut self, arrival: Arrival<'_>) -> Result<(), Failure> {
         let Arrival { message, mut events } = arrival;
-        if self.bookmarks.has_read(message) {
+        if self.source_offsets.has_read(message) {
             // A reader asks for its last message again, to check the history.
-            let last = self.bookmarks.last_offset(message.at.partition);
+            let last = self.source_offsets.last_offset(message.at.partition);
             self.uncommitted.n_repeated += u64::from(last != Some(message.at.offset.get()));
             events.clear();
         }
-        for (n_stored, mut received) in (1..).zip(events).skip(self.bookmarks.n_stored(message)) {
+        for (n_stored, mut received) in
+            (1..).zip(events).skip(self.source_offsets.n_stored(message))
+        {
             if let Some(cell) = self.bridge.cell {
                 admit(cell, message.at.partition, &mut received);
             }
@@ -144,9 +151,9 @@ impl<'a> Appender<'a> {
                 Ok(()) => self.push_event(received).await?,
                 Err(reason) => self.push_refused(&received, &reason).await?,
             }
-            self.bookmarks.set_stored(message, n_stored);
+            self.source_offsets.set_stored(message, n_stored);
         }
-        self.bookmarks.pass(message);
+        self.source_offsets.pass(message);
         Ok(())
     }
 
@@ -168,7 +175,7 @@ impl<'a> Appender<'a> {
         let Received { position, fields, .. } = received;
         warn!(bridge = self.bridge.name, position, reason, "message cannot become an event");
         if self.broker_keeps_messages
-            && !reports::has_room(self.bridge, &self.node.publisher()).await?
+            && !reports::has_capacity(self.bridge, &self.node.publisher()).await?
         {
             self.uncommitted.n_refused += 1;
             return Ok(());
@@ -200,7 +207,7 @@ impl<'a> Appender<'a> {
         Ok(topic)
     }
 
-    /// Adds an event to the batch. Commits a full batch first, whose bookmarks have not passed this event.
+    /// Adds an event to the batch. Commits a full batch first, whose source offsets have not passed this event.
     async fn push(
         &mut self,
         topic: TopicId,
@@ -215,7 +222,7 @@ impl<'a> Appender<'a> {
     }
 
     async fn commit(&mut self) -> Result<(), Failure> {
-        let changes = self.bookmarks.take_changes();
+        let changes = self.source_offsets.take_changes();
         if changes.is_empty() && self.uncommitted.batch.through() == self.n_commits {
             return Ok(());
         }
@@ -263,7 +270,7 @@ async fn decode_first<'m>(
     Ok(arrivals)
 }
 
-/// Marks an event that has come through the right partition of an entrance, so that this cell handles it and does not
+/// Marks an event that has come through the right partition of an ingress topic, so that this cell handles it and does not
 /// send it. A publisher cannot know the partition of an event without a key, which its id decides. In another
 /// partition, such an event stays unmarked, and travels to its owner like an event that was published to this cell.
 fn admit(cell: Cell, found: u32, received: &mut Received) {

@@ -40,7 +40,7 @@ pub(super) struct Decoder<'a> {
     registry: Option<Registry>,
     /// See [`Reader::HOLD_TIME`].
     hold_time: Duration,
-    /// Whether the status still has room for advice about a message that was not decoded.
+    /// Whether the status still has capacity for advice about a message that was not decoded.
     can_advise: bool,
 }
 

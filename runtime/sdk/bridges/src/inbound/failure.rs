@@ -21,7 +21,7 @@ pub(crate) enum Failure {
     #[error("storing events: {0}")]
     Publish(#[from] PublishError),
     #[error("the stored positions: {0}")]
-    Bookmarks(#[from] DecodeError),
+    SourceOffsets(#[from] DecodeError),
     #[error("the broker has replaced messages that were read")]
     Rewound,
 }

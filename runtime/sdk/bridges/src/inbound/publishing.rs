@@ -138,7 +138,7 @@ impl Batch {
             }
         }
         while let Some((reason, received)) = self.refused.last() {
-            if !self.broker_keeps_messages || reports::has_room(bridge, publisher).await? {
+            if !self.broker_keeps_messages || reports::has_capacity(bridge, publisher).await? {
                 if !self.is_reported {
                     refuse(bridge, publisher, &bridge.refused_topic(), reason, received).await?;
                     self.is_reported = true;

@@ -8,13 +8,13 @@ use crate::broker::Bridge;
 
 /// Whether the topic for the reports of a bridge takes events. If it is full or cannot be created, operators are told
 /// that a report is missing, so the caller must then go on without it.
-pub(super) async fn has_room(
+pub(super) async fn has_capacity(
     bridge: &Bridge,
     publisher: &RawPublisher,
 ) -> Result<bool, CommandError> {
     let name = bridge.refused_topic();
     let refused = match publisher.topic(&name).await {
-        Ok(topic) => match publisher.check_room(topic, EventTiming::Immediate) {
+        Ok(topic) => match publisher.check_capacity(topic, EventTiming::Immediate) {
             Ok(()) => return Ok(true),
             Err(refused) => refused,
         },

@@ -1,4 +1,4 @@
-//! What the tasks of inbound bridges and of entrances share: their place in the node, and their retries.
+//! What the tasks of inbound bridges and of ingress topics share: their place in the node, and their retries.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,7 +37,7 @@ pub(super) async fn prepare_retry(
     match ended {
         // The reader has ended its connection on purpose.
         Ok(()) | Err(Failure::Broker(BrokerError::NotSent)) => return,
-        // The last batch of the previous leader can arrive after this node has read the bookmarks. At an entrance,
+        // The last batch of the previous leader can arrive after this node has read the source offsets. At an ingress topic,
         // partitions have moved, and those that stay must not wait.
         Err(Failure::Topic(CommandError::Refused(Refused::SourceMoved { .. }))) => {
             if bridge.cell.is_some() {

@@ -1,4 +1,4 @@
-//! Gives a consumer of Kafka fixed partitions, and starts it at the bookmarks of its bridge.
+//! Gives a consumer of Kafka fixed partitions, and starts it at the source offsets of its bridge.
 //!
 //! It joins no group, and commits to its group only so that Kafka's tools show its lag.
 
@@ -13,9 +13,9 @@ use super::member::{Member, number};
 use super::probe::Probe;
 use super::topic::{Settings, find_fault};
 use super::{POLL_TIMEOUT, REQUEST_TIMEOUT, Reports, consumer_config, unreachable};
-use crate::bookmarks::{Bookmarks, Extent, Trail};
 use crate::broker::{Bridge, BrokerError};
 use crate::message::Message;
+use crate::source_offsets::{Extent, SourceOffsets, Trail};
 
 /// The facts about a topic that decide where reading starts.
 pub(super) struct Survey {
@@ -37,10 +37,10 @@ impl Survey {
         &self,
         bridge: &Bridge,
         settings: &Settings,
-        bookmarks: &mut Bookmarks,
+        source_offsets: &mut SourceOffsets,
     ) -> Result<Vec<EventPosition>, BrokerError> {
         let checked = bridge.check_partitions(self.n_partitions);
-        if bookmarks.is_first_read() || self.n_partitions < bridge.n_partitions.into() {
+        if source_offsets.is_first_read() || self.n_partitions < bridge.n_partitions.into() {
             checked.clone()?;
         }
         // Kafka cannot remove partitions again, so running cells go on with their own number.
@@ -50,14 +50,14 @@ impl Survey {
         bridge.status.set_warning("cells", checked.err().map(warning));
         let mut starts = Vec::new();
         for SurveyedPartition { extent, committed, landmark } in &self.partitions {
-            let next = bookmarks.resume(*extent, *committed);
+            let next = source_offsets.resume(*extent, *committed);
             if let Some(landmark) = landmark {
-                bookmarks.pass(landmark);
+                source_offsets.pass(landmark);
             }
             let last =
-                bookmarks.last_offset(extent.partition).filter(|&last| last >= extent.oldest);
+                source_offsets.last_offset(extent.partition).filter(|&last| last >= extent.oldest);
             if last.is_some() && settings.is_compacted() == Some(false) {
-                bookmarks.expect_last(extent.partition);
+                source_offsets.expect_last(extent.partition);
             }
             starts.push(EventPosition::new(extent.partition, last.unwrap_or(next)));
         }
@@ -69,7 +69,7 @@ impl Survey {
 pub(super) struct FixedConsumer {
     pub(super) member: Member<Reports>,
     config: ClientConfig,
-    /// The partitions of an entrance; `None` for all.
+    /// The partitions of an ingress topic; `None` for all.
     chosen: Option<Vec<u16>>,
 }
 
@@ -79,7 +79,7 @@ impl FixedConsumer {
         let mut config = consumer_config(&bridge.config.connection, &group);
         config.set("auto.offset.reset", "error");
         if chosen.is_some() {
-            // Most entrances are idle, and no reader ever starts at their commits.
+            // Most ingress topics are idle, and no reader ever starts at their commits.
             config.set("auto.commit.interval.ms", "1000");
         }
         Ok(Self {
@@ -101,7 +101,7 @@ impl FixedConsumer {
             self.member.reports().warn_of_new_partitions();
         }
         let committed = match &self.chosen {
-            // A partition without a bookmark begins at its oldest message.
+            // A partition without a source offset begins at its oldest message.
             Some(chosen) => {
                 let existing = chosen.iter().filter(|&&it| usize::from(it) < n_partitions);
                 existing.map(|&it| (u32::from(it), None)).collect()

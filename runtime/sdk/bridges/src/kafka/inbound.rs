@@ -17,9 +17,9 @@ use super::assignment::FixedConsumer;
 use super::member::{Member, STORE_INTERVAL, log_refused, spawn};
 use super::record::{message_bytes, with_timestamp};
 use super::{BATCH_MESSAGES, POLL_TIMEOUT, Reports, topic};
-use crate::bookmarks::Extent;
 use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::message::Message;
+use crate::source_offsets::Extent;
 
 /// How long messages that were read ahead stay usable. It is less than `session.timeout.ms`: if this process was
 /// suspended for longer, another process has its messages.
@@ -75,7 +75,7 @@ impl Reader for KafkaReader {
         let (stored, positions) = mpsc::channel();
         let is_cell = bridge.cell.is_some();
         let extents = Vec::new();
-        let Some(Resume { bookmarks, partitions }) = resume else {
+        let Some(Resume { source_offsets, partitions }) = resume else {
             let group = bridge.consumer();
             let member = Member::join(bridge, &group, Reports::new(bridge, Some(&group)))?;
             spawn(bridge, move || poll_all(&member, None, &to_reader, &positions))?;
@@ -84,7 +84,7 @@ impl Reader for KafkaReader {
         let (to_task, survey) = oneshot::channel();
         let (to_thread, starts) = oneshot::channel();
         let consumer = FixedConsumer::new(bridge, partitions)?;
-        let trails = bookmarks.trails();
+        let trails = source_offsets.trails();
         // A send fails only if the other side has given up.
         spawn(bridge, move || {
             let _ = to_task.send(consumer.survey(&trails));
@@ -96,7 +96,7 @@ impl Reader for KafkaReader {
         })?;
         let survey = survey.await.map_err(|_| ended())??;
         to_thread
-            .send((survey.starts(bridge, &settings, bookmarks)?, survey.n_partitions))
+            .send((survey.starts(bridge, &settings, source_offsets)?, survey.n_partitions))
             .map_err(|_| ended())?;
         Ok(Self { batches, stored, is_cell, read_ahead_max: Duration::MAX, extents })
     }
@@ -191,7 +191,7 @@ fn poll_all(
     }
 }
 
-/// Tells the bookmarks that nothing is lost when retention deletes the markers and the aborted messages that follow the
+/// Tells the source offsets that nothing is lost when retention deletes the markers and the aborted messages that follow the
 /// last message.
 fn drained(member: &Member<Reports>) -> Polled {
     let extent = |EventPosition { partition, offset }| Extent {

@@ -35,7 +35,7 @@ pub(super) struct Member<C: ConsumerContext + AsRef<Reports>> {
     pub(super) client: BaseConsumer<C>,
     pub(super) topic: String,
     cursors: RefCell<BTreeMap<u32, Cursor>>,
-    /// Whether only the group has its positions. Otherwise bookmarks notice and report lost messages.
+    /// Whether only the group has its positions. Otherwise source offsets notice and report lost messages.
     has_joined: bool,
 }
 

@@ -32,7 +32,7 @@ const SUSPENDED_MAX: Duration = Duration::from_secs(3);
 
 /// Size of the unsettled events of all partitions. More are not read.
 const OPEN_BYTES_MAX: usize = 1 << 30;
-/// How long polling stops for lack of room before the partitions are paused. Rebalances wait meanwhile.
+/// How long polling stops for lack of capacity before the partitions are paused. Rebalances wait meanwhile.
 const PAUSE_AFTER: Duration = Duration::from_millis(300);
 const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -142,7 +142,7 @@ impl<'a> Poller<'a> {
                 break;
             }
             self.store_positions();
-            self.poll_if_room()?;
+            self.poll_if_capacity()?;
             if !self.buffer.is_empty()
                 && let Ok(place) = self.batches.try_reserve()
             {
@@ -306,7 +306,7 @@ impl<'a> Poller<'a> {
 
     /// Polls unless too many events are unsettled. Partitions are paused only if that lasts, because a pause
     /// drops prefetched messages, and resuming takes up to a second.
-    fn poll_if_room(&mut self) -> Result<(), BrokerError> {
+    fn poll_if_capacity(&mut self) -> Result<(), BrokerError> {
         // A pause that only a slow disk has caused must not halve the window.
         let percent = if self.is_paused && self.is_window_full { 50 } else { 100 };
         let is_full = {

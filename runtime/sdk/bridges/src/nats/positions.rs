@@ -1,4 +1,4 @@
-//! Starts a consumer of NATS at the bookmark of its bridge.
+//! Starts a consumer of NATS at the source offset of its bridge.
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::consumer::PullConsumer;
@@ -10,8 +10,8 @@ use super::PRIORITY_GROUP;
 use super::connection::unreachable;
 use super::settings::has_no_gaps;
 use super::unreadable::get;
-use crate::bookmarks::{Bookmarks, Extent};
 use crate::broker::BrokerError;
+use crate::source_offsets::{Extent, SourceOffsets};
 
 pub(super) fn extent_of(Info { config, state, .. }: &Info) -> Extent {
     let oldest = state.first_sequence.max(1);
@@ -19,21 +19,21 @@ pub(super) fn extent_of(Info { config, state, .. }: &Info) -> Extent {
     Extent { oldest, end, has_gaps: !has_no_gaps(config), ..Extent::default() }
 }
 
-/// Moves the consumer to the bookmark, and takes it from the previous leader. Returns its new ack floor.
+/// Moves the consumer to the source offset, and takes it from the previous leader. Returns its new ack floor.
 pub(super) async fn resume(
     context: &Context,
     stream: &Stream,
     consumer: &mut PullConsumer,
-    bookmarks: &mut Bookmarks,
+    source_offsets: &mut SourceOffsets,
 ) -> Result<u64, BrokerError> {
     let info = stream.cached_info();
     let floor = consumer.cached_info().ack_floor.stream_sequence;
-    if let Some(sequence) = bookmarks.last_offset(0)
+    if let Some(sequence) = source_offsets.last_offset(0)
         && let Some((last, _)) = get(context, &info.config.name, json!({ "seq": sequence })).await?
     {
-        bookmarks.check_history(&last);
+        source_offsets.check_history(&last);
     }
-    let next = bookmarks.resume(extent_of(info), (floor > 0).then_some(floor + 1));
+    let next = source_offsets.resume(extent_of(info), (floor > 0).then_some(floor + 1));
     if let Err(error) = stream.unpin_consumer(&consumer.cached_info().name, PRIORITY_GROUP).await {
         debug!(%error, "the previous reader keeps its pin until it expires");
     }

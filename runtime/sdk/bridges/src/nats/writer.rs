@@ -42,7 +42,7 @@ const TOO_LARGE: [ErrorCode; 2] =
 const MESSAGE_FIXED_BYTES: usize = 46;
 /// The bytes of a header besides its name and its value: the colon, the space and the end of the line.
 const HEADER_FIXED_BYTES: usize = 4;
-/// The room for the three headers of a batch, which is more than they need.
+/// The capacity for the three headers of a batch, which is more than they need.
 const BATCH_HEADER_BYTES: usize = 128;
 
 /// A message in the form in which the client publishes it.

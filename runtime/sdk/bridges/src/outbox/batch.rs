@@ -68,7 +68,7 @@ pub(super) async fn fill(
 async fn report_topic(outbox: &Outbox, node: &NodeHandle) -> Result<Option<TopicId>, CommandError> {
     let publisher = node.publisher();
     let refused = match publisher.topic(&outbox.refused_topic).await {
-        Ok(topic) => match publisher.check_room(topic, EventTiming::Immediate) {
+        Ok(topic) => match publisher.check_capacity(topic, EventTiming::Immediate) {
             Ok(()) => return Ok(Some(topic)),
             Err(refused) => refused,
         },
@@ -189,12 +189,12 @@ async fn find_topic(
     };
     let reason = match created {
         Ok(topic) => return Ok(Ok(topic)),
-        Err(CommandError::Refused(Refused::ShareExceeded(exceeded))) => format!(
-            "the outbox has used up its share of {} {}, and creates no further topic",
-            exceeded.limit, exceeded.share
+        Err(CommandError::Refused(Refused::QuotaExceeded(exceeded))) => format!(
+            "the outbox has used up its quota of {} {}, and creates no further topic",
+            exceeded.limit, exceeded.quota
         ),
         Err(CommandError::Refused(
-            refused @ (Refused::TooManyTopics | Refused::DiskShareUsedUp { .. }),
+            refused @ (Refused::TooManyTopics | Refused::DiskQuotaUsedUp { .. }),
         )) => {
             format!("the outbox creates no further topic: {refused}")
         }

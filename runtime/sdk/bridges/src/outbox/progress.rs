@@ -1,6 +1,6 @@
 //! How far the cluster has the rows of an outbox. It is stored in the same entry as the events.
 //!
-//! The rows of a full topic are *parked*: the relay passes over them, and fetches them when the topic has room.
+//! The rows of a full topic are *parked*: the relay passes over them, and fetches them when the topic has capacity.
 //!
 //! ```text
 //!   tidings.outbox_log   orders  clicks  orders  clicks  orders  clicks  orders  clicks
@@ -17,8 +17,8 @@ use tidings_state_machine::Source;
 use tidings_types::codec::{self, DecodeError};
 use tidings_types::id::TopicId;
 
-/// The bookmark of [`Progress::published`]. Each parked queue has a further bookmark.
-const PUBLISHED_BOOKMARK: u32 = 0;
+/// The source offset of [`Progress::published`]. Each parked queue has a further source offset.
+const PUBLISHED_SOURCE_OFFSET: u32 = 0;
 
 /// Rows that keep their order and wait together. The scheduled events of a topic have limits of their own.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(super) struct RowQueue {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Parking {
-    bookmark: u32,
+    source_offset: u32,
     /// The position up to which the cluster has the rows of the queue.
     after: u64,
 }
@@ -46,12 +46,12 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn decode(source: &Source) -> Result<Self, DecodeError> {
         let mut progress = Self { source_position: source.position, ..Self::default() };
-        for (&bookmark, bytes) in &source.bookmarks {
-            if bookmark == PUBLISHED_BOOKMARK {
+        for (&source_offset, bytes) in &source.source_offsets {
+            if source_offset == PUBLISHED_SOURCE_OFFSET {
                 progress.published = codec::decode(bytes)?;
             } else {
                 let (queue, after) = codec::decode(bytes)?;
-                progress.parked.insert(queue, Parking { bookmark, after });
+                progress.parked.insert(queue, Parking { source_offset, after });
             }
         }
         Ok(progress)
@@ -78,8 +78,8 @@ impl Progress {
     /// Parks the rows of a queue that are not published yet. `topic` is the id of its topic.
     pub(super) fn park(&mut self, queue: RowQueue, topic: TopicId) {
         // The id of a topic is never 0, and is never used again.
-        let bookmark = 2 * topic.get() + u32::from(queue.is_scheduled);
-        self.parked.entry(queue).or_insert(Parking { bookmark, after: self.published });
+        let source_offset = 2 * topic.get() + u32::from(queue.is_scheduled);
+        self.parked.entry(queue).or_insert(Parking { source_offset, after: self.published });
     }
 
     /// Notes that the rows which are not parked are published up to this position.
@@ -105,18 +105,19 @@ impl Progress {
     /// Lets a batch store how this progress differs from `earlier`.
     pub(super) fn store_with(&mut self, batch: &mut SourceBatch, earlier: &Self) {
         self.source_position = self.published.max(earlier.source_position + 1);
-        let mut bookmarks = BTreeMap::new();
+        let mut source_offsets = BTreeMap::new();
         for (queue, parking) in &earlier.parked {
             if !self.is_parked(queue) {
-                bookmarks.insert(parking.bookmark, Bytes::new());
+                source_offsets.insert(parking.source_offset, Bytes::new());
             }
         }
         for (queue, parking) in &self.parked {
             if earlier.parked.get(queue) != Some(parking) {
-                bookmarks.insert(parking.bookmark, codec::encode(&(queue, parking.after)).into());
+                source_offsets
+                    .insert(parking.source_offset, codec::encode(&(queue, parking.after)).into());
             }
         }
-        bookmarks.insert(PUBLISHED_BOOKMARK, codec::encode(&self.published).into());
-        batch.end_at(self.source_position, bookmarks);
+        source_offsets.insert(PUBLISHED_SOURCE_OFFSET, codec::encode(&self.published).into());
+        batch.end_at(self.source_position, source_offsets);
     }
 }

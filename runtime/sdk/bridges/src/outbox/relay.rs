@@ -154,7 +154,7 @@ impl<'a> Relay<'a> {
         Ok(n_rows)
     }
 
-    /// Publishes the first new rows, and parks those whose topic has no room. Returns the number of both.
+    /// Publishes the first new rows, and parks those whose topic has no capacity. Returns the number of both.
     async fn publish_new(&mut self) -> Result<usize, Failure> {
         let published = self.progress.published();
         let n_flushes = self.outbox.flushes.n_requested();
@@ -185,7 +185,7 @@ impl<'a> Relay<'a> {
         self.outbox.flushes.finish(n_flushes, is_complete);
     }
 
-    /// Publishes the first parked rows whose topics have room again, and returns their number.
+    /// Publishes the first parked rows whose topics have capacity again, and returns their number.
     async fn publish_parked(&mut self) -> Result<usize, Failure> {
         let mut queues = BTreeMap::new();
         for (queue, after) in self.progress.parked() {
@@ -207,13 +207,13 @@ impl<'a> Relay<'a> {
         Ok(n_rows)
     }
 
-    /// The topic of a queue, if its rows have to wait for room. Rows that are forbidden there need no room.
+    /// The topic of a queue, if its rows have to wait for capacity. Rows that are forbidden there need no capacity.
     fn full_topic(&self, queue: &RowQueue) -> Result<Option<TopicId>, Failure> {
         let publisher = self.node.publisher();
         let name = batch::allowed_topic(self.outbox, self.node, &queue.topic)?.ok();
         let topic = name.and_then(|name| publisher.known_topic(&name));
         let timing = EventTiming::of(queue.is_scheduled);
-        Ok(topic.filter(|&topic| publisher.check_room(topic, timing).is_err()))
+        Ok(topic.filter(|&topic| publisher.check_capacity(topic, timing).is_err()))
     }
 
     /// Stores as many rows as fit into a batch, together with the progress `next`. Before that, `advance` moves
@@ -239,7 +239,7 @@ impl<'a> Relay<'a> {
         self.database.note_refusals(&rows).await?;
         let n_duplicates = match self.node.append_from_source(source, batch).await {
             // A topic has just become full. The next round parks its rows.
-            Err(CommandError::Refused(Refused::DiskShareUsedUp { .. } | Refused::ScheduleFull)) => {
+            Err(CommandError::Refused(Refused::DiskQuotaUsedUp { .. } | Refused::ScheduleFull)) => {
                 return Ok(());
             }
             appended => appended?,
@@ -274,7 +274,7 @@ impl<'a> Relay<'a> {
         while self.n_admitted < n_rows {
             match self.node.count_published(credential, n_rows - self.n_admitted).await {
                 Ok(()) => self.n_admitted = n_rows,
-                Err(CommandError::Refused(Refused::ShareExceeded(_))) => {
+                Err(CommandError::Refused(Refused::QuotaExceeded(_))) => {
                     sleep(config.poll_interval).await
                 }
                 Err(error) => return Err(error.into()),
@@ -289,7 +289,7 @@ impl<'a> Relay<'a> {
         let warning = (!topics.is_empty()).then(|| {
             let named: Vec<_> = topics.iter().copied().take(NAMED_TOPICS_MAX).collect();
             format!(
-                "Rows wait in the database until these topics have room: {}{}. The rows of other topics go on.",
+                "Rows wait in the database until these topics have capacity: {}{}. The rows of other topics go on.",
                 named.join(", "),
                 if topics.len() > named.len() { ", and others" } else { "" }
             )

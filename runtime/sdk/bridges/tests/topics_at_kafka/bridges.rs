@@ -33,7 +33,7 @@ async fn the_end_of_a_transaction_is_no_lag() {
     producer.begin_transaction().expect("it is the first one");
     for topic in ["source", "orders"] {
         let record = BaseRecord::to(topic).key("k").payload(r#"{"id":"a"}"#);
-        producer.send(record).expect("the queue has room");
+        producer.send(record).expect("the queue has capacity");
     }
     producer.commit_transaction(LIMIT).expect("the broker stores them");
 
@@ -120,7 +120,7 @@ async fn equal_ids_from_two_sources_emit_different_ids() {
         let add = |all: OwnedHeaders, (key, value)| all.insert(Header { key, value: Some(value) });
         let headers = attributes.into_iter().fold(OwnedHeaders::new(), add);
         let record = BaseRecord::to("orders").key("k").payload(r#"{"id":"a"}"#).timestamp(1_000);
-        producer.send(record.headers(headers)).expect("the queue has room");
+        producer.send(record.headers(headers)).expect("the queue has capacity");
     }
     producer.flush(LIMIT).expect("the broker stores them");
 

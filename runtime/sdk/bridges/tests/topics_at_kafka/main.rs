@@ -239,7 +239,7 @@ fn produce<'a>(brokers: &str, payloads: impl IntoIterator<Item = &'a str>) {
     for payload in payloads {
         producer
             .send(BaseRecord::to("source").key("k").payload(payload))
-            .expect("the queue has room");
+            .expect("the queue has capacity");
     }
     producer.flush(LIMIT).expect("the broker stores them");
 }

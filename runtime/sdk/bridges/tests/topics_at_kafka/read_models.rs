@@ -137,7 +137,7 @@ async fn cluster_with_prices() -> Kafka {
         }
         let payload = format!(r#"{{"product":"tea","cents":{cents}}}"#);
         let record = BaseRecord::to("prices").key("tea").payload(payload.as_str());
-        producer.send(record.headers(headers)).expect("the queue has room");
+        producer.send(record.headers(headers)).expect("the queue has capacity");
     }
     producer.commit_transaction(LIMIT).expect("the broker stores them");
     cluster

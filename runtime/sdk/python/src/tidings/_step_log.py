@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _WAIT = 3.0
 # The seconds between two looks at an event that waits for its next lease.
 _HAND_OVER_PAUSE = 0.02
-_NO_ROOM = 507
+_NO_CAPACITY = 507
 
 _encode = msgspec.json.Encoder().encode
 
@@ -71,7 +71,7 @@ class LeasedStepLog:
                 await asyncio.sleep(_HAND_OVER_PAUSE)
             try:
                 return await lease.process.transport.request(
-                    "POST", path, body, expected, deadline=deadline, wait=_WAIT, refusal=_NO_ROOM
+                    "POST", path, body, expected, deadline=deadline, wait=_WAIT, refusal=_NO_CAPACITY
                 )
             except Refused as refused:
                 if refused.status == 413 and refused.code:

@@ -21,7 +21,7 @@ Place: TypeAlias = tuple[str, int]
 
 # The most bytes of one event, of a batch, and of the events that one handler call emits.
 EVENTS_BYTES_MAX = 1024 * 1024
-# A node reads no larger body. The rest is room for the encoding of its events.
+# A node reads no larger body. The rest is capacity for the encoding of its events.
 _BODY_BYTES_MAX = 3 * EVENTS_BYTES_MAX
 
 REPLY_BYTES_MAX = 64 * 1024

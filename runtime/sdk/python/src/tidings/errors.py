@@ -67,9 +67,9 @@ class Unavailable(TidingsError):
 
 
 class TooManyRequests(Unavailable):
-    """Until the timeout, the nodes have had no room for a request; the message names the limit.
+    """Until the timeout, the nodes have had no capacity for a request; the message names the limit.
 
-    For `ask`, this caller may have its whole share of open requests, which end with their answers.
+    For `ask`, this caller may have its whole quota of open requests, which end with their answers.
     """
 
 

@@ -257,7 +257,7 @@ async fn a_row_of_debezium_3_8_0_is_equal_in_avro_and_in_json() {
 
 /// Each record is cut at each byte, and each of its bytes is changed. The result must be JSON or an error.
 #[tokio::test]
-async fn a_damaged_record_never_becomes_broken_json() {
+async fn a_corrupted_record_never_becomes_broken_json() {
     let Peer { fixture, server, .. } = Peer::python();
     let registry = server.registry();
     let mut n_refused = 0;
@@ -269,10 +269,10 @@ async fn a_damaged_record_never_becomes_broken_json() {
                 changed[byte_idx] ^= bits;
                 changed
             };
-            for damaged in
+            for corrupted in
                 [payload[..byte_idx].to_vec(), changed(0x01), changed(0x7e), changed(0x80)]
             {
-                match registry.decode(Framed::parse(&damaged, None).unwrap()).await {
+                match registry.decode(Framed::parse(&corrupted, None).unwrap()).await {
                     Ok(decoded) => assert!(json_of(&decoded).is_object()),
                     Err(Error::Undecodable(_)) => n_refused += 1,
                     Err(Error::Unavailable(error)) => panic!("{error}"),

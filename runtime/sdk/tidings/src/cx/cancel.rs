@@ -31,7 +31,7 @@ impl Cx {
         async move {
             if let Some(log) = log {
                 match log.open().await {
-                    Ok(_) | Err(StepLogError::NoRoom(_)) => {}
+                    Ok(_) | Err(StepLogError::NoCapacity(_)) => {}
                     Err(error) => return Err(CancelError::unfinished(error)),
                 }
             }

@@ -26,7 +26,7 @@ use crate::outgoing::Outgoing;
 const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
 const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause before a request that has found no room is sent again. Callers over HTTP are told the same.
-const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event whose handler returns a reply, so that a [publisher](Publisher::ask) or
 /// [another handler](crate::cx::StateCx::ask) can ask with it. The option `reply` of the derive implements it.
@@ -90,7 +90,7 @@ pub enum AskError {
         /// Topic of the event.
         topic: &'static str,
     },
-    /// Until the timeout, the open requests of this credential have filled its share of the cluster's memory for
+    /// Until the timeout, the open requests of this credential have filled its quota of the cluster's memory for
     /// requests. Nothing was published, and a later try can succeed.
     #[error("{svc__} cannot be asked: {}", Refused::TooManyOpenRequests)]
     TooManyOpenRequests {
@@ -227,11 +227,12 @@ impl Publisher {
         let mut time_left = timeout;
         loop {
             match self.ask_once(svc__, request, time_left).await {
-                Err(AskError::TooManyOpenRequests { .. }) if time_left > ROOM_CHECK_INTERVAL => {}
+                Err(AskError::TooManyOpenRequests { .. })
+                    if time_left > CAPACITY_CHECK_INTERVAL => {}
                 asked => return asked,
             }
-            sleep(ROOM_CHECK_INTERVAL).await;
-            time_left -= ROOM_CHECK_INTERVAL;
+            sleep(CAPACITY_CHECK_INTERVAL).await;
+            time_left -= CAPACITY_CHECK_INTERVAL;
         }
     }
 

@@ -46,7 +46,7 @@ pub enum PublishError {
     Node(#[from] NodeError),
     /// The publish has waited in vain, and a node knows why the cluster commits nothing.
     #[error("{error}. {explanation}")]
-    Standstill {
+    Stall {
         /// What has happened to the event.
         error: Box<PublishError>,
         /// The cause and the way out, in full sentences for an operator.
@@ -63,7 +63,7 @@ impl PublishError {
             Self::Topic {
                 source:
                     CommandError::Refused(
-                        Refused::TooManyTopics | Refused::ShareExceeded(_) | Refused::Forbidden(_),
+                        Refused::TooManyTopics | Refused::QuotaExceeded(_) | Refused::Forbidden(_),
                     ),
                 ..
             } => RetryClass::Never,
@@ -71,11 +71,11 @@ impl PublishError {
             // idempotent.
             Self::Topic { .. } => RetryClass::SameRequest,
             Self::Node(error) => error.retry(),
-            Self::Standstill { error, .. } => error.retry(),
+            Self::Stall { error, .. } => error.retry(),
         }
     }
 
-    /// Adds the cause to the error of a publish that has waited in vain, if this process knows of a standstill.
+    /// Adds the cause to the error of a publish that has waited in vain, if this process knows of a stall.
     pub(crate) fn explained(error: impl Into<Self>, condition: &Condition) -> Self {
         let error = error.into();
         let has_waited = matches!(
@@ -83,10 +83,8 @@ impl PublishError {
             Self::Node(NodeError::Unavailable | NodeError::Unknown)
                 | Self::Topic { source: CommandError::NotProposed, .. }
         );
-        match condition.standstill() {
-            Some(explanation) if has_waited => {
-                Self::Standstill { error: Box::new(error), explanation }
-            }
+        match condition.stall() {
+            Some(explanation) if has_waited => Self::Stall { error: Box::new(error), explanation },
             _ => error,
         }
     }

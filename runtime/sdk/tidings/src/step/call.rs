@@ -345,7 +345,7 @@ fn refusal(error: &StepLogError) -> Failure {
     let text = error.to_string();
     match error {
         StepLogError::TooLarge(_) => Failure::unstorable(text),
-        StepLogError::NoRoom(_) => Failure::without_room(text),
+        StepLogError::NoCapacity(_) => Failure::without_capacity(text),
         StepLogError::Fenced | StepLogError::Unavailable(_) => Failure::unavailable(text),
     }
 }

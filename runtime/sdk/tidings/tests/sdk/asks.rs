@@ -343,7 +343,7 @@ async fn an_erased_key_leaves_the_answers_and_counts_as_missing() {
 }
 
 const WITH_ERASED: &str = "2 on time, some erased, others: []";
-const MENDED: &str = "0 on time, others: []";
+const FIXED: &str = "0 on time, others: []";
 
 async fn erase(node: &TestNode, key: &str) {
     let keys = vec![key.to_owned()];
@@ -393,9 +393,9 @@ async fn with_dead_answers() -> TestNode {
     node
 }
 
-/// Lets the handler of the answers succeed from now on, and redrives them. The sweep that removes the mending ask
+/// Lets the handler of the answers succeed from now on, and redrives them. The sweep that removes the fixing ask
 /// must leave the other one.
-async fn mend_and_redrive(node: &TestNode) {
+async fn fix_and_redrive(node: &TestNode) {
     node.ask("orders", place(&[], Script::Plain)).await;
     wait_for_asks(node, 0, 1).await;
     assert_eq!(
@@ -415,8 +415,8 @@ async fn an_erased_key_leaves_answers_that_are_unhandled_or_a_dead_letter() {
 
     let node = with_dead_answers().await;
     erase(&node, "ann").await;
-    mend_and_redrive(&node).await;
-    assert_eq!(lines(&node).await, [MENDED, WITH_ERASED]);
+    fix_and_redrive(&node).await;
+    assert_eq!(lines(&node).await, [FIXED, WITH_ERASED]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -435,8 +435,8 @@ async fn a_complete_ask_goes_with_the_erasure_of_its_key() {
 #[tokio::test(start_paused = true)]
 async fn answers_that_are_a_dead_letter_can_be_redriven_after_a_restart() {
     let node = shop().start_on(with_dead_answers().await.crash().await).await;
-    mend_and_redrive(&node).await;
-    assert_eq!(lines(&node).await, [MENDED, "2 on time, others: []"]);
+    fix_and_redrive(&node).await;
+    assert_eq!(lines(&node).await, [FIXED, "2 on time, others: []"]);
 }
 
 #[tokio::test(start_paused = true)]

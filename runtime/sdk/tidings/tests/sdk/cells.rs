@@ -380,11 +380,11 @@ async fn a_receiver_ends_a_move_without_its_sender_and_takes_only_released_parti
 async fn an_erasure_waits_for_the_end_of_a_move() {
     let cells = Cells::start().await;
     cells.stall_move(is_last_part).await;
-    let mending = async {
+    let fixing = async {
         sleep(20.secs()).await;
         cells.broker.refuse(|_| false);
     };
-    join!(cells.erase(FOREIGN), mending).0.unwrap();
+    join!(cells.erase(FOREIGN), fixing).0.unwrap();
     assert!(cells.has_moved().await);
     assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, None);
 }

@@ -266,7 +266,7 @@ mod slow {
         problems.iter().any(|problem| problem.kind == ProblemKind::DuplicateWindow)
     }
 
-    /// Unit tests have less room for ids. Here a generation of ids fills up, and a checkpoint brings it back.
+    /// Unit tests have less capacity for ids. Here a generation of ids fills up, and a checkpoint brings it back.
     #[tokio::test(start_paused = true)]
     #[ignore = "slow"]
     async fn a_late_retry_is_a_duplicate_after_many_other_ids_and_a_crash() {
@@ -285,7 +285,7 @@ mod slow {
         assert!(!is_window_shortened(&node).await);
     }
 
-    /// The ids of scheduled events have the least room.
+    /// The ids of scheduled events have the least capacity.
     #[tokio::test(start_paused = true)]
     #[ignore = "slow"]
     async fn status_reports_a_shortened_duplicate_window() {
@@ -319,7 +319,7 @@ mod slow {
 
 /// Without a majority, each way to publish must name the cause and the way out, on a node and in an instance.
 #[tokio::test(start_paused = true)]
-async fn publish_errors_name_the_cause_of_a_standstill() {
+async fn publish_errors_name_the_cause_of_a_stall() {
     let mut cluster = start(&Journal::default()).await;
     let order = || OrderPlaced { customer: 1, number: 1 };
     let credential = cluster.create_credential("shop", &[], &["orders"]).await;
@@ -337,7 +337,7 @@ async fn publish_errors_name_the_cause_of_a_standstill() {
             publisher.publish_all(&[order()]).await.unwrap_err(),
             publisher.cancel::<OrderPlaced>("later").await.unwrap_err(),
         ] {
-            assert!(matches!(error, PublishError::Standstill { .. }), "{error}");
+            assert!(matches!(error, PublishError::Stall { .. }), "{error}");
             let text = error.to_string();
             assert!(text.contains("no majority without n2 and n3"), "{text}");
             assert!(text.contains("Start n2 and n3"), "{text}");

@@ -84,7 +84,7 @@ async fn settle_mixed(node: &TestNode, n_events: usize) -> Vec<&'static str> {
             "ignored" => node.publisher().submit(&Other).await,
             _ => node.publisher().submit(&Job { number: key, outcome: outcome.to_owned() }).await,
         };
-        receipts.push(receipt.expect("there is room"));
+        receipts.push(receipt.expect("there is capacity"));
         if outcome == "dead_lettered" {
             discarded
                 .push((TopicName::new("jobs").expect("a valid name"), Offset::new(number).into()));

@@ -1,4 +1,4 @@
-//! Full, slow and damaged disks: when a follower takes no entries, and when a leader should give up.
+//! Full, slow and corrupted disks: when a follower takes no entries, and when a leader should give up.
 
 use std::mem::discriminant;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::interface::Output;
 use crate::ready::Consensus;
 use crate::wire;
 
-/// Room for the header of an entry.
+/// Capacity for the header of an entry.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// How long the writers of many rows wait for the flush of a follower that no commit needs.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl Consensus {
             space: reader.space(),
             spare_bytes: reader.spare_bytes(),
             buffer: self.buffer_level(),
-            is_damaged: reader.is_damaged(),
+            is_corrupted: reader.is_corrupted(),
             sync_class: self.syncs.class(),
         }
     }
@@ -152,7 +152,7 @@ impl Consensus {
         BufferLevel::of(self.store.buffer_bytes(), self.buffer_bytes_max)
     }
 
-    /// Passes leadership on if the disk of this leader is full, is damaged, or has not completed a
+    /// Passes leadership on if the disk of this leader is full, is corrupted, or has not completed a
     /// write for longer than two elections take while other disks do. Likewise if the buffer of the store fills up and
     /// cannot be flushed. raft-rs applies only what the leader has synced itself, so a slow disk is a reason too.
     pub(crate) fn hand_over_from_bad_disk(&mut self, has_flush_failed: bool) {
@@ -163,23 +163,24 @@ impl Consensus {
             || has_flush_failed && own.buffer != BufferLevel::Low;
         let is_slow =
             is_far_behind && self.syncs.speed().is_outlier() && self.may_leave_slow_disk();
-        if !(cannot_write || own.is_damaged || is_slow) || self.raft.raft.lead_transferee.is_some()
+        if !(cannot_write || own.is_corrupted || is_slow)
+            || self.raft.raft.lead_transferee.is_some()
         {
             return;
         }
         let Some(successor) = self.successor(&[]).and_then(|node| self.member(node)) else {
             return;
         };
-        // A damaged leader still stores new events. It could not send old events to a successor
+        // A corrupted leader still stores new events. It could not send old events to a successor
         // that is behind, and refuses proposals while it tries.
-        let is_better = cannot_write || !successor.is_damaged && successor.is_caught_up;
+        let is_better = cannot_write || !successor.is_corrupted && successor.is_caught_up;
         if !is_better || successor.is_full {
             return;
         }
         let why = if cannot_write {
             "takes no more entries or stalls"
-        } else if own.is_damaged {
-            "is damaged"
+        } else if own.is_corrupted {
+            "is corrupted"
         } else {
             self.slow_hand_over = Some((self.term(), self.now));
             "is slow"
@@ -216,11 +217,11 @@ impl Consensus {
     }
 
     pub(super) fn avoids_leading(&self) -> bool {
-        self.is_damaged() || self.syncs.speed().is_outlier()
+        self.is_corrupted() || self.syncs.speed().is_outlier()
     }
 
-    pub(super) fn is_damaged(&self) -> bool {
-        self.disk_health(self.raft.raft.id).is_damaged
+    pub(super) fn is_corrupted(&self) -> bool {
+        self.disk_health(self.raft.raft.id).is_corrupted
     }
 }
 

@@ -7,7 +7,7 @@ use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
 use crate::fork_check;
-use crate::interface::{Damage, Output};
+use crate::interface::{Corruption, Output};
 use crate::message_check::{self, Heartbeat, LocalState, MessageRejection};
 use crate::ready::{Consensus, IgnoredVote};
 use crate::wire::{self, Leadership, Lineage};
@@ -19,7 +19,7 @@ impl Consensus {
         from: NodeId,
         bytes: Bytes,
         out: &mut Vec<Output>,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         let (mut message, lineage) = match wire::decode(bytes) {
             Ok(decoded) => decoded,
             Err(malformed) => {
@@ -28,7 +28,7 @@ impl Consensus {
             }
         };
         match self.check(from, &message, &lineage) {
-            Err(MessageRejection::Damage(damage)) => return Err(damage),
+            Err(MessageRejection::Corruption(corruption)) => return Err(corruption),
             Err(MessageRejection::Fork) => self.fork_found(from, lineage.committed, out),
             Err(MessageRejection::VoterAhead) => {
                 let committed = LogIndex::new(lineage.committed);

@@ -128,15 +128,15 @@ impl Consensus {
         let progress = raft.prs().get(node.get().into())?;
         let disk = self.disk_health(node.get().into());
         let is_full = disk.is_full();
-        let is_damaged = disk.is_damaged;
+        let is_corrupted = disk.is_corrupted;
         if node == self.node {
-            return Some(MemberStatus { is_full, is_damaged, ..MemberStatus::healthy(node) });
+            return Some(MemberStatus { is_full, is_corrupted, ..MemberStatus::healthy(node) });
         }
         let replication =
             Replication { matched: progress.matched, commit: raft.raft_log.committed };
         let status = self.followers.status(self.term(), node, replication, self.now);
         let is_caught_up = status.is_caught_up && self.has_log(progress);
-        Some(MemberStatus { is_full, is_damaged, is_caught_up, ..status })
+        Some(MemberStatus { is_full, is_corrupted, is_caught_up, ..status })
     }
 
     pub(super) fn watch_followers(&mut self) {
@@ -173,16 +173,16 @@ impl Consensus {
     }
 
     /// The voter that can take over leadership soonest. It has the most entries among the voters
-    /// that respond, have disk space, have found no damage and have no slow disk.
+    /// that respond, have disk space, have found no corruption and have no slow disk.
     pub(crate) fn successor(&self, except: &[NodeId]) -> Option<NodeId> {
         let raft = &self.raft.raft;
         let rank = |&&node: &&u64| {
             let disk = self.disk_health(node);
             let is_full = disk.is_full();
-            let is_damaged = disk.is_damaged;
+            let is_corrupted = disk.is_corrupted;
             let is_slow = self.syncs.is_far_behind(disk.sync_class);
             let matched = raft.prs().get(node).map(|progress| progress.matched);
-            (!is_full, !is_damaged, !is_slow, matched)
+            (!is_full, !is_corrupted, !is_slow, matched)
         };
         let others = self.conf().voters.iter().filter(|&&node| {
             node != raft.id && !except.iter().any(|it| node == u64::from(it.get()))

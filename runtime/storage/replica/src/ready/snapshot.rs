@@ -7,7 +7,7 @@ use raft::{INVALID_ID, ProgressState};
 use tidings_types::id::NodeId;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 
-use crate::interface::{Damage, Output};
+use crate::interface::{Corruption, Output};
 use crate::message_check::check_snapshot;
 use crate::ready::Consensus;
 use crate::storage::ConsensusState;
@@ -76,7 +76,7 @@ impl Consensus {
         term: u64,
         is_to_voter: bool,
         acked: u64,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         check_snapshot(&self.local_state(), from, term, is_to_voter, acked)
     }
 
@@ -85,11 +85,11 @@ impl Consensus {
         &self,
         leader: NodeId,
         snapshot: &ConsensusState,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         let index = self.committed();
         let timeline = self.history().timeline(index.get());
         let is_forked = snapshot.history.differs(index.get(), timeline);
-        if is_forked { Err(Damage::Forked { peer: leader, index }) } else { Ok(()) }
+        if is_forked { Err(Corruption::Forked { peer: leader, index }) } else { Ok(()) }
     }
 
     /// Whether the log has this entry, or has had it.

@@ -24,7 +24,7 @@ impl Replica {
         self.write_checkpoint(keep, out);
     }
 
-    /// Replaces the checkpoints that are damaged or missing.
+    /// Replaces the checkpoints that are corrupted or missing.
     pub(super) fn repair_checkpoints(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let purged = self.consensus.log().purged().index;
         self.checkpoint_repair.tick(&self.reader, &mut self.checkpoints, purged, now);

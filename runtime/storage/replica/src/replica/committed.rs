@@ -9,7 +9,7 @@ use tidings_types::seam::TurnTime;
 use super::Replica;
 use crate::apply::Applier;
 use crate::history::entry_id;
-use crate::interface::{Damage, Output};
+use crate::interface::{Corruption, Output};
 use crate::membership::MembershipChange;
 use crate::proposal_queue::report_applied;
 use crate::snapshot_receiver::SnapshotContents;
@@ -20,7 +20,7 @@ impl Replica {
         committed: Vec<Entry>,
         now: TurnTime,
         out: &mut Vec<Output>,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         let Some(last) = committed.last().map(|entry| LogIndex::new(entry.index)) else {
             return Ok(());
         };
@@ -46,7 +46,7 @@ impl Replica {
                     self.checkpoint(now, out);
                 }
             } else {
-                let bad = Damage::BadEntry { index: id.index };
+                let bad = Corruption::BadEntry { index: id.index };
                 let change = MembershipChange::decode(entry.context).map_err(|_| bad)?;
                 let is_valid = self.consensus.apply_change(id.index, &change);
                 let log = self.consensus.log_mut();

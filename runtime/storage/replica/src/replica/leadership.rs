@@ -8,7 +8,7 @@ use tidings_types::offset::EntryId;
 use tidings_types::seam::TurnTime;
 
 use super::{ChangeInFlight, Replica};
-use crate::interface::{Damage, Output, ProposeRefused};
+use crate::interface::{Corruption, Output, ProposeRefused};
 use crate::proposal_queue::{report_lost, report_refused};
 use crate::wipe_reports::WipeReports;
 
@@ -28,7 +28,7 @@ impl Replica {
 
     /// Checks that the store of a new leader is not ahead of its log. The store has only rows of committed entries, and
     /// the log of a leader has all committed entries.
-    pub(super) fn check_store(&self) -> Result<(), Damage> {
+    pub(super) fn check_store(&self) -> Result<(), Corruption> {
         let is_elected = self.consensus.is_leader() && !self.is_leader;
         let applied = self.applier.applied();
         let newest =
@@ -36,7 +36,7 @@ impl Replica {
         match newest {
             // A repair can bring rows of a later term to a leader that has not heard of that term yet.
             Some(EntryId { index, term }) if index > applied.index && term <= applied.term => {
-                Err(Damage::StoreAhead { index })
+                Err(Corruption::StoreAhead { index })
             }
             _ => Ok(()),
         }
@@ -73,7 +73,7 @@ impl Replica {
                 // Leadership is being transferred.
                 report_refused(sealed.recipients, ProposeRefused::Busy, out);
                 self.checkpoints.leadership_lost();
-                self.proposed_shares = None;
+                self.proposed_quotas = None;
                 self.wipe_reports = WipeReports::default();
                 break;
             };
@@ -87,8 +87,8 @@ impl Replica {
     /// between.
     pub(super) fn leadership_lost(&mut self, out: &mut Vec<Output>) {
         report_lost(self.proposals.clear(), out);
-        self.shares_due = Default::default();
-        self.proposed_shares = None;
+        self.quotas_due = Default::default();
+        self.proposed_quotas = None;
         self.wipe_reports = WipeReports::default();
         self.checkpoints.leadership_lost();
         if let Some(ChangeInFlight { token, .. }) = self.change_in_flight.take() {

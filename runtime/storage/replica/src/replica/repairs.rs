@@ -1,7 +1,7 @@
 //! Repairs: the replica answers the requests of its peers, and passes their replies to its own repairs.
 
 use bytes::Bytes;
-use tidings_log::DamagedPart;
+use tidings_log::CorruptedPart;
 use tidings_types::id::NodeId;
 use tidings_types::seam::TurnTime;
 
@@ -92,10 +92,10 @@ impl Replica {
         }
     }
 
-    /// Starts to build the next damaged index file again.
+    /// Starts to build the next corrupted index file again.
     pub(super) fn rebuild_index(&mut self, out: &mut Vec<Output>) {
         if !self.is_rebuilding_index
-            && let Some(segment) = self.reader.take_damaged_index()
+            && let Some(segment) = self.reader.take_corrupted_index()
         {
             self.is_rebuilding_index = true;
             out.push(Output::Run(DiskTask::RebuildIndex { segment }));
@@ -110,7 +110,7 @@ impl Replica {
     ) {
         self.is_rebuilding_index = false;
         if let Some(path) = path {
-            self.reader.repairs().finish(DamagedPart::File(path), now.wall_ms);
+            self.reader.repairs().finish(CorruptedPart::File(path), now.wall_ms);
             self.rebuild_index(out);
         }
     }

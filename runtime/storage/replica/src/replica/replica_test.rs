@@ -24,7 +24,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::Retention;
 use tidings_types::seam::{Rng, SplitMix, TurnTime};
 
-use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused};
+use crate::interface::{Corruption, DiskTask, Input, Output, Proposal, ProposeRefused};
 use crate::membership::{MembershipChange, MembershipStep};
 use crate::open::{OpenError, RecoveredLog};
 use crate::options::ReplicaOptions;
@@ -44,7 +44,7 @@ mod history_test;
 
 mod holes_test;
 
-mod log_damage_test;
+mod log_corruption_test;
 
 mod row_repair_test;
 
@@ -52,7 +52,7 @@ mod slow_disk_test;
 
 mod snapshot_test;
 
-mod standstill_test;
+mod stall_test;
 
 mod store_test;
 
@@ -141,7 +141,7 @@ struct World {
     rng: SplitMix,
     seed: u64,
     is_reliable: bool,
-    /// Whether damage may be found. Otherwise it fails the test.
+    /// Whether corruption may be found. Otherwise it fails the test.
     may_halt: bool,
     nodes: Vec<Node>,
     clients: Vec<Client>,
@@ -168,8 +168,8 @@ struct World {
     /// Parts of snapshots that were sent: sender, receiver and message.
     parts: Vec<(u32, NodeId, Bytes)>,
     n_leases: u64,
-    /// Damage that was found, and the node that has found it.
-    damages: Vec<(usize, Damage)>,
+    /// Corruption that was found, and the node that has found it.
+    corruptions: Vec<(usize, Corruption)>,
     /// Snapshots that have replaced the state of a replica.
     n_restored: u64,
     /// The node, and where its installation is to be disturbed.
@@ -223,7 +223,7 @@ impl World {
             paused: BTreeSet::new(),
             parts: Vec::new(),
             n_leases: 0,
-            damages: Vec::new(),
+            corruptions: Vec::new(),
             n_restored: 0,
             disturb: None,
             n_parts: 0,
@@ -460,8 +460,10 @@ impl World {
                 Output::ProposalRefused { token, .. } => {
                     self.results.insert(token.get(), false);
                 }
-                Output::Damaged(damage) if self.may_halt => self.damages.push((idx, damage)),
-                Output::Damaged(damage) => panic!("seed {}: n{id}: {damage}", self.seed),
+                Output::Corrupted(corruption) if self.may_halt => {
+                    self.corruptions.push((idx, corruption))
+                }
+                Output::Corrupted(corruption) => panic!("seed {}: n{id}: {corruption}", self.seed),
             }
         }
         self.check_node(idx);
@@ -1093,7 +1095,7 @@ fn wiped_disk_is_detected() {
     replica.turn(now, Input::Propose(vec![create_topic(Token::new(3))]), &mut out);
     let reason = ProposeRefused::NotLeader;
     assert!(matches!(out.as_slice(), [Output::ProposalRefused { reason: r, .. }] if *r == reason));
-    let _: fn(&Damage) -> _ = Damage::retry;
+    let _: fn(&Corruption) -> _ = Corruption::retry;
 }
 
 /// Any message that a peer could send. Its numbers are small, so that they often match.
@@ -1116,12 +1118,12 @@ fn any_message(rng: &mut SplitMix, last: u64, term: u64) -> Option<Bytes> {
     message.term = (term + rng.below(4)).saturating_sub(1);
     message.index = rng.below(last + 3);
     message.log_term = rng.below(term + 2);
-    // Rarely too high: that is damage, and ends the run.
+    // Rarely too high: that is corruption, and ends the run.
     message.commit = rng.below(last + 1) + rng.below(20) / 19;
     message.commit_term = rng.below(term + 2);
     message.reject_hint = match message.get_msg_type() {
         MessageType::MsgAppendResponse => rng.below(last + 3),
-        // Rarely too high: that is damage, too.
+        // Rarely too high: that is corruption, too.
         _ => rng.below(last + 1) + rng.below(20) / 19,
     };
     message.reject = rng.below(2) == 0;

@@ -1,6 +1,6 @@
 //! The care for disk space.
 //!
-//! Each replica keeps a reserve. The leader also decides on admission, the shares of topics and groups, checkpoints and
+//! Each replica keeps a reserve. The leader also decides on admission, the quotas of topics and groups, checkpoints and
 //! retention.
 
 use std::time::Duration;
@@ -22,9 +22,9 @@ const FULL_DISK_CHECKPOINT_BYTES: u64 = 4 << 20;
 /// The bytes of log by which each byte of remembered ids postpones a checkpoint. Each checkpoint writes all ids again,
 /// so this keeps them below a quarter of the size of the log. In return, a restart applies more entries.
 const LOG_BYTES_PER_ID_BYTE: u64 = 3;
-/// The time, and the bytes of log, after which the shares are checked.
-const SHARES_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-const SHARES_CHECK_BYTES: u64 = 1 << 20;
+/// The time, and the bytes of log, after which the quotas are checked.
+const QUOTAS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const QUOTAS_CHECK_BYTES: u64 = 1 << 20;
 /// The fraction of the spare space that may be uncommitted. Rows take several times their size in the log and the
 /// store, and the spare space does not show them before they are applied. So commands that add rows wait while this
 /// fraction of the spare space is not committed.
@@ -34,8 +34,8 @@ const SHRINK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// The bytes by which the state of a group may grow. Only a leader knows that.
-    pub fn state_room_bytes(&self, group: GroupId) -> u64 {
-        self.state().disk().state_room_bytes(group, self.majority.spare_bytes)
+    pub fn state_capacity_bytes(&self, group: GroupId) -> u64 {
+        self.state().disk().state_capacity_bytes(group, self.majority.spare_bytes)
     }
 
     /// Reserves the space that remembered ids add to the next checkpoint, and to a step of a purge.
@@ -71,7 +71,7 @@ impl Replica {
         let is_ahead =
             self.proposals.n_bytes() as u64 > self.majority.spare_bytes / UNCOMMITTED_FRACTION;
         let buffer = self.consensus.buffer_level().max(self.majority.buffer);
-        if is_ahead && is_growing_command(&proposal) || !self.buffer_shares.admit(&proposal, buffer)
+        if is_ahead && is_growing_command(&proposal) || !self.buffer_quotas.admit(&proposal, buffer)
         {
             return Err(ProposeRefused::Busy);
         }
@@ -81,7 +81,7 @@ impl Replica {
 
     /// Queues the commands of the leader itself that are due.
     pub(super) fn manage_space(&mut self, now: TurnTime) {
-        self.check_shares(now.mono);
+        self.check_quotas(now.mono);
         let n_bytes = bytes_towards_checkpoint(
             self.consensus.log().bytes_since_checkpoint(),
             self.state().duplicates().id_bytes(),
@@ -100,23 +100,23 @@ impl Replica {
         self.reader.spare_bytes().min(self.majority.spare_bytes)
     }
 
-    fn check_shares(&mut self, now: Duration) {
-        let (due_at, due_bytes) = self.shares_due;
+    fn check_quotas(&mut self, now: Duration) {
+        let (due_at, due_bytes) = self.quotas_due;
         let log_bytes = self.state().log_bytes();
         if now < due_at && log_bytes < due_bytes {
             return;
         }
-        self.shares_due = (now + SHARES_CHECK_INTERVAL, log_bytes + SHARES_CHECK_BYTES);
+        self.quotas_due = (now + QUOTAS_CHECK_INTERVAL, log_bytes + QUOTAS_CHECK_BYTES);
         self.majority = self.consensus.majority_health();
         // A log without a file descriptor has no spare bytes either, but publishers must not be told to free space.
         if self.reader.lacks_descriptor() {
             return;
         }
-        if self.proposed_shares.as_ref().is_none_or(|it| it == self.state().disk().disk_shares()) {
-            let limits = (self.share_limits)(self.majority.spare_bytes);
-            self.proposed_shares = self.state().disk().due_disk_shares(limits);
-            if let Some(shares) = self.proposed_shares.clone() {
-                self.proposals.admit_own(Command::SetDiskShares(shares), now);
+        if self.proposed_quotas.as_ref().is_none_or(|it| it == self.state().disk().disk_quotas()) {
+            let limits = (self.quota_limits)(self.majority.spare_bytes);
+            self.proposed_quotas = self.state().disk().due_disk_quotas(limits);
+            if let Some(quotas) = self.proposed_quotas.clone() {
+                self.proposals.admit_own(Command::SetDiskQuotas(quotas), now);
             }
         }
     }
@@ -168,7 +168,7 @@ impl Replica {
 
 /// How many of the bytes of log since the last checkpoint count towards the next one.
 fn bytes_towards_checkpoint(log_bytes: u64, id_bytes: u64, spare_bytes: u64) -> u64 {
-    // A purge needs a checkpoint, and room for the events that it copies from the entries before it. But each
+    // A purge needs a checkpoint, and capacity for the events that it copies from the entries before it. But each
     // checkpoint stays until then, so one that is larger than its entries would take more space than the purge frees.
     if log_bytes >= FULL_DISK_CHECKPOINT_BYTES.max(spare_bytes / 4).max(id_bytes) {
         return u64::MAX;
@@ -176,7 +176,7 @@ fn bytes_towards_checkpoint(log_bytes: u64, id_bytes: u64, spare_bytes: u64) -> 
     log_bytes.saturating_sub(LOG_BYTES_PER_ID_BYTE * id_bytes)
 }
 
-/// The bytes that a purge may have to copy because ids postpone checkpoints. The reserve of the log has room only for
+/// The bytes that a purge may have to copy because ids postpone checkpoints. The reserve of the log has capacity only for
 /// the usual step between two checkpoints, and grows with a log whose older steps are merged.
 fn further_purge_bytes(largest_step_bytes: u64, id_bytes: u64) -> u64 {
     let postponed_bytes_max = LOG_BYTES_PER_ID_BYTE * DUPLICATE_WINDOW_BYTES_MAX as u64;
@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(further_mib(100_000, 0), 384);
     }
 
-    /// The reserve has room for one checkpoint, and a purge needs the rest of it.
+    /// The reserve has capacity for one checkpoint, and a purge needs the rest of it.
     #[test]
     fn a_full_disk_gets_no_checkpoint_that_is_larger_than_its_entries() {
         assert!(is_due(4, 0, 0));

@@ -1,14 +1,14 @@
 //! The replica's part of an erasure: it drives its wipes, and reports them.
 
 use bytes::Bytes;
-use tidings_log::{DamagedPart, RepairProgress};
+use tidings_log::{CorruptedPart, RepairProgress};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 use tidings_types::seam::TurnTime;
 
 use super::Replica;
-use crate::interface::{Damage, DiskTask, Output};
+use crate::interface::{Corruption, DiskTask, Output};
 use crate::wipe_reports::WipeReport;
 use crate::wipe_schedule::{LogProgress, WipeStep};
 use crate::wipe_task::WipeTask;
@@ -19,16 +19,16 @@ impl Replica {
         self.wipes.wiped()
     }
 
-    /// Starts a wipe that is due or the retirement of a damaged segment, and reports the last wipe.
+    /// Starts a wipe that is due or the retirement of a corrupted segment, and reports the last wipe.
     pub(super) fn tick_wipes(&mut self, now: TurnTime, out: &mut Vec<Output>) {
         let state = self.applier.state();
         let now_ms = self.clock.read_ms(now);
         let through = state.applied();
         if self.wipes.can_retire(now.mono)
-            && let Some(damaged) = self.reader.damaged_segment().map(DamagedPart::File)
+            && let Some(corrupted) = self.reader.corrupted_segment().map(CorruptedPart::File)
         {
-            self.reader.repairs().update(&damaged, RepairProgress::Running);
-            self.wipes.start(through, Some(damaged));
+            self.reader.repairs().update(&corrupted, RepairProgress::Running);
+            self.wipes.start(through, Some(corrupted));
         }
         let has_retirement = self.wipes.is_running() || !self.wipe_reports.is_empty();
         if state.erasures().last_erased_entry() == LogIndex::ZERO && !has_retirement {
@@ -82,7 +82,9 @@ impl Replica {
             }
             Some(WipeStep::Checkpoint) => self.local_checkpoint(now, out),
             Some(WipeStep::Run(task)) => out.push(Output::Run(DiskTask::Wipe(task))),
-            Some(WipeStep::Retired(damaged)) => self.reader.repairs().finish(damaged, now.wall_ms),
+            Some(WipeStep::Retired(corrupted)) => {
+                self.reader.repairs().finish(corrupted, now.wall_ms)
+            }
             None => {}
         }
     }
@@ -98,17 +100,17 @@ impl Replica {
     pub(super) fn wanted_purge(&self, now: TurnTime) -> LogIndex {
         let needed = self.wipes.wants_purge(now.mono).then(|| self.wipes.needed());
         let for_wipe = needed.and_then(|needed| self.checkpoints.first_from(needed));
-        let damaged = self.checkpoint_repair.needed();
-        let for_repair = damaged.and_then(|damaged| self.checkpoints.first_from(damaged));
+        let corrupted = self.checkpoint_repair.needed();
+        let for_repair = corrupted.and_then(|corrupted| self.checkpoints.first_from(corrupted));
         self.state().retention().purged().max(for_wipe.max(for_repair).unwrap_or_default())
     }
 
     /// Checks that a later state still has all erasures that these files need. It forgets an erasure only after all
     /// members have wiped it, so only an old copy of a directory can fail.
-    pub(super) fn check_erasures(&self, state: &StateMachine) -> Result<(), Damage> {
+    pub(super) fn check_erasures(&self, state: &StateMachine) -> Result<(), Corruption> {
         let clean = self.wiped().max(self.forgotten_at_start);
         let index = state.erasures().last_forgotten_erasure();
         let is_missed = clean < index && clean < state.erasures().wiped(self.node);
-        if is_missed { Err(Damage::ErasureMissed { index }) } else { Ok(()) }
+        if is_missed { Err(Corruption::ErasureMissed { index }) } else { Ok(()) }
     }
 }

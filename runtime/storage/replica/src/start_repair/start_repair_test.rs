@@ -220,7 +220,7 @@ fn assert_whole(node: &Node, what: &str) {
     assert!(is_cut || opened.hard_state == last, "{what}: {:?}", opened.hard_state);
 }
 
-/// Each frame is damaged on one node, while the other nodes are damaged a few frames further on.
+/// Each frame is corrupted on one node, while the other nodes are corrupted a few frames further on.
 #[test]
 fn flips_in_different_frames_of_all_nodes_lose_nothing() {
     let whole = equal_disks();
@@ -530,7 +530,7 @@ fn entries_that_a_peer_has_given_up_do_not_count_as_its_log() {
 }
 
 #[test]
-fn log_is_cut_although_the_disk_has_no_room_to_keep_its_entries() {
+fn log_is_cut_although_the_disk_has_no_capacity_to_keep_its_entries() {
     let disks = [disk_with(0, &history()), disk_with(1, &history())];
     purge_to_entry_18(&disks[1], 1);
     flip(&disks[0], &place_of(&disks[0], 15, 2));
@@ -596,7 +596,7 @@ fn gap_that_is_too_large_for_the_memory_is_filled_from_a_waiting_peer() {
     }
 }
 
-/// The power fails at each change of the disk. The next start must find the damaged log or the repaired log.
+/// The power fails at each change of the disk. The next start must find the corrupted log or the repaired log.
 #[test]
 fn repair_survives_a_crash_at_every_step() {
     let whole = disk_with(0, &history());

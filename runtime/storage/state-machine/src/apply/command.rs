@@ -13,7 +13,7 @@ use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::schema::RegisteredSchema;
 
 use crate::state::asks::{complete, delivery};
-use crate::state::disk::overdraft;
+use crate::state::disk::burst_allowance;
 use crate::state::groups::table::group_mut;
 use crate::state::groups::{self, hand_overs};
 use crate::state::retention::{self, archived_sizes};
@@ -37,7 +37,7 @@ pub(super) fn apply(
     let losses = losses::of_command(state, &command);
     let last_topic = state.topics.last_id();
     let n_groups = state.groups.len();
-    let changes_scope_or_room = matches!(
+    let changes_scope_or_capacity = matches!(
         command,
         Command::ChangeCredential { .. }
             | Command::ForgetType { .. }
@@ -49,14 +49,14 @@ pub(super) fn apply(
     let command = patterns::expand(state, command, credential.as_ref())?;
     moves::check_command(state, &command)?;
     if let Some(credential) = &credential {
-        check_shares(state, credential, &command, effects)?;
+        check_quotas(state, credential, &command, effects)?;
     }
     let reply = execute(state, command, at, effects);
     if let Some(credential) = &credential {
         state.topics.set_creator_after(last_topic, credential);
     }
     let reply = reply?;
-    if changes_scope_or_room || state.groups.len() < n_groups {
+    if changes_scope_or_capacity || state.groups.len() < n_groups {
         patterns::follow(state, last_topic, |_| true, effects);
     } else if state.topics.last_id() > last_topic || matches!(reply, CommandReply::Group(_)) {
         patterns::follow(state, last_topic, |group| reply == CommandReply::Group(group), effects);
@@ -220,8 +220,8 @@ fn execute(
         Command::ChangeCron(ScheduleChange::Tick { name, advance, records }) => {
             cron::tick(state, &name, advance, records, effects).map(|()| CommandReply::Done)
         }
-        Command::AppendFromSource { source, after, through, bookmarks, sections } => {
-            let new = Source { position: through, bookmarks };
+        Command::AppendFromSource { source, after, through, source_offsets, sections } => {
+            let new = Source { position: through, source_offsets };
             sources::append(state, source, after, new, sections, effects)
         }
         Command::Cell(command) => {
@@ -276,8 +276,8 @@ fn execute(
             sizes.iter().for_each(|size| archived_sizes::shrink_topic(state, size));
             Ok(CommandReply::Done)
         }
-        Command::SetDiskShares(shares) => {
-            overdraft::set_disk_shares(state, shares);
+        Command::SetDiskQuotas(quotas) => {
+            burst_allowance::set_disk_quotas(state, quotas);
             Ok(CommandReply::Done)
         }
         Command::ExpireTickets { wall_ms } => {
@@ -311,16 +311,16 @@ fn execute(
     }
 }
 
-/// Checks that a command stays within the shares of its credential.
-fn check_shares(
+/// Checks that a command stays within the quotas of its credential.
+fn check_quotas(
     state: &StateMachine,
     credential: &CredentialName,
     command: &Command,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    state.access().check_shares(credential, command).inspect_err(|refused| {
-        if let &Refused::ShareExceeded(exceeded) = refused {
-            effects.push(Effect::ShareExceeded(credential.clone(), exceeded));
+    state.access().check_quotas(credential, command).inspect_err(|refused| {
+        if let &Refused::QuotaExceeded(exceeded) = refused {
+            effects.push(Effect::QuotaExceeded(credential.clone(), exceeded));
         }
     })
 }

@@ -7,9 +7,9 @@
 #[cfg(test)]
 mod instances_test;
 pub(crate) mod queries;
-mod shares;
+mod quotas;
 #[cfg(test)]
-mod shares_test;
+mod quotas_test;
 pub(crate) mod table;
 
 use std::sync::Arc;

@@ -13,8 +13,8 @@ pub(crate) mod complete;
 pub(crate) mod creation;
 pub(crate) mod delivery;
 pub(crate) mod kept_ask;
-pub(crate) mod objections;
 pub(crate) mod queries;
+pub(crate) mod rejections;
 pub(crate) mod table;
 
 use tidings_types::effect::Effect;

@@ -124,7 +124,7 @@ fn is_trimmed(event: TopicOffset, topics: &Topics) -> bool {
     topics.get(event.topic).is_some_and(|topic| event.offset < topic.start)
 }
 
-/// Keeps timers for the next leader, as far as there is room. The present leader gets all of them as an effect.
+/// Keeps timers for the next leader, as far as there is capacity. The present leader gets all of them as an effect.
 fn keep_timers(groups: &mut Groups, group: GroupId, timers: &[CancelledTimer]) {
     if timers.is_empty() {
         return;

@@ -106,9 +106,9 @@ fn join(
     if state.cell().is_none() {
         state.topics.ownership = Some(Arc::new(Ownership::new(cell)));
         state.link.id = seed;
-        state.link.eras.begin(state.applied, state.wall_ms);
-        state.link.notes.begin_era(state.wall_ms);
-        state.asks.begin_era(cell.number, None);
+        state.link.restore_epochs.begin(state.applied, state.wall_ms);
+        state.link.notes.begin_restore_epoch(state.wall_ms);
+        state.asks.begin_restore_epoch(cell.number, None);
     }
     state.cells().announce_ownership(effects);
     Ok(())
@@ -162,7 +162,7 @@ fn mirror(
     if !state.cells().is_running() {
         return Err(Refused::CellChanged);
     }
-    if !state.cells().mirrors_without_room(cursors.keys().copied()).is_empty() {
+    if !state.cells().mirrors_without_capacity(cursors.keys().copied()).is_empty() {
         return Err(Refused::Malformed);
     }
     for (&topic, cursors) in &cursors {
@@ -228,7 +228,7 @@ fn check_section(state: &StateMachine, section: &Bytes) -> Result<Records, Refus
     if records.is_scheduled() || !state.cells().is_shared(records.topic) {
         return Err(Refused::Malformed);
     }
-    state.disk_shares.check_topic(records.topic, EventTiming::Immediate)?;
+    state.disk_quotas.check_topic(records.topic, EventTiming::Immediate)?;
     Ok(records)
 }
 
@@ -246,7 +246,7 @@ fn resume_direct(
     }
     let has_come_back = |(&partition, &last): (&u16, &LogIndex)| {
         let mark = link.cursors.get(&Channel::Partition(partition))?.marks.get(&own_number)?;
-        (*mark >= link.eras.end_of(last)).then_some(partition)
+        (*mark >= link.restore_epochs.end_of(last)).then_some(partition)
     };
     let complete: Vec<_> = link.indirect.iter().filter_map(has_come_back).collect();
     for partition in &complete {
@@ -289,11 +289,11 @@ fn record_sent(
 pub(crate) fn begin_recovery(state: &mut StateMachine, wall_ms: u64) {
     let Some(cell) = state.cell() else { return };
     let applied = state.applied;
-    state.asks.begin_era(cell.number, Some(wall_ms));
+    state.asks.begin_restore_epoch(cell.number, Some(wall_ms));
     moves::interrupt(state);
     let link = &mut state.link;
-    link.eras.begin(applied.next(), wall_ms);
-    link.notes.begin_era(wall_ms);
+    link.restore_epochs.begin(applied.next(), wall_ms);
+    link.notes.begin_restore_epoch(wall_ms);
     // A backup can be taken during a recovery, whose lost packs still count.
     let recovery = link.recovery.take().map(Arc::unwrap_or_clone).unwrap_or_else(|| Recovery {
         sent: Arc::clone(&link.sent),

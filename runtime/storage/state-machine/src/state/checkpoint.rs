@@ -9,8 +9,8 @@ use std::sync::Arc;
 use thiserror::Error;
 use tidings_types::erasure::ALL_ERASURES_BYTES_MAX;
 use tidings_types::limits::{
-    ALL_ASKS_BYTES_MAX, ALL_BOOKMARKS_BYTES_MAX, ALL_HANDED_OVER_MAX, ALL_REQUESTS_BYTES_MAX,
-    ALL_SCHEMA_BYTES_MAX, ALL_STEPS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
+    ALL_ASKS_BYTES_MAX, ALL_HANDED_OVER_MAX, ALL_REQUESTS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX,
+    ALL_SOURCE_OFFSETS_BYTES_MAX, ALL_STEPS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
     CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_BYTES_MAX, GROUPS_MAX, ID_BYTES_MAX,
     INSTANCES_MAX, NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT,
     PRODUCERS_MAX, PURGE_POINTS_MAX, RECENTLY_SCHEDULED_IDS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX,
@@ -44,14 +44,14 @@ const SPAN_BYTES: usize = 40;
 const FIELDS_BYTES: usize = 64;
 /// Size of an event that was read and is not settled: its gap in the cursor, and its failed attempts.
 const UNSETTLED_EVENT_BYTES: usize = 8 + 40;
-/// The number of such events that a checkpoint has room for while everything else is at its limit too. The leader reads
+/// The number of such events that a checkpoint has capacity for while everything else is at its limit too. The leader reads
 /// 2,000,000 for all groups and 10,000 more for each, so this covers 300 blocked groups.
 const UNSETTLED_EVENTS_BUDGETED: usize = 5_000_000;
 /// Size of a member of a group, with the count of its removals.
 const MEMBER_BYTES: usize = 28;
-/// The groups of an average instance that a checkpoint has room for.
+/// The groups of an average instance that a checkpoint has capacity for.
 const INSTANCE_GROUPS_BUDGETED: usize = PERMISSIONS_MAX;
-/// The credentials of an average group that a checkpoint has room for.
+/// The credentials of an average group that a checkpoint has capacity for.
 const GROUP_CREDENTIALS_BUDGETED: usize = 4;
 
 const _: () = assert!(
@@ -74,7 +74,7 @@ const _: () = assert!(
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
         + ALL_HANDED_OVER_MAX * FIELDS_BYTES
-        + ALL_BOOKMARKS_BYTES_MAX
+        + ALL_SOURCE_OFFSETS_BYTES_MAX
         + SOURCES_MAX * (FIELDS_BYTES + ID_BYTES_MAX)
         + SCHEDULES_MAX
             * (2 * FIELDS_BYTES + NAME_BYTES_MAX + 2 * TIMING_BYTES_MAX + TICK_EVENT_BYTES_MAX)
@@ -88,7 +88,7 @@ const _: () = assert!(
             * (4 * FIELDS_BYTES + (1 + PERMISSIONS_MAX) * (2 * LENGTH_BYTES + NAME_BYTES_MAX))
         + INSTANCES_MAX * (FIELDS_BYTES + NAME_BYTES_MAX + INSTANCE_GROUPS_BUDGETED * MEMBER_BYTES)
         < CHECKPOINT_BYTES_MAX,
-    "a checkpoint must have room for all producers, groups, failures, topics, redriven events and instances"
+    "a checkpoint must have capacity for all producers, groups, failures, topics, redriven events and instances"
 );
 
 /// Why a checkpoint's state could not be decoded.
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_of_a_newer_version_is_not_taken_for_damage() {
+    fn a_state_of_a_newer_version_is_not_taken_for_corruption() {
         let refused = StateMachine::decode(b"TDG2\xE8\x03and fields of that version");
         assert_eq!(refused, Err(DecodeError::Version(UnknownVersion::Newer(1_000))));
     }

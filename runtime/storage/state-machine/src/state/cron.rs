@@ -15,7 +15,7 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::{GROUP_SCHEDULES_MAX, SCHEDULES_MAX};
 use tidings_types::name::ScheduleName;
-use tidings_types::share::{Share, Usage};
+use tidings_types::quota::{Quota, Usage};
 
 use crate::state::StateMachine;
 use crate::state::cron::table::LastTick;
@@ -41,7 +41,7 @@ pub(crate) fn store(
         return Err(ScheduleRefused::TooMany.into());
     }
     if let Some(group) = group {
-        check_room_of_group(state, group, n_new, effects)?;
+        check_capacity_of_group(state, group, n_new, effects)?;
     }
     for (name, definition, first_ms) in schedules {
         state.cron.store(name, definition, wall_ms, first_ms);
@@ -71,8 +71,8 @@ fn check_owner(
     if is_own { Ok(()) } else { Err(Refused::Malformed) }
 }
 
-/// Checks the limit of a group, and the share of each credential that has started its service.
-fn check_room_of_group(
+/// Checks the limit of a group, and the quota of each credential that has started its service.
+fn check_capacity_of_group(
     state: &StateMachine,
     group: GroupId,
     n_new: usize,
@@ -87,8 +87,8 @@ fn check_room_of_group(
         let is_own =
             |owner| state.groups.get(&owner).is_some_and(|it| permissions.may_join(&it.name));
         let usage = Usage::of(owners().map(|owner| (owner.is_some_and(is_own), 1)));
-        if let Err(exceeded) = Share::Schedules.check(SCHEDULES_MAX, usage, n_new) {
-            effects.push(Effect::ShareExceeded(credential.clone(), exceeded));
+        if let Err(exceeded) = Quota::Schedules.check(SCHEDULES_MAX, usage, n_new) {
+            effects.push(Effect::QuotaExceeded(credential.clone(), exceeded));
             return Err(exceeded.into());
         }
     }
@@ -131,7 +131,7 @@ pub(crate) fn tick(
     if advance.is_some_and(|it| it.next_ms <= due_ms) {
         return Err(Refused::Malformed);
     }
-    state.disk_shares.check_topic(topic, EventTiming::Immediate)?;
+    state.disk_quotas.check_topic(topic, EventTiming::Immediate)?;
     let (offsets, _) = append_records(state, section.at, &records, None, effects);
     let last = LastTick { due_ms, topic, offset: offsets.first };
     state.cron.note_tick(name, last, advance.map(|it| it.next_ms));

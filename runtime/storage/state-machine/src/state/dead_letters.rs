@@ -11,14 +11,14 @@ use std::{mem, slice};
 use bytes::Bytes;
 use tidings_types::answer::Answer;
 use tidings_types::attachment::Attachment;
-use tidings_types::disk_share::Holder;
+use tidings_types::disk_quota::Holder;
 use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::dead_letter::{
-    DeadLetterKey, DeadLetterRow, DeadLetterTotals, n_with_room_for_steps,
+    DeadLetterKey, DeadLetterRow, DeadLetterTotals, n_with_capacity_for_steps,
 };
 use tidings_types::layout::records::{Records, only_event};
 use tidings_types::layout::reply::answered_ticket;
@@ -72,14 +72,14 @@ pub(crate) fn apply_dead_letter(
         steps_discarded_ms: 0,
         trace: dead_letter.trace,
     };
-    let StateMachine { groups, topics, quota, disk_shares, .. } = state;
+    let StateMachine { groups, topics, quota, disk_quotas, .. } = state;
     let found = group_mut(groups, group)?;
     let epoch = (!is_forced).then_some(epoch);
     // A redriven event still holds its space.
-    let has_room = disk_shares.may_grow(Holder::DeadLetters(group))
+    let has_capacity = disk_quotas.may_grow(Holder::DeadLetters(group))
         || found.dead_letters.held_bytes() < FULL_DISK_DEAD_LETTER_BYTES
         || found.dead_letters.is_redriven(topic, offset);
-    let added = if has_room {
+    let added = if has_capacity {
         found.add_dead_letter(dead_letter, epoch, topics, quota)
     } else {
         Err(OutcomeRefused::DeadLettersFull)
@@ -128,7 +128,7 @@ fn last_error(state: &StateMachine, group: GroupId, topic: TopicId, offset: Offs
     failed.map(|failed| failed.message.as_ref().to_owned()).unwrap_or_default()
 }
 
-/// Redrives the first rows, as far as the window of redriven events and the memory for steps have room.
+/// Redrives the first rows, as far as the window of redriven events and the memory for steps have capacity.
 pub(crate) fn redrive(
     state: &mut StateMachine,
     group: GroupId,
@@ -144,8 +144,8 @@ pub(crate) fn redrive(
     let dead_letters = &mut found.dead_letters;
     dead_letters.check_read(read_at)?;
     check_rows(dead_letters, rows.iter().map(|row| TopicOffset::new(row.topic, row.offset)))?;
-    rows.truncate(dead_letters.redrive_room(&state.quota).n_fitting(&rows));
-    rows.truncate(n_with_room_for_steps(&rows, found.steps.free_bytes(&state.quota)));
+    rows.truncate(dead_letters.redrive_capacity(&state.quota).n_fitting(&rows));
+    rows.truncate(n_with_capacity_for_steps(&rows, found.steps.free_bytes(&state.quota)));
     let n_redriven = rows.len() as u32;
     for mut row in rows {
         dead_letters.remove(row.topic, DeadLetterTotals::one(row.n_bytes()), state.applied);
@@ -199,7 +199,7 @@ pub(crate) fn edit(
     if row.n_bytes() > DEAD_LETTER_BYTES_MAX as u64 {
         return Err(Refused::DeadLetterTooLarge { n_bytes: row.n_bytes() });
     }
-    if !dead_letters.has_room(row.n_bytes().saturating_sub(n_bytes_before)) {
+    if !dead_letters.has_capacity(row.n_bytes().saturating_sub(n_bytes_before)) {
         return Err(Refused::DeadLettersFull);
     }
     dead_letters.replace(n_bytes_before, row, state.applied);

@@ -7,5 +7,5 @@ mod id_generation;
 pub(crate) mod id_table;
 pub(crate) mod producers;
 pub(crate) mod queries;
+pub(crate) mod quota_sizes;
 pub(crate) mod recent_ids;
-pub(crate) mod share_sizes;

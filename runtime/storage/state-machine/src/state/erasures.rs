@@ -55,7 +55,7 @@ pub(crate) fn erase(
     if erasure.through >= erasure.index {
         return Err(Refused::Malformed);
     }
-    state.erasures.check_room(&erasure.scope)?;
+    state.erasures.check_capacity(&erasure.scope)?;
     drop_redriven(state, &erasure.scope, effects);
     drop_requests(state, &erasure.scope, erasure.through, effects);
     cancellations::erase(state, &erasure.scope);

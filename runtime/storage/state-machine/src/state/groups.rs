@@ -176,7 +176,7 @@ fn check_group(
     }
     let topics: BTreeSet<_> = names.iter().collect();
     let is_missing = |name: &&&TopicName| state.topics.id(name).is_none();
-    if !state.topics.has_room_for(topics.iter().filter(is_missing).count()) {
+    if !state.topics.has_capacity_for(topics.iter().filter(is_missing).count()) {
         return Err(Refused::TooManyTopics);
     }
     let known = known.and_then(|group| state.groups.get(&group)).map(Arc::as_ref);

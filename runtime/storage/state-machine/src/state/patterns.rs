@@ -1,7 +1,7 @@
 //! Keeps the subscriptions of groups equal to the [scope](crate::state::patterns::queries) of their patterns.
 //!
 //! This is part of the command that creates a topic or changes a credential, so no event can slip through in between.
-//! It never makes that command fail: a group without room goes without the topic until it has room.
+//! It never makes that command fail: a group without capacity goes without the topic until it has capacity.
 
 #[cfg(test)]
 mod patterns_test;
@@ -18,7 +18,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::limits::ALL_SUBSCRIPTIONS_MAX;
 use tidings_types::name::{CredentialName, GroupName, TopicName, service_of};
 use tidings_types::offset::Offset;
-use tidings_types::share::{Share, Usage};
+use tidings_types::quota::{Quota, Usage};
 
 use crate::state::StateMachine;
 use crate::state::groups::table::{Group, group_mut};
@@ -49,7 +49,7 @@ pub(crate) fn expand(
     }
     let earlier = known.map(|it| it.filters.patterns()).unwrap_or_default();
     let scope = PatternScope::new(name, filters, credentials.into_values());
-    // A topic of an earlier pattern that has found no room must not keep the service from restarting.
+    // A topic of an earlier pattern that has found no capacity must not keep the service from restarting.
     let added = scope.topics(&state.topics).filter(|(topic, name)| {
         known.is_some_and(|it| it.subscriptions.contains_key(topic))
             || !earlier.iter().any(|it| it.matches(name))
@@ -165,10 +165,10 @@ pub(crate) fn follow(
     };
     let due: Vec<_> =
         state.groups.iter().filter(|(id, it)| is_due(**id, it)).map(|(&id, _)| id).collect();
-    let mut room = Room::new(state);
+    let mut capacity = Capacity::new(state);
     for group in due {
         let found = state.groups.get(&group).expect("it was just listed");
-        let change = plan_change(state, found, &mut room);
+        let change = plan_change(state, found, &mut capacity);
         apply_change(state, group, change, effects);
     }
 }
@@ -182,7 +182,7 @@ struct Change {
     matched: BTreeSet<TopicId>,
 }
 
-fn plan_change(state: &StateMachine, group: &Group, room: &mut Room) -> Change {
+fn plan_change(state: &StateMachine, group: &Group, capacity: &mut Capacity) -> Change {
     let scope = state.patterns().scope_of(group);
     let may_add = scope.is_some();
     let scope = scope.unwrap_or_else(|| PatternScope::new(&group.name, &group.filters, []));
@@ -208,7 +208,9 @@ fn plan_change(state: &StateMachine, group: &Group, room: &mut Room) -> Change {
         change.added = (scope.topics(&state.topics).map(|(topic, _)| topic))
             .filter(|topic| !group.subscriptions.contains_key(topic))
             .filter(|&topic| places.take(state.topics.creator_of(topic)))
-            .take_while(|topic| group.left_topics.contains_key(topic) || room.take(state, group))
+            .take_while(|topic| {
+                group.left_topics.contains_key(topic) || capacity.take(state, group)
+            })
             .collect();
         change.matched.extend(&change.added);
     }
@@ -244,26 +246,26 @@ fn apply_change(
 }
 
 /// The subscriptions of the cluster and of credentials. They are counted once for a command, however many groups match.
-struct Room {
+struct Capacity {
     n_all: usize,
     n_own: BTreeMap<CredentialName, usize>,
 }
 
-impl Room {
+impl Capacity {
     fn new(state: &StateMachine) -> Self {
         Self { n_all: n_positions(state, |_| true), n_own: BTreeMap::new() }
     }
 
-    /// Takes the room for one subscription of a group. Returns whether there was any.
+    /// Takes the capacity for one subscription of a group. Returns whether there was any.
     fn take(&mut self, state: &StateMachine, group: &Group) -> bool {
         let credentials = state.patterns().credentials_of(group);
-        let is_within_shares = credentials.iter().all(|(&name, permissions)| {
+        let is_within_quotas = credentials.iter().all(|(&name, permissions)| {
             let count = || n_positions(state, |group| permissions.may_join(group));
             let n_own = *self.n_own.entry(name.clone()).or_insert_with(count);
             let usage = Usage { n_own, n_others: self.n_all - n_own };
-            Share::Subscriptions.check(ALL_SUBSCRIPTIONS_MAX, usage, 1).is_ok()
+            Quota::Subscriptions.check(ALL_SUBSCRIPTIONS_MAX, usage, 1).is_ok()
         });
-        if !is_within_shares || self.n_all >= ALL_SUBSCRIPTIONS_MAX {
+        if !is_within_quotas || self.n_all >= ALL_SUBSCRIPTIONS_MAX {
             return false;
         }
         self.n_all += 1;

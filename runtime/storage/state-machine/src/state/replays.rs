@@ -40,14 +40,14 @@ pub(crate) fn seek(
     Ok(())
 }
 
-/// If all subscriptions together have too many marks, cuts the largest of them to an equal share. The events whose marks
+/// If all subscriptions together have too many marks, cuts the largest of them to an equal quota. The events whose marks
 /// are forgotten emit again.
 pub(crate) fn limit_replay_marks(state: &mut StateMachine) {
     limit_subscriptions(
         state,
         ALL_REPLAY_MARKS_MAX,
         |subscription| subscription.marks.n_marks(),
-        |subscription, share| subscription.marks.shrink_to(share),
+        |subscription, quota| subscription.marks.shrink_to(quota),
     );
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn limit_exceptions(state: &mut StateMachine) {
         state,
         ALL_EXCEPTION_RANGES_MAX,
         |subscription| subscription.exceptions.n_ranges(),
-        |subscription, share| subscription.exceptions.shrink_to(share),
+        |subscription, quota| subscription.exceptions.shrink_to(quota),
     );
 }
 
@@ -69,25 +69,25 @@ fn limit_subscriptions(
 ) {
     let subscriptions = state.groups.values().flat_map(|group| group.subscriptions.values());
     let sizes = subscriptions.map(size_of).filter(|&size| size > 0);
-    let Some(share) = largest_share(sizes.collect(), total_max) else { return };
+    let Some(quota) = largest_quota(sizes.collect(), total_max) else { return };
     for group in state.groups.values_mut() {
-        if group.subscriptions.values().any(|subscription| size_of(subscription) > share) {
+        if group.subscriptions.values().any(|subscription| size_of(subscription) > quota) {
             for subscription in Arc::make_mut(group).subscriptions.values_mut() {
-                shrink(subscription, share);
+                shrink(subscription, quota);
             }
         }
     }
 }
 
 /// The largest size to which the larger ones of these sizes can be cut so that all fit; `None` if they fit uncut.
-fn largest_share(mut sizes: Vec<usize>, mut room: usize) -> Option<usize> {
+fn largest_quota(mut sizes: Vec<usize>, mut capacity: usize) -> Option<usize> {
     sizes.sort_unstable();
     for (n_smaller, &size) in sizes.iter().enumerate() {
-        let share = room / (sizes.len() - n_smaller);
-        if size > share {
-            return Some(share);
+        let quota = capacity / (sizes.len() - n_smaller);
+        if size > quota {
+            return Some(quota);
         }
-        room -= size;
+        capacity -= size;
     }
     None
 }
@@ -97,8 +97,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_subscriptions_leave_their_room_to_the_large_ones() {
-        assert_eq!(largest_share(vec![90, 1, 90, 1], 100), Some(49));
-        assert_eq!(largest_share(vec![97, 1, 1, 1], 100), None);
+    fn small_subscriptions_leave_their_capacity_to_the_large_ones() {
+        assert_eq!(largest_quota(vec![90, 1, 90, 1], 100), Some(49));
+        assert_eq!(largest_quota(vec![97, 1, 1, 1], 100), None);
     }
 }

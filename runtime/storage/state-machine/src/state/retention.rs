@@ -14,7 +14,7 @@ use tidings_types::id::GroupId;
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::retention::Retention;
 
-use crate::state::disk::overdraft;
+use crate::state::disk::burst_allowance;
 use crate::state::groups::quota::Quota;
 use crate::state::groups::table::Group;
 use crate::state::{StateMachine, cancellations};
@@ -31,7 +31,7 @@ pub(crate) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mu
     expired.iter().for_each(|(&topic, expired)| topics.move_start(topic, expired.end));
     cancellations::trim(groups, topics);
     for (&topic, expired) in &expired {
-        overdraft::repay_overdrafts(state, topic, expired.n_bytes);
+        burst_allowance::repay_burst_allowances(state, topic, expired.n_bytes);
     }
     effects.extend((!expired.is_empty()).then_some(Effect::RetentionChanged));
 }

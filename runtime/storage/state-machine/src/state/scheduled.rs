@@ -30,8 +30,8 @@ pub(crate) fn add(
     let records = Records::parse(section).ok().filter(Records::is_scheduled);
     let records = records.ok_or(Refused::Malformed)?;
     check_topic_records(state, &records)?;
-    state.schedule.check_room(&records, false)?;
-    state.disk_shares.check_topic(records.topic, EventTiming::Scheduled)?;
+    state.schedule.check_capacity(&records, false)?;
+    state.disk_quotas.check_topic(records.topic, EventTiming::Scheduled)?;
     Ok(CommandReply::Scheduled(add_without_duplicates(state, &records, None, effects)))
 }
 

@@ -51,7 +51,7 @@ fn check(state: &StateMachine, section: &Bytes) -> Result<Records, Refused> {
     let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
     check_topic_records(state, &records)?;
     records.check().map_err(|_| Refused::Malformed)?;
-    state.schedule.check_room(&records, false)?;
-    state.disk_shares.check_topic(records.topic, records.timing())?;
+    state.schedule.check_capacity(&records, false)?;
+    state.disk_quotas.check_topic(records.topic, records.timing())?;
     Ok(records)
 }

@@ -17,7 +17,7 @@ use tidings_types::layout::reply::Reply;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::{Offset, TopicOffset};
 
-use crate::state::disk::overdraft;
+use crate::state::disk::burst_allowance;
 use crate::state::groups::table::group_mut;
 use crate::state::topics::append::{append_records, check_topic_records};
 use crate::state::{StateMachine, requests, scheduled};
@@ -78,7 +78,7 @@ pub(crate) fn emit_records(
         let event = records.events().flatten().next().expect("a reply has one event");
         return requests::apply_reply(state, group, reply, event.key_hash, effects);
     }
-    overdraft::charge_overdraft(state, group, records);
+    burst_allowance::charge_burst_allowance(state, group, records);
     let duplicates = if records.is_scheduled() {
         scheduled::add_without_duplicates(state, records, Some(group), effects)
     } else {
@@ -181,7 +181,7 @@ pub(crate) fn apply_transaction(
 pub(crate) fn check_emitted(state: &StateMachine, emitted: &[Records]) -> Result<(), Refused> {
     for records in emitted.iter().filter(|it| !it.is_ask() && Reply::parse(it).is_none()) {
         check_topic_records(state, records)?;
-        state.schedule.check_room(records, true)?;
+        state.schedule.check_capacity(records, true)?;
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ pub(crate) fn create_topic(
     if let Some(topic) = state.topics.id(&name) {
         return Ok(CommandReply::Topic { topic, is_new: false });
     }
-    if !state.topics.has_room_for(1) {
+    if !state.topics.has_capacity_for(1) {
         return Err(Refused::TooManyTopics);
     }
     let topic = state.topics.create(name.clone());
@@ -60,7 +60,7 @@ pub(crate) fn create_topic_for_outbox(
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let n_new = usize::from(state.topics.id(&name).is_none());
-    state.access().check_topic_share(Creator::Outbox(&outbox), n_new)?;
+    state.access().check_topic_quota(Creator::Outbox(&outbox), n_new)?;
     let reply = create_topic(state, name, effects)?;
     if let CommandReply::Topic { topic, is_new: true } = reply {
         state.topics.get_mut(topic).expect("just created").outbox = Some(outbox);

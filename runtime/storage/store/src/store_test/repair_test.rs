@@ -1,4 +1,4 @@
-//! Repairs of stores whose files are damaged or lost, from peers that are damaged elsewhere.
+//! Repairs of stores whose files are corrupted or lost, from peers that are corrupted elsewhere.
 
 use super::*;
 use crate::{MissingRows, RepairStep, TableKey, UsedTables};
@@ -19,7 +19,7 @@ fn filled() -> Subject {
 }
 
 /// A store with the same rows, of which this row has a flipped bit.
-fn damaged_at(number: u64) -> Subject {
+fn corrupted_at(number: u64) -> Subject {
     let mut subject = filled();
     subject.disk.flip(STORE_PATH, 8 * subject.position_of(number));
     subject.start_again();
@@ -76,7 +76,7 @@ impl Subject {
 
     fn check_healed(&mut self) {
         assert!(!self.store.needs_repair());
-        assert_eq!(self.reader.damage(), [""; 0]);
+        assert_eq!(self.reader.corruption(), [""; 0]);
         self.check_all();
         self.flush().unwrap();
         self.scrub().unwrap();
@@ -85,16 +85,16 @@ impl Subject {
     }
 }
 
-/// No store can read all rows, wherever the damage of the second one is. The third one has lost its file.
+/// No store can read all rows, wherever the corruption of the second one is. The third one has lost its file.
 #[test]
-fn lost_file_is_put_together_from_two_damaged_files() {
+fn lost_file_is_put_together_from_two_corrupted_files() {
     for other in (5..N_ROWS).step_by(3) {
-        let mut first = damaged_at(0);
-        let mut second = damaged_at(other);
+        let mut first = corrupted_at(0);
+        let mut second = corrupted_at(other);
         let mut lost = filled();
         lost.disk.lose(STORE_PATH);
         lost.start_again();
-        assert!(lost.store.get(TABLE, &[key(7)]).is_err() && lost.reader.is_damaged());
+        assert!(lost.store.get(TABLE, &[key(7)]).is_err() && lost.reader.is_corrupted());
         assert_eq!(lost.store.get_in_memory(TABLE, &[key(7)]), None);
         lost.repair_from(&[&first, &second]).unwrap();
         assert!(first.scrub().is_err() && second.scrub().is_err());
@@ -109,7 +109,7 @@ fn lost_file_is_put_together_from_two_damaged_files() {
 fn repair_converges_while_both_stores_write() {
     for seed in 0..8 {
         let mut rng = SplitMix::new(seed);
-        let mut subject = damaged_at(rng.below(N_ROWS));
+        let mut subject = corrupted_at(rng.below(N_ROWS));
         let mut peer = filled();
         subject.scrub().unwrap_err();
         let mut page = None;
@@ -124,7 +124,7 @@ fn repair_converges_while_both_stores_write() {
             peer.apply(vec![put(number, value(rng.below(99))), delete]);
             if rng.below(3) == 0 {
                 peer.log[subject.log.len()..].iter().for_each(|it| subject.apply(it.clone()));
-                // It fails if it meets the damage.
+                // It fails if it meets the corruption.
                 let _ = subject.flush();
             }
         }
@@ -160,7 +160,7 @@ fn page_from_before_the_last_flush_is_refused_and_a_later_page_makes_reads_wait(
 
 #[test]
 fn missing_rows_are_named_by_readable_rows_around_them() {
-    let subject = damaged_at(30);
+    let subject = corrupted_at(30);
     subject.scrub().unwrap_err();
     let missing = subject.repair_alone().unwrap().unwrap();
     let is_lost = |number: &u64| subject.store.get(TABLE, &[key(*number)]).is_err();
@@ -201,7 +201,7 @@ fn rows_without_a_copy_are_passed_over_only_once_they_are_deleted() {
     }
 }
 
-/// Nothing says which table the first rows of the damaged page belong to.
+/// Nothing says which table the first rows of the corrupted page belong to.
 #[test]
 fn page_with_rows_of_two_tables_needs_both_deleted() {
     let mut subject = Subject::new();
@@ -241,19 +241,19 @@ fn bad_sector_and_deleted_file_are_repaired() {
 
 /// A wipe must not finish the copy of a repair, which may have rows that were deleted since.
 #[test]
-fn repair_waits_for_room_and_a_wipe_waits_for_the_repair() {
-    let mut subject = damaged_at(50);
+fn repair_waits_for_capacity_and_a_wipe_waits_for_the_repair() {
+    let mut subject = corrupted_at(50);
     subject.scrub().unwrap_err();
     subject.disk.set_free_bytes(4 << 10);
-    assert!(matches!(subject.repair_alone(), Err(StoreError::NoRoomForCopy { .. })));
+    assert!(matches!(subject.repair_alone(), Err(StoreError::NoCapacityForCopy { .. })));
     assert_eq!(subject.disk.list("store").unwrap(), ["rows.redb"]);
     subject.disk.set_free_bytes(1 << 30);
     assert_eq!(subject.store.repair(None), Ok(RepairStep::Copied));
-    assert!(matches!(subject.store.rewrite(), Err(StoreError::Damaged { .. })));
+    assert!(matches!(subject.store.rewrite(), Err(StoreError::Corrupted { .. })));
     subject.repair_from(&[&filled()]).unwrap();
     subject.check_healed();
 
-    let subject = damaged_at(50);
+    let subject = corrupted_at(50);
     assert!((0..N_ROWS).any(|_| subject.store.rewrite().is_err()) && subject.store.needs_repair());
 }
 
@@ -261,7 +261,7 @@ fn repair_waits_for_room_and_a_wipe_waits_for_the_repair() {
 fn crash_at_any_change_of_a_repair_loses_no_row() {
     let peer = filled();
     for n_changes in (0..).step_by(13) {
-        let mut subject = damaged_at(30);
+        let mut subject = corrupted_at(30);
         subject.scrub().unwrap_err();
         subject.disk.fail_after_torn(n_changes, n_changes * 97);
         let is_complete = subject.repair_from(&[&peer]).is_ok();

@@ -48,7 +48,7 @@ proptest! {
         prop_assert!(verdict.to_string().len() > 1);
     }
 
-    /// Damaged bytes are either still valid or refused with the right line number.
+    /// Corrupted bytes are either still valid or refused with the right line number.
     #[test]
     fn altered_bytes_do_not_panic(
         seed in any::<u64>(),

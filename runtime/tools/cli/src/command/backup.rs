@@ -76,7 +76,7 @@ enum Command {
     Ls {
         dir: PathBuf,
     },
-    /// Read every byte of the backups in a directory; exit with 1 if one is damaged or none is complete
+    /// Read every byte of the backups in a directory; exit with 1 if one is corrupted or none is complete
     Check {
         dir: PathBuf,
     },
@@ -154,7 +154,7 @@ fn export(context: &Context, dir: &Path) -> Result<(), CliError> {
 #[derive(Serialize)]
 struct Row {
     backup: u32,
-    /// The state of the backup: `complete`, `intact` after a check, `interrupted` or `damaged`.
+    /// The state of the backup: `complete`, `intact` after a check, `interrupted` or `corrupted`.
     state: &'static str,
     time: Option<String>,
     content: Option<Summary>,
@@ -184,7 +184,7 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
             let state = match error {
                 BackupError::Interrupted { .. } => "interrupted",
                 BackupError::Version { .. } => "other_version",
-                _ => "damaged",
+                _ => "corrupted",
             };
             Row { backup, state, time: None, content: None, error: Some(error.to_string()) }
         }
@@ -205,7 +205,7 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
     backups.newest().map_err(|error| failure(dir, &error))?;
     for (state, help) in [
         (
-            "damaged",
+            "corrupted",
             "copy the file back from another copy of the directory, or make a backup with --full",
         ),
         ("other_version", "keep that backup; the release that has written it can read it"),

@@ -72,7 +72,7 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         BackupError::NoSuchBackup { .. } | BackupError::Interrupted { .. } => {
             "`tidings backup ls DIR` lists the backups"
         }
-        BackupError::Damaged { .. } => {
+        BackupError::Corrupted { .. } => {
             "`tidings backup check DIR` shows which backups are intact, and `--backup NUMBER` restores one of them"
         }
         BackupError::OtherCluster { .. } | BackupError::IsDataDirectory => {
@@ -81,7 +81,7 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         BackupError::NothingOfCluster { .. } | BackupError::ForeignExport { .. } => {
             "with --exports, name a directory that `tidings backup` or `tidings backup export` has written for that cluster"
         }
-        BackupError::DamagedExport { .. } => {
+        BackupError::CorruptedExport { .. } => {
             "copy the file back from another copy of the directory"
         }
         BackupError::TooSlow { .. } => "raise --rate, or give that topic a longer retention",

@@ -17,7 +17,7 @@ pub(crate) struct Args {
     #[arg(value_name = "SERVICE")]
     group: String,
     /// From this size on, events wait if they make a state larger: a size of at least 1MiB, or `default` for
-    /// only the share of the disk
+    /// only the disk quota
     #[arg(long, group = "limits", value_name = "SIZE")]
     state_bytes: Option<String>,
     /// From this size on, events wait instead of becoming dead letters: a size of at least 1MiB, or

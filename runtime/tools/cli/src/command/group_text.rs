@@ -44,7 +44,7 @@ pub(crate) fn details(group: &ServiceInfo) -> Vec<String> {
 }
 
 pub(crate) fn state_limit(state: &KeyedStateInfo) -> String {
-    state.bytes_max.map_or_else(|| "its share of the disk".to_owned(), show_size)
+    state.bytes_max.map_or_else(|| "its disk quota".to_owned(), show_size)
 }
 
 fn patterns(group: &ServiceInfo) -> Option<String> {
@@ -57,7 +57,7 @@ fn patterns(group: &ServiceInfo) -> Option<String> {
     } else if scope.allowed.is_empty() {
         text += "\nthey get no further topics until the service starts with a valid credential";
     }
-    if let n_unread @ 1.. = scope.topics_without_room + scope.topics_disputed {
+    if let n_unread @ 1.. = scope.topics_without_capacity + scope.topics_disputed {
         text += &format!(
             "\nnot read: {}; `tidings status` says why",
             count_noun(n_unread, "matching topic")

@@ -61,7 +61,7 @@ const RUST: Template = Template {
     files: files!("rust": ".gitignore", "tidings.project.toml", "Cargo.toml.in", "src/main.rs",
         "src/tests.rs"),
     test: "cargo test",
-    packed: "share/tidings/rust",
+    packed: "quota/tidings/rust",
     library_in_project: "vendor/runtime/sdk/tidings",
     library_in_checkout: "runtime/sdk/tidings",
 };
@@ -77,7 +77,7 @@ const PYTHON: Template = Template {
     files: files!("python": ".gitignore", "tidings.project.toml", "requirements.txt.in",
         "pytest.ini", "service.py", "test_service.py"),
     test: "python3 -m venv .venv && .venv/bin/pip install -r requirements.txt && .venv/bin/pytest",
-    packed: "share/tidings/python",
+    packed: "quota/tidings/python",
     library_in_project: concat!("vendor/tidings-", env!("CARGO_PKG_VERSION"), "-py3-none-any.whl"),
     library_in_checkout: "runtime/sdk/python",
 };
@@ -98,7 +98,7 @@ const TYPESCRIPT: Template = Template {
     files: files!("typescript": ".gitignore", "tidings.project.toml", "package.json.in",
         "tsconfig.json", "main.mts", "service.mts", "service.test.mts"),
     test: "npm install && npm test",
-    packed: "share/tidings/typescript",
+    packed: "quota/tidings/typescript",
     library_in_project: concat!("vendor/tidings-", env!("CARGO_PKG_VERSION"), ".tgz"),
     library_in_checkout: "runtime/sdk/typescript",
 };
@@ -166,7 +166,7 @@ fn parse_name(name: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-/// Finds the library of a template in the installed package. Each package has the binary in `bin`, beside `share`. The
+/// Finds the library of a template in the installed package. Each package has the binary in `bin`, beside `quota`. The
 /// command on the `PATH` may be a link to it.
 fn find_packed(template: &Template) -> Option<PathBuf> {
     let binary = env::current_exe().and_then(fs::canonicalize).ok()?;

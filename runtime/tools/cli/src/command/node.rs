@@ -45,7 +45,7 @@ pub(crate) enum Command {
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<NodeId>,
     },
-    /// Replace a lost or damaged node with a new one that has joined
+    /// Replace a lost or corrupted node with a new one that has joined
     Replace {
         /// The node that is removed for good
         #[arg(value_name = "NODE")]

@@ -46,7 +46,7 @@ struct Segment {
     number: u64,
     first: u64,
     frames: u64,
-    damaged_at: Option<u64>,
+    corrupted_at: Option<u64>,
 }
 
 /// Runs the command.
@@ -112,17 +112,17 @@ fn checked(data_dir: String, report: &LogReport) -> Checked {
 
 fn segment(report: &SegmentReport) -> Segment {
     let SegmentReport { number, first, n_frames, bad } = report;
-    let damaged_at = bad.map(|position| position.get());
-    Segment { number: *number, first: first.get(), frames: *n_frames, damaged_at }
+    let corrupted_at = bad.map(|position| position.get());
+    Segment { number: *number, first: first.get(), frames: *n_frames, corrupted_at }
 }
 
 fn show(checked: &Checked) -> String {
     let Checked { data_dir, detail, frames, last_index, end, checkpoint, .. } = checked;
     let rows = checked.segments.iter().map(|segment| {
-        let bad = segment.damaged_at.map_or("-".to_owned(), |position| position.to_string());
+        let bad = segment.corrupted_at.map_or("-".to_owned(), |position| position.to_string());
         vec![segment.number.to_string(), segment.first.to_string(), count(segment.frames), bad]
     });
-    let segments = table(&["SEGMENT", "FIRST-POSITION", "FRAMES", "DAMAGED-AT"], rows);
+    let segments = table(&["SEGMENT", "FIRST-POSITION", "FRAMES", "CORRUPTED-AT"], rows);
     let checkpoint = checkpoint.map_or("none".to_owned(), |index| format!("at index {index}"));
     let cut = checked.tail_cut.as_ref().map_or_else(String::new, |cut| {
         let pending = if cut.is_pending { "; the node has not caught up since" } else { "" };

@@ -114,8 +114,9 @@ fn describe(survivor: &Survivor, ends: &BTreeMap<String, u64>) -> String {
         ));
     }
     if survivor.is_torn {
-        lines
-            .push("An unfinished or damaged write follows that entry, and is left out.".to_owned());
+        lines.push(
+            "An unfinished or corrupted write follows that entry, and is left out.".to_owned(),
+        );
     }
     let since =
         survivor.newest_stored_ms.map(|ms| format!(" after {}", time_text(ms))).unwrap_or_default();

@@ -145,7 +145,7 @@ fn cells(topic: &TopicInfo) -> Vec<String> {
 fn kept_text(retention: &RetentionInfo) -> String {
     let own = retention.bytes.map(|n_bytes| format!(" or {}", show_size(n_bytes)));
     let shared =
-        retention.shared_bytes.map(|n_bytes| format!(" or a share of {}", show_size(n_bytes)));
+        retention.shared_bytes.map(|n_bytes| format!(" or a quota of {}", show_size(n_bytes)));
     let compacted = if retention.compact { ", compacted" } else { "" };
     format!("{}{}{compacted}", retention.age, own.or(shared).unwrap_or_default())
 }

@@ -8,7 +8,7 @@ use tidings_command::output::{count, count_noun};
 
 use crate::command::confirmation::{can_ask, confirm};
 
-/// Give up damaged events of which no node has a good copy
+/// Give up corrupted events of which no node has a good copy
 ///
 /// `tidings status` names their offsets. All services skip them, and backups and erasures go on without them. The
 /// command is refused if any node can read one of the events.

@@ -515,7 +515,7 @@ fn create(output: &Output, args: &Args, n_nodes: u16) -> Result<Cluster, CliErro
     Ok(cluster)
 }
 
-/// Checks that the disk has room for the new nodes. Three nodes on one disk need its space three times.
+/// Checks that the disk has capacity for the new nodes. Three nodes on one disk need its space three times.
 fn check_disk_space(
     context: &Context,
     flags: &ClusterFlags,

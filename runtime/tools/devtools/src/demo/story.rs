@@ -1,4 +1,4 @@
-//! `tidings demo break` and `fix`: makes an example service fail while the demo runs, and mends it.
+//! `tidings demo break` and `fix`: makes an example service fail while the demo runs, and fixes it.
 //!
 //! The notifications service writes its mails to a file. A directory takes the place of that file, so
 //! that nothing can be written. The file itself is kept beside it.
@@ -116,7 +116,7 @@ pub(super) fn readable(outbox: &Path) -> PathBuf {
 mod tests {
     use super::*;
 
-    /// No mail may get lost, however often a service is broken and mended.
+    /// No mail may get lost, however often a service is broken and fixed.
     #[test]
     fn mails_survive() {
         let dir = tempfile::tempdir().unwrap();

@@ -19,7 +19,7 @@ pub fn make(event: u64, size: usize) -> String {
     let mut text = String::with_capacity(size);
     let head = format!(r#"{{"event":{event},"length":{size},"crc":"#);
     let around = head.len() + "0000000000".len() + r#","pad":""}"#.len();
-    let n_pad = size.checked_sub(around).expect("the size has room for all numbers");
+    let n_pad = size.checked_sub(around).expect("the size has capacity for all numbers");
     // The padding differs between events, so that a mix of two events is detected.
     let mut state = event.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let pad: String = (0..n_pad)
@@ -60,16 +60,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn payloads_have_their_size_and_show_damage() {
+    fn payloads_have_their_size_and_show_corruption() {
         for size in [SIZE_MIN as usize, 256, 10_000] {
             let payload = make(u64::MAX, size);
             assert_eq!(payload.len(), size);
             assert!(is_whole(payload.as_bytes()));
-            let mut damaged = payload.into_bytes();
-            let last = damaged.len() - 3;
-            damaged[last] ^= 1;
-            assert!(!is_whole(&damaged));
-            assert!(!is_whole(&damaged[..last]));
+            let mut corrupted = payload.into_bytes();
+            let last = corrupted.len() - 3;
+            corrupted[last] ^= 1;
+            assert!(!is_whole(&corrupted));
+            assert!(!is_whole(&corrupted[..last]));
         }
     }
 }

@@ -65,7 +65,7 @@ impl Event for Probe {
 
     fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
         // Not an error that a service could handle: the run must fail.
-        assert!(is_whole(payload), "a handler got a damaged event");
+        assert!(is_whole(payload), "a handler got a corrupted event");
         Ok(Self)
     }
 }

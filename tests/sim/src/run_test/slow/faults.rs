@@ -227,7 +227,7 @@ fn rolled_back_replica_stops() {
     };
     for faults in [&copied[..], &[back]] {
         let stats = run_faults(3, without_workers_on_replicas, faults);
-        assert_eq!(stats.damages, 4, "{stats:?}");
+        assert_eq!(stats.corruptions, 4, "{stats:?}");
         assert_eq!(stats.changes, 4, "{stats:?}");
     }
 }
@@ -241,27 +241,28 @@ fn flipped_bit_loses_nothing() {
     assert!(stats.flips >= 6 && stats.tail_cuts >= 2, "{stats:?}");
 }
 
-/// Every node loses archive files, and all restart, so that each must find its damage and the good copies.
+/// Every node loses archive files, and all restart, so that each must find its corruption and the good copies.
 #[test]
 #[ignore = "slow"]
-fn damaged_archives_heal() {
-    let damage = (3..9).map(|n| (n * SECOND, Fault::DamageArchive(FaultTarget::All)));
+fn corrupted_archives_heal() {
+    let corruption = (3..9).map(|n| (n * SECOND, Fault::CorruptArchive(FaultTarget::All)));
     let faults: Vec<_> =
-        damage.chain([(9 * SECOND, Fault::Power(FaultTarget::All, SECOND))]).collect();
+        corruption.chain([(9 * SECOND, Fault::Power(FaultTarget::All, SECOND))]).collect();
     let archives_soon = |plan: Plan| {
         let retention = Retention { archive_after: Duration::from_secs(1), ..Retention::FOREVER };
         Plan { retention, ..plan }
     };
     let stats = run_faults(3, archives_soon, &faults);
-    assert!(stats.damaged_archive_files >= 12, "{stats:?}");
+    assert!(stats.corrupted_archive_files >= 12, "{stats:?}");
 }
 
-/// All disks are damaged in different data: once while all nodes are down, and once while they run.
+/// All disks are corrupted in different data: once while all nodes are down, and once while they run.
 #[test]
 #[ignore = "slow"]
-fn disks_that_all_rot_heal() {
+fn bit_rot_on_all_disks_heals() {
     for stopped_percent in [100, 0] {
-        let stats = run_faults(3, unchanged, &[(5 * SECOND, Fault::Rot(stopped_percent, SECOND))]);
+        let stats =
+            run_faults(3, unchanged, &[(5 * SECOND, Fault::BitRot(stopped_percent, SECOND))]);
         assert!(stats.healed == 12 && stats.harms >= 12, "{stats:?}");
         assert!(stopped_percent == 0 || stats.start_repairs >= 6, "{stats:?}");
     }
@@ -281,7 +282,7 @@ fn rollback_of_a_majority_is_detected() {
         assert_eq!(report.violation, None, "seed {seed}");
         stats += report.stats;
     }
-    assert!(stats.rollbacks == 32 && stats.damages > 0, "{stats:?}");
+    assert!(stats.rollbacks == 32 && stats.corruptions > 0, "{stats:?}");
 }
 
 /// Wall clocks jump by an hour in both directions. No retry may be early, late or repeated.

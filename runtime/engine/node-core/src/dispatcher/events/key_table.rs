@@ -497,7 +497,7 @@ pub(crate) enum Queue {
     Load(AttemptKind),
     /// The row of the key, in a stateful group; with the restriction of the event.
     Row(Option<Restriction>),
-    /// Room for a larger row.
+    /// Capacity for a larger row.
     StateLimit,
     /// The end of its back-off.
     BackOff,

@@ -24,7 +24,7 @@ impl ResultNumber {
 }
 
 /// The last two members at which an event has failed in this term, the latest member last. Each member is stored as
-/// its index plus one, because every key has room for this in its place.
+/// its index plus one, because every key has capacity for this in its place.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FailedAt([u16; 2]);
 

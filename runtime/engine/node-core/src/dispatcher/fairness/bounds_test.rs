@@ -119,7 +119,7 @@ fn transactions_that_cannot_be_published_become_dead_letters() {
 }
 
 /// Only a busy canary handles the type, so its events fill the cache. The next event must not be read, dropped
-/// for lack of room, and read again for ever.
+/// for lack of capacity, and read again for ever.
 #[test]
 fn events_that_wait_for_a_canary_are_not_read_again_and_again() {
     let mut world = World::with_nodes(7, 1, 2);

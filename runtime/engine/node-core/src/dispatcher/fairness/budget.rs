@@ -22,7 +22,7 @@ impl Budget {
     /// The budget of one group, if this is the size of the pools and the other groups use `others`.
     /// It always allows one event.
     pub(crate) fn share(self, others: Self) -> Self {
-        // Checkpoints have room for twice the pool. Beyond that, a group gets one event at a time.
+        // Checkpoints have capacity for twice the pool. Beyond that, a group gets one event at a time.
         let has_reserve = others.n_events < 2 * self.n_events;
         let n_guaranteed = if has_reserve { self.n_events / GUARANTEED_FRACTION } else { 0 }.max(1);
         Self {

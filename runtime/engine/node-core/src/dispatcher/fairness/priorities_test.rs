@@ -336,7 +336,7 @@ fn events_that_have_waited_for_their_handler_do_not_wait_for_the_backlog() {
     }
 }
 
-/// The events of a slow key leave the cache no room for blocked keys.
+/// The events of a slow key leave the cache no capacity for blocked keys.
 #[test]
 fn events_that_have_waited_for_their_handler_share_their_reads() {
     let mut subject = Subject::with_small_cache(64, with_priorities());

@@ -24,7 +24,7 @@ struct NextBatch {
 
 impl GroupDispatcher {
     pub(crate) fn may_start_batch(&self) -> bool {
-        self.scheduler.may_start_batch() && self.commits.has_room()
+        self.scheduler.may_start_batch() && self.commits.has_capacity()
     }
 
     /// Delivers as many events as possible. Returns whether there were any.

@@ -29,7 +29,7 @@ impl GroupDispatcher {
         for Resumable { id, client } in self.scheduler.resumable() {
             let last = self.scheduler.member_of(id);
             if let Some(member) = self.members.of_client(client, last, turn.sessions)
-                && self.scheduler.has_room_to_resume()
+                && self.scheduler.has_capacity_to_resume()
             {
                 let kind = AttemptKind::of(self.scheduler.get(id));
                 self.scheduler.resume_event(id, member);

@@ -7,7 +7,7 @@
 //! - Its events are the next unsettled events of the key.
 //! - The committed row is the row that the first handler has seen.
 //! - The key has no other proposal.
-//! - Its row and its entries do not grow, or the group has [room](crate::dispatcher::keyed_state::state_room).
+//! - Its row and its entries do not grow, or the group has [capacity](crate::dispatcher::keyed_state::state_capacity).
 //!
 //! Otherwise its events are delivered again, which uses no attempt. These rules do not depend on where and
 //! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
@@ -49,7 +49,7 @@ use tidings_types::offset::GroupEpoch;
 use tidings_types::ownership::Ownership;
 
 use crate::dispatcher::events::tracked_events::{Stage, TrackedId};
-use crate::dispatcher::keyed_state::state_room::StateRoom;
+use crate::dispatcher::keyed_state::state_capacity::StateCapacity;
 use crate::dispatcher::members::in_flight::MemberBatch;
 use crate::dispatcher::outcomes::outcome_queue::OutcomeQueue;
 use crate::dispatcher::outcomes::pending_proposals::{
@@ -87,7 +87,7 @@ pub(crate) struct KeyCommits {
     propose_after_ms: u64,
     /// Sections that were lost since a section was applied.
     n_lost: u64,
-    pub(crate) room: StateRoom,
+    pub(crate) capacity: StateCapacity,
     /// Present in a cell, whose log takes no edit of a moving key.
     pub(crate) ownership: Option<Arc<Ownership>>,
 }
@@ -102,7 +102,7 @@ struct HeldKey {
     cancelled_timers: VecDeque<CancelledTimer>,
     /// Whether the key had a row when the first edit was proposed. A repeated removal no longer finds that row.
     had_row: bool,
-    /// Whether the log has refused its proposed run only for lack of room for an ask.
+    /// Whether the log has refused its proposed run only for lack of capacity for an ask.
     is_deferred: bool,
 }
 
@@ -166,7 +166,7 @@ enum Verdict {
 
 impl KeyCommits {
     /// Whether more events may be delivered.
-    pub(crate) const fn has_room(&self) -> bool {
+    pub(crate) const fn has_capacity(&self) -> bool {
         self.n_bytes < GROUP_ROWS_BYTES_MAX
     }
 
@@ -458,7 +458,7 @@ struct OpenSection {
 impl OpenSection {
     /// Whether the transaction fits into this section. Edits share no section with outcomes, because a full disk still
     /// takes removals.
-    fn has_room_for(&self, transaction: &KeyTransaction) -> bool {
+    fn has_capacity_for(&self, transaction: &KeyTransaction) -> bool {
         self.transactions.first().is_none_or(|first| {
             self.n_bytes + transaction.uncompressed_bytes() <= SECTION_BYTES_TARGET
                 && first.events.is_empty() == transaction.events.is_empty()
@@ -528,12 +528,14 @@ impl KeyCommits {
             self.forget_settled(hash, scheduler);
             match self.held(hash).verdict(hash, scheduler) {
                 Verdict::Propose(_, Proposed::Run { n_events, growth_bytes })
-                    if !self.room.allows(growth_bytes) =>
+                    if !self.capacity.allows(growth_bytes) =>
                 {
-                    self.wait_for_room(hash, n_events, growth_bytes, scheduler);
+                    self.wait_for_capacity(hash, n_events, growth_bytes, scheduler);
                 }
-                Verdict::Propose(transaction, proposed) if section.has_room_for(&transaction) => {
-                    self.room.proposed(proposed.growth_bytes());
+                Verdict::Propose(transaction, proposed)
+                    if section.has_capacity_for(&transaction) =>
+                {
+                    self.capacity.proposed(proposed.growth_bytes());
                     section.add(ProposedKey { hash, proposed }, transaction);
                     continue;
                 }
@@ -610,7 +612,7 @@ impl KeyCommits {
     }
 
     /// Drops the first results of a key. Their events are delivered again when its row may grow.
-    fn wait_for_room(
+    fn wait_for_capacity(
         &mut self,
         hash: u64,
         n_events: usize,
@@ -618,7 +620,7 @@ impl KeyCommits {
         scheduler: &mut Scheduler,
     ) {
         let first = self.held(hash).results.front().expect("the verdict has counted it").id;
-        scheduler.wait_for_room(first, n_bytes);
+        scheduler.wait_for_capacity(first, n_bytes);
         (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
     }
 
@@ -664,8 +666,8 @@ impl KeyCommits {
         }
     }
 
-    /// Notes that the log had no room for an ask of this key. That is no fault of its events, so they are delivered
-    /// again, and then wait as after any objection of the leader.
+    /// Notes that the log had no capacity for an ask of this key. That is no fault of its events, so they are delivered
+    /// again, and then wait as after any rejection of the leader.
     pub(crate) fn defer(&mut self, hash: u64) {
         if let Some(held) = self.keys.get_mut(&hash) {
             held.is_deferred = true;
@@ -689,7 +691,7 @@ impl KeyCommits {
         self.n_lost = 0;
         let is_current = epoch == outcome_queue.epoch();
         for ProposedKey { hash, proposed } in keys {
-            self.room.ended(proposed.growth_bytes());
+            self.capacity.ended(proposed.growth_bytes());
             let has_settled = self.forget_settled(hash, scheduler);
             let is_deferred = mem::take(&mut self.held(hash).is_deferred);
             match proposed {
@@ -733,7 +735,7 @@ impl KeyCommits {
         self.n_lost += 1;
         self.propose_after_ms = now_ms + LOST_PAUSE_MAX_MS.min(self.n_lost * LOST_PAUSE_MS);
         for &ProposedKey { hash, proposed } in keys {
-            self.room.ended(proposed.growth_bytes());
+            self.capacity.ended(proposed.growth_bytes());
             scheduler.forget_row(hash);
             self.due.push_back(hash);
         }

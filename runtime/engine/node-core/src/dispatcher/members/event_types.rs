@@ -22,7 +22,7 @@ use tidings_types::name::TopicName;
 /// Index of a member in its group.
 pub(crate) type MemberIdx = u32;
 
-/// The versions that may get an event. It is small, because each waiting key has room for one.
+/// The versions that may get an event. It is small, because each waiting key has capacity for one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Restriction {
     /// The generation of the versions that the restriction refers to. A restriction of an earlier generation holds

@@ -335,7 +335,7 @@ impl GroupMembers {
             let n_batches = batches.running(member_idx).n_batches;
             let is_free = n_batches < window
                 && member.can_deliver(sessions)
-                && sessions.get(&member.node).is_some_and(|session| session.has_room())
+                && sessions.get(&member.node).is_some_and(|session| session.has_capacity())
                 && !turn.reserved.contains(member.node)
                 && !skipped.contains(&member_idx);
             if !is_free {
@@ -361,7 +361,7 @@ impl GroupMembers {
         let able = self.iter().filter(|(_, member)| {
             member.declaration.as_ref().is_some_and(|it| it.client == Some(client))
                 && member.can_deliver(sessions)
-                && sessions.get(&member.node).is_some_and(|session| session.has_room())
+                && sessions.get(&member.node).is_some_and(|session| session.has_capacity())
         });
         able.map(|(member_idx, _)| member_idx).min_by_key(|&it| (it <= last, it))
     }

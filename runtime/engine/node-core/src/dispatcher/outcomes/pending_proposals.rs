@@ -147,7 +147,7 @@ pub(crate) struct PendingTransaction {
 }
 
 impl Proposed {
-    /// The bytes by which the row grows. The edit of an operator needs no room.
+    /// The bytes by which the row grows. The edit of an operator needs no capacity.
     pub(crate) const fn growth_bytes(self) -> u64 {
         match self {
             Self::Run { growth_bytes, .. } => growth_bytes,

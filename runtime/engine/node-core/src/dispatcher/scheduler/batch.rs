@@ -49,7 +49,7 @@ struct ClassFilling {
     waited_order: u64,
 }
 
-/// A batch that is being filled, and the room that it has left.
+/// A batch that is being filled, and the capacity that it has left.
 struct OpenBatch {
     ids: Vec<TrackedId>,
     n_events_max: usize,
@@ -358,7 +358,7 @@ impl Scheduler {
         (self.access(member, route, key) == Some(Access::Probe)).then_some(route)
     }
 
-    /// Whether the event has its payload, and the batch has room for it. The first event always fits.
+    /// Whether the event has its payload, and the batch has capacity for it. The first event always fits.
     fn fits(&self, id: TrackedId, batch: &OpenBatch) -> bool {
         let Some(event) = self.payload(id) else { return false };
         batch.ids.is_empty()

@@ -105,7 +105,7 @@ impl Scheduler {
     }
 
     /// Whether the scan should add another event. While it `is_filling` a batch, it also adds events
-    /// for which the cache has room. It `seeks_due` while a timer or a tick is not read.
+    /// for which the cache has capacity. It `seeks_due` while a timer or a tick is not read.
     pub(crate) fn wants_event(&self, may_deliver: bool, is_filling: bool, seeks_due: bool) -> bool {
         let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
         let reads_ahead = n_unblocked < READ_AHEAD_EVENTS
@@ -131,7 +131,7 @@ impl Scheduler {
                 return true;
             }
         }
-        (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_room()))
+        (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_capacity()))
             && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
     }
 
@@ -152,7 +152,7 @@ impl Scheduler {
         }
     }
 
-    /// Takes an event that was read. Caches it if it is `needed` or there is room for it.
+    /// Takes an event that was read. Caches it if it is `needed` or there is capacity for it.
     pub(super) fn offer_payload(&mut self, id: TrackedId, event: &Event, is_needed: bool) {
         self.learn_from(id, event);
         self.update_class(id, event);
@@ -163,20 +163,20 @@ impl Scheduler {
         }
         let is_first = found.first() == Some(id);
         let is_blocked = found.is_blocked() && !(is_first && self.has_got_its_handler(id, event));
-        let has_room = if is_blocked {
-            self.has_room_for_blocked()
+        let has_capacity = if is_blocked {
+            self.has_capacity_for_blocked()
         } else if is_first {
-            is_needed || self.has_room_for_first(id) || self.is_starved(AttemptKind::First)
+            is_needed || self.has_capacity_for_first(id) || self.is_starved(AttemptKind::First)
         } else {
-            self.has_room_behind(key, event.encoded_bytes())
+            self.has_capacity_behind(key, event.encoded_bytes())
         };
-        if has_room {
+        if has_capacity {
             self.table.cache(id, event);
         } else if is_first {
             self.table.keep_name(key, event);
         }
         // Without its payload, a key that waits for a handler would be read again and again.
-        if is_first && (has_room || !is_blocked) {
+        if is_first && (has_capacity || !is_blocked) {
             self.place(key);
         }
     }
@@ -193,12 +193,12 @@ impl Scheduler {
     /// Evicts the payloads of a key that was blocked, if the cache is crowded. It keeps its payloads only if other keys
     /// do not need the memory.
     pub(super) fn evict_if_crowded(&mut self, key: KeyId) {
-        if !self.has_room_for_blocked() {
+        if !self.has_capacity_for_blocked() {
             self.table.evict(key);
         }
     }
 
-    pub(super) const fn has_cache_room(&self) -> bool {
+    pub(super) const fn has_cache_capacity(&self) -> bool {
         self.events().cached().n_bytes < self.turn.budget.cache_bytes()
     }
 
@@ -208,24 +208,24 @@ impl Scheduler {
             && cached.n_bytes < self.turn.budget.cache_bytes() / 2
     }
 
-    const fn has_room_for_blocked(&self) -> bool {
+    const fn has_capacity_for_blocked(&self) -> bool {
         let cached = self.events().cached();
         cached.n_events < READ_AHEAD_EVENTS && cached.n_bytes < self.turn.budget.cache_bytes() / 4
     }
 
-    /// Whether the cache has room for an event that is the next one of its key.
-    fn has_room_for_first(&self, id: TrackedId) -> bool {
+    /// Whether the cache has capacity for an event that is the next one of its key.
+    fn has_capacity_for_first(&self, id: TrackedId) -> bool {
         if self.is_cache_half_empty() {
             return true;
         }
         let tracked = self.get(id);
         let class = self.table.key(tracked.key).class();
-        // While the scan reads past the cache, the newest events must leave its room to the older ones.
+        // While the scan reads past the cache, the newest events must leave its capacity to the older ones.
         let would_overtake = tracked.order.is_some_and(|it| it.get() == self.table.last_order())
             && self.tenants.separator().is_none()
             && self.table.queues().counts_in(Queue::Load(AttemptKind::First), class).n_keys > 0;
         !would_overtake
-            && (self.has_cache_room()
+            && (self.has_cache_capacity()
                 || self.is_class_short(AttemptKind::First, class, CLASS_RESERVE_KEYS))
     }
 
@@ -242,10 +242,10 @@ impl Scheduler {
         n_keys < n_keys_min && self.events().cached().n_bytes < cache_bytes + reserve_bytes
     }
 
-    fn has_room_behind(&self, key: KeyId, n_bytes: usize) -> bool {
+    fn has_capacity_behind(&self, key: KeyId, n_bytes: usize) -> bool {
         let share = self.turn.budget.cache_bytes() / (2 * self.cache.n_workers.max(1));
-        let is_within_share = self.table.key(key).payload_bytes() + n_bytes <= share;
-        self.is_cache_half_empty() || (is_within_share && self.has_cache_room())
+        let is_within_quota = self.table.key(key).payload_bytes() + n_bytes <= share;
+        self.is_cache_half_empty() || (is_within_quota && self.has_cache_capacity())
     }
 
     /// Whether a free worker might find nothing to start, and there is memory to change that.

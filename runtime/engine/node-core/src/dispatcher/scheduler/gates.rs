@@ -94,7 +94,7 @@ impl Scheduler {
             return None;
         }
         let order = tracked.order?.get();
-        if self.rows.as_ref().is_some_and(|rows| rows.needs_room(hash, order)) {
+        if self.rows.as_ref().is_some_and(|rows| rows.needs_capacity(hash, order)) {
             return at(Queue::StateLimit, order);
         }
         let kind = AttemptKind::of(tracked);
@@ -165,7 +165,7 @@ impl Scheduler {
             return if may_stay { at(Queue::ReadyAt(found.member), rank) } else { None };
         }
         let ready = match (restriction, self.route(id)) {
-            (Some(it), _) if !self.has_room_for(it, key, rank) => {
+            (Some(it), _) if !self.has_capacity_for(it, key, rank) => {
                 return at(Queue::Handler(it), order);
             }
             _ if self.rows.is_some() && self.row_of(id).is_none() => {
@@ -250,32 +250,32 @@ impl Scheduler {
         if has_permit { None } else { at(Queue::Tenant(tenant), order) }
     }
 
-    /// Whether an event with this rank may be ready for the members that accept its type. Each class has room for one, and
-    /// an event may take the room of a later event.
-    fn has_room_for(&self, restriction: Restriction, key: KeyId, rank: u64) -> bool {
+    /// Whether an event with this rank may be ready for the members that accept its type. Each class has capacity for one, and
+    /// an event may take the capacity of a later event.
+    fn has_capacity_for(&self, restriction: Restriction, key: KeyId, rank: u64) -> bool {
         let class = self.table.key(key).class();
         let last = || self.table.queues().last_in(Queue::ReadyFor(restriction), class);
         self.types.is_accepted(restriction)
-            && (self.has_free_room_for(restriction, key)
+            && (self.has_free_capacity_for(restriction, key)
                 || last().is_none_or(|(last_rank, _)| class.rank(rank) <= last_rank))
     }
 
     /// Whether one more key may be ready for the members that accept a type.
     ///
-    /// The payloads of that key do not count. The key was let in because there was room without them, and
+    /// The payloads of that key do not count. The key was let in because there was capacity without them, and
     /// would otherwise lose them and be let in again for ever.
-    fn has_free_room_for(&self, restriction: Restriction, key: KeyId) -> bool {
+    fn has_free_capacity_for(&self, restriction: Restriction, key: KeyId) -> bool {
         let n_bytes_max = self.turn.budget.cache_bytes() + self.table.key(key).payload_bytes();
         self.table.queues().len(Queue::ReadyFor(restriction)) < READY_FOR_TYPE_MAX
             && self.events().cached().n_bytes < n_bytes_max
     }
 
-    /// Sends the last ready key of a type back to its gate, if this key takes its room.
+    /// Sends the last ready key of a type back to its gate, if this key takes its capacity.
     fn make_room_for(&mut self, restriction: Restriction, key: KeyId) {
         let ready = Queue::ReadyFor(restriction);
         let entering = self.table.key(key);
         if entering.place().is_none_or(|place| place.queue != ready)
-            && !self.has_free_room_for(restriction, key)
+            && !self.has_free_capacity_for(restriction, key)
             && let Some((_, last)) = self.table.queues().last_in(ready, entering.class())
             && let Some(order) = self.table.key(last).first().and_then(|id| self.get(id).order)
         {
@@ -401,7 +401,7 @@ impl Scheduler {
     fn wants_more_for(&self, restriction: Restriction) -> bool {
         let queues = queues_after_handler(restriction);
         let n_keys: usize = queues.into_iter().map(|queue| self.table.queues().len(queue)).sum();
-        let n_keys_max = if self.has_cache_room() { READY_FOR_TYPE_MAX } else { 1 };
+        let n_keys_max = if self.has_cache_capacity() { READY_FOR_TYPE_MAX } else { 1 };
         self.types.is_accepted(restriction)
             && (n_keys < n_keys_max || self.first_left_out(restriction).is_some())
     }

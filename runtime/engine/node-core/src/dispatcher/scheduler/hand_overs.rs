@@ -188,7 +188,7 @@ impl Scheduler {
     }
 
     /// Whether the memory allows a further event in flight. The limits of the author do not apply to a resumed event.
-    pub(crate) fn has_room_to_resume(&self) -> bool {
+    pub(crate) fn has_capacity_to_resume(&self) -> bool {
         self.events().n_delivered() < GROUP_IN_FLIGHT_EVENTS_MAX && !self.is_out_of_memory()
     }
 

@@ -47,7 +47,7 @@ struct LoadedRow {
     row: Bytes,
 }
 
-/// The growth of a row for which there was no room.
+/// The growth of a row for which there was no capacity.
 #[derive(Debug)]
 struct Growth {
     /// The order of the event that has tried it.
@@ -60,7 +60,7 @@ impl Rows {
         self.locked.contains(&hash)
     }
 
-    pub(super) fn needs_room(&self, hash: u64, order: u64) -> bool {
+    pub(super) fn needs_capacity(&self, hash: u64, order: u64) -> bool {
         self.growths.get(&hash).is_some_and(|growth| growth.order == order)
     }
 
@@ -109,8 +109,8 @@ impl Scheduler {
         self.place_hash(hash);
     }
 
-    /// Holds back the first event of a locked key until the state of the group has room for these bytes.
-    pub(crate) fn wait_for_room(&mut self, id: TrackedId, n_bytes: u64) {
+    /// Holds back the first event of a locked key until the state of the group has capacity for these bytes.
+    pub(crate) fn wait_for_capacity(&mut self, id: TrackedId, n_bytes: u64) {
         let hash = self.key_hash(id);
         let order = self.get(id).order;
         if let Some((rows, order)) = self.rows.as_mut().zip(order) {
@@ -118,12 +118,12 @@ impl Scheduler {
         }
     }
 
-    pub(crate) fn waits_for_room(&self) -> bool {
+    pub(crate) fn waits_for_capacity(&self) -> bool {
         self.rows.is_some() && !self.table.queues().is_empty(Queue::StateLimit)
     }
 
-    /// Lets the oldest keys that wait for room start again, as far as their rows fit into these bytes.
-    pub(crate) fn offer_room(&mut self, mut n_bytes: u64) {
+    /// Lets the oldest keys that wait for capacity start again, as far as their rows fit into these bytes.
+    pub(crate) fn offer_capacity(&mut self, mut n_bytes: u64) {
         for _ in 0..GROUP_IN_FLIGHT_EVENTS_MAX {
             if n_bytes == 0 {
                 return;
@@ -167,14 +167,14 @@ impl Scheduler {
         let rows = rows.expect("the caller has checked that a read can start");
         // Slow handlers can hold all the memory. Free workers then still get a few keys.
         let is_starved = self.table.queues().first_ready(AttemptKind::First).is_none();
-        let has_room =
+        let has_capacity =
             rows.n_bytes < if is_starved { 4 * GROUP_ROWS_BYTES_MAX } else { GROUP_ROWS_BYTES_MAX };
         // The few keys with a restricted type go first.
         let restricted = self.table.queues().row_restrictions().map(Some).chain([None]);
         let waiting = restricted.flat_map(|it| self.table.queues().keys(Queue::Row(it)));
         let has_reserve = rows.n_bytes < 4 * GROUP_ROWS_BYTES_MAX;
         let reserved = if has_reserve { self.keys_of_starved_classes() } else { Vec::new() };
-        let n_unreserved_max = if has_room { usize::MAX } else { 0 };
+        let n_unreserved_max = if has_capacity { usize::MAX } else { 0 };
         let waiting = waiting.take(n_unreserved_max).filter(|key| !reserved.contains(key));
         let waiting = reserved.iter().copied().chain(waiting);
         let wanted = locked.into_iter().chain(waiting.filter_map(|key| {

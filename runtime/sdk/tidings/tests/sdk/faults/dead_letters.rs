@@ -167,7 +167,7 @@ fn strict_group() -> GroupName {
     GroupName::new("strict").expect("the name is valid")
 }
 
-/// A redrive of more than the window must wait for room, and must take each dead letter once, although
+/// A redrive of more than the window must wait for capacity, and must take each dead letter once, although
 /// each fails again and new dead letters arrive. Pages must cross the chunks in which rows are read.
 #[tokio::test(start_paused = true)]
 async fn redrive_of_more_than_the_window_takes_each_dead_letter_once() {

@@ -1,4 +1,4 @@
-//! Projections on a whole node: redelivery, a crash between commit and ack, and a damaged file.
+//! Projections on a whole node: redelivery, a crash between commit and ack, and a corrupted file.
 
 use std::fs::{create_dir_all, write};
 use std::future::pending;
@@ -111,10 +111,10 @@ async fn crash_between_commit_and_ack_changes_a_projection_once() {
     assert_eq!(taken(&at(dir.path()), "ann").unwrap(), Some(2));
 }
 
-/// A damaged file must keep the service down, with the file's name as the reason. Its events must queue
+/// A corrupted file must keep the service down, with the file's name as the reason. Its events must queue
 /// up instead of becoming dead letters.
 #[tokio::test(start_paused = true)]
-async fn damaged_projection_keeps_its_events_waiting() {
+async fn corrupted_projection_keeps_its_events_waiting() {
     let dir = tempfile::tempdir().unwrap();
     create_dir_all(dir.path().join("services")).unwrap();
     write(dir.path().join("services").join("counter.redb"), b"no tables").unwrap();
@@ -133,7 +133,7 @@ async fn damaged_projection_keeps_its_events_waiting() {
     let group = node.admin().groups().get(&group).await.unwrap();
     assert_eq!((group.state, group.lag, group.dead_letters), (ServiceState::Restarting, 1, 0));
     let reason = group.reason.unwrap();
-    assert!(reason.contains("counter.redb is damaged: "), "{reason}");
+    assert!(reason.contains("counter.redb is corrupted: "), "{reason}");
 }
 
 /// The file is outside of the data directory, so a restore leaves it in place.

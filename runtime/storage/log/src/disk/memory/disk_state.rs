@@ -44,7 +44,7 @@ impl DiskState {
         let free = self.free_bytes.load(Ordering::Relaxed);
         let taken = free.min(n_bytes);
         self.free_bytes.store(free - taken, Ordering::Relaxed);
-        let is_room = taken == n_bytes;
-        (taken, if is_room { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) })
+        let is_capacity = taken == n_bytes;
+        (taken, if is_capacity { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) })
     }
 }

@@ -68,7 +68,7 @@ impl File for MemoryFile {
         let n_bytes = parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let asked = self.state.faults.ask(DiskCall::Write, || self.inode.path(), at..at + n_bytes);
         let mut pages = self.inode.pages.lock();
-        let (room, result) = match asked {
+        let (capacity, result) = match asked {
             Ok(()) => self.state.take_space((at + n_bytes).saturating_sub(pages.len())),
             Err(failure) => (0, Err(failure)),
         };
@@ -76,7 +76,7 @@ impl File for MemoryFile {
             Ok(()) => n_bytes,
             Err(failure) if failure.kept > 0 => failure.kept.min(n_bytes),
             // If the write does not fit, the part that fits is written.
-            Err(_) if room > 0 => (pages.len() + room).saturating_sub(at).min(n_bytes),
+            Err(_) if capacity > 0 => (pages.len() + capacity).saturating_sub(at).min(n_bytes),
             Err(_) => 0,
         };
         write_all(&mut pages, parts, at, n_written);

@@ -100,7 +100,7 @@ impl Pages {
         if self.pages.len() <= idx {
             self.pages.resize_with(idx + 1, || None);
         }
-        let page = self.pages.get_mut(idx).expect("there is room for it");
+        let page = self.pages.get_mut(idx).expect("there is capacity for it");
         let page = page.get_or_insert_with(|| Box::new([0; PAGE]));
         let (_, target) = page.split_at_mut(start);
         target.split_at_mut(part.len()).0.copy_from_slice(part);

@@ -1,8 +1,8 @@
-//! Damaged and missing events, which replicas fetch from each other.
+//! Corrupted and missing events, which replicas fetch from each other.
 
 use std::ops::Range;
 
-use tidings_log::{ArchiveName, DamagedPart, RepairProgress};
+use tidings_log::{ArchiveName, CorruptedPart, RepairProgress};
 use tidings_state_machine::StateMachine;
 use tidings_types::layout::entry::EntryBuilder;
 
@@ -69,26 +69,26 @@ fn read_fails(world: &World, idx: usize, offset: u64) -> bool {
     world.replica(idx).reader().read(TOPIC, Offset::new(offset), 1).is_err()
 }
 
-fn open_repairs(world: &World, idx: usize) -> Vec<(DamagedPart, RepairProgress)> {
+fn open_repairs(world: &World, idx: usize) -> Vec<(CorruptedPart, RepairProgress)> {
     world.replica(idx).reader().repairs().get().open.into_iter().collect()
 }
 
-fn no_copy(offsets: Range<u64>, silent: &[u32]) -> (DamagedPart, RepairProgress) {
+fn no_copy(offsets: Range<u64>, silent: &[u32]) -> (CorruptedPart, RepairProgress) {
     let first = Offset::new(offsets.start);
     let end = Offset::new(offsets.end);
     let silent = silent.iter().copied().map(NodeId::new).collect();
-    (DamagedPart::Events { topic: TOPIC, first, end }, RepairProgress::NoCopy { silent })
+    (CorruptedPart::Events { topic: TOPIC, first, end }, RepairProgress::NoCopy { silent })
 }
 
 fn assert_healed(world: &World, idx: usize, expected: &[u64]) {
-    assert_eq!(world.replica(idx).reader().damage(), [""; 0], "node {idx}");
+    assert_eq!(world.replica(idx).reader().corruption(), [""; 0], "node {idx}");
     assert_eq!(open_repairs(world, idx), [], "node {idx}");
     assert_eq!(offsets(world, idx), expected, "node {idx}");
 }
 
 /// No node has a whole file, each chunk but one has a single good copy, and only the first node reads.
 #[test]
-fn nodes_with_other_damage_in_the_same_file_heal_each_other() {
+fn nodes_with_other_corruption_in_the_same_file_heal_each_other() {
     let mut world = world_with_archive(&[1, 2, 3]);
     for (idx, offset) in [(0, 0), (0, 1), (1, 1), (1, 2), (2, 0), (2, 2)] {
         flip(&world, idx, offset);
@@ -97,7 +97,7 @@ fn nodes_with_other_damage_in_the_same_file_heal_each_other() {
     world.run_for(1_000 * MS);
     assert_healed(&world, 0, &[0, 1, 2, 3]);
     assert_eq!(world.replica(0).reader().repairs().get().n_finished, 1);
-    // The other nodes have found their damage while they answered.
+    // The other nodes have found their corruption while they answered.
     world.run_for(TWO_TRIES);
     (0..3).for_each(|idx| assert_healed(&world, idx, &[0, 1, 2, 3]));
 }
@@ -151,7 +151,7 @@ fn events_that_are_given_up_become_gaps_and_no_others_do() {
     }
 }
 
-/// The only good copy is at a node that has not heard of the erasure, and the damaged node has wiped it already.
+/// The only good copy is at a node that has not heard of the erasure, and the corrupted node has wiped it already.
 #[test]
 fn repair_does_not_bring_back_erased_events() {
     let mut world = world_with_secret(&[1, 2, 3]);
@@ -219,7 +219,7 @@ fn patch_starts_again_when_an_erasure_is_forgotten() {
 }
 
 #[test]
-fn wipe_of_a_damaged_file_waits_for_its_repair() {
+fn wipe_of_a_corrupted_file_waits_for_its_repair() {
     let mut world = world_with_secret(&[1, 2, 3]);
     empty_logs(&mut world);
     let follower = (world.leader().unwrap() + 1) % 3;
@@ -231,7 +231,7 @@ fn wipe_of_a_damaged_file_waits_for_its_repair() {
 }
 
 #[test]
-fn new_node_gets_a_snapshot_although_every_node_has_damage() {
+fn new_node_gets_a_snapshot_although_every_node_has_corruption() {
     let mut world = world_with_archive(&[1, 2, 3]);
     (0..3).for_each(|idx| flip(&world, idx, idx as u64));
     let disk = MemoryDisk::new();
@@ -244,7 +244,7 @@ fn new_node_gets_a_snapshot_although_every_node_has_damage() {
 }
 
 #[test]
-fn events_of_a_damaged_segment_move_to_the_archive() {
+fn events_of_a_corrupted_segment_move_to_the_archive() {
     let mut world = World::new(1, 3, &[1, 2, 3]);
     world.run_for(2_000 * MS);
     propose(&mut world, create_topic(Token::new(1)));

@@ -296,11 +296,11 @@ fn wiped_node_does_not_vote() {
             world.start(leader);
             world.run_for(3_000 * MS);
             assert!(world.leader().is_some(), "seed {seed}, {known_voters:?}");
-            assert_eq!(world.damages.len(), 1, "seed {seed}, {known_voters:?}");
-            let damage = world.damages[0].1;
+            assert_eq!(world.corruptions.len(), 1, "seed {seed}, {known_voters:?}");
+            let corruption = world.corruptions[0].1;
             assert!(
-                matches!(damage, Damage::Wiped { .. }),
-                "seed {seed}, {known_voters:?}: {damage}"
+                matches!(corruption, Corruption::Wiped { .. }),
+                "seed {seed}, {known_voters:?}: {corruption}"
             );
             let mut others = vec![leader, lags];
             others.sort_unstable();
@@ -339,9 +339,9 @@ fn rolled_back_node_is_detected() {
             world.run_for(3_000 * MS);
             stop_publishing(&mut world);
             world.run_for(1_000 * MS);
-            assert_eq!(world.damages.len(), 1, "seed {seed}, asks first: {asks_first}");
-            let damage = world.damages[0].1;
-            assert!(matches!(damage, Damage::TailLost { .. }), "seed {seed}: {damage}");
+            assert_eq!(world.corruptions.len(), 1, "seed {seed}, asks first: {asks_first}");
+            let corruption = world.corruptions[0].1;
+            assert!(matches!(corruption, Corruption::TailLost { .. }), "seed {seed}: {corruption}");
             let mut others = vec![leader, 3 - leader - back];
             others.sort_unstable();
             check(&world, &others);

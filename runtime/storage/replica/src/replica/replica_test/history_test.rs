@@ -1,4 +1,4 @@
-//! Damaged last batches, and disks that were restored from old copies.
+//! Corrupted last batches, and disks that were restored from old copies.
 
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::offset::EntryId;
@@ -47,18 +47,18 @@ pub(super) fn id(idx: usize) -> NodeId {
     NodeId::new(idx as u32 + 1)
 }
 
-/// The leader and one follower have acknowledged a batch, and the follower's copy is damaged. Then
+/// The leader and one follower have acknowledged a batch, and the follower's copy is corrupted. Then
 /// only the two followers are running.
 pub(super) fn world_with_one_good_copy(seed: u64) -> (World, [usize; 3]) {
-    let (mut world, [leader, damaged, behind]) = idle_world(seed);
+    let (mut world, [leader, corrupted, behind]) = idle_world(seed);
     world.crash(behind);
     publish_one(&mut world, 0);
     cut_off(&mut world, leader);
-    crash_with_flipped_bit(&mut world, damaged);
-    world.start(damaged);
+    crash_with_flipped_bit(&mut world, corrupted);
+    world.start(corrupted);
     world.start(behind);
     world.run_for(5_000 * MS);
-    (world, [leader, damaged, behind])
+    (world, [leader, corrupted, behind])
 }
 
 /// The two followers are a majority without the batch. They must wait for the node that has it,
@@ -66,20 +66,20 @@ pub(super) fn world_with_one_good_copy(seed: u64) -> (World, [usize; 3]) {
 #[test]
 fn node_that_has_cut_its_tail_waits_for_all_voters() {
     for seed in seeds(10) {
-        let (mut world, [leader, damaged, _]) = world_with_one_good_copy(seed);
+        let (mut world, [leader, corrupted, _]) = world_with_one_good_copy(seed);
         for _ in 0..2 {
             assert_eq!(world.leader(), None, "seed {seed}");
-            assert_eq!(world.replica(damaged).awaited(), Some(vec![id(leader)]), "seed {seed}");
-            world.crash(damaged);
-            world.start(damaged);
+            assert_eq!(world.replica(corrupted).awaited(), Some(vec![id(leader)]), "seed {seed}");
+            world.crash(corrupted);
+            world.start(corrupted);
             world.run_for(3_000 * MS);
         }
         world.cuts.clear();
         world.run_for(5_000 * MS);
         check(&world, &[0, 1, 2]);
-        world.crash(damaged);
-        world.start(damaged);
-        assert_eq!(world.replica(damaged).awaited(), None, "seed {seed}");
+        world.crash(corrupted);
+        world.start(corrupted);
+        assert_eq!(world.replica(corrupted).awaited(), None, "seed {seed}");
     }
 }
 
@@ -87,17 +87,20 @@ fn node_that_has_cut_its_tail_waits_for_all_voters() {
 #[test]
 fn operator_can_go_on_without_the_awaited_node() {
     for seed in seeds(10) {
-        let (mut world, [leader, damaged, behind]) = world_with_one_good_copy(seed);
-        world.turn(damaged, Input::RecoverWithout(vec![id(leader)]));
+        let (mut world, [leader, corrupted, behind]) = world_with_one_good_copy(seed);
+        world.turn(corrupted, Input::RecoverWithout(vec![id(leader)]));
         world.run_for(3_000 * MS);
         publish_one(&mut world, 1);
         world.may_halt = true;
         world.cuts.clear();
         world.run_for(3_000 * MS);
-        let halted = &world.damages;
-        assert!(matches!(**halted, [(idx, Damage::Forked { .. })] if idx == leader), "{halted:?}");
+        let halted = &world.corruptions;
+        assert!(
+            matches!(**halted, [(idx, Corruption::Forked { .. })] if idx == leader),
+            "{halted:?}"
+        );
         world.clients[0].results.clear();
-        check(&world, &[damaged, behind]);
+        check(&world, &[corrupted, behind]);
     }
 }
 
@@ -105,15 +108,15 @@ fn operator_can_go_on_without_the_awaited_node() {
 #[test]
 fn node_that_has_cut_its_tail_catches_up_from_a_leader() {
     for seed in seeds(10) {
-        let (mut world, [_, damaged, other]) = idle_world(seed);
+        let (mut world, [_, corrupted, other]) = idle_world(seed);
         publish_one(&mut world, 0);
         world.run_for(20 * MS);
-        crash_with_flipped_bit(&mut world, damaged);
-        world.cuts.insert((id(other).get(), id(damaged).get()));
-        world.start(damaged);
-        assert!(world.replica(damaged).awaited().is_some());
+        crash_with_flipped_bit(&mut world, corrupted);
+        world.cuts.insert((id(other).get(), id(corrupted).get()));
+        world.start(corrupted);
+        assert!(world.replica(corrupted).awaited().is_some());
         world.run_for(1_000 * MS);
-        assert_eq!(world.replica(damaged).awaited(), None, "seed {seed}");
+        assert_eq!(world.replica(corrupted).awaited(), None, "seed {seed}");
         check(&world, &[0, 1, 2]);
     }
 }
@@ -200,8 +203,8 @@ pub(super) fn forked_world(seed: u64, n_old: usize, n_new: usize) -> (World, usi
 
 fn assert_only_halted(world: &World, node: usize) {
     let seed = world.seed;
-    let halted = &world.damages;
-    let is_forked = matches!(**halted, [(idx, Damage::Forked { .. })] if idx == node);
+    let halted = &world.corruptions;
+    let is_forked = matches!(**halted, [(idx, Corruption::Forked { .. })] if idx == node);
     assert!(is_forked, "seed {seed}: {halted:?}");
     assert!(world.leader().is_some(), "seed {seed}");
     check(world, &[0, 1]);
@@ -300,7 +303,7 @@ fn copy_of_a_lone_voter_does_not_overrule_its_cluster() {
         // The third node is late, so that the first two meet alone.
         [0, 1].into_iter().for_each(|idx| world.start(idx));
         world.run_for(3_000 * MS);
-        assert!(matches!(*world.damages, [(0, _)]), "seed {seed}: {:?}", world.damages);
+        assert!(matches!(*world.corruptions, [(0, _)]), "seed {seed}: {:?}", world.corruptions);
         world.leaders.clear();
         world.start(2);
         world.run_for(5_000 * MS);

@@ -9,7 +9,7 @@ use super::snapshot_test::purge;
 use super::store_test::{rows, schedule, world_with_topic};
 use super::wipe_test::{event, offsets, propose};
 use super::*;
-use crate::standstill::{Standstill, StandstillCause};
+use crate::stall::{Stall, StallCause};
 use crate::start_repair::{StartInput, StartRepair};
 
 const SEGMENT: &str = "log/0000000000000000.seg";
@@ -44,8 +44,8 @@ fn lone_voter_that_has_lost_entries_leads_only_on_the_word_of_an_operator() {
     world.run_for(5_000 * MS);
     assert_eq!((world.leader(), world.replica(0).awaited()), (None, Some(vec![id(1)])));
     assert_eq!(offsets(&world, 1), [0, 1]);
-    let expected = Standstill::new(StandstillCause::LoneVoterLost, [id(1)]);
-    assert_eq!(world.replica(0).standstill(), Some(&expected));
+    let expected = Stall::new(StallCause::LoneVoterLost, [id(1)]);
+    assert_eq!(world.replica(0).stall(), Some(&expected));
 
     world.may_halt = true;
     world.turn(0, Input::RecoverWithout(vec![id(1)]));
@@ -57,8 +57,8 @@ fn lone_voter_that_has_lost_entries_leads_only_on_the_word_of_an_operator() {
 #[test]
 fn longer_log_starts_after_the_checkpoint_of_a_peer_that_has_purged_its_hole() {
     let mut world = world_of_two(&[1, 2]);
-    let damaged = world.leader().unwrap();
-    let peer = 1 - damaged;
+    let corrupted = world.leader().unwrap();
+    let peer = 1 - corrupted;
     propose(&mut world, event("bob", "in the hole"));
     propose(&mut world, command(Token::new(1), Command::Checkpoint));
     propose(&mut world, event("bob", "after the hole"));
@@ -66,23 +66,23 @@ fn longer_log_starts_after_the_checkpoint_of_a_peer_that_has_purged_its_hole() {
     assert!(world.nodes[peer].disk.flip(&checkpoint::own_path(world.newest_checkpoint), 8 * 70));
     world.replica(peer).reader().check_checkpoints(LogIndex::ZERO);
     world.run_for(5_000 * MS);
-    assert!(world.replica(peer).reader().purged() > world.replica(damaged).reader().purged());
+    assert!(world.replica(peer).reader().purged() > world.replica(corrupted).reader().purged());
 
     cut_off(&mut world, peer);
-    world.turn(damaged, Input::Propose(vec![event("bob", "uncommitted")]));
+    world.turn(corrupted, Input::Propose(vec![event("bob", "uncommitted")]));
     world.run_for(50 * MS);
-    world.crash_after(damaged, 0);
+    world.crash_after(corrupted, 0);
     world.cuts.clear();
-    lose_checkpoints(&world, damaged);
-    let disk = &world.nodes[damaged].disk;
+    lose_checkpoints(&world, corrupted);
+    let disk = &world.nodes[corrupted].disk;
     assert!(disk.flip(SEGMENT, 8 * place_of(disk, "in the hole")));
-    start_with_repairs(&mut world, damaged);
+    start_with_repairs(&mut world, corrupted);
     world.run_for(10_000 * MS);
     (0..2).for_each(|idx| assert_eq!(offsets(&world, idx), [0, 1, 2]));
 }
 
 /// Three stopped nodes with one purged event, three events before a later checkpoint, and one event after it. The
-/// checkpoint of the purge is damaged on all of them.
+/// checkpoint of the purge is corrupted on all of them.
 fn world_without_its_purged_state() -> World {
     let (mut world, _) = world_with_topic(3, &[1, 2, 3]);
     propose(&mut world, event("bob", "archived"));
@@ -100,7 +100,7 @@ fn world_without_its_purged_state() -> World {
     world
 }
 
-fn damage_event(world: &World, idx: usize, payload: &str) {
+fn corrupt_event(world: &World, idx: usize, payload: &str) {
     let disk = &world.nodes[idx].disk;
     assert!(disk.flip(SEGMENT, 8 * place_of(disk, payload)));
 }
@@ -151,10 +151,10 @@ fn begin_repair(world: &World, idx: usize) -> Option<StartRepair> {
 
 /// No node can apply the entries after the purge again. In the second run, only one node knows their offsets.
 #[test]
-fn nodes_heal_although_all_have_a_hole_and_a_damaged_checkpoint_of_their_purge() {
+fn nodes_heal_although_all_have_a_hole_and_a_corrupted_checkpoint_of_their_purge() {
     for n_with_checkpoint in [3, 1] {
         let mut world = world_without_its_purged_state();
-        (0..3).for_each(|idx| damage_event(&world, idx, &format!("skipped {idx}")));
+        (0..3).for_each(|idx| corrupt_event(&world, idx, &format!("skipped {idx}")));
         for node in &world.nodes[n_with_checkpoint..] {
             node.disk.lose(&checkpoint::own_path(world.newest_checkpoint));
         }
@@ -168,7 +168,7 @@ fn nodes_heal_although_all_have_a_hole_and_a_damaged_checkpoint_of_their_purge()
 #[test]
 fn no_node_skips_an_entry_without_a_good_copy() {
     let mut world = world_without_its_purged_state();
-    (0..3).for_each(|idx| damage_event(&world, idx, "skipped 1"));
+    (0..3).for_each(|idx| corrupt_event(&world, idx, "skipped 1"));
     let problems = start_all_with_repairs(&mut world);
     assert_eq!(problems.len(), 3);
     assert!(
@@ -182,7 +182,7 @@ fn no_node_skips_an_entry_without_a_good_copy() {
 fn lost_checkpoint_of_the_purge_costs_no_event() {
     let mut world = world_without_its_purged_state();
     for idx in 0..3 {
-        damage_event(&world, idx, &format!("skipped {idx}"));
+        corrupt_event(&world, idx, &format!("skipped {idx}"));
         let disk = &world.nodes[idx].disk;
         let names = disk.list("ckpt/0").unwrap();
         names.iter().rev().skip(1).for_each(|name| disk.lose(&format!("ckpt/0/{name}")));
@@ -223,9 +223,9 @@ fn world_with_one_copy() -> (World, usize) {
     (world, holder)
 }
 
-/// Damages the entry of a scheduled event.
-fn damage_entry_without_events(world: &World, idx: usize) {
-    damage_event(world, idx, &"\x07".repeat(100));
+/// Corrupts the entry of a scheduled event.
+fn corrupt_entry_without_events(world: &World, idx: usize) {
+    corrupt_event(world, idx, &"\x07".repeat(100));
 }
 
 fn assert_no_entries_are_kept(world: &World) {
@@ -252,7 +252,7 @@ fn node_without_checkpoints_saves_the_only_copy_of_its_events() {
 #[test]
 fn log_that_starts_after_its_own_checkpoint_saves_the_only_copy_of_its_events() {
     let (mut world, holder) = world_with_one_copy();
-    damage_entry_without_events(&world, holder);
+    corrupt_entry_without_events(&world, holder);
     world.nodes[holder].disk.lose("SECTIONS");
     assert_all_heal_from(&mut world, holder);
     assert_eq!(world.n_restored, 0);
@@ -261,7 +261,7 @@ fn log_that_starts_after_its_own_checkpoint_saves_the_only_copy_of_its_events() 
 #[test]
 fn log_that_is_cut_saves_the_only_copy_of_its_events() {
     let (mut world, holder) = world_with_one_copy();
-    damage_entry_without_events(&world, holder);
+    corrupt_entry_without_events(&world, holder);
     world.nodes[holder].disk.lose(&checkpoint::own_path(world.newest_checkpoint));
     assert_all_heal_from(&mut world, holder);
 }
@@ -270,7 +270,7 @@ fn log_that_is_cut_saves_the_only_copy_of_its_events() {
 #[test]
 fn skipped_entries_are_applied_again_to_find_their_events() {
     let (mut world, holder) = world_with_one_copy();
-    damage_entry_without_events(&world, holder);
+    corrupt_entry_without_events(&world, holder);
     let disk = &world.nodes[holder].disk;
     let file = disk.bytes(&checkpoint::own_path(world.newest_checkpoint)).unwrap();
     let of_peer = Checkpoint { local: Vec::new(), ..checkpoint::parse(&file).unwrap() };
@@ -296,7 +296,7 @@ fn entries_that_a_node_has_given_up_fill_the_hole_of_a_peer() {
     let expected = rows(&world, purger);
     for (idx, hole) in followers.into_iter().zip(holes) {
         world.crash_after(idx, 0);
-        damage_event(&world, idx, hole);
+        corrupt_event(&world, idx, hole);
         lose_checkpoints(&world, idx);
     }
     assert!(world.nodes[purger].disk.flip(&checkpoint::own_path(world.newest_checkpoint), 8 * 70));

@@ -1,7 +1,7 @@
 //! Replicas that repair their stores and their checkpoints.
 
 use tidings_log::page_file::STORE_PATH;
-use tidings_log::{DamagedPart, RepairProgress};
+use tidings_log::{CorruptedPart, RepairProgress};
 
 use super::snapshot_test::purge;
 use super::store_test::{rows, schedule, world_with_topic};
@@ -17,7 +17,7 @@ fn world_with_rows(n_nodes: u32) -> World {
 }
 
 /// Flips a bit in each page that has the row of this scheduled event, also in free pages.
-fn damage_row(disk: &MemoryDisk, number: u64) {
+fn corrupt_row(disk: &MemoryDisk, number: u64) {
     let time = (u64::MAX - number * 7 % 31).to_be_bytes();
     let start = [&tidings_types::store::Table::Scheduled(TOPIC).prefix()[..], &time].concat();
     let file = disk.bytes(STORE_PATH).unwrap();
@@ -36,21 +36,21 @@ fn scrub(world: &World, idx: usize) -> bool {
 fn assert_healed(world: &World, idx: usize) {
     let reader = world.replica(idx).reader();
     reader.check_checkpoints(LogIndex::ZERO);
-    reader.recheck_damage().unwrap();
+    reader.recheck_corruption().unwrap();
     assert!(scrub(world, idx));
-    assert_eq!(reader.damage(), [""; 0]);
+    assert_eq!(reader.corruption(), [""; 0]);
     let repairs = reader.repairs().get();
     assert!(repairs.open.is_empty() && repairs.n_finished > 0, "{repairs:?}");
 }
 
 /// No store has all rows. Only repair messages arrive at first, so there is no leader.
 #[test]
-fn three_damaged_stores_heal_without_a_leader() {
+fn three_corrupted_stores_heal_without_a_leader() {
     let mut world = world_with_rows(3);
     let expected = rows(&world, 0);
     (0..3).for_each(|idx| world.crash(idx));
-    damage_row(&world.nodes[0].disk, 100);
-    damage_row(&world.nodes[1].disk, 102);
+    corrupt_row(&world.nodes[0].disk, 100);
+    corrupt_row(&world.nodes[1].disk, 102);
     world.nodes[2].disk.lose(STORE_PATH);
     world.drops_raft_messages = true;
     (0..3).for_each(|idx| world.start(idx));
@@ -63,13 +63,13 @@ fn three_damaged_stores_heal_without_a_leader() {
     }
 }
 
-/// Only the flushes find the damage. Rows are written all the time, and one node crashes during its repair.
+/// Only the flushes find the corruption. Rows are written all the time, and one node crashes during its repair.
 #[test]
 fn stores_heal_while_rows_are_written() {
     let mut world = world_with_rows(3);
     for (idx, number) in [100, 102, 103].into_iter().enumerate() {
         world.crash(idx);
-        damage_row(&world.nodes[idx].disk, number);
+        corrupt_row(&world.nodes[idx].disk, number);
         world.start(idx);
     }
     let mut has_crashed = false;
@@ -97,13 +97,13 @@ fn rows_without_a_good_copy_are_named_until_a_node_with_a_copy_returns() {
     let mut world = world_with_rows(3);
     (0..3).for_each(|idx| world.crash(idx));
     for idx in 0..2 {
-        damage_row(&world.nodes[idx].disk, 102);
+        corrupt_row(&world.nodes[idx].disk, 102);
         world.start(idx);
     }
     assert!(!scrub(&world, 0));
     world.run_for(3_000 * MS);
     let open = world.replica(0).reader().repairs().get().open;
-    let Some((DamagedPart::Rows(text), progress)) = open.first_key_value() else {
+    let Some((CorruptedPart::Rows(text), progress)) = open.first_key_value() else {
         panic!("{open:?}")
     };
     assert!(text.starts_with("the rows after a row of"), "{text}");
@@ -115,12 +115,12 @@ fn rows_without_a_good_copy_are_named_until_a_node_with_a_copy_returns() {
 }
 
 #[test]
-fn lone_node_flushes_again_once_its_damaged_rows_are_deleted() {
+fn lone_node_flushes_again_once_its_corrupted_rows_are_deleted() {
     let (mut world, _) = world_with_topic(1, &[1]);
     schedule(&mut world, 100..160);
     purge(&mut world);
     world.crash(0);
-    damage_row(&world.nodes[0].disk, 102);
+    corrupt_row(&world.nodes[0].disk, 102);
     world.start(0);
     assert!(!scrub(&world, 0));
     world.run_for(10_000 * MS);
@@ -137,7 +137,7 @@ fn lone_node_flushes_again_once_its_damaged_rows_are_deleted() {
 
 /// No node could send a snapshot, and none could start again.
 #[test]
-fn new_node_joins_although_the_checkpoint_of_the_purge_is_damaged_everywhere() {
+fn new_node_joins_although_the_checkpoint_of_the_purge_is_corrupted_everywhere() {
     let mut world = world_with_rows(4);
     for node in &world.nodes[..3] {
         let name = node.disk.list("ckpt/0").unwrap().swap_remove(0);

@@ -254,7 +254,7 @@ fn snapshot_is_sent_after_a_restart_that_follows_a_trim() {
 /// A node looks for missing events only after it has caught up. This leader never will, because its only follower
 /// needs these events.
 #[test]
-fn leader_that_lacks_events_of_its_snapshot_reports_damage() {
+fn leader_that_lacks_events_of_its_snapshot_reports_corruption() {
     let (mut world, [leader, behind, lost]) = with_archived_events(1);
     [leader, lost].into_iter().for_each(|idx| world.crash_after(idx, 0));
     let disk = &world.nodes[leader].disk;
@@ -263,8 +263,8 @@ fn leader_that_lacks_events_of_its_snapshot_reports_damage() {
     }
     [leader, behind].into_iter().for_each(|idx| world.start(idx));
     world.run_for(5_000 * MS);
-    let damage = world.replica(leader).reader().damage();
-    assert!(damage.iter().any(|error| error.contains("lacks the events")), "{damage:?}");
+    let corruption = world.replica(leader).reader().corruption();
+    assert!(corruption.iter().any(|error| error.contains("lacks the events")), "{corruption:?}");
 }
 
 mod slow {
@@ -313,7 +313,7 @@ mod slow {
     }
 
     /// An incomplete snapshot must have no effect. The installation is interrupted at each step, by a
-    /// crash, a failed write or a damaged part, on an unreliable network. The new node must still end
+    /// crash, a failed write or a corrupted part, on an unreliable network. The new node must still end
     /// with the same state as the other nodes.
     #[test]
     #[ignore = "slow"]

@@ -145,12 +145,19 @@ fn leader_whose_store_is_ahead_of_its_log_halts() {
     world.crash(0);
     old_copy.put(STORE_PATH, 0, &world.nodes[0].disk.bytes(STORE_PATH).unwrap());
     let checked = check_directory(tidings_log::open_read_only(Arc::new(old_copy.clone())).unwrap());
-    assert!(matches!(checked, Err(OpenError::Damaged(Damage::StoreAhead { .. }))), "{checked:?}");
+    assert!(
+        matches!(checked, Err(OpenError::Corrupted(Corruption::StoreAhead { .. }))),
+        "{checked:?}"
+    );
     world.nodes[0].disk = old_copy;
     world.may_halt = true;
     world.start(0);
     world.run_for(100 * MS);
-    assert!(matches!(world.damages[..], [(0, Damage::StoreAhead { .. })]), "{:?}", world.damages);
+    assert!(
+        matches!(world.corruptions[..], [(0, Corruption::StoreAhead { .. })]),
+        "{:?}",
+        world.corruptions
+    );
 }
 
 /// The buffer of a leader and of a follower must stay bounded, and no checkpoint may lack its rows.

@@ -149,8 +149,11 @@ fn old_copy_of_a_directory_wipes_again_or_halts() {
         (0..3).for_each(|idx| world.start(idx));
         world.run_for(6_000 * MS);
         if is_forgotten {
-            let damages = &world.damages;
-            assert!(matches!(damages[..], [(0, Damage::ErasureMissed { .. })]), "{damages:?}");
+            let corruptions = &world.corruptions;
+            assert!(
+                matches!(corruptions[..], [(0, Corruption::ErasureMissed { .. })]),
+                "{corruptions:?}"
+            );
         } else {
             assert_eq!((offsets(&world, 0), has_secret(&world, 0)), (vec![1, 3], false));
         }

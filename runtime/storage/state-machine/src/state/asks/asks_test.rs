@@ -31,7 +31,7 @@ use tidings_types::ticket::{Ticket, request_identity};
 use crate::naive_test::records;
 use crate::state::asks::table::BYTES_MAX;
 use crate::support_test::{apply, create_group};
-use crate::{Objection, StateMachine};
+use crate::{Rejection, StateMachine};
 
 const ORDERS: GroupId = GroupId::new(1);
 const STOCK: GroupId = GroupId::new(2);
@@ -309,7 +309,7 @@ fn answers_after_the_deadline_are_late_and_keep_the_ask() {
 
 /// The events with the answers are behind the backlog, so none of them is handled before its last event.
 #[test]
-fn a_backlog_in_which_each_event_asks_finds_room_until_its_end() {
+fn a_backlog_in_which_each_event_asks_finds_capacity_until_its_end() {
     const N_EVENTS: u64 = 9;
     const N_REQUESTS: u32 = 2_000;
     const { assert!(N_EVENTS as usize * N_REQUESTS as usize * 32 > BYTES_MAX / 2) };
@@ -317,9 +317,9 @@ fn a_backlog_in_which_each_event_asks_finds_room_until_its_end() {
     cluster.run(Command::SetStateLimit { group: ORDERS, n_bytes: Some(1) });
     for offset in 0..N_EVENTS {
         let emitted = sections("stock", &[], &vec!["a"; N_REQUESTS as usize]);
-        let room_bytes = || cluster.state.disk().state_room_bytes(ORDERS, 1 << 40);
+        let capacity_bytes = || cluster.state.disk().state_capacity_bytes(ORDERS, 1 << 40);
         let verdict =
-            cluster.state.asks().check_success(ORDERS, at(INPUT, offset), &emitted, room_bytes);
+            cluster.state.asks().check_success(ORDERS, at(INPUT, offset), &emitted, capacity_bytes);
         assert_eq!(verdict, Ok(()), "event {offset}");
         cluster.commit("order", offset, emitted);
         let ask = offset + 1;
@@ -475,40 +475,41 @@ fn an_ask_counts_only_for_the_key_of_its_transaction_and_with_all_its_requests()
 }
 
 #[test]
-fn the_leader_objects_to_an_ask_without_a_receiver_or_without_room() {
+fn the_leader_objects_to_an_ask_without_a_receiver_or_without_capacity() {
     let mut cluster = Cluster::with_ask(&[], &[]);
     cluster.deliver(None).unwrap();
-    let objection = |cluster: &Cluster, asked: &str, event: TopicOffset, room_bytes: u64| {
+    let rejection = |cluster: &Cluster, asked: &str, event: TopicOffset, capacity_bytes: u64| {
         let sections = sections(asked, &["a"], &[]);
-        cluster.state.asks().check_success(ORDERS, event, &sections, || room_bytes).err()
+        cluster.state.asks().check_success(ORDERS, event, &sections, || capacity_bytes).err()
     };
     let event = at(INPUT, 8);
-    let not_subscribed = Objection::NotSubscribed { group: "orders".into(), topic: "stock".into() };
-    assert_eq!(objection(&cluster, "stock", event, 1), None);
+    let not_subscribed = Rejection::NotSubscribed { group: "orders".into(), topic: "stock".into() };
+    assert_eq!(rejection(&cluster, "stock", event, 1), None);
     assert_eq!(
-        objection(&cluster, "stok", event, 1),
-        Some(Objection::NoSuchGroup { group: "stok".into() })
+        rejection(&cluster, "stok", event, 1),
+        Some(Rejection::NoSuchGroup { group: "stok".into() })
     );
-    assert_eq!(objection(&cluster, "orders", event, 1), Some(not_subscribed));
-    assert_eq!(objection(&cluster, "stock", event, 0), Some(Objection::StateFull));
-    assert_eq!(objection(&cluster, "stok", at(INPUT, 0), 0), None, "it is committed already");
+    assert_eq!(rejection(&cluster, "orders", event, 1), Some(not_subscribed));
+    assert_eq!(rejection(&cluster, "stock", event, 0), Some(Rejection::StateFull));
+    assert_eq!(rejection(&cluster, "stok", at(INPUT, 0), 0), None, "it is committed already");
 
     cluster.commit("order", 1, sections("stock", &[], &vec!["a"; BYTES_MAX / 2 / 250]));
-    let full = Objection::TooManyAsks { share_bytes: BYTES_MAX / 2 };
-    assert_eq!(objection(&cluster, "stock", event, 1), Some(full));
+    let full = Rejection::TooManyAsks { quota_bytes: BYTES_MAX / 2 };
+    assert_eq!(rejection(&cluster, "stock", event, 1), Some(full));
 }
 
 /// Otherwise a group that asks itself, or two groups that ask each other, would wait for their own answers.
 #[test]
-fn a_handler_that_works_for_another_ask_has_more_room() {
+fn a_handler_that_works_for_another_ask_has_more_capacity() {
     let mut cluster = Cluster::new();
     let topics = ["orders".into(), "tidings.timers.orders".into(), "stock".into()];
     create_group(&mut cluster.state, "orders", &topics).unwrap();
     cluster.commit("order", 0, sections("orders", &["a"], &vec!["a"; BYTES_MAX / 2 / 250]));
     cluster.run(Command::SetStateLimit { group: ORDERS, n_bytes: Some(1) });
     let nested = sections("stock", &["a"], &[]);
-    let has_room = |event| cluster.state.asks().check_success(ORDERS, event, &nested, || 1).is_ok();
-    assert_eq!([at(INPUT, 1), at(REQUESTS, 0)].map(has_room), [false, true]);
+    let has_capacity =
+        |event| cluster.state.asks().check_success(ORDERS, event, &nested, || 1).is_ok();
+    assert_eq!([at(INPUT, 1), at(REQUESTS, 0)].map(has_capacity), [false, true]);
 }
 
 #[test]
@@ -519,11 +520,11 @@ fn only_open_asks_count_towards_the_limit_of_the_state_and_only_for_new_asks() {
     cluster.run(Command::SetStateLimit { group: ORDERS, n_bytes: Some(n_bytes) });
     let sections = sections("stock", &["a"], &[]);
     let check = |cluster: &Cluster| {
-        let room_bytes = cluster.state.disk().state_room_bytes(ORDERS, 1 << 40);
-        assert_eq!(room_bytes, n_bytes, "a handler may keep the answers in its state");
-        cluster.state.asks().check_success(ORDERS, at(INPUT, 8), &sections, || room_bytes)
+        let capacity_bytes = cluster.state.disk().state_capacity_bytes(ORDERS, 1 << 40);
+        assert_eq!(capacity_bytes, n_bytes, "a handler may keep the answers in its state");
+        cluster.state.asks().check_success(ORDERS, at(INPUT, 8), &sections, || capacity_bytes)
     };
-    assert_eq!(check(&cluster), Err(Objection::StateFull));
+    assert_eq!(check(&cluster), Err(Rejection::StateFull));
     cluster.reply(0, "0");
     for ask in [1, 2] {
         let answers = vec![AnswersRef { ask, late: None }];
@@ -536,7 +537,7 @@ fn only_open_asks_count_towards_the_limit_of_the_state_and_only_for_new_asks() {
 
 /// The leader has checked each of these transactions against the empty table.
 #[test]
-fn a_burst_of_asks_stops_at_the_share_of_its_group() {
+fn a_burst_of_asks_stops_at_the_quota_of_its_group() {
     let mut cluster = Cluster::new();
     let transaction = |offset| KeyTransaction {
         key: "order".into(),

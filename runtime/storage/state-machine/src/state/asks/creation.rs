@@ -34,7 +34,7 @@ pub(crate) struct TransactionAsks {
 
 impl TransactionAsks {
     /// `None` if an ask among the sections of a transaction is invalid or belongs to another key, or if the group has
-    /// used up its share. The leader checks the share too, but does not count the transactions that are under way.
+    /// used up its quota. The leader checks the quota too, but does not count the transactions that are under way.
     pub(crate) fn check(
         state: &StateMachine,
         group: GroupId,
@@ -50,7 +50,7 @@ impl TransactionAsks {
             return None;
         }
         let is_asked = events.iter().any(|event| state.requests().is_asked(group, event.position));
-        if !state.asks.has_room(group, is_asked) {
+        if !state.asks.has_capacity(group, is_asked) {
             effects.push(Effect::AskDeferred { group, key_hash: key_hash(key, "") });
             return None;
         }

@@ -99,7 +99,7 @@ impl Item {
 }
 
 impl Unsent {
-    /// The size of its texts. The rest takes the room of its open request.
+    /// The size of its texts. The rest takes the capacity of its open request.
     pub(crate) fn n_bytes(&self) -> usize {
         self.kind.len() + self.key.len() + self.headers.len() + self.payload.len()
     }

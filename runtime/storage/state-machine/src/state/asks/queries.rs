@@ -181,7 +181,7 @@ impl<'a> AskQueries<'a> {
             n_open_tickets: self.state.requests.n_tickets.of(&group) as u64,
             answer_bytes: self.complete_ask_bytes(group),
             ask_memory_bytes: self.state.asks.n_bytes.of(&group) as u64,
-            ask_memory_bytes_max: self.state.asks.share_bytes(group, false) as u64,
+            ask_memory_bytes_max: self.state.asks.quota_bytes(group, false) as u64,
         }
     }
 

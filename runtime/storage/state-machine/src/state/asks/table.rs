@@ -1,6 +1,6 @@
 //! The table of the open asks, with the indexes from which the leader takes its next work.
 //!
-//! No ask is evicted. Instead, a group may fill half of the room that the other groups leave, and the leader lets its
+//! No ask is evicted. Instead, a group may fill half of the capacity that the other groups leave, and the leader lets its
 //! handlers wait when that is used up.
 
 use std::collections::BTreeMap;
@@ -102,17 +102,17 @@ impl AskTable {
         self.last_id.next()
     }
 
-    /// The bytes from which a group may make no further ask. A handler that works for another ask has more room,
-    /// because its answer frees the room of that ask. Groups that ask each other would otherwise wait for each other.
-    pub(crate) fn share_bytes(&self, group: GroupId, is_asked: bool) -> usize {
+    /// The bytes from which a group may make no further ask. A handler that works for another ask has more capacity,
+    /// because its answer frees the capacity of that ask. Groups that ask each other would otherwise wait for each other.
+    pub(crate) fn quota_bytes(&self, group: GroupId, is_asked: bool) -> usize {
         let n_left = BYTES_MAX.saturating_sub(self.n_bytes.sum() - self.n_bytes.of(&group));
         if is_asked { n_left / 4 * 3 } else { n_left / 2 }
     }
 
-    /// Whether a group may make a further ask. The last ask may exceed the share, so that a large ask does not wait
+    /// Whether a group may make a further ask. The last ask may exceed the quota, so that a large ask does not wait
     /// behind small ones for ever.
-    pub(crate) fn has_room(&self, group: GroupId, is_asked: bool) -> bool {
-        self.n_bytes.of(&group) < self.share_bytes(group, is_asked)
+    pub(crate) fn has_capacity(&self, group: GroupId, is_asked: bool) -> bool {
+        self.n_bytes.of(&group) < self.quota_bytes(group, is_asked)
     }
 
     /// Adds the ask with the [next id](Self::next_id).
@@ -124,7 +124,7 @@ impl AskTable {
 
     /// Gives the next asks ids that no other cell uses. After a restore at a wall time, it also skips the ids that the
     /// lost cell may have used. All ids stay below 2^53, so that JSON keeps them exact.
-    pub(crate) fn begin_era(&mut self, cell: u16, restored_ms: Option<u64>) {
+    pub(crate) fn begin_restore_epoch(&mut self, cell: u16, restored_ms: Option<u64>) {
         let of_time = restored_ms.map_or(0, |wall_ms| (wall_ms / 1_000) << ID_BITS_PER_SECOND);
         let of_cell = u64::from(cell.saturating_sub(1)) << CELL_ID_BITS;
         self.last_id = self.last_id.max(AskId::new(of_cell + of_time % (1 << CELL_ID_BITS)));

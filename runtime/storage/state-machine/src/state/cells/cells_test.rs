@@ -222,10 +222,10 @@ fn only_a_cell_without_partitions_retires_and_then_gets_neither_notes_nor_partit
 #[test]
 fn each_restore_gives_new_serials_to_the_places_after_its_backup() {
     let state = running(1);
-    let kept = state.cells().link().eras.end_of(state.applied());
-    let lost = state.cells().link().eras.end_of(state.applied().next());
+    let kept = state.cells().link().restore_epochs.end_of(state.applied());
+    let lost = state.cells().link().restore_epochs.end_of(state.applied().next());
     let [first, second] =
-        [7, 8].map(|wall_ms| restored(&state, wall_ms).cells().link().eras.clone());
+        [7, 8].map(|wall_ms| restored(&state, wall_ms).cells().link().restore_epochs.clone());
     assert!(first.has(kept) && !first.has(lost));
 
     let again = first.end_of(state.applied().next());
@@ -249,9 +249,9 @@ fn events_are_direct_again_when_the_last_forwarded_one_has_come_back() {
     let mut state = restored(&running(1), 7);
     run(&mut state, CellCommand::Confirm { released: [].into(), ends: [].into() }).unwrap();
     run(&mut state, CellCommand::Recovered(RecoveryReport::default())).unwrap();
-    let before = state.cells().link().eras.end_of(state.applied());
+    let before = state.cells().link().restore_epochs.end_of(state.applied());
     apply(&mut state, SectionKind::Records, &request(false));
-    let after = state.cells().link().eras.end_of(state.applied());
+    let after = state.cells().link().restore_epochs.end_of(state.applied());
 
     let mut empty = Received { sections: Vec::new(), senders: Vec::new(), ..received(1, 1) };
     empty.cursors.get_mut(&PARTITION).unwrap().marks.insert(1, before);

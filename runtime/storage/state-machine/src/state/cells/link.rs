@@ -13,9 +13,9 @@ use tidings_types::offset::{LogIndex, Offset};
 use crate::state::cells::notes::{NOTES_BYTES_MAX, Notes, OutgoingNote};
 use crate::state::moves::table::Moves;
 
-/// The most eras that a cell remembers. An event that stays unsent through more restores may reach its owner twice.
-const ERAS_MAX: usize = 16;
-/// The partitions of all mirrored topics that a checkpoint has room for.
+/// The most restore epochs that a cell remembers. An event that stays unsent through more restores may reach its owner twice.
+const RESTORE_EPOCHS_MAX: usize = 16;
+/// The partitions of all mirrored topics that a checkpoint has capacity for.
 pub const MIRROR_CURSORS_MAX: usize = 64 * PARTITIONS_MAX as usize;
 /// The size of the state in a checkpoint at most.
 pub(crate) const LINK_BYTES_MAX: usize = NOTES_BYTES_MAX
@@ -29,7 +29,7 @@ pub struct LinkState {
     pub id: u64,
     /// Whether the other cells agree with the settings of this cell.
     pub is_admitted: bool,
-    pub eras: Eras,
+    pub restore_epochs: RestoreEpochs,
     /// The last pack to each partition that the log has recorded.
     pub sent: Arc<BTreeMap<u16, LastPack>>,
     /// The owned partitions whose events are not direct, each with the last entry that has published one. They become
@@ -61,21 +61,29 @@ pub struct Recovery {
     pub ends: Option<BTreeMap<u16, u64>>,
 }
 
-/// The [eras](Serial::era) of a cell, the oldest first.
+/// The [restore epochs](Serial::restore_epoch) of a cell, the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Eras(Vec<Era>);
+pub struct RestoreEpochs(Vec<RestoreEpoch>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Era {
+struct RestoreEpoch {
     number: u64,
     first: LogIndex,
 }
 
-impl Eras {
+impl RestoreEpochs {
     /// The serial of the event that has this place and this offset in the log of this cell.
     pub fn serial(&self, place: LogPlace, offset: Offset) -> Serial {
-        let era = self.0.iter().rfind(|era| era.first <= place.index).or(self.0.first());
-        Serial { era: era.map_or(0, |era| era.number), place, offset }
+        let restore_epoch = self
+            .0
+            .iter()
+            .rfind(|restore_epoch| restore_epoch.first <= place.index)
+            .or(self.0.first());
+        Serial {
+            restore_epoch: restore_epoch.map_or(0, |restore_epoch| restore_epoch.number),
+            place,
+            offset,
+        }
     }
 
     /// A serial after all events of this entry, and before those of the next entry.
@@ -85,7 +93,7 @@ impl Eras {
 
     /// A serial before all events that were published since the cluster has become a cell.
     pub fn start(&self) -> Serial {
-        let index = self.0.first().map_or(LogIndex::ZERO, |era| era.first);
+        let index = self.0.first().map_or(LogIndex::ZERO, |restore_epoch| restore_epoch.first);
         self.serial(LogPlace { index, at: 0 }, Offset::ZERO)
     }
 
@@ -100,11 +108,11 @@ impl Eras {
     }
 
     pub(crate) fn begin(&mut self, first: LogIndex, wall_ms: u64) {
-        if self.0.len() == ERAS_MAX {
+        if self.0.len() == RESTORE_EPOCHS_MAX {
             self.0.remove(0);
         }
         let number = self.0.last().map_or(wall_ms, |last| wall_ms.max(last.number + 1));
-        self.0.push(Era { number, first });
+        self.0.push(RestoreEpoch { number, first });
     }
 }
 

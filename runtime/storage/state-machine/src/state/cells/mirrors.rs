@@ -40,7 +40,7 @@ impl CellQueries<'_> {
             if let Some(end) = tenure.founding_end {
                 cursor.pass(Stamp {
                     epoch: 0,
-                    serial: self.state.link.eras.serial(end, Offset::ZERO),
+                    serial: self.state.link.restore_epochs.serial(end, Offset::ZERO),
                 });
             }
             cursors.insert(partition, cursor);

@@ -1,6 +1,6 @@
 //! The notes that a cell has to send to other cells, until their receivers have confirmed them.
 //!
-//! Once the notes to one channel fill half of the room, its further answers lose their content. If the room is full, the
+//! Once the notes to one channel fill half of the capacity, its further answers lose their content. If the capacity is full, the
 //! largest channel loses its oldest notes. So a cell that is down costs only its own answers.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use crate::collections::chunked_map::ChunkedMap;
 /// The size of all notes, beyond which the largest channel loses its oldest ones. Their requests then expire. Unit tests
 /// reach a lower limit in less time.
 pub(crate) const NOTES_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
-/// The low bits of the first number of an era, which is its wall time.
+/// The low bits of the first number of a restore epoch, which is its wall time.
 const NUMBER_BITS: u32 = 20;
 
 /// A note with its receiver.
@@ -71,7 +71,7 @@ impl Notes {
     }
 
     /// Skips the numbers that a lost cell may have used. Their confirmations are still at the broker.
-    pub(crate) fn begin_era(&mut self, wall_ms: u64) {
+    pub(crate) fn begin_restore_epoch(&mut self, wall_ms: u64) {
         self.last_number = self.last_number.max(wall_ms << NUMBER_BITS);
     }
 

@@ -61,8 +61,11 @@ impl<'a> CellQueries<'a> {
     }
 
     /// Those of these topics whose mirrors would exceed [`MIRROR_CURSORS_MAX`]. A topic that has had a mirror keeps its
-    /// room, and the first topics get the rest.
-    pub fn mirrors_without_room(self, topics: impl Iterator<Item = TopicId>) -> BTreeSet<TopicId> {
+    /// capacity, and the first topics get the rest.
+    pub fn mirrors_without_capacity(
+        self,
+        topics: impl Iterator<Item = TopicId>,
+    ) -> BTreeSet<TopicId> {
         let n_partitions = self.state.cell().map_or(1, |cell| usize::from(cell.n_partitions));
         let n_free =
             (MIRROR_CURSORS_MAX / n_partitions).saturating_sub(self.state.link.mirrors.len());
@@ -110,7 +113,7 @@ impl<'a> CellQueries<'a> {
         let Some(CellSettings { cell, topics }) = settings else { return Ok(()) };
         let has_all_keys = match self.ownership() {
             // The events from the time of a recovery are not direct, so no group would get them.
-            Some(_) if self.state.link.eras.has_restore() => false,
+            Some(_) if self.state.link.restore_epochs.has_restore() => false,
             Some(it) => it.tenures().all(|(_, it)| it.role == Role::Owned && it.epoch == 0),
             None => cell.number == 1 && cell.n_founders == 1,
         };

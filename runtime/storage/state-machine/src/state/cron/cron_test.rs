@@ -4,7 +4,7 @@ use tidings_types::credential::{Credential, Permissions, Verifier};
 use tidings_types::cron::{
     Advance, Definition, ScheduleChange, ScheduleRefused, TickEvent, Timing,
 };
-use tidings_types::disk_share::{DiskShares, Holder};
+use tidings_types::disk_quota::{DiskQuotas, Holder};
 use tidings_types::effect::Refused;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
@@ -12,7 +12,7 @@ use tidings_types::layout::command::{Command, CredentialChange, DeclaredTypes, G
 use tidings_types::layout::records::single_event;
 use tidings_types::limits::{GROUP_SCHEDULES_MAX, SCHEDULES_MAX};
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName};
-use tidings_types::share::{Share, ShareExceeded};
+use tidings_types::quota::{Quota, QuotaExceeded};
 
 use crate::state::StateMachine;
 use crate::state::cron::table::CronSchedule;
@@ -113,14 +113,14 @@ fn storing_again_changes_nothing_and_a_new_expression_keeps_an_overdue_tick() {
 fn a_tick_stays_due_while_the_disk_is_full() {
     let mut state = with_schedule();
     let tick = next_tick(&state);
-    let full = DiskShares {
+    let full = DiskQuotas {
         is_disk_full: true,
         used_up: [Holder::Events(TOPIC)].into(),
-        ..DiskShares::default()
+        ..DiskQuotas::default()
     };
-    command(&mut state, Command::SetDiskShares(full)).unwrap();
+    command(&mut state, Command::SetDiskQuotas(full)).unwrap();
     assert_eq!(command(&mut state, tick.clone()), Err(Refused::DiskFull));
-    command(&mut state, Command::SetDiskShares(DiskShares::default())).unwrap();
+    command(&mut state, Command::SetDiskQuotas(DiskQuotas::default())).unwrap();
     command(&mut state, tick).unwrap();
 }
 
@@ -168,7 +168,7 @@ fn a_group_a_credential_and_the_cluster_have_their_limits() {
         0,
     )));
     command(&mut state, Command::ChangeCredential { name: name.clone(), change }).unwrap();
-    let exceeded = ShareExceeded { share: Share::Schedules, limit: 500 };
+    let exceeded = QuotaExceeded { quota: Quota::Schedules, limit: 500 };
     for (number, group) in (1..).zip(groups) {
         let own = names(&format!("{group}.job"), GROUP_SCHEDULES_MAX + 1);
         let topics = vec![group.tick_topic().unwrap()];

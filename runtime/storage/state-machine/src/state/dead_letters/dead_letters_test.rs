@@ -129,7 +129,7 @@ fn size_of_redriven_events_is_limited() {
         // Commands with such events are slow in a debug build.
         let dead_letters = &mut group_mut(&mut state.groups, id).unwrap().dead_letters;
         let rows = vec![row.clone(); N_OF_GROUP + 1];
-        let n_fit = dead_letters.redrive_room(&state.quota).n_fitting(&rows);
+        let n_fit = dead_letters.redrive_capacity(&state.quota).n_fitting(&rows);
         for offset in (0..n_fit as u64).map(Offset::new) {
             dead_letters.redrive(DeadLetterRow { offset, ..row.clone() }, &mut state.quota);
         }
@@ -190,12 +190,12 @@ fn a_row_leaves_once() {
 fn an_edit_must_fit_beside_its_original() {
     let mut state = with_events(1);
     let row = add_dead_letter(&mut state, 0, &section(700_000)).unwrap();
-    let room = DEAD_LETTER_BYTES_MAX - row.clone().edited(section(0)).n_bytes() as usize;
-    let too_large = edit(&state, &row, room + 1);
-    let largest = edit(&state, &row, room);
+    let capacity = DEAD_LETTER_BYTES_MAX - row.clone().edited(section(0)).n_bytes() as usize;
+    let too_large = edit(&state, &row, capacity + 1);
+    let largest = edit(&state, &row, capacity);
     let n_bytes = DEAD_LETTER_BYTES_MAX as u64 + 1;
     assert_eq!(command(&mut state, too_large), Err(Refused::DeadLetterTooLarge { n_bytes }));
     command(&mut state, largest).unwrap();
-    let rows = [row.edited(section(room))];
+    let rows = [row.edited(section(capacity))];
     assert_eq!(redrive(&mut state, GROUP, &rows), Ok(CommandReply::Redriven(1)));
 }

@@ -23,8 +23,8 @@ impl StateMachine {
 
 impl<'a> DeadLetterQueries<'a> {
     /// The dead letters that a redrive would take now; `None` if the group does not exist.
-    pub fn redrive_room(self, group: GroupId) -> Option<DeadLetterTotals> {
-        Some(self.state.groups.get(&group)?.dead_letters.redrive_room(&self.state.quota))
+    pub fn redrive_capacity(self, group: GroupId) -> Option<DeadLetterTotals> {
+        Some(self.state.groups.get(&group)?.dead_letters.redrive_capacity(&self.state.quota))
     }
 
     /// The payload of a redriven event that is not settled yet.

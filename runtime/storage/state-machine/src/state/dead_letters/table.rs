@@ -115,13 +115,13 @@ impl DeadLetters {
         self.stored().n_bytes.saturating_add(self.redriven_bytes)
     }
 
-    /// Whether the quota has room for further bytes.
-    pub(crate) fn has_room(&self, n_bytes: u64) -> bool {
+    /// Whether the quota has capacity for further bytes.
+    pub(crate) fn has_capacity(&self, n_bytes: u64) -> bool {
         n_bytes <= self.bytes_max.saturating_sub(self.held_bytes())
     }
 
     /// Counts a new dead letter, and returns the row to store. A redriven event reuses its quota and
-    /// keeps its payload. The row loses its trace if only the trace has no room. `None`: the quota is used up.
+    /// keeps its payload. The row loses its trace if only the trace has no capacity. `None`: the quota is used up.
     pub(crate) fn add(
         &mut self,
         mut row: DeadLetterRow,
@@ -132,14 +132,14 @@ impl DeadLetters {
             row.records = redriving.records;
             row.original = redriving.original;
             row.steps_discarded_ms = redriving.steps_discarded_ms;
-        } else if !self.has_room(row.n_bytes()) {
+        } else if !self.has_capacity(row.n_bytes()) {
             return None;
         }
         row.cut_steps();
         let n_bytes = row.n_bytes();
         row.trace = trace.filter(|trace| {
             let n_bytes = n_bytes + trace.n_bytes() as u64;
-            self.has_room(n_bytes) && n_bytes <= DEAD_LETTER_BYTES_MAX as u64
+            self.has_capacity(n_bytes) && n_bytes <= DEAD_LETTER_BYTES_MAX as u64
         });
         let rows = self.stored.entry(row.topic).or_default();
         rows.totals = rows.totals.plus(DeadLetterTotals::one(row.n_bytes()));
@@ -186,7 +186,7 @@ impl DeadLetters {
     }
 
     /// The dead letters that can be redriven before some redriven events are settled.
-    pub(crate) fn redrive_room(&self, quota: &Quota) -> DeadLetterTotals {
+    pub(crate) fn redrive_capacity(&self, quota: &Quota) -> DeadLetterTotals {
         let n_bytes = (GROUP_REDRIVEN_BYTES_MAX as u64).saturating_sub(self.redriven_bytes);
         DeadLetterTotals {
             n_rows: GROUP_REDRIVEN_EVENTS_MAX.saturating_sub(self.redriven.len()) as u64,
@@ -195,7 +195,7 @@ impl DeadLetters {
     }
 
     /// Starts delivering the event of a removed row again, with a new attempt count. It must fit into
-    /// [`Self::redrive_room`].
+    /// [`Self::redrive_capacity`].
     pub(crate) fn redrive(&mut self, row: DeadLetterRow, quota: &mut Quota) -> RedrivenEvent {
         let DeadLetterRow { topic, offset, records, original, steps_discarded_ms, .. } = row;
         let order = self.n_ever_redriven;

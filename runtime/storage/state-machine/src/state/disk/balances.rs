@@ -1,9 +1,9 @@
-//! The bytes with which one group uses its [overdraft](tidings_types::disk_share).
+//! The bytes with which one group uses its [burst allowance](tidings_types::disk_quota).
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::disk_share::DiskShares;
+use tidings_types::disk_quota::DiskQuotas;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 
@@ -12,12 +12,12 @@ const BALANCES_MAX: usize = 16;
 
 /// For each full topic, the bytes that a group has added, less the bytes that it has helped to delete.
 ///
-/// A balance ends when its topic has room again. A negative balance ends too, because publishers then take that space.
+/// A balance ends when its topic has capacity again. A negative balance ends too, because publishers then take that space.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Balances(BTreeMap<TopicId, i64>);
 
 impl Balances {
-    /// The part of its overdraft that the group uses.
+    /// The part of its burst allowance that the group uses.
     pub(crate) fn n_bytes(&self) -> u64 {
         let sum = self.0.values().copied().fold(0, i64::saturating_add);
         sum.try_into().unwrap_or(0)
@@ -33,8 +33,8 @@ impl Balances {
         self.0.is_empty()
     }
 
-    /// Ends the balances of the topics that have room again.
-    pub(crate) fn retain_full(&mut self, shares: &DiskShares) {
-        self.0.retain(|&topic, _| shares.check_topic(topic, EventTiming::Scheduled).is_err());
+    /// Ends the balances of the topics that have capacity again.
+    pub(crate) fn retain_full(&mut self, quotas: &DiskQuotas) {
+        self.0.retain(|&topic, _| quotas.check_topic(topic, EventTiming::Scheduled).is_err());
     }
 }

@@ -1,6 +1,6 @@
-//! Tests of the shares of the disk.
+//! Tests of the disk quotas.
 
-use tidings_types::disk_share::{Emission, Holder, Overdraft, ShareLimits};
+use tidings_types::disk_quota::{BurstAllowance, Emission, Holder, QuotaLimits};
 use tidings_types::effect::{Effect, OutcomeRefused, Refused};
 use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
@@ -10,20 +10,20 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
-use crate::state::disk::overdraft;
+use crate::state::disk::burst_allowance;
 use crate::support_test::{
     GROUP, TOPIC, add_dead_letter, apply, command, create_group, events_size, names, with_events,
 };
 
 /// Returns whether the decision has changed.
 fn decide(state: &mut StateMachine, spare_mib: u64) -> bool {
-    let due = state.disk().due_disk_shares(ShareLimits::of_spare(spare_mib << 20));
-    due.map(|shares| command(state, Command::SetDiskShares(shares)).unwrap()).is_some()
+    let due = state.disk().due_disk_quotas(QuotaLimits::of_spare(spare_mib << 20));
+    due.map(|quotas| command(state, Command::SetDiskQuotas(quotas)).unwrap()).is_some()
 }
 
 /// The refusal must use the sequence of its batch, or the other topics of that producer would wait too.
 #[test]
-fn only_the_largest_topic_is_refused_until_there_is_clearly_room() {
+fn only_the_largest_topic_is_refused_until_there_is_clearly_capacity() {
     let mut state = StateMachine::new();
     create_group(&mut state, "group", &names("topic", 2)).unwrap();
     state.topics.assign_offsets(TOPIC, events_size(1, 40 << 20), state.ts_ms);
@@ -36,10 +36,10 @@ fn only_the_largest_topic_is_refused_until_there_is_clearly_room() {
         reply.result.map(drop)
     };
     assert_eq!([41, 40, 41].map(|spare_mib| decide(&mut state, spare_mib)), [false, true, false]);
-    assert_eq!(state.disk().disk_shares().used_up, [Holder::Events(TOPIC)].into());
-    let refused = Err(Refused::DiskShareUsedUp { share_bytes: 40 << 20 });
+    assert_eq!(state.disk().disk_quotas().used_up, [Holder::Events(TOPIC)].into());
+    let refused = Err(Refused::DiskQuotaUsedUp { quota_bytes: 40 << 20 });
     assert_eq!(publish(&mut state, TOPIC, 0), refused);
-    assert_eq!(state.disk().disk_shares().check_topic(TOPIC, EventTiming::Scheduled), refused);
+    assert_eq!(state.disk().disk_quotas().check_topic(TOPIC, EventTiming::Scheduled), refused);
     assert_eq!(publish(&mut state, TopicId::new(2), 1), Ok(()));
     assert!(decide(&mut state, 48));
     assert_eq!(publish(&mut state, TOPIC, 2), Ok(()));
@@ -61,7 +61,7 @@ fn a_full_disk_takes_only_a_few_dead_letters() {
 const OTHER_GROUP: GroupId = GroupId::new(2);
 const OTHER_TOPIC: TopicId = TopicId::new(2);
 
-/// The groups `greedy` and `modest` read two topics, which have used up their shares of a disk with 40 spare MiB.
+/// The groups `greedy` and `modest` read two topics, which have used up their quotas of a disk with 40 spare MiB.
 fn with_full_topics() -> StateMachine {
     let mut state = StateMachine::new();
     for group in ["greedy", "modest"] {
@@ -88,7 +88,7 @@ fn overdraw(state: &mut StateMachine, group: GroupId, topic: TopicId, n_events: 
     let section =
         Records::parse(builder.finish(topic, ProducerId::NONE, Sequence::new(0))).unwrap();
     for _ in 0..n_events {
-        overdraft::charge_overdraft(state, group, &section);
+        burst_allowance::charge_burst_allowance(state, group, &section);
     }
     decide(state, 40);
 }
@@ -96,11 +96,11 @@ fn overdraw(state: &mut StateMachine, group: GroupId, topic: TopicId, n_events: 
 /// Whether a group may emit so many bytes for an event of 1,000 bytes.
 fn may_emit(state: &StateMachine, group: &str, n_bytes: usize) -> bool {
     let emission = Emission { group, n_bytes, cause_topic: TOPIC, cause_bytes: 1_000 };
-    state.disk().disk_shares().check_emission(TOPIC, EventTiming::Immediate, &emission).is_ok()
+    state.disk().disk_quotas().check_emission(TOPIC, EventTiming::Immediate, &emission).is_ok()
 }
 
 #[test]
-fn a_greedy_group_uses_up_only_its_own_overdraft() {
+fn a_greedy_group_uses_up_only_its_own_burst_allowance() {
     let mut state = with_full_topics();
     overdraw(&mut state, GROUP, TOPIC, 20);
     assert!(may_emit(&state, "greedy", 5_000));
@@ -114,30 +114,33 @@ fn a_greedy_group_uses_up_only_its_own_overdraft() {
     assert!(may_emit(&state, "modest", 5_000));
 
     decide(&mut state, 0);
-    assert!(may_emit(&state, "modest", 5_000), "a full disk leaves a small overdraft");
+    assert!(may_emit(&state, "modest", 5_000), "a full disk leaves a small burst allowance");
 }
 
 /// Otherwise publishers would refill the first topic for ever, and the group would move all their events to the second.
 #[test]
-fn deleted_events_repay_overdrafts_only_while_their_topic_takes_no_new_events() {
+fn deleted_events_repay_burst_allowances_only_while_their_topic_takes_no_new_events() {
     let mut state = with_full_topics();
     overdraw(&mut state, GROUP, OTHER_TOPIC, 25);
     overdraw(&mut state, OTHER_GROUP, OTHER_TOPIC, 35);
 
-    overdraft::repay_overdrafts(&mut state, TOPIC, 20 << 20);
+    burst_allowance::repay_burst_allowances(&mut state, TOPIC, 20 << 20);
     decide(&mut state, 40);
     assert!(may_emit(&state, "greedy", 5_000));
     assert!(!may_emit(&state, "modest", 5_000), "each of them gets half of the bytes");
 
     decide(&mut state, 46);
-    assert_eq!(state.disk().disk_shares().used_up, [Holder::Events(OTHER_TOPIC)].into());
+    assert_eq!(state.disk().disk_quotas().used_up, [Holder::Events(OTHER_TOPIC)].into());
     decide(&mut state, 46);
-    assert_eq!(state.disk().disk_shares().overdrafts.get("greedy"), Some(&Overdraft::HalfUsed));
+    assert_eq!(
+        state.disk().disk_quotas().burst_allowances.get("greedy"),
+        Some(&BurstAllowance::HalfUsed)
+    );
 
     decide(&mut state, 1_000);
     decide(&mut state, 40);
     assert!(
-        state.disk().disk_shares().overdrafts.is_empty(),
-        "a topic with room ends its balances"
+        state.disk().disk_quotas().burst_allowances.is_empty(),
+        "a topic with capacity ends its balances"
     );
 }

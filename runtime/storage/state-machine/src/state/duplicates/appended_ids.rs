@@ -9,7 +9,7 @@
 //!
 //! There are millions of these ids, and none is ever removed on its own. So they are kept in
 //! [generations](crate::state::duplicates::id_generation), and not in an [`IdTable`](crate::state::duplicates::id_table::IdTable), which needs ten times
-//! the memory. Topics [share the room fairly](crate::state::duplicates::share_sizes).
+//! the memory. Topics [share the capacity fairly](crate::state::duplicates::quota_sizes).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -22,7 +22,7 @@ use tidings_types::seam::millis;
 
 use crate::state::duplicates::id_generation::{Generation, Halved};
 use crate::state::duplicates::id_table::{Fingerprint, KnownId};
-use crate::state::duplicates::share_sizes::{Share, ShareSizes};
+use crate::state::duplicates::quota_sizes::{QuotaId, QuotaSizes};
 
 /// One entry seals and drops no further generation after this many bytes, so that it does not stop the replica.
 const AGED_BYTES_PER_ENTRY: usize = 1 << 20;
@@ -32,11 +32,11 @@ pub(crate) struct AppendedIds {
     /// Only the newest generation of a topic and an emitter can be open.
     generations: BTreeMap<GenerationKey, Arc<Generation>>,
     last_number: u64,
-    /// The share of each topic that has ids.
-    shares: BTreeMap<TopicId, Share>,
+    /// The quota of each topic that has ids.
+    quotas: BTreeMap<TopicId, QuotaId>,
     /// In bytes.
     #[serde(skip)]
-    sizes: ShareSizes,
+    sizes: QuotaSizes,
     /// Each generation by the time at which it is sealed, or else dropped.
     #[serde(skip)]
     due: BTreeSet<(u64, GenerationKey)>,
@@ -69,15 +69,15 @@ impl AppendedIds {
         generations.rev().find_map(|(_, generation)| generation.get(fingerprint))
     }
 
-    /// Adds an id whose original is an offset. `share` is called only if the topic has no ids.
-    pub(crate) fn insert(&mut self, id: &KnownId, share: impl FnOnce() -> Share) {
+    /// Adds an id whose original is an offset. `quota` is called only if the topic has no ids.
+    pub(crate) fn insert(&mut self, id: &KnownId, quota: impl FnOnce() -> QuotaId) {
         let Fingerprint { topic, emitter, .. } = id.fingerprint;
-        let share = *self.shares.entry(topic).or_insert_with(share);
+        let quota = *self.quotas.entry(topic).or_insert_with(quota);
         let newest = self.generations.range_mut(GenerationKey::all_of(&id.fingerprint)).next_back();
         if let Some((&key, open)) = newest.filter(|(_, generation)| generation.is_open()) {
             let n_before = open.n_bytes();
             if Arc::make_mut(open).insert(id) {
-                self.sizes.replace(share, topic, n_before, open.n_bytes());
+                self.sizes.replace(quota, topic, n_before, open.n_bytes());
                 return;
             }
             let sealed = open.sealed();
@@ -126,30 +126,30 @@ impl AppendedIds {
     /// Rebuilds derived fields after decoding. `false`: the decoded ids are invalid, or take more than `bytes_max`.
     pub(crate) fn restore(&mut self, bytes_max: usize) -> bool {
         for (&key, generation) in &mut self.generations {
-            let Some(&share) = self.shares.get(&key.topic) else { return false };
+            let Some(&quota) = self.quotas.get(&key.topic) else { return false };
             if key.number > self.last_number || !Arc::make_mut(generation).restore() {
                 return false;
             }
             self.due.insert((due_ms(generation), key));
-            self.sizes.replace(share, key.topic, 0, generation.n_bytes());
+            self.sizes.replace(quota, key.topic, 0, generation.n_bytes());
         }
-        self.n_bytes() <= bytes_max && self.shares.len() == self.sizes.n_topics()
+        self.n_bytes() <= bytes_max && self.quotas.len() == self.sizes.n_topics()
     }
 
     /// Adds, replaces or removes a generation, and keeps the other fields in step.
     fn replace(&mut self, key: GenerationKey, new: Option<Generation>) {
-        let share = *self.shares.get(&key.topic).expect("a topic with ids has a share");
+        let quota = *self.quotas.get(&key.topic).expect("a topic with ids has a quota");
         if let Some(old) = self.generations.remove(&key) {
             self.due.remove(&(due_ms(&old), key));
-            self.sizes.replace(share, key.topic, old.n_bytes(), 0);
+            self.sizes.replace(quota, key.topic, old.n_bytes(), 0);
         }
         if let Some(new) = new {
             self.due.insert((due_ms(&new), key));
-            self.sizes.replace(share, key.topic, 0, new.n_bytes());
+            self.sizes.replace(quota, key.topic, 0, new.n_bytes());
             self.generations.insert(key, Arc::new(new));
         }
         if self.sizes.of(key.topic) == 0 {
-            self.shares.remove(&key.topic);
+            self.quotas.remove(&key.topic);
         }
         assert_eq!(self.due.len(), self.generations.len(), "each generation is due once");
     }
@@ -244,8 +244,8 @@ mod tests {
     fn inconsistent_tables_are_rejected() {
         let breaks: [fn(&mut AppendedIds); 3] = [
             |ids| ids.last_number = 0,
-            |ids| ids.shares.clear(),
-            |ids| _ = ids.shares.insert(TopicId::new(2), 0),
+            |ids| ids.quotas.clear(),
+            |ids| _ = ids.quotas.insert(TopicId::new(2), 0),
         ];
         for break_it in breaks {
             let mut ids = with_ids(9);

@@ -31,7 +31,7 @@ const EVENT: NewEvent<'_> =
 
 const OTHER: TopicId = TopicId::new(2);
 
-/// More ids than there is room for.
+/// More ids than there is capacity for.
 const N_FLOODING: usize = APPENDED_BYTES_MAX / 16;
 
 fn with_two_topics() -> StateMachine {
@@ -124,7 +124,7 @@ fn an_id_is_remembered_for_the_window() {
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
 }
 
-/// The rate is smaller than the promised rate by the same factor as the room. The ids must outlast a restart too.
+/// The rate is smaller than the promised rate by the same factor as the capacity. The ids must outlast a restart too.
 #[test]
 fn the_promised_rate_keeps_the_whole_window() {
     let n_per_second =
@@ -208,7 +208,7 @@ fn the_largest_step_of_a_purge_counts_until_it_is_purged() {
 
 /// Readers cannot check the crc of a section of which they get only a part.
 #[test]
-fn a_damaged_section_with_chosen_ids_is_refused() {
+fn a_corrupted_section_with_chosen_ids_is_refused() {
     let mut section = finish(builder(&[EVENT], Id), TOPIC).to_vec();
     *section.last_mut().unwrap() ^= 1;
     let effects = apply(&mut with_two_topics(), SectionKind::Records, &section);
@@ -261,7 +261,7 @@ fn events_whose_ids_are_forgotten_are_not_repeated_by_an_outbox_and_can_be_cance
         source: "shop".to_owned(),
         after: 0,
         through: 1,
-        bookmarks: [].into(),
+        source_offsets: [].into(),
         sections: vec![finish(rows, TOPIC).into()],
     };
     command(&mut state, append.clone()).unwrap();
@@ -283,7 +283,7 @@ fn events_whose_ids_are_forgotten_are_not_repeated_by_an_outbox_and_can_be_cance
 }
 
 #[test]
-fn a_removed_topic_frees_the_room_of_its_waiting_ids() {
+fn a_removed_topic_frees_the_capacity_of_its_waiting_ids() {
     let mut state = with_two_topics();
     let ids = names("id", WAITING_MAX);
     command(

@@ -38,7 +38,7 @@ const BITS_SET_PER_ID: u32 = 5;
 const GENERATION_BYTES: usize = 384;
 /// The memory of an id in a tree whose nodes are as empty as they can be.
 const OPEN_ID_BYTES: usize = 48;
-/// An open generation counts for this many ids at a time, so that most ids leave the order of the shares as it is.
+/// An open generation counts for this many ids at a time, so that most ids leave the order of the quotas as it is.
 const OPEN_IDS_PER_STEP: usize = 16;
 const SEALED_ID_BYTES: usize = size_of::<PackedId>() + size_of::<u64>() / IDS_PER_WORD;
 

@@ -1,6 +1,6 @@
 //! A bounded table of ids from which single ids can be removed, as those of scheduled events must be.
 //!
-//! Its topics [share it fairly](crate::state::duplicates::share_sizes).
+//! Its topics [share it fairly](crate::state::duplicates::quota_sizes).
 //! Clones share the chunks of the queues and the shards of the index until they change.
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::Offset;
 
 use crate::collections::chunked_map::ChunkedMap;
-use crate::state::duplicates::share_sizes::{Share, ShareSizes};
+use crate::state::duplicates::quota_sizes::{QuotaId, QuotaSizes};
 
 /// Size of one id in a checkpoint.
 pub(crate) const KNOWN_ID_BYTES: usize = 50;
@@ -50,12 +50,12 @@ pub(crate) struct IdTable {
     index: FingerprintIndex,
     /// In ids.
     #[serde(skip)]
-    sizes: ShareSizes,
+    sizes: QuotaSizes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TopicIds {
-    share: Share,
+    quota: QuotaId,
     #[serde(skip)]
     numbers: ChunkedMap<()>,
 }
@@ -117,10 +117,10 @@ impl IdTable {
         self.queue.iter().next()
     }
 
-    /// Adds an id with a number that is higher than all earlier numbers. It replaces an equal id. `share` is
+    /// Adds an id with a number that is higher than all earlier numbers. It replaces an equal id. `quota` is
     /// called only if the topic has no ids.
-    pub(crate) fn insert(&mut self, number: Offset, id: KnownId, share: impl FnOnce() -> Share) {
-        let first = || TopicIds { share: share(), numbers: ChunkedMap::new() };
+    pub(crate) fn insert(&mut self, number: Offset, id: KnownId, quota: impl FnOnce() -> QuotaId) {
+        let first = || TopicIds { quota: quota(), numbers: ChunkedMap::new() };
         self.topics.entry(id.fingerprint.topic).or_insert_with(first);
         self.queue.insert(number, id);
         if let Some(replaced) = self.add_to_index(number, id.fingerprint) {
@@ -172,7 +172,7 @@ impl IdTable {
         let n_before = ids.numbers.len();
         change(&mut ids.numbers);
         let n_after = ids.numbers.len();
-        self.sizes.replace(ids.share, topic, n_before, n_after);
+        self.sizes.replace(ids.quota, topic, n_before, n_after);
         if n_after == 0 {
             self.topics.remove(&topic);
         }

@@ -31,7 +31,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::state::duplicates::appended_ids::{AppendedIds, Evicted};
 use crate::state::duplicates::id_table::{Fingerprint, IdTable, KnownId};
-use crate::state::duplicates::share_sizes::Share;
+use crate::state::duplicates::quota_sizes::QuotaId;
 use crate::state::requests::table::RequestTable;
 
 /// Expired ids that one entry removes, so that the first entry after a pause does not stop the replica.
@@ -101,8 +101,8 @@ impl Fingerprint {
 
 impl RecentIds {
     /// Returns the duplicates of a valid section, and remembers its other events. These events get the
-    /// offsets from `first` on, or these sequences if they are scheduled. `share` gives the share of their topic.
-    /// A new event is left out too unless `has_room` accepts it.
+    /// offsets from `first` on, or these sequences if they are scheduled. `quota` gives the quota of their topic.
+    /// A new event is left out too unless `has_capacity` accepts it.
     pub(crate) fn admit(
         &mut self,
         records: &Records,
@@ -110,8 +110,8 @@ impl RecentIds {
         first: Offset,
         now_ms: u64,
         requests: &RequestTable,
-        share: impl Fn() -> Share,
-        mut has_room: impl FnMut(&Event) -> bool,
+        quota: impl Fn() -> QuotaId,
+        mut has_capacity: impl FnMut(&Event) -> bool,
     ) -> Vec<Duplicate> {
         let mut duplicates = Vec::new();
         if !records.has_duplicate_checks() {
@@ -128,7 +128,7 @@ impl RecentIds {
                 duplicates.push(Duplicate { idx, original });
                 continue;
             }
-            if !has_room(&event) {
+            if !has_capacity(&event) {
                 duplicates.push(Duplicate { idx, original: Duplicate::REFUSED });
                 continue;
             }
@@ -137,9 +137,9 @@ impl RecentIds {
             let is_forwarded = ownership.is_some_and(|it| !it.tenure_of(&event).is_direct());
             let fingerprint = if is_forwarded { fingerprint.forwarded() } else { fingerprint };
             let id = KnownId { fingerprint, original, stored_ms: now_ms };
-            self.insert(id, &share);
+            self.insert(id, &quota);
             if records.is_scheduled() {
-                self.waiting.insert(place, id, &share);
+                self.waiting.insert(place, id, &quota);
             }
         }
         self.make_room();
@@ -152,7 +152,7 @@ impl RecentIds {
         records: &Records,
         first: Offset,
         now_ms: u64,
-        share: impl Fn() -> Share,
+        quota: impl Fn() -> QuotaId,
     ) {
         if !records.has_duplicate_checks() {
             return;
@@ -161,7 +161,7 @@ impl RecentIds {
             let fingerprint = Fingerprint::of(records, None, &event);
             if let Some(fingerprint) = fingerprint.filter(|it| self.original(it, now_ms).is_none())
             {
-                self.insert(KnownId { fingerprint, original, stored_ms: now_ms }, &share);
+                self.insert(KnownId { fingerprint, original, stored_ms: now_ms }, &quota);
             }
         }
         self.make_room();
@@ -174,12 +174,12 @@ impl RecentIds {
             + self.waiting.checkpoint_bytes()
     }
 
-    fn insert(&mut self, id: KnownId, share: impl FnOnce() -> Share) {
+    fn insert(&mut self, id: KnownId, quota: impl FnOnce() -> QuotaId) {
         if id.fingerprint.is_scheduled {
             self.last_number = self.last_number.next();
-            self.scheduled.insert(self.last_number, id, share);
+            self.scheduled.insert(self.last_number, id, quota);
         } else {
-            self.appended.insert(&id, share);
+            self.appended.insert(&id, quota);
         }
     }
 
@@ -201,7 +201,7 @@ impl RecentIds {
     }
 
     /// The duplicates that [`RecentIds::admit`] has found in a batch that its producer sends again, and
-    /// whose other events have got `offsets`. So the results of producers need no room for them.
+    /// whose other events have got `offsets`. So the results of producers need no capacity for them.
     ///
     /// `None` if an id of the batch is forgotten.
     pub(crate) fn recall(

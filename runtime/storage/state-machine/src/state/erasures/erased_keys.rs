@@ -12,7 +12,7 @@ use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::id::TopicId;
 use tidings_types::name::TopicName;
 
-/// The room in the replicated state: about 200,000 keys.
+/// The capacity in the replicated state: about 200,000 keys.
 pub(crate) const ERASED_KEYS_BYTES_MAX: usize = 4 << 20;
 /// Size of a digest with the number of its erasure.
 const KEY_BYTES: usize = size_of::<KeyDigest>() + size_of::<u32>();
@@ -53,17 +53,17 @@ impl ErasedKeys {
         self.keys.is_empty()
     }
 
-    /// Adds the keys of an erasure, whose topics have these names. Returns `false` if there is no room for them.
+    /// Adds the keys of an erasure, whose topics have these names. Returns `false` if there is no capacity for them.
     pub(crate) fn add(&mut self, erasure: &Erasure, names: &BTreeMap<TopicId, TopicName>) -> bool {
         let reach = Reach::of(erasure, |topic| names.get(&topic).cloned());
-        let has_room = self.n_bytes + n_bytes(erasure, &reach) <= ERASED_KEYS_BYTES_MAX;
-        if has_room {
+        let has_capacity = self.n_bytes + n_bytes(erasure, &reach) <= ERASED_KEYS_BYTES_MAX;
+        if has_capacity {
             self.insert(erasure, reach);
         }
-        has_room
+        has_capacity
     }
 
-    /// Adds the keys of an erasure regardless of the room, for a set that is not replicated.
+    /// Adds the keys of an erasure regardless of the capacity, for a set that is not replicated.
     pub(crate) fn insert(&mut self, erasure: &Erasure, reach: Reach) {
         self.n_bytes += n_bytes(erasure, &reach);
         let idx = self.reaches.len() as u32;

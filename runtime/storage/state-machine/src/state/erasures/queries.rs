@@ -119,12 +119,12 @@ impl<'a> ErasureQueries<'a> {
         &self.state.erasures.pending
     }
 
-    /// Checks that the table of erasures has room for a further erasure.
+    /// Checks that the table of erasures has capacity for a further erasure.
     ///
     /// # Errors
-    /// If the pending erasures leave no room for an erasure with this scope.
-    pub fn check_room(self, scope: &ErasureScope) -> Result<(), Refused> {
-        self.state.erasures.check_room(scope)
+    /// If the pending erasures leave no capacity for an erasure with this scope.
+    pub fn check_capacity(self, scope: &ErasureScope) -> Result<(), Refused> {
+        self.state.erasures.check_capacity(scope)
     }
 
     /// The same entry, or `None` if this history has not reached it. An entry beyond the last erasure is from a lost

@@ -55,12 +55,12 @@ fn transfer(
 }
 
 impl Erasures {
-    pub(crate) fn check_room(&self, scope: &ErasureScope) -> Result<(), Refused> {
-        let has_room = n_bytes(&self.pending) + scope.n_bytes() <= ALL_ERASURES_BYTES_MAX;
-        has_room.then_some(()).ok_or(Refused::TooManyErasures)
+    pub(crate) fn check_capacity(&self, scope: &ErasureScope) -> Result<(), Refused> {
+        let has_capacity = n_bytes(&self.pending) + scope.n_bytes() <= ALL_ERASURES_BYTES_MAX;
+        has_capacity.then_some(()).ok_or(Refused::TooManyErasures)
     }
 
-    /// Adds an erasure, after [`Self::check_room`].
+    /// Adds an erasure, after [`Self::check_capacity`].
     pub(crate) fn add(&mut self, erasure: Arc<Erasure>) {
         self.last_entry = erasure.index;
         self.newest_ms = erasure.ts_ms;

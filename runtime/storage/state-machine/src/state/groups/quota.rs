@@ -25,11 +25,11 @@ impl Quota {
 
     /// Reserves bytes for redriven events. `false`: not enough are left.
     pub(crate) const fn reserve_redriven(&mut self, n_bytes: u64) -> bool {
-        let has_room = n_bytes <= self.free_redriven_bytes();
-        if has_room {
+        let has_capacity = n_bytes <= self.free_redriven_bytes();
+        if has_capacity {
             self.redriven_bytes += n_bytes;
         }
-        has_room
+        has_capacity
     }
 
     /// Releases the quota that [`Quota::reserve_redriven`] reserved.
@@ -40,9 +40,9 @@ impl Quota {
 
     /// Reserves quota for a possible poison event. `false`: none is left.
     pub(crate) const fn reserve_poison_event(&mut self) -> bool {
-        let has_room = self.n_poison_events < POISON_EVENTS_MAX;
-        self.n_poison_events += has_room as usize;
-        has_room
+        let has_capacity = self.n_poison_events < POISON_EVENTS_MAX;
+        self.n_poison_events += has_capacity as usize;
+        has_capacity
     }
 
     /// Releases the quota of possible poison events.
@@ -58,11 +58,11 @@ impl Quota {
 
     /// Reserves memory for steps. `false`: not enough is left.
     pub(crate) const fn reserve_steps(&mut self, n_bytes: usize) -> bool {
-        let has_room = self.step_bytes + n_bytes <= ALL_STEPS_BYTES_MAX;
-        if has_room {
+        let has_capacity = self.step_bytes + n_bytes <= ALL_STEPS_BYTES_MAX;
+        if has_capacity {
             self.step_bytes += n_bytes;
         }
-        has_room
+        has_capacity
     }
 
     /// Releases the memory that [`Quota::reserve_steps`] reserved.

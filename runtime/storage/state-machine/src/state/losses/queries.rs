@@ -28,7 +28,7 @@ impl<'a> LossQueries<'a> {
     pub fn within(self, topic: TopicId, offsets: &[Range<Offset>]) -> Vec<Loss> {
         let of_group = |group: &Arc<Group>| {
             let below = |end| {
-                unsettled(self.state, group, TopicOffset::new(topic, end), LossCause::Damaged)
+                unsettled(self.state, group, TopicOffset::new(topic, end), LossCause::Corrupted)
             };
             let n_below = |end| below(end).map_or(0, |loss| loss.n_events);
             let n_within =

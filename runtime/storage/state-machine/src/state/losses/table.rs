@@ -33,7 +33,7 @@ pub enum LossCause {
     /// They were scheduled for a topic that was removed.
     TopicRemoved,
     /// No node had a good copy of them, and an operator has given them up.
-    Damaged,
+    Corrupted,
 }
 
 /// Events that were accepted, and are never handled.

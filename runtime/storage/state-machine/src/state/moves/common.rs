@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tidings_types::cell::ENTRANCE_PREFIX;
+use tidings_types::cell::INGRESS_PREFIX;
 use tidings_types::cell::moves::RowTotals;
 use tidings_types::effect::{Effect, FailureRecord};
 use tidings_types::id::{GroupId, TopicId};
@@ -77,25 +77,25 @@ pub(super) fn change_rows(
     }
 }
 
-/// The name of the source that is the entrance of a topic.
-pub(super) fn entrance_of(state: &StateMachine, topic: TopicId) -> String {
-    format!("{ENTRANCE_PREFIX}{}", state.topic_name(topic).map_or("", |name| name.as_str()))
+/// The name of the source that is the ingress topic of a topic.
+pub(super) fn ingress_of(state: &StateMachine, topic: TopicId) -> String {
+    format!("{INGRESS_PREFIX}{}", state.topic_name(topic).map_or("", |name| name.as_str()))
 }
 
-/// Changes the bookmarks of an entrance, and lets the log refuse the batches that were read before.
-pub(super) fn advance_entrance(
+/// Changes the source offsets of an ingress topic, and lets the log refuse the batches that were read before.
+pub(super) fn advance_ingress(
     state: &mut StateMachine,
     topic: TopicId,
-    bookmarks: BTreeMap<u32, Bytes>,
+    source_offsets: BTreeMap<u32, Bytes>,
 ) {
-    let name = entrance_of(state, topic);
+    let name = ingress_of(state, topic);
     let position = state.sources().position(&name).saturating_add(1);
-    state.sources.force(name, Source { position, bookmarks });
+    state.sources.force(name, Source { position, source_offsets });
 }
 
-pub(super) fn fence_entrances(state: &mut StateMachine) {
+pub(super) fn fence_ingress_topics(state: &mut StateMachine) {
     for topic in state.cells().shared_topics().map(|(id, _)| id).collect::<Vec<_>>() {
-        advance_entrance(state, topic, BTreeMap::new());
+        advance_ingress(state, topic, BTreeMap::new());
     }
 }
 

@@ -26,8 +26,8 @@ use crate::state::asks::kept_ask::{Item, ItemStage, KeptAsk};
 use crate::state::cells::ownership;
 use crate::state::groups::table::group_mut;
 use crate::state::moves::common::{
-    FIRST_VIRTUAL_OFFSET, advance_entrance, clear, entrance_of, fence_entrances, name_of_request,
-    set_role, shifted,
+    FIRST_VIRTUAL_OFFSET, advance_ingress, clear, fence_ingress_topics, ingress_of,
+    name_of_request, set_role, shifted,
 };
 use crate::state::moves::table::{Outgoing, OutgoingPhase};
 use crate::state::requests::table::{AskId, Asker, Request, ReturnAddress, Stage};
@@ -198,7 +198,7 @@ fn close(state: &mut StateMachine, epochs: &BTreeMap<u16, u32>, place: LogPlace,
             tenure.end_founding(place);
         }
     }
-    fence_entrances(state);
+    fence_ingress_topics(state);
 }
 
 fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Effect>) {
@@ -237,7 +237,7 @@ fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Eff
             settled.add(group, position);
         }
         fate.is_awaited = forward_request(state, position, &event);
-        let serial = state.link.eras.serial(place, position.offset);
+        let serial = state.link.restore_epochs.serial(place, position.offset);
         let stamp =
             state.cells().ownership().map(|it| Stamp { epoch: it.tenure_of(&event).epoch, serial });
         keep(&Record::Event(MovedEvent { position, stamp, event, fate }), key_with(&[1]), effects);
@@ -343,20 +343,21 @@ fn seal(state: &mut StateMachine, epochs: &BTreeMap<u16, u32>, effects: &mut Vec
             records.push(RankedRecord { rank: Rank::Schedule, record });
         }
     }
-    let entrances: Vec<_> = state
+    let ingress_topics: Vec<_> = state
         .cells()
         .shared_topics()
-        .map(|(id, _)| (id, state.sources().get_or_default(&entrance_of(state, id))))
+        .map(|(id, _)| (id, state.sources().get_or_default(&ingress_of(state, id))))
         .collect();
     for &partition in epochs.keys() {
         let mut cursor = state.link.cursor(Channel::Partition(partition));
         cursor
             .moved_through
-            .insert(state.cells().cell_number(), state.link.eras.end_of(state.applied));
-        let bookmarks = entrances.iter().map(|(topic, source)| {
-            (*topic, source.bookmarks.get(&u32::from(partition)).cloned().unwrap_or_default())
+            .insert(state.cells().cell_number(), state.link.restore_epochs.end_of(state.applied));
+        let source_offsets = ingress_topics.iter().map(|(topic, source)| {
+            (*topic, source.source_offsets.get(&u32::from(partition)).cloned().unwrap_or_default())
         });
-        let record = Record::Partition { partition, cursor, bookmarks: bookmarks.collect() };
+        let record =
+            Record::Partition { partition, cursor, source_offsets: source_offsets.collect() };
         records.push(RankedRecord { rank: Rank::Partition, record });
     }
     records.push(RankedRecord { rank: Rank::Acquire, record: Record::Acquire });
@@ -504,7 +505,7 @@ fn vacate(state: &mut StateMachine, epochs: &BTreeMap<u16, u32>) {
     }
     for topic in state.cells().shared_topics().map(|(id, _)| id).collect::<Vec<_>>() {
         let removed = epochs.keys().map(|&partition| (partition.into(), Bytes::new()));
-        advance_entrance(state, topic, removed.collect());
+        advance_ingress(state, topic, removed.collect());
     }
 }
 

@@ -32,8 +32,8 @@ use crate::state::cells::ownership;
 use crate::state::duplicates::id_table::Fingerprint;
 use crate::state::groups::table::group_mut;
 use crate::state::moves::common::{
-    FIRST_VIRTUAL_OFFSET, advance_entrance, change_rows, clear, fence_entrances, name_of_request,
-    set_role, shifted,
+    FIRST_VIRTUAL_OFFSET, advance_ingress, change_rows, clear, fence_ingress_topics,
+    name_of_request, set_role, shifted,
 };
 use crate::state::moves::table::{Incoming, IncomingPhase};
 use crate::state::requests::remote;
@@ -184,7 +184,7 @@ pub(super) fn unpack(
     let step_bytes: usize =
         incoming.steps.values().chain(new_steps).map(|it| steps_bytes(it)).sum();
     if state.quota.step_bytes() + step_bytes > ALL_STEPS_BYTES_MAX {
-        return Err(Refused::Step(StepRefused::NoRoom));
+        return Err(Refused::Step(StepRefused::NoCapacity));
     }
     let sections = check_sections(state, &events)?;
 
@@ -229,10 +229,10 @@ fn apply_record(state: &mut StateMachine, record: Record, effects: &mut Vec<Effe
         }
         Record::Ask(ask) => add_ask(state, ask, effects),
         Record::Schedule { name, next_ms, .. } => state.cron.set_next(&name, next_ms),
-        Record::Partition { partition, cursor, bookmarks } => {
+        Record::Partition { partition, cursor, source_offsets } => {
             state.link.cursors.insert(Channel::Partition(partition), Arc::new(cursor));
-            for (topic, bookmark) in bookmarks {
-                advance_entrance(state, topic, BTreeMap::from([(partition.into(), bookmark)]));
+            for (topic, source_offset) in source_offsets {
+                advance_ingress(state, topic, BTreeMap::from([(partition.into(), source_offset)]));
             }
         }
         Record::Acquire => {
@@ -240,7 +240,7 @@ fn apply_record(state: &mut StateMachine, record: Record, effects: &mut Vec<Effe
             set_role(state, epochs.keys(), Role::Owned);
             let applied = state.applied;
             state.link.indirect.extend(epochs.keys().map(|&partition| (partition, applied)));
-            fence_entrances(state);
+            fence_ingress_topics(state);
             state.cells().announce_ownership(effects);
         }
         // The proposer has made sections of them.
@@ -466,7 +466,7 @@ fn add_dead_letter(
     }
     effects.push(dead_letters::put(group, &row));
     if is_redriven {
-        // Without room, it stays a dead letter.
+        // Without capacity, it stays a dead letter.
         let read_at = state.applied;
         _ = dead_letters::redrive(state, group, read_at, vec![row], effects);
     }

@@ -648,12 +648,12 @@ fn a_service_with_a_schedule_moves_with_its_keys() {
 }
 
 #[test]
-fn the_mirrors_beyond_the_limit_of_cursors_have_no_room() {
+fn the_mirrors_beyond_the_limit_of_cursors_have_no_capacity() {
     let cell = TestCell::new(2);
     let n_fitting = u32::try_from(MIRROR_CURSORS_MAX / 2).unwrap();
     let last = TopicId::new(n_fitting + 1);
     let topics = (1..=n_fitting + 1).map(TopicId::new);
-    assert_eq!(Vec::from_iter(cell.state.cells().mirrors_without_room(topics)), [last]);
+    assert_eq!(Vec::from_iter(cell.state.cells().mirrors_without_capacity(topics)), [last]);
 }
 
 #[test]

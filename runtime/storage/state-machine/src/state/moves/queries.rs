@@ -185,7 +185,7 @@ impl<'a> MoveQueries<'a> {
     }
 
     /// Checks that this cell would keep the events of a move as their cell does. The size limits of the cells may
-    /// differ, as their shares do.
+    /// differ, as their quotas do.
     ///
     /// # Errors
     /// If a topic has another age or compaction here.
@@ -203,11 +203,11 @@ impl<'a> MoveQueries<'a> {
         Ok(())
     }
 
-    /// Checks that this cell, whose disk has these spare bytes, has room for the data of a move.
+    /// Checks that this cell, whose disk has these spare bytes, has capacity for the data of a move.
     ///
     /// # Errors
     /// The first limit that the data would exceed.
-    pub fn check_room(self, load: &MoveLoad, spare_bytes: u64) -> Result<(), MoveRefused> {
+    pub fn check_capacity(self, load: &MoveLoad, spare_bytes: u64) -> Result<(), MoveRefused> {
         let cell = self.state.cells().cell_number();
         let n_bytes = load.n_bytes().saturating_mul(DISK_FACTOR);
         if n_bytes > spare_bytes {
@@ -218,15 +218,25 @@ impl<'a> MoveQueries<'a> {
             let Some(group) = self.state.groups.get(&id) else { continue };
             let service = name.clone();
             let n_bytes = load.state.n_bytes;
-            let room_bytes = self.state.disk().state_room_bytes(id, spare_bytes);
-            if n_bytes > room_bytes {
-                return Err(MoveRefused::NoStateRoom { cell, service, n_bytes, room_bytes });
+            let capacity_bytes = self.state.disk().state_capacity_bytes(id, spare_bytes);
+            if n_bytes > capacity_bytes {
+                return Err(MoveRefused::NoStateCapacity {
+                    cell,
+                    service,
+                    n_bytes,
+                    capacity_bytes,
+                });
             }
             let n_bytes = load.dead_letter_bytes;
-            let room_bytes =
+            let capacity_bytes =
                 group.dead_letters.bytes_max.saturating_sub(group.dead_letters.held_bytes());
-            if n_bytes > room_bytes {
-                return Err(MoveRefused::NoDeadLetterRoom { cell, service, n_bytes, room_bytes });
+            if n_bytes > capacity_bytes {
+                return Err(MoveRefused::NoDeadLetterCapacity {
+                    cell,
+                    service,
+                    n_bytes,
+                    capacity_bytes,
+                });
             }
         }
         Ok(())

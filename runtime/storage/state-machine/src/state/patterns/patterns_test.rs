@@ -260,7 +260,7 @@ fn a_revoked_credential_widens_nothing_and_its_heir_misses_nothing() {
 }
 
 #[test]
-fn a_full_group_stops_no_publisher_and_catches_up_when_it_has_room() {
+fn a_full_group_stops_no_publisher_and_catches_up_when_it_has_capacity() {
     let mut cluster = Cluster::default();
     cluster.allow("team", "*");
     for name in names("a", GROUP_SUBSCRIPTIONS_MAX) {
@@ -268,7 +268,7 @@ fn a_full_group_stops_no_publisher_and_catches_up_when_it_has_room() {
     }
     cluster.declare("team", "a*").unwrap();
     ["az", "b"].into_iter().for_each(|it| cluster.publish(it));
-    assert_eq!(cluster.0.patterns().scope(GROUP).unwrap().n_without_room, 1);
+    assert_eq!(cluster.0.patterns().scope(GROUP).unwrap().n_without_capacity, 1);
     assert_eq!(cluster.declare("team", "a*"), Ok(()), "the service can restart");
     assert_eq!(cluster.declare("team", "b*"), Err(Refused::TooManySubscriptions));
     cluster.remove("a-7").unwrap();
@@ -304,7 +304,7 @@ fn one_team_does_not_crowd_others_out_of_a_pattern() {
         for expected in ["b:1", "c:1", "d:1"] {
             assert!(lags.iter().any(|it| it == expected), "{expected}");
         }
-        assert!(cluster.0.patterns().scope(GROUP).unwrap().n_without_room > 0);
+        assert!(cluster.0.patterns().scope(GROUP).unwrap().n_without_capacity > 0);
         assert_eq!(cluster.declare("team", "*"), Ok(()), "the service can restart");
     }
 }

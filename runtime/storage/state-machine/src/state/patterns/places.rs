@@ -1,6 +1,6 @@
 //! The places that a group has for topics.
 //!
-//! The first places go to any topic. Further places are [shared](tidings_types::share) among the creators of topics,
+//! The first places go to any topic. Further places are [shared](tidings_types::quota) among the creators of topics,
 //! so a team that creates many topics does not push the topics of other teams out of a pattern.
 
 use std::collections::BTreeMap;
@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use tidings_types::id::TopicId;
 use tidings_types::limits::{GROUP_SHARED_SUBSCRIPTIONS_MAX, GROUP_SUBSCRIPTIONS_MAX};
 use tidings_types::name::{CredentialName, GroupName};
-use tidings_types::share::{Share, Usage};
+use tidings_types::quota::{Quota, Usage};
 
 use crate::state::topics::table::Topics;
 
-/// The party towards whose share a topic counts.
+/// The party towards whose quota a topic counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Creator<'a> {
     /// An operator, or a service in a node.
@@ -53,7 +53,7 @@ impl<'a> Places<'a> {
         let n_own = self.n_taken_by(creator);
         let usage = Usage { n_own, n_others: self.n_all - n_own };
         let has_place = self.n_all < GROUP_SUBSCRIPTIONS_MAX
-            || Share::Subscriptions.check(GROUP_SHARED_SUBSCRIPTIONS_MAX, usage, 1).is_ok();
+            || Quota::Subscriptions.check(GROUP_SHARED_SUBSCRIPTIONS_MAX, usage, 1).is_ok();
         if has_place {
             self.add(creator);
         }

@@ -21,8 +21,8 @@ pub struct PatternScopeView {
     pub credentials: Vec<CredentialName>,
     /// The parts of the patterns that all of these credentials allow.
     pub allowed: Vec<TopicPattern>,
-    /// The allowed topics that the group does not read, because of a limit or a share of subscriptions.
-    pub n_without_room: usize,
+    /// The allowed topics that the group does not read, because of a limit or a quota of subscriptions.
+    pub n_without_capacity: usize,
     /// The matching topics that it does not read, because only some of its credentials or members may read them.
     pub n_disputed: usize,
 }
@@ -92,12 +92,12 @@ impl<'a> PatternQueries<'a> {
             .then(|| PatternScope::new(&group.name, &group.filters, []));
         let wanted: BTreeSet<_> =
             of_each.chain(unlimited).flat_map(|scope| unread(&scope)).collect();
-        let without_room = unread(&scope);
+        let without_capacity = unread(&scope);
         Some(PatternScopeView {
             credentials: credentials.into_keys().cloned().collect(),
             allowed: scope.0.into_iter().cloned().collect(),
-            n_without_room: without_room.len(),
-            n_disputed: wanted.difference(&without_room).count(),
+            n_without_capacity: without_capacity.len(),
+            n_disputed: wanted.difference(&without_capacity).count(),
         })
     }
 

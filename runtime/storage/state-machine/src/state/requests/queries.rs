@@ -94,7 +94,7 @@ impl RequestQueries<'_> {
         }
     }
 
-    /// The open requests of each caller to each group, with the share of that caller.
+    /// The open requests of each caller to each group, with the quota of that caller.
     pub fn caller_loads(self) -> Vec<CallerLoad> {
         self.state.requests.loads(|group| Some(self.state.groups.get(&group)?.name.clone()))
     }

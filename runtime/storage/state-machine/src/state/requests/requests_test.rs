@@ -25,7 +25,7 @@ use crate::support_test::{
     GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
     with_events,
 };
-use crate::{EventState, Objection, StateMachine};
+use crate::{EventState, Rejection, StateMachine};
 
 const FLAGS_AT: usize = 33;
 const EVENT: NewEvent<'static> =
@@ -321,22 +321,22 @@ fn a_ticket_expires_at_its_deadline_which_is_limited() {
 #[test]
 fn the_leader_objects_to_a_ticket_that_is_not_committed_or_does_not_name_the_group() {
     let mut state = with_request();
-    let objections = |state: &StateMachine| {
+    let rejections = |state: &StateMachine| {
         let sections = [to_ticket(ticket(9), "1").section(b"k").unwrap()];
         let event = TopicOffset::new(TOPIC, Offset::ZERO);
         [GROUP, NAMED, STRANGER]
             .map(|group| state.asks().check_success(group, event, &sections, || 1).err())
     };
-    let unsettled = Some(Objection::Unsettled { asked: "group".into() });
-    assert_eq!(objections(&state), [None, unsettled.clone(), unsettled]);
+    let unsettled = Some(Rejection::Unsettled { asked: "group".into() });
+    assert_eq!(rejections(&state), [None, unsettled.clone(), unsettled]);
     defer(&mut state, 9);
-    let not_named = Objection::NotNamed { group: "stranger".into(), asked: "group".into() };
-    assert_eq!(objections(&state), [None, None, Some(not_named)]);
+    let not_named = Rejection::NotNamed { group: "stranger".into(), asked: "group".into() };
+    assert_eq!(rejections(&state), [None, None, Some(not_named)]);
 }
 
-/// The batch has a request beyond its share, and is sent twice.
+/// The batch has a request beyond its quota, and is sent twice.
 #[test]
-fn a_full_share_refuses_only_the_new_requests_of_its_caller_to_its_group() {
+fn a_full_quota_refuses_only_the_new_requests_of_its_caller_to_its_group() {
     let mut state = with_request();
     let ids = names("flood", BYTES_MAX / 200);
     ask(&mut state, "web", &ids.iter().map(String::as_str).collect::<Vec<_>>());
@@ -354,7 +354,7 @@ fn a_full_share_refuses_only_the_new_requests_of_its_caller_to_its_group() {
     }
     assert_eq!(answer(&state, "web", 1, "a"), None, "the oldest open request is not evicted");
 
-    // The requests to another group, and those of another caller, have lowered the share since it was filled.
+    // The requests to another group, and those of another caller, have lowered the quota since it was filled.
     let full = state.requests().caller_loads().into_iter().filter(|it| it.n_open >= it.n_open_max);
     let full: Vec<_> = full.map(|it| (it.group.to_string(), it.caller)).collect();
     assert_eq!(full, [("group".to_owned(), Some("web".to_owned()))]);

@@ -1,9 +1,9 @@
 //! A bounded table of requests and their answers, which callers share fairly.
 //!
-//! An open request is never evicted. Instead, a caller may fill half of the room that the other callers leave, and may
+//! An open request is never evicted. Instead, a caller may fill half of the capacity that the other callers leave, and may
 //! use half of what is left of that for one group. So neither a flood nor a group that is down refuses other requests.
 //!
-//! Answers take the remaining room. A caller has a queue of them for each group that it asks. When the table is full,
+//! Answers take the remaining capacity. A caller has a queue of them for each group that it asks. When the table is full,
 //! the largest queue of the largest caller loses its oldest answer. So a flood costs only its own answers.
 //!
 //! The request of an ask is here only while it is open, and its memory counts for [its ask](crate::state::asks::table).
@@ -95,7 +95,7 @@ pub(crate) enum Stage {
     Deferred {
         /// The wall time at which it expires.
         deadline_ms: u64,
-        /// The hashes of the names of the further services that may answer. So a ticket needs no further room.
+        /// The hashes of the names of the further services that may answer. So a ticket needs no further capacity.
         services: Box<[u64]>,
     },
     Answered {
@@ -133,7 +133,7 @@ pub(crate) struct RequestTable {
     #[serde(skip)]
     answered: ChunkedMap<TopicOffset>,
     #[serde(skip)]
-    shares: BTreeMap<Caller, Share>,
+    quotas: BTreeMap<Caller, QuotaUsage>,
     #[serde(skip)]
     answered_bytes: usize,
 }
@@ -149,9 +149,9 @@ pub struct CallerLoad {
     pub n_open_max: u64,
 }
 
-/// The answered requests of one caller. No share and no queue is empty.
+/// The answered requests of one caller. No quota and no queue is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Share {
+struct QuotaUsage {
     n_bytes: usize,
     queues: BTreeMap<GroupId, Queue>,
 }
@@ -201,7 +201,7 @@ impl RequestTable {
         self.forwarded.get(Offset::new(name.0)).cloned().unwrap_or_default()
     }
 
-    /// Whether a caller has room for one more request to a group. `n_added_bytes` counts the requests that were
+    /// Whether a caller has capacity for one more request to a group. `n_added_bytes` counts the requests that were
     /// admitted and are not inserted yet.
     pub(crate) fn admits(
         &self,
@@ -212,12 +212,13 @@ impl RequestTable {
         let n_new = request_bytes(caller, None);
         let caller = caller.map(Arc::from);
         let of_group = self.open_bytes_by_group.of(&(caller.clone(), group));
-        let has_room = of_group + *n_added_bytes + n_new <= self.open_bytes_max(&caller, of_group);
-        *n_added_bytes += if has_room { n_new } else { 0 };
-        has_room
+        let has_capacity =
+            of_group + *n_added_bytes + n_new <= self.open_bytes_max(&caller, of_group);
+        *n_added_bytes += if has_capacity { n_new } else { 0 };
+        has_capacity
     }
 
-    /// The room of a caller for open requests to a group, to which it has `of_group` bytes of them.
+    /// The capacity of a caller for open requests to a group, to which it has `of_group` bytes of them.
     fn open_bytes_max(&self, caller: &Caller, of_group: usize) -> usize {
         let of_caller = self.open_bytes.of(caller);
         let caller_max = OPEN_BYTES_MAX.saturating_sub(self.open_bytes.sum() - of_caller) / 2;
@@ -311,8 +312,8 @@ impl RequestTable {
     }
 
     fn evict(&mut self) -> Option<Request> {
-        let share = self.shares.values().max_by_key(|share| share.n_bytes)?;
-        let queue = share.queues.values().max_by_key(|queue| queue.n_bytes)?;
+        let quota = self.quotas.values().max_by_key(|quota| quota.n_bytes)?;
+        let queue = quota.queues.values().max_by_key(|queue| queue.n_bytes)?;
         let (number, ()) = queue.numbers.iter().next()?;
         self.remove(*self.answered.get(number)?)
     }
@@ -358,10 +359,10 @@ impl RequestTable {
             self.open_bytes_by_group.replace((name.clone(), group), 0, n_bytes);
             return;
         }
-        let share = self.shares.entry(name.clone()).or_default();
-        let queue = share.queues.entry(group).or_default();
+        let quota = self.quotas.entry(name.clone()).or_default();
+        let queue = quota.queues.entry(group).or_default();
         queue.numbers.insert(number, ());
-        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.answered_bytes] {
+        for total in [&mut queue.n_bytes, &mut quota.n_bytes, &mut self.answered_bytes] {
             *total += n_bytes;
         }
     }
@@ -399,17 +400,17 @@ impl RequestTable {
             self.open_bytes_by_group.replace((name.clone(), group), n_bytes, 0);
             return;
         }
-        let share = self.shares.get_mut(name).expect("every answer has its share");
-        let queue = share.queues.get_mut(&group).expect("every answer has its queue");
+        let quota = self.quotas.get_mut(name).expect("every answer has its quota");
+        let queue = quota.queues.get_mut(&group).expect("every answer has its queue");
         queue.numbers.remove(number);
-        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.answered_bytes] {
+        for total in [&mut queue.n_bytes, &mut quota.n_bytes, &mut self.answered_bytes] {
             *total -= n_bytes;
         }
         if queue.n_bytes == 0 {
-            share.queues.remove(&group);
+            quota.queues.remove(&group);
         }
-        if share.n_bytes == 0 {
-            self.shares.remove(name);
+        if quota.n_bytes == 0 {
+            self.quotas.remove(name);
         }
     }
 }

@@ -74,7 +74,7 @@ impl Retractions {
     /// Reads the result of [`Retractions::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged, or come from another release.
+    /// If the bytes are corrupted, or come from another release.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (body, _) = bytes
             .split_last_chunk()

@@ -1,6 +1,6 @@
 //! Archived sizes: keeps the sizes of topics true when their events shrink in the archive.
 //!
-//! Limits and disk shares count bytes on the disk, and must be equal on all replicas. The archives of replicas differ a
+//! Limits and disk quotas count bytes on the disk, and must be equal on all replicas. The archives of replicas differ a
 //! little, so the leader measures its own archive, and proposes the result.
 
 use std::iter::once;
@@ -11,7 +11,7 @@ use tidings_types::offset::Offset;
 use tidings_types::retention::{ArchivedSize, EventsSize};
 
 use crate::state::StateMachine;
-use crate::state::disk::overdraft;
+use crate::state::disk::burst_allowance;
 use crate::state::retention::purge_points::TopicEnd;
 use crate::state::retention::queries::RetentionQueries;
 
@@ -73,5 +73,5 @@ pub(crate) fn shrink_topic(state: &mut StateMachine, size: &ArchivedSize) {
         let bytes_from = |offset| sum_from(offset, |size| size.uncompressed_bytes);
         topic.spans.set_uncompressed(topic.start, end, bytes_from);
     }
-    overdraft::repay_overdrafts(state, size.topic, freed_bytes);
+    burst_allowance::repay_burst_allowances(state, size.topic, freed_bytes);
 }

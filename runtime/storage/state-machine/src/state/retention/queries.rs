@@ -85,8 +85,8 @@ impl<'a> Trimming<'a> {
 }
 
 /// Lets the largest topic lose a span, for as long as all topics together keep `limit` bytes.
-fn share_bytes(topics: &mut [Trimming<'_>], limit: u64) {
-    let sharing = topics.iter().enumerate().filter(|(_, it)| it.topic.retention.shares_bytes());
+fn quota_bytes(topics: &mut [Trimming<'_>], limit: u64) {
+    let sharing = topics.iter().enumerate().filter(|(_, it)| it.topic.retention.quotas_bytes());
     let mut by_size: BinaryHeap<_> = sharing.map(|(idx, it)| (it.settled_bytes(), idx)).collect();
     let mut all_bytes: u64 = by_size.iter().map(|&(n_bytes, _)| n_bytes).sum();
     while let Some((n_bytes, idx)) = by_size.pop().filter(|_| all_bytes > limit) {
@@ -222,7 +222,7 @@ impl RetentionQueries<'_> {
             .map(|(id, topic)| Trimming::new(id, topic, floors, retention, now_ms))
             .collect();
         if retention.bytes != 0 {
-            share_bytes(&mut topics, retention.bytes);
+            quota_bytes(&mut topics, retention.bytes);
         }
         topics.iter().filter_map(Trimming::expired).collect()
     }

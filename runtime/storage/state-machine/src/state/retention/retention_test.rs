@@ -514,7 +514,7 @@ fn events_that_are_given_up_are_a_loss_only_where_they_are_unsettled() {
     let offsets = vec![Offset::new(1)..Offset::new(5), Offset::new(7)..Offset::new(8)];
     command(&mut state, Command::GiveUpEvents { topic: TOPIC, offsets: offsets.clone() }).unwrap();
     let loss = &state.losses().newest_first().next().unwrap().loss;
-    assert_eq!((loss.cause, loss.n_events), (LossCause::Damaged, 3));
+    assert_eq!((loss.cause, loss.n_events), (LossCause::Corrupted, 3));
     let state = StateMachine::decode(&state.encode()).unwrap();
     assert_eq!(state.losses().given_up(TOPIC).collect::<Vec<_>>(), offsets);
     assert_eq!(state.losses().given_up(OTHER).count(), 0);

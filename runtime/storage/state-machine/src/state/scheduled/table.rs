@@ -16,7 +16,7 @@ use tidings_types::limits::TOPIC_SCHEDULED_BYTES_MAX;
 use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-/// The multiple of the quota from which on events that handlers emit are refused. They get more room, because the
+/// The multiple of the quota from which on events that handlers emit are refused. They get more capacity, because the
 /// handler's work is already done. Normally its process notices the full quota earlier, and retries the event later.
 pub(crate) const HANDLERS_FACTOR: u64 = 2;
 
@@ -67,7 +67,11 @@ impl Schedule {
 
     /// Checks that a section is not scheduled, or that its topic has quota left. Events that a handler
     /// emits may exceed the quota.
-    pub(crate) fn check_room(&self, records: &Records, is_emitted: bool) -> Result<(), Refused> {
+    pub(crate) fn check_capacity(
+        &self,
+        records: &Records,
+        is_emitted: bool,
+    ) -> Result<(), Refused> {
         let factor = if is_emitted { HANDLERS_FACTOR } else { 1 };
         let is_full = || self.totals(records.topic).n_bytes >= factor * TOPIC_SCHEDULED_BYTES_MAX;
         if records.is_scheduled() && is_full() { Err(Refused::ScheduleFull) } else { Ok(()) }

@@ -3,7 +3,7 @@
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::limits::{ALL_BOOKMARKS_BYTES_MAX, SOURCES_MAX};
+use tidings_types::limits::{ALL_SOURCE_OFFSETS_BYTES_MAX, SOURCES_MAX};
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
@@ -23,7 +23,7 @@ fn append(
     let sections = sections.map(Into::into).collect();
     command(
         state,
-        Command::AppendFromSource { source, after, through, bookmarks: [].into(), sections },
+        Command::AppendFromSource { source, after, through, source_offsets: [].into(), sections },
     )
 }
 
@@ -73,17 +73,17 @@ fn known_sources_go_on_at_the_limit() {
 }
 
 #[test]
-fn bookmarks_are_replaced_one_by_one_within_their_limit() {
+fn source_offsets_are_replaced_one_by_one_within_their_limit() {
     let mut sources = Sources::default();
     let mut set = |part, n_bytes| {
-        let bookmarks = [(part, vec![0; n_bytes].into())].into();
-        sources.advance("shop".to_owned(), Source { position: 1, bookmarks })
+        let source_offsets = [(part, vec![0; n_bytes].into())].into();
+        sources.advance("shop".to_owned(), Source { position: 1, source_offsets })
     };
-    let half = ALL_BOOKMARKS_BYTES_MAX / 2;
+    let half = ALL_SOURCE_OFFSETS_BYTES_MAX / 2;
     assert_eq!(
         [set(0, half), set(0, half), set(1, half), set(1, 3)],
         [Ok(()), Ok(()), Err(Refused::TooManySources), Ok(())]
     );
-    let sizes = sources.get("shop").unwrap().bookmarks.values().map(|it| it.len());
+    let sizes = sources.get("shop").unwrap().source_offsets.values().map(|it| it.len());
     assert_eq!(sizes.collect::<Vec<_>>(), [half, 3]);
 }

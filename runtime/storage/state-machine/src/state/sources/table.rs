@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::Refused;
-use tidings_types::limits::{ALL_BOOKMARKS_BYTES_MAX, SOURCES_MAX};
+use tidings_types::limits::{ALL_SOURCE_OFFSETS_BYTES_MAX, SOURCES_MAX};
 
-/// The number and the length before a bookmark in a checkpoint.
-const BOOKMARK_FIXED_BYTES: usize = 12;
+/// The number and the length before a source offset in a checkpoint.
+const SOURCE_OFFSET_FIXED_BYTES: usize = 12;
 
 /// How far the events of a source are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,13 +17,13 @@ pub struct Source {
     /// The position up to which the events are stored. It grows with each batch, from 0.
     pub position: u64,
     /// The notes of its reader on each of its parts. The state machine does not interpret them.
-    pub bookmarks: BTreeMap<u32, Bytes>,
+    pub source_offsets: BTreeMap<u32, Bytes>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sources {
     by_name: Arc<BTreeMap<String, Source>>,
-    bookmarks_bytes: usize,
+    source_offsets_bytes: usize,
 }
 
 impl Sources {
@@ -32,7 +32,7 @@ impl Sources {
         self.get(name).map_or(0, |it| it.position)
     }
 
-    /// A source's position with its bookmarks.
+    /// A source's position with its source offsets.
     pub fn get_or_default(&self, name: &str) -> Source {
         self.get(name).cloned().unwrap_or_default()
     }
@@ -41,13 +41,13 @@ impl Sources {
         self.by_name.get(name)
     }
 
-    /// Takes the new position of a source, and its changed bookmarks. An empty bookmark is removed.
+    /// Takes the new position of a source, and its changed source offsets. An empty source offset is removed.
     ///
     /// # Errors
-    /// If there is no room for them. Nothing is changed.
+    /// If there is no capacity for them. Nothing is changed.
     pub(crate) fn advance(&mut self, name: String, change: Source) -> Result<(), Refused> {
         let is_new = self.get(&name).is_none();
-        if self.bytes_after(&name, &change) > ALL_BOOKMARKS_BYTES_MAX
+        if self.bytes_after(&name, &change) > ALL_SOURCE_OFFSETS_BYTES_MAX
             || (is_new && self.by_name.len() >= SOURCES_MAX)
         {
             return Err(Refused::TooManySources);
@@ -58,22 +58,25 @@ impl Sources {
 
     fn bytes_after(&self, name: &str, change: &Source) -> usize {
         let known = self.get(name);
-        let size = |bookmark: &Bytes| BOOKMARK_FIXED_BYTES + bookmark.len();
-        let replaced = change.bookmarks.keys().filter_map(|part| known?.bookmarks.get(part));
-        let n_kept = self.bookmarks_bytes.saturating_sub(replaced.map(size).sum());
-        n_kept.saturating_add(change.bookmarks.values().filter(|it| !it.is_empty()).map(size).sum())
+        let size = |source_offset: &Bytes| SOURCE_OFFSET_FIXED_BYTES + source_offset.len();
+        let replaced =
+            change.source_offsets.keys().filter_map(|part| known?.source_offsets.get(part));
+        let n_kept = self.source_offsets_bytes.saturating_sub(replaced.map(size).sum());
+        n_kept.saturating_add(
+            change.source_offsets.values().filter(|it| !it.is_empty()).map(size).sum(),
+        )
     }
 
-    /// As [`Self::advance`], whatever the room. A move must not fail for the bookmarks of its few partitions.
+    /// As [`Self::advance`], whatever the capacity. A move must not fail for the source offsets of its few partitions.
     pub(crate) fn force(&mut self, name: String, change: Source) {
-        self.bookmarks_bytes = self.bytes_after(&name, &change);
+        self.source_offsets_bytes = self.bytes_after(&name, &change);
         let source = Arc::make_mut(&mut self.by_name).entry(name).or_default();
         source.position = change.position;
-        for (part, bookmark) in change.bookmarks {
-            if bookmark.is_empty() {
-                source.bookmarks.remove(&part);
+        for (part, source_offset) in change.source_offsets {
+            if source_offset.is_empty() {
+                source.source_offsets.remove(&part);
             } else {
-                source.bookmarks.insert(part, bookmark);
+                source.source_offsets.insert(part, source_offset);
             }
         }
     }

@@ -23,7 +23,7 @@ pub struct StepLoad {
     pub n_events: u64,
     pub n_bytes: u64,
     /// The memory from which on events without steps wait.
-    pub share_bytes: u64,
+    pub quota_bytes: u64,
 }
 
 /// Queries about durable steps.
@@ -61,7 +61,7 @@ impl<'a> StepQueries<'a> {
             group: found.name.clone(),
             n_events: found.steps.n_events() as u64,
             n_bytes: found.steps.n_bytes() as u64,
-            share_bytes: found.steps.share_bytes(&self.state.quota) as u64,
+            quota_bytes: found.steps.quota_bytes(&self.state.quota) as u64,
         });
         loads.collect()
     }
@@ -87,7 +87,7 @@ impl<'a> StepQueries<'a> {
     /// The steps of an event for a handler that has got it with this `identity`.
     ///
     /// # Errors
-    /// If the event is settled, or if its group has no room for its next step.
+    /// If the event is settled, or if its group has no capacity for its next step.
     pub fn open(
         self,
         group: GroupId,
@@ -96,7 +96,7 @@ impl<'a> StepQueries<'a> {
     ) -> Result<OpenSteps, StepRefused> {
         let found = self.unsettled_in(group, event)?;
         if !found.steps.may_open(event, &self.state.quota) {
-            return Err(StepRefused::NoRoom);
+            return Err(StepRefused::NoCapacity);
         }
         let steps = found.steps.of(event).to_vec();
         let published = found.dead_letters.redriven_original(event).cloned().and_then(only_event);
@@ -135,8 +135,8 @@ impl<'a> StepQueries<'a> {
             let n_bytes_max = n_bytes_max as u64;
             return Err(StepRefused::TooLarge { n_bytes: n_bytes as u64, n_bytes_max });
         }
-        if !found.steps.has_room(event, step.n_bytes(), &self.state.quota) {
-            return Err(StepRefused::NoRoom);
+        if !found.steps.has_capacity(event, step.n_bytes(), &self.state.quota) {
+            return Err(StepRefused::NoCapacity);
         }
         Ok(None)
     }

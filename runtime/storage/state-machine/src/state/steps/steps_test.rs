@@ -230,7 +230,7 @@ fn the_steps_of_an_event_are_limited() {
 }
 
 #[test]
-fn a_lack_of_room_stops_new_events_first_and_never_all_events() {
+fn a_lack_of_capacity_stops_new_events_first_and_never_all_events() {
     let mut state = with_events(999);
     create_group(&mut state, "other", &names("topic", 1)).unwrap();
     // These steps share their memory, and are not encoded.
@@ -245,17 +245,21 @@ fn a_lack_of_room_stops_new_events_first_and_never_all_events() {
         assert_eq!(add(&mut state, offset, "a"), NEW);
         offset += 1;
     }
-    assert_eq!(open(&state, offset, b"1"), Err(StepRefused::NoRoom));
+    assert_eq!(open(&state, offset, b"1"), Err(StepRefused::NoCapacity));
     assert!(open(&state, 1, b"1").is_ok());
 
-    // Events that have opened their steps before can use up the overdraft. Then only the largest event goes on.
-    let n_within_share = offset;
+    // Events that have opened their steps before can use up the burst allowance. Then only the largest event goes on.
+    let n_within_quota = offset;
     while add(&mut state, offset, "a") == NEW {
         offset += 1;
     }
-    assert!(offset > 2 * n_within_share);
-    assert_eq!(add(&mut state, 1, "b"), Err(StepRefused::NoRoom.into()));
-    assert_eq!(open(&state, 1, b"1"), Err(StepRefused::NoRoom), "a retry would repeat its call");
+    assert!(offset > 2 * n_within_quota);
+    assert_eq!(add(&mut state, 1, "b"), Err(StepRefused::NoCapacity.into()));
+    assert_eq!(
+        open(&state, 1, b"1"),
+        Err(StepRefused::NoCapacity),
+        "a retry would repeat its call"
+    );
     assert!(open(&state, 0, b"1").is_ok());
     assert_eq!(add(&mut state, 0, "c"), NEW);
     assert!(state.steps().free_bytes(GroupId::new(2)) > 0);

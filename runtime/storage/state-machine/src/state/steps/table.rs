@@ -2,9 +2,9 @@
 //!
 //! A refused record wastes a call that has happened, so the limits are staggered. Of the memory that other groups leave:
 //!
-//! - Events open their first step only within a quarter, the *share*.
-//! - Events that have begun go on within three quarters, the *overdraft*. A further attempt opens its steps only while
-//!   the overdraft has room for a step of any size.
+//! - Events open their first step only within a quarter, the *quota*.
+//! - Events that have begun go on within three quarters, the *burst allowance*. A further attempt opens its steps only while
+//!   the burst allowance has capacity for a step of any size.
 //! - The event with the largest steps may take the rest. So one event can always end, and make room for the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,32 +83,32 @@ impl StepTable {
     }
 
     /// The memory within which further events may open their steps.
-    pub(crate) const fn share_bytes(&self, quota: &Quota) -> usize {
+    pub(crate) const fn quota_bytes(&self, quota: &Quota) -> usize {
         (ALL_STEPS_BYTES_MAX - (quota.step_bytes() - self.n_bytes)) / 4
     }
 
-    /// The part of the share that is not used.
+    /// The part of the quota that is not used.
     pub(crate) const fn free_bytes(&self, quota: &Quota) -> usize {
-        self.share_bytes(quota).saturating_sub(self.n_bytes)
+        self.quota_bytes(quota).saturating_sub(self.n_bytes)
     }
 
     /// Whether an attempt of an event may open its steps, and so make a call.
     pub(crate) fn may_open(&self, event: TopicOffset, quota: &Quota) -> bool {
         if self.events.contains_key(&event) {
-            self.fits_overdraft(STEP_BYTES_MAX, quota) || self.is_largest(event)
+            self.fits_burst_allowance(STEP_BYTES_MAX, quota) || self.is_largest(event)
         } else {
             self.free_bytes(quota) > 0
         }
     }
 
     /// Whether an event may record a further step of this size.
-    pub(crate) fn has_room(&self, event: TopicOffset, n_bytes: usize, quota: &Quota) -> bool {
-        self.fits_overdraft(n_bytes, quota)
+    pub(crate) fn has_capacity(&self, event: TopicOffset, n_bytes: usize, quota: &Quota) -> bool {
+        self.fits_burst_allowance(n_bytes, quota)
             || (quota.step_bytes() + n_bytes <= ALL_STEPS_BYTES_MAX && self.is_largest(event))
     }
 
-    const fn fits_overdraft(&self, n_bytes: usize, quota: &Quota) -> bool {
-        self.n_bytes + n_bytes <= 3 * self.share_bytes(quota)
+    const fn fits_burst_allowance(&self, n_bytes: usize, quota: &Quota) -> bool {
+        self.n_bytes + n_bytes <= 3 * self.quota_bytes(quota)
     }
 
     /// Whether the steps of no other event take more memory.
@@ -119,7 +119,7 @@ impl StepTable {
     /// Adds a step.
     ///
     /// # Panics
-    /// If the memory of all groups has no room for it.
+    /// If the memory of all groups has no capacity for it.
     pub(crate) fn add(&mut self, event: TopicOffset, key_hash: u64, step: Step, quota: &mut Quota) {
         assert!(quota.reserve_steps(step.n_bytes()), "checked by the caller");
         self.n_bytes += step.n_bytes();

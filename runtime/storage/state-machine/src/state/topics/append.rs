@@ -15,8 +15,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::state::access::table::Credentials;
 use crate::state::duplicates::producers::SequenceCheck;
+use crate::state::duplicates::quota_sizes::QuotaId;
 use crate::state::duplicates::recent_ids::{IdOrigin, Run, runs};
-use crate::state::duplicates::share_sizes::Share;
 use crate::state::scheduled::table::is_readable;
 use crate::state::topics::table::Topics;
 use crate::state::{StateMachine, requests};
@@ -46,8 +46,8 @@ pub(crate) fn apply_records(
             Ok((offsets, duplicates.ok_or(Refused::ResultExpired { sequence })?))
         }),
         SequenceCheck::Next => {
-            let room = state.disk_shares.check_topic(records.topic, EventTiming::Immediate);
-            let answer = room.and_then(|()| accept_records(state, at, &records, effects));
+            let capacity = state.disk_quotas.check_topic(records.topic, EventTiming::Immediate);
+            let answer = capacity.and_then(|()| accept_records(state, at, &records, effects));
             let kept = answer.as_ref().map(|&(offsets, _)| offsets).map_err(Refused::clone);
             state.producers.record(producer, sequence, kept, state.ts_ms);
             answer
@@ -101,8 +101,8 @@ pub(crate) fn append_moved(
     effects: &mut Vec<Effect>,
 ) -> Offset {
     let first = state.topics.end(records.topic);
-    let share = || id_share(&state.topics, &state.credentials, records.topic);
-    state.recent_ids.remember(records, first, state.ts_ms, share);
+    let quota = || id_quota(&state.topics, &state.credentials, records.topic);
+    state.recent_ids.remember(records, first, state.ts_ms, quota);
     assign_offsets(state, at, records, &[], effects).first
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn assign_offsets(
         "each event gets an offset or is a duplicate"
     );
     if all.n_events > 0 {
-        // The share of the duplicates in the stored bytes is garbage. Compression is limited to a ratio that leaves each
+        // The quota of the duplicates in the stored bytes is garbage. Compression is limited to a ratio that leaves each
         // event some bytes, which its span needs.
         let n_bytes = uncompressed_bytes * records.stored_bytes() / records.n_bytes();
         let size = EventsSize {
@@ -149,8 +149,8 @@ pub(crate) fn assign_offsets(
     all
 }
 
-/// The share of the recent ids towards which those of a topic count: that of its publishers.
-fn id_share(topics: &Topics, credentials: &Credentials, topic: TopicId) -> Share {
+/// The quota of the recent ids towards which those of a topic count: that of its publishers.
+fn id_quota(topics: &Topics, credentials: &Credentials, topic: TopicId) -> QuotaId {
     let topic = &topics.get(topic).expect("the section was checked").name;
     let publishers = credentials.iter().filter(|(_, it)| it.permissions.may_publish(topic));
     publishers.fold(0, |seed, (name, _)| xxh3_64_with_seed(name.as_str().as_bytes(), seed))
@@ -163,14 +163,14 @@ pub(crate) fn admit_ids(
     emitter: Option<GroupId>,
     first: Offset,
 ) -> Vec<Duplicate> {
-    let share = || id_share(&state.topics, &state.credentials, records.topic);
+    let quota = || id_quota(&state.topics, &state.credentials, records.topic);
     // An event from another cell names its emitter only in its source, which is compared anyway.
     let ownership = state.topics.ownership_of(records.topic).map(Arc::as_ref);
     let emitter = if ownership.is_some() { None } else { emitter };
     let ownership = if records.is_scheduled() { None } else { ownership };
     let origin = IdOrigin { emitter, ownership };
     let mut n_added_bytes = 0;
-    let has_room = |event: &Event| {
+    let has_capacity = |event: &Event| {
         // Another cell has acknowledged an event from the broker, so only its answer can be refused.
         let Some(address) = event.reply_address() else { return true };
         if records.is_scheduled() || event.is_from_broker() {
@@ -179,7 +179,15 @@ pub(crate) fn admit_ids(
         let Some(&group) = state.group_ids.get(address.group) else { return true };
         state.requests.admits(address.caller, group, &mut n_added_bytes)
     };
-    state.recent_ids.admit(records, origin, first, state.ts_ms, &state.requests, share, has_room)
+    state.recent_ids.admit(
+        records,
+        origin,
+        first,
+        state.ts_ms,
+        &state.requests,
+        quota,
+        has_capacity,
+    )
 }
 
 /// Runs [`check_records`], and checks that the topic of the section exists and is not internal.

@@ -25,7 +25,7 @@ pub(crate) fn create_topic(
     if let Some(topic) = state.topics.id(&name) {
         return Ok(CommandReply::Topic { topic, is_new: false });
     }
-    if !state.topics.has_room_for(1) {
+    if !state.topics.has_capacity_for(1) {
         return Err(Refused::TooManyTopics);
     }
     let topic = state.topics.create(name.clone());

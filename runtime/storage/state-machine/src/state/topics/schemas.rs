@@ -12,8 +12,8 @@ use tidings_types::limits::{
     SCHEMA_VERSIONS_MAX,
 };
 use tidings_types::name::CredentialName;
+use tidings_types::quota::{Quota, QuotaExceeded, Usage};
 use tidings_types::schema::RegisteredSchema;
-use tidings_types::share::{Share, ShareExceeded, Usage};
 
 /// The schemas of each topic that has any, the newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,20 +50,20 @@ impl Schemas {
         Ok(())
     }
 
-    /// Checks that a schema fits into the share of the credential that registers it.
-    pub(crate) fn check_share(
+    /// Checks that a schema fits into the quota of the credential that registers it.
+    pub(crate) fn check_quota(
         &self,
         credential: &CredentialName,
         topic: Option<TopicId>,
         schema: &RegisteredSchema,
-    ) -> Result<(), ShareExceeded> {
+    ) -> Result<(), QuotaExceeded> {
         let is_own = |it: &RegisteredSchema| it.credential.as_ref() == Some(credential);
         let usage = Usage::of(self.0.values().flatten().map(|it| (is_own(it), it.held_bytes())));
         let freed =
             topic.and_then(|topic| displaced(self.of(topic), schema)).filter(|it| is_own(it));
         let n_added =
             schema.held_bytes().saturating_sub(freed.map_or(0, RegisteredSchema::held_bytes));
-        Share::SchemaBytes.check(ALL_SCHEMA_BYTES_MAX, usage, n_added)
+        Quota::SchemaBytes.check(ALL_SCHEMA_BYTES_MAX, usage, n_added)
     }
 
     /// Makes a checked schema the newest version. Returns `false` if it was that already.

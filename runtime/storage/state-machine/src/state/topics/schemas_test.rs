@@ -52,7 +52,7 @@ fn each_owner_keeps_its_newest_versions() {
 }
 
 #[test]
-fn one_owner_cannot_use_up_the_room_of_the_others() {
+fn one_owner_cannot_use_up_the_capacity_of_the_others() {
     let mut state = with_events(1);
     let largest = "x".repeat(SCHEMA_BYTES_MAX);
     let refused = register(&mut state, publisher("0"), "a.v1", &format!("{largest}x"));

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each accepted section adds a span. Beyond [`TOPIC_SPANS_MAX`], the two neighbours merge that have the
-//! smallest share of the topic's bytes and time. Retention deletes whole spans, so it keeps a few percent
+//! smallest quota of the topic's bytes and time. Retention deletes whole spans, so it keeps a few percent
 //! more than its limits ask for, and never less.
 //!
 //! Retention protects the disk, so bytes are counted as they are stored. The uncompressed size is only shown.
@@ -102,7 +102,7 @@ impl Spans {
         let smallest = pairs.min_by_key(|&(idx, (older, newer))| {
             let n_bytes = newer.end_bytes - self.bytes_before(idx);
             let n_ms = newer.newest_ms - older.oldest_ms;
-            // Both shares are multiplied by both totals.
+            // Both quotas are multiplied by both totals.
             (u128::from(n_bytes) * u128::from(all_ms)).max(u128::from(n_ms) * u128::from(all_bytes))
         });
         let Some((idx, _)) = smallest else { return };

@@ -27,9 +27,9 @@ pub(crate) struct Topic {
     pub(crate) spans: Spans,
     /// Offsets from `start` on that are gaps in the archive, as a leader has last measured them.
     pub(crate) n_removed: u64,
-    /// The credential towards whose share it counts.
+    /// The credential towards whose quota it counts.
     pub(crate) creator: Option<CredentialName>,
-    /// The outbox towards whose share it counts, if that has no credential.
+    /// The outbox towards whose quota it counts, if that has no credential.
     pub(crate) outbox: Option<GroupName>,
     /// Whether the cells divide its keys.
     pub(crate) is_shared: bool,
@@ -99,13 +99,13 @@ impl Topics {
     }
 
     /// Whether the limit allows this many more topics.
-    pub(crate) fn has_room_for(&self, n_topics: usize) -> bool {
+    pub(crate) fn has_capacity_for(&self, n_topics: usize) -> bool {
         self.by_id.len() + n_topics <= TOPICS_MAX
     }
 
     /// Creates a topic. The caller has checked the name and the limit.
     pub(crate) fn create(&mut self, name: TopicName) -> TopicId {
-        assert!(self.has_room_for(1), "checked by the caller");
+        assert!(self.has_capacity_for(1), "checked by the caller");
         debug_assert!(DataKind::of_topic(&name).is_some(), "{name} needs a kind of data");
         let id = TopicId::new(self.last.get() + 1);
         self.last = id;

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_torn_line_does_not_damage_the_next_entry() {
+    fn a_torn_line_does_not_corrupt_the_next_entry() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), "\n{\"entry\":\"ackno").unwrap();
         let entry = Entry::Acknowledged { job: 7 };

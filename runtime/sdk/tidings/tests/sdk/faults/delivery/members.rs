@@ -267,7 +267,7 @@ mod slow {
         let (_, took) = run("probes", 160).await;
         assert!((1..=1 + took as usize).contains(&defect.n_failed.load(Relaxed)));
         defect.is_present.store(false, Relaxed);
-        run("mended", 240).await;
+        run("fixed", 240).await;
         assert!(defect.n_passed.load(Relaxed) > 40, "it gets its share again");
         assert!(platform.named_by(ProblemKind::MemberFailing).await.is_empty());
     }

@@ -1,0 +1,138 @@
+//! The leader's check of a success that asks or answers a ticket, before it goes to the log.
+//!
+//! The log would take such a success, and the requests or the answer would have no effect. The leader turns it into a
+//! failed attempt instead, so that nothing is lost and operators see the reason.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use thiserror::Error;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::emitted_asks::{EmittedAsk, asks_in};
+use tidings_types::layout::records::{FLAG_ASK, FLAG_REPLY, Records, has_flag};
+use tidings_types::layout::reply::answered_ticket;
+use tidings_types::offset::TopicOffset;
+
+use crate::state::asks::queries::AskQueries;
+use crate::state::requests::queries::TicketState;
+
+/// Why a success must not be committed now.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Rejection {
+    #[error("an ask is malformed, or one of its requests breaks a limit of events")]
+    Malformed,
+    #[error("only the handlers of a stateful service can ask")]
+    NotStateful,
+    #[error("the asked service {group} does not exist; start it")]
+    NoSuchGroup { group: String },
+    #[error("the asked service {group} does not read the topic {topic}")]
+    NotSubscribed { group: String, topic: String },
+    #[error(
+        "the ticket of the service {asked} does not name the service {group}, which has answered it"
+    )]
+    NotNamed { group: String, asked: String },
+    #[error("the service {asked} has not committed the answered ticket yet")]
+    Unsettled { asked: String },
+    #[error(
+        "the open asks of the service have used up its quota of {} KiB of memory; capacity returns when they are answered",
+        .quota_bytes >> 10
+    )]
+    TooManyAsks { quota_bytes: usize },
+    #[error(
+        "the state of the service has no capacity for an ask; `tidings status` says how to free space"
+    )]
+    StateFull,
+}
+
+impl Rejection {
+    /// Whether it is no fault of the event, so that its failure uses no attempt.
+    pub const fn is_temporary(&self) -> bool {
+        matches!(self, Self::Unsettled { .. } | Self::TooManyAsks { .. } | Self::StateFull)
+    }
+}
+
+impl AskQueries<'_> {
+    /// Checks the sections that a handler of a group has emitted for an event. `capacity_bytes` gives the
+    /// [capacity of its state](crate::DiskQueries::state_capacity_bytes). Sections without asks and replies are not read.
+    ///
+    /// # Errors
+    /// The first reason why the success must wait.
+    pub fn check_success(
+        self,
+        group: GroupId,
+        event: TopicOffset,
+        sections: &[Bytes],
+        capacity_bytes: impl FnOnce() -> u64,
+    ) -> Result<(), Rejection> {
+        if !sections.iter().any(|section| has_flag(section, FLAG_ASK | FLAG_REPLY)) {
+            return Ok(());
+        }
+        // A member repeats its successes until they are confirmed, so this one may be committed already.
+        let found = self.state.groups.get(&group);
+        let found =
+            found.filter(|it| it.check_open(event.topic, event.offset, &self.state.topics).is_ok());
+        let Some(found) = found else { return Ok(()) };
+        let sections: Vec<_> = sections.iter().cloned().flat_map(Records::parse).collect();
+        for ticket in sections.iter().filter_map(answered_ticket) {
+            match self.state.requests().ticket_state(group, &ticket) {
+                TicketState::NotNamed(asked) => {
+                    let group = found.name.to_string();
+                    return Err(Rejection::NotNamed { group, asked: self.group_text(asked) });
+                }
+                TicketState::Unsettled(asked) => {
+                    return Err(Rejection::Unsettled { asked: self.group_text(asked) });
+                }
+                _ => {}
+            }
+        }
+        if !sections.iter().any(Records::is_ask) {
+            return Ok(());
+        }
+        let totals = found.state.ok_or(Rejection::NotStateful)?;
+        self.check_receivers(&asks_in(&sections).ok_or(Rejection::Malformed)?)?;
+        let is_asked = self.state.requests().is_asked(group, event);
+        if !self.state.asks.has_capacity(group, is_asked) {
+            let quota_bytes = self.state.asks.quota_bytes(group, is_asked);
+            return Err(Rejection::TooManyAsks { quota_bytes });
+        }
+        // An ask waits only for rows that leave the limit without its handler. Complete asks need handlers of this
+        // group, and an open ask may need the answer of this very handler.
+        let open_bytes = if is_asked { 0 } else { self.state.asks.stored_bytes.of(&group) as u64 };
+        let is_at_limit = found.state_bytes_max.is_some_and(|it| totals.n_bytes + open_bytes >= it);
+        if is_at_limit || capacity_bytes() == 0 { Err(Rejection::StateFull) } else { Ok(()) }
+    }
+
+    /// Checks that each request of these asks will reach a handler.
+    fn check_receivers(self, asks: &[EmittedAsk]) -> Result<(), Rejection> {
+        let mut receivers = BTreeSet::<(&str, TopicId)>::new();
+        for EmittedAsk { ask, direct } in asks {
+            let direct =
+                direct.iter().filter_map(|it| Some((it.event.reply_address()?.group, it.topic)));
+            receivers
+                .extend(direct.chain(ask.queued.iter().map(|it| (it.group.as_str(), it.topic))));
+        }
+        for (name, topic) in receivers {
+            let topic_text = || {
+                let found = self.state.topics.get(topic);
+                found.map_or_else(|| topic.to_string(), |it| it.name.shown().to_owned())
+            };
+
+            let Some(group) =
+                self.state.group_ids.get(name).and_then(|id| self.state.groups.get(id))
+            else {
+                return Err(Rejection::NoSuchGroup { group: name.to_owned() });
+            };
+            if !group.subscriptions.contains_key(&topic) {
+                return Err(Rejection::NotSubscribed {
+                    group: name.to_owned(),
+                    topic: topic_text(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn group_text(self, group: GroupId) -> String {
+        self.state.groups.get(&group).map_or_else(|| group.to_string(), |it| it.name.to_string())
+    }
+}
