@@ -21,8 +21,7 @@ use crate::cluster::{
 use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
-use crate::messages::rpc::{Rpc, RpcRequest};
-use crate::rpc;
+use crate::messages::rpc::{Rpc, RpcRequest, rpc};
 use crate::status::condition::LastError;
 use crate::status::summary::ServiceSummary;
 

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidings_types::codec::{self, DecodeError};
 
-/// A request to another process. Implement it with [`rpc!`](crate::rpc).
+/// A request to another process. Implement it with [`rpc!`].
 pub trait Rpc: Serialize + DeserializeOwned + Sync {
     /// Identifies the RPC on the wire, so it must be unique.
     const NAME: &str;
@@ -46,6 +46,7 @@ macro_rules! rpc {
         }
     };
 }
+pub use rpc;
 
 /// An encoded [`Rpc`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

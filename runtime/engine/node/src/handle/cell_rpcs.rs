@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::{CancelError, CancelRequest, Cancelled, WaitEnd};
-use tidings_actors::rpc;
+use tidings_actors::messages::rpc::rpc;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Channel, Serial};
 use tidings_types::name::{GroupName, TopicName};

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::Cancelled;
 use tidings_actors::error::CommandError;
-use tidings_actors::rpc;
+use tidings_actors::messages::rpc::rpc;
 use tidings_api::{
     AuditRecord, CellStatusInfo, EraseInfo, EraseRequest, ErasureList, KeyStateInfo, MoveInfo,
     ScheduleInfo, SeekInfo, StateEditInfo,
