@@ -78,15 +78,21 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
 
 /// Names that the project used before 0.1, what to write instead, and the files that may use them
 /// in another sense. They are searched in all texts, tests included, and inside identifiers.
-const RETIRED: [(&str, &str, &[&str]); 5] = [
+const RETIRED: [(&str, &str, &[&str]); 11] = [
     ("lane", "key queue", &[]),
     ("seat", "inbox or permit", &[]),
     ("crew", "member workers", &[]),
+    ("overdraft", "burst allowance", &[]),
+    ("standstill", "stall", &[]),
+    ("conceal", "redact", &[]),
+    ("objection", "rejection", &[]),
+    ("entrance", "ingress topic", &[]),
+    ("bookmark", "source offset", &[]),
     ("desk", "context", &[]),
     ("letter", "dead letter", &["runtime/base/schema/", "tests/accept/schemas/"]),
 ];
 
-/// The words of the HTTP API and of the code that users do not meet, and the words that they meet instead.
+/// The words of the engine that users do not meet, and the words that they meet instead.
 const INTERNAL_WORDS: [(&str, &str); 3] =
     [("group", "service"), ("consumer", "service or handler"), ("member", "instance")];
 
@@ -183,9 +189,10 @@ const BANNED_IN_LIBRARIES: [(&str, &str); 6] = [
 fn modules_form_no_cycle() {
     let mut wrong = Vec::new();
     let mut n_edges = 0;
+    let sources = sources();
     for folder in crate_folders() {
-        let is_of = |source: &Source| source.krate == folder && !source.is_test;
-        let files: Vec<_> = sources().into_iter().filter(is_of).collect();
+        let is_of = |source: &&Source| source.krate == folder && !source.is_test;
+        let files: Vec<_> = sources.iter().filter(is_of).collect();
         let modules: BTreeSet<_> = files.iter().map(|source| source.module.clone()).collect();
         let mut fine = Graph::new();
         let mut coarse = Graph::new();
@@ -734,10 +741,10 @@ fn retired_names_stay_out() {
         let mut previous = String::new();
         // The rules for names speak of the alphabet.
         for word in words(&text.replace("letters, digits", "")) {
-            for (retired, instead, places) in RETIRED {
-                let is_it = word.strip_suffix('s').unwrap_or(&word) == retired;
+            let singular = word.strip_suffix('s').unwrap_or(&word);
+            if let Some(&(retired, instead, places)) = RETIRED.iter().find(|it| it.0 == singular) {
                 let is_allowed = places.iter().any(|place| name.starts_with(place));
-                if is_it && !is_allowed && !(retired == "letter" && previous == "dead") {
+                if !(is_allowed || retired == "letter" && previous == "dead") {
                     wrong.push(format!("{name}: {word} is retired; write {instead}"));
                 }
             }

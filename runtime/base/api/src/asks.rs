@@ -21,7 +21,7 @@ pub struct ReplyLaterRequest {
     pub within_ms: u64,
     /// At most 8 further services that may answer. The service of the handler always may.
     #[serde(default, deserialize_with = "null_as_default")]
-    pub svc__s: Vec<String>,
+    pub services: Vec<String>,
 }
 
 /// The reply to the request of a ticket.
@@ -67,7 +67,7 @@ pub struct AskRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AskedEvent {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub svc__: GroupName,
+    pub service: GroupName,
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub topic: TopicName,
     #[serde(rename = "type")]
@@ -110,7 +110,7 @@ pub struct AnswerInfo {
     pub index: u32,
     /// The service that was asked.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub svc__: Option<String>,
+    pub service: Option<String>,
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
     /// The key of the request, which is empty if it has none.
@@ -210,7 +210,7 @@ impl From<AnswerItem> for AnswerInfo {
             json_text(&payload, &[]).and_then(|text| serde_json::from_str(text).ok());
         Self {
             index: idx,
-            svc__: Some(group),
+            service: Some(group),
             kind: Some(kind),
             key: Some(String::from_utf8_lossy(&key).into_owned()),
             data_base64: data.is_none().then(|| STANDARD.encode(&payload)),

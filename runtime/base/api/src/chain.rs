@@ -51,7 +51,7 @@ pub struct ChainEventInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CauseInfo>,
     /// The state of the event in each service that subscribes to the topic. Their `emitted` is empty.
-    pub svc__s: Vec<ServiceDeliveryInfo>,
+    pub services: Vec<ServiceDeliveryInfo>,
 }
 
 /// The request that an event of a chain is.
@@ -59,7 +59,7 @@ pub struct ChainEventInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainRequestInfo {
     /// The service that is asked.
-    pub svc__: String,
+    pub service: String,
     /// Set while the request waits for a reply to its ticket: when that ticket expires, RFC 3339.
     pub ticket_expires_at: Option<String>,
 }
@@ -82,7 +82,7 @@ pub struct ChainAnswersInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PendingTimerInfo {
-    pub svc__: String,
+    pub service: String,
     pub name: String,
     /// When it fires, RFC 3339.
     pub due_at: String,
@@ -95,7 +95,7 @@ pub struct CauseInfo {
     /// The index of the cause in the events of the chain. It is smaller than the index of the event.
     pub index: usize,
     /// The service whose handler emitted the event, or set the timer.
-    pub svc__: String,
+    pub service: String,
     /// How long after its cause the event was stored, in milliseconds.
     pub after_ms: u64,
 }

@@ -22,7 +22,7 @@ pub struct OverviewInfo {
     pub problems: Vec<ProblemInfo>,
     pub nodes: Vec<NodeInfo>,
     pub topics: Vec<TopicInfo>,
-    pub svc__s: Vec<ServiceInfo>,
+    pub services: Vec<ServiceInfo>,
     pub bridges: Vec<BridgeInfo>,
     pub instances: Vec<InstanceInfo>,
     /// The cell that the cluster is, if it shares topics with other clusters.
@@ -177,9 +177,10 @@ pub struct ProblemInfo {
     pub error: Option<String>,
     /// When the problem began, RFC 3339.
     pub since: Option<String>,
+    /// The service's name without a broadcast suffix: `users` for `users.n1`.
     pub base_service: Option<String>,
     /// The service for which the command is.
-    pub svc__: Option<String>,
+    pub service: Option<String>,
     pub node: Option<String>,
     /// A command that helps. It neither deletes data nor delivers settled events again.
     pub command: String,
@@ -291,7 +292,7 @@ pub struct IncidentInfo {
     pub kind: IncidentKind,
     /// The node that noticed it.
     pub node: String,
-    pub svc__: Option<String>,
+    pub service: Option<String>,
     pub message: String,
 }
 
@@ -331,7 +332,7 @@ pub struct HistoryInfo {
     /// Published events per second, by topic.
     pub topics: BTreeMap<String, Vec<f64>>,
     /// Lag, by service.
-    pub svc__s: BTreeMap<String, Vec<u64>>,
+    pub services: BTreeMap<String, Vec<u64>>,
 }
 
 /// Sums over all topics and services.
@@ -391,7 +392,7 @@ pub struct StatusInfo {
     /// Number of topics.
     pub topics: u64,
     /// Number of services.
-    pub svc__s: u64,
+    pub services: u64,
 }
 
 /// The lost cluster from which a cluster comes, and how far its erasures and revocations were applied.

@@ -15,7 +15,7 @@ use crate::steps::{StepInfo, StepsChoice};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeadLetterInfo {
-    pub svc__: String,
+    pub service: String,
     pub topic: String,
     pub reason: DeadLetterReason,
     /// Text of the last error.
@@ -105,7 +105,7 @@ pub struct RedriveInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DeadLetterQuery {
-    pub svc__: Option<String>,
+    pub service: Option<String>,
     pub topic: Option<String>,
     #[serde(rename = "type")]
     pub kind: Option<String>,

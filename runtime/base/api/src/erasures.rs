@@ -19,7 +19,7 @@ pub struct EraseRequest {
     pub topics: Option<Vec<String>>,
     /// The services whose state and timers are erased, also as patterns. The default is the services that read the topics.
     /// An empty list is refused.
-    pub svc__s: Option<Vec<String>>,
+    pub services: Option<Vec<String>>,
     /// Also erases events that a service has not handled yet. Otherwise such events refuse the erasure.
     #[serde(default, deserialize_with = "null_as_default")]
     pub discard_unhandled: bool,
@@ -58,7 +58,7 @@ pub struct EraseInfo {
     /// The selected topics.
     pub topics: Vec<String>,
     /// The selected services that keep state.
-    pub svc__s: Vec<String>,
+    pub services: Vec<String>,
     /// The places at brokers that have events of the selected topics. They are not erased.
     pub at_broker: Vec<BrokerCopyInfo>,
     /// The reports of bridges about messages whose key could not be read. They may have data of the keys, and are not
@@ -79,7 +79,7 @@ impl EraseInfo {
     pub fn add(&mut self, later: Self) {
         for found in later.found {
             let is_same = |it: &&mut ErasedCount| {
-                (&it.kind, &it.topic, &it.svc__) == (&found.kind, &found.topic, &found.svc__)
+                (&it.kind, &it.topic, &it.service) == (&found.kind, &found.topic, &found.service)
             };
             match self.found.iter_mut().find(is_same) {
                 Some(known) => known.count += found.count,
@@ -93,7 +93,7 @@ impl EraseInfo {
         unite(&mut self.at_broker, later.at_broker);
         unite(&mut self.unknown_keys, later.unknown_keys);
         unite(&mut self.topics, later.topics);
-        unite(&mut self.svc__s, later.svc__s);
+        unite(&mut self.services, later.services);
         self.keys += later.keys;
         self.searched += later.searched;
         self.id = later.id;
@@ -162,7 +162,7 @@ pub struct UnknownKeyInfo {
 pub struct ErasedCount {
     pub kind: ErasedKind,
     pub topic: Option<String>,
-    pub svc__: Option<String>,
+    pub service: Option<String>,
     pub count: u64,
 }
 

@@ -324,7 +324,7 @@ pub struct DeliveryHistoryInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<RelatedEventInfo>,
     /// The state of the event in each service that subscribes to the topic.
-    pub svc__s: Vec<ServiceDeliveryInfo>,
+    pub services: Vec<ServiceDeliveryInfo>,
     /// The facts that the history cannot show, and why. It is empty if the history is complete.
     pub note: String,
 }
@@ -352,7 +352,8 @@ pub struct RelatedEventInfo {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceDeliveryInfo {
-    pub svc__: String,
+    pub service: String,
+    /// The service's name without a broadcast suffix: `users` for `users.n1`.
     pub base_service: String,
     pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.

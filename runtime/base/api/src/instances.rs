@@ -36,9 +36,9 @@ pub struct InstanceInfo {
     pub state: InstanceState,
     /// When the instance started, RFC 3339.
     pub started_at: Option<String>,
-    /// The services of which it is a member.
+    /// The services that it has joined.
     pub joined_services: Vec<String>,
-    /// Its services, including services that have not joined their services.
+    /// Its services, including those that have not joined yet.
     pub services: Vec<InstanceServiceInfo>,
     /// Its latest failed attempt, crash of a worker, or refusal by the cluster.
     pub last_error: Option<String>,
@@ -75,7 +75,7 @@ open_enum! {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct InstanceServiceInfo {
-    pub svc__: String,
+    pub service: String,
     pub state: SupervisorState,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,

@@ -68,9 +68,9 @@ pub struct ClientRequest {
     pub host: String,
     #[serde(default, deserialize_with = "null_as_default")]
     pub pid: u32,
-    /// The services of all services of the process. The instance is ready once it has asked for events of all of them.
+    /// All services in the process. The instance is ready once it has asked for events of all of them.
     #[serde(default, deserialize_with = "null_as_default")]
-    pub svc__s: BTreeSet<String>,
+    pub services: BTreeSet<String>,
     /// How long the process waits for its handlers when it stops. `tidings restart` gives it that time.
     pub drain_timeout_ms: Option<u64>,
 }
@@ -111,8 +111,8 @@ pub enum ClientState {
 pub struct LeaseInfo<E = Box<RawValue>> {
     /// The instance of the client, such as `i7`.
     pub instance: String,
-    /// The service whose events these are. For a broadcast service, this is the client's own service.
-    pub svc__: String,
+    /// The service whose events these are. For a broadcast service, the name includes the client's suffix.
+    pub service: String,
     /// The wall time of the cluster, in milliseconds since 1970.
     pub now_ms: u64,
     /// Whether a broadcast service still has events from before its start, or from a time in which its client was

@@ -185,7 +185,7 @@ routes! {
         /// List the erasures whose bytes some node has not wiped yet.
         ListErasures() = GET "/v1/erasures" for Viewer, query ErasureQuery => 200, json ErasureList;
     }
-    "services" {
+    "supervisors" {
         /// Show the cluster's supervision tree: each service's supervisor on each node and instance.
         ListSupervisors() = GET "/v1/supervisors" for Viewer => 200, json Vec<SupervisorInfo>;
         /// Show one service's supervisors on all nodes and instances.
@@ -332,11 +332,11 @@ impl Publish {
 }
 
 impl Route {
-    /// Its `action` in audit records: `pause service` for `PauseService`, because users know a service as a service.
+    /// Its `action` in audit records: `pause service` for `PauseService`.
     pub fn action(self) -> String {
         let spaced =
             |it: char| it.is_uppercase().then_some(' ').into_iter().chain(it.to_lowercase());
-        format!("{self:?}").replace("Service", "Service").chars().flat_map(spaced).skip(1).collect()
+        format!("{self:?}").chars().flat_map(spaced).skip(1).collect()
     }
 }
 

@@ -17,8 +17,8 @@ pub struct ScheduleInfo {
     /// The expression in English.
     pub description: String,
     pub zone: String,
-    /// The service whose service declares it. `None` for the schedule of an operator.
-    pub svc__: Option<String>,
+    /// The service that declares it. `None` for the schedule of an operator.
+    pub service: Option<String>,
     pub topic: String,
     #[serde(rename = "type")]
     pub kind: String,

@@ -15,7 +15,7 @@ pub struct TopicTypesInfo {
     pub topic: String,
     /// The owners of publishers' schemas, and the publishers that the running nodes have seen.
     pub publishers: Vec<String>,
-    /// The services that read the topic. The services of a broadcast service appear as that service.
+    /// The services that read the topic. A broadcast service appears once.
     pub consumers: Vec<String>,
     /// The event types of the topic, by name. A type without a schema is missing if all its services read several topics.
     pub types: Vec<TopicTypeInfo>,
@@ -38,7 +38,7 @@ pub struct TopicTypeInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = RegisteredSchema))]
 pub struct SchemaInfo {
     pub role: SchemaRole,
-    /// The name of a service, a credential or a service, or `http` for operators.
+    /// The name of a service or a credential, or `http` for operators.
     pub owner: String,
     /// Whether it is the version that its owner has registered last.
     pub is_newest: bool,
@@ -70,7 +70,7 @@ pub struct JsonSchema(pub Box<RawValue>);
 #[serde(deny_unknown_fields)]
 pub struct RegisterQuery {
     /// The schema describes the events that this service can decode.
-    pub svc__: Option<String>,
+    pub service: Option<String>,
     /// Registers it in all cells. A service leaves this out, so that it can start while another cell is down.
     #[serde(default)]
     pub all_cells: bool,

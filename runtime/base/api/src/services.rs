@@ -14,9 +14,9 @@ use crate::supervisors::{SupervisorState, WorkersState};
 #[serde(default)]
 pub struct ServiceInfo {
     pub name: String,
-    /// The service without its node: `users` for the service `users.n1`.
+    /// The name without a broadcast service's process suffix: `users` for `users.n1`.
     pub base_service: String,
-    /// The owner of a broadcast service's service: a node (`n1`), an instance (`i7`), or the data directory of
+    /// The process that this entry of a broadcast service belongs to: a node (`n1`), an instance (`i7`), or the data directory of
     /// an instance (`d` and 16 digits).
     pub node: Option<String>,
     pub state: ServiceState,
@@ -90,7 +90,7 @@ pub struct ServiceInfo {
 }
 
 open_enum! {
-    /// The state of a service. Unless it is paused, this is the state of its service where that works best.
+    /// The state of a service. Unless it is paused, this is the state of its healthiest supervisor.
     pub enum ServiceState {
         Starting = "starting",
         Running = "running",
@@ -104,7 +104,7 @@ open_enum! {
     }
 }
 
-/// Each state of a service is a state of a service.
+/// Every supervisor state is also a service state.
 impl From<&SupervisorState> for ServiceState {
     fn from(state: &SupervisorState) -> Self {
         state.as_str().into()
@@ -153,7 +153,7 @@ pub struct EventTypeInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ForgetInfo {
-    pub svc__: String,
+    pub service: String,
     /// The topics and patterns for which the type is forgotten.
     pub topics: Vec<String>,
     #[serde(rename = "type")]

@@ -10,7 +10,7 @@ use crate::open_enum::open_enum;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct SupervisorInfo {
-    pub svc__: String,
+    pub service: String,
     pub node: String,
     /// `unreachable` if its node or instance does not answer. Its children are then unknown.
     pub state: WorkersState,

@@ -30,7 +30,7 @@ pub struct TopicInfo {
     pub broker: Option<String>,
     pub overrun: OverrunPolicy,
     /// Services that subscribe to the topic.
-    pub svc__s: Vec<String>,
+    pub services: Vec<String>,
     /// The services and clients that have published to the topic since their nodes started. A client over HTTP has the
     /// name of its credential, or else of its program. `http` stands for clients without a name, and for further
     /// clients once a node knows 32 publishers.

@@ -154,14 +154,15 @@ pub struct ResultsQuery {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventResultsInfo {
     pub offset: u64,
-    pub svc__s: Vec<ServiceResultInfo>,
+    pub services: Vec<ServiceResultInfo>,
 }
 
 /// The result of an event in one service, as in its delivery history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceResultInfo {
-    pub svc__: String,
+    pub service: String,
+    /// The service's name without a broadcast suffix: `users` for `users.n1`.
     pub base_service: String,
     pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.

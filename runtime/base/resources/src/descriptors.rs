@@ -130,7 +130,6 @@ impl Reserve {
     }
 
     fn lock(&self) -> MutexGuard<'_, Spares> {
-        // After a panic, at worst a spare descriptor is missing until the next refill.
         self.spares.lock()
     }
 }

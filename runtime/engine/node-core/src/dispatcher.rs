@@ -636,7 +636,7 @@ impl Dispatcher {
         let Clocks { cluster_ms: now_ms, mono_ms, wall_ms } = self.now;
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
-        let budget = self.pools.quota(others);
+        let budget = self.pools.share(others);
         found.scheduler.start_turn(now_ms, mono_ms, budget);
         let mut turn = TurnContext {
             group,

@@ -78,7 +78,7 @@ impl NodeMetrics {
         r.register("scheduled_events", text, self.scheduled_events.clone());
         r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());
         r.register("cancelled_events", "Events that were cancelled", self.cancelled_events.clone());
-        let help = "Events that retention deleted before the group handled them";
+        let help = "Events that retention deleted before the service handled them";
         r.register("lost_events", help, self.lost_events.clone());
         r.register("elections_won", "Elections that this node has won", self.elections_won.clone());
         let text = "1 while this node leads the shard";
@@ -88,7 +88,7 @@ impl NodeMetrics {
     /// Creates the counters of a group, because Prometheus does not see the first increase of a
     /// counter that did not exist before it.
     pub(crate) fn add_group(&self, group: String) {
-        let label = ServiceLabel { svc__: group };
+        let label = ServiceLabel { service: group };
         for counters in [&self.dead_letters, &self.cancelled_events, &self.lost_events] {
             drop(counters.get_or_create(&label));
         }
@@ -96,7 +96,7 @@ impl NodeMetrics {
 
     /// Removes the counters of a group that was removed.
     pub(crate) fn remove_group(&self, group: String) {
-        let label = ServiceLabel { svc__: group };
+        let label = ServiceLabel { service: group };
         for counters in [&self.dead_letters, &self.cancelled_events, &self.lost_events] {
             counters.remove(&label);
         }

@@ -97,7 +97,7 @@ impl Cluster {
         let found = timeout(Duration::from_secs(90), async {
             loop {
                 let overview = last.insert(self.nodes[0].admin.health().overview().await.unwrap());
-                let readers = overview.groups.iter().find(|it| it.name == group().as_str());
+                let readers = overview.services.iter().find(|it| it.name == group().as_str());
                 if readers.is_some_and(|readers| holds(readers, &overview.problems)) {
                     return overview.clone();
                 }
@@ -147,7 +147,7 @@ async fn a_node_with_blocked_threads_leaves_its_groups_until_they_run() {
     let problem = find(&found.problems, ProblemKind::HandlersBlocked).unwrap();
     assert_eq!(problem.title, "The handlers of n2 are blocked");
     assert!(problem.detail.contains("readers worker"), "{problem:?}");
-    assert_eq!(found.groups.iter().find(|it| it.name == "local.n2").unwrap().members, ["n2"]);
+    assert_eq!(found.services.iter().find(|it| it.name == "local.n2").unwrap().members, ["n2"]);
     assert!(
         cluster.nodes[1].admin.health().checks().iter().any(|it| it.check == "handlers" && !it.ok)
     );

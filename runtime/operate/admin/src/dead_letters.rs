@@ -210,7 +210,7 @@ impl DeadLetters<'_> {
         let original = dead_letter.original.and_then(only_event);
         let position = event.position(dead_letter.offset);
         Some(DeadLetterInfo {
-            svc__: group.to_string(),
+            service: group.to_string(),
             topic: self.reader.topic_text(dead_letter.topic),
             reason: dead_letter.reason.into(),
             message: dead_letter.message,

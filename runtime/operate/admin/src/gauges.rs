@@ -134,7 +134,7 @@ impl Gauges<'_> {
     }
 
     async fn refresh_node(self) {
-        let Ok(OverviewInfo { nodes, svc__s: groups, cell, .. }) =
+        let Ok(OverviewInfo { nodes, services: groups, cell, .. }) =
             self.admin.health().overview().await
         else {
             return;
@@ -170,7 +170,7 @@ impl Gauges<'_> {
     async fn refresh_groups(self, bridges: &Bridges) {
         let Ok(groups) = self.admin.groups().views().await else { return };
         let metrics = self.metrics;
-        let labels = groups.iter().map(|group| ServiceLabel { svc__: group.name.to_string() });
+        let labels = groups.iter().map(|group| ServiceLabel { service: group.name.to_string() });
         metrics.keep_groups(labels.clone().collect());
         let labelled: Vec<_> = labels.zip(&groups).collect();
         for (label, group) in &labelled {

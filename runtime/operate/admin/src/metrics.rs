@@ -26,7 +26,7 @@ use tidings_api::{
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ServiceLabel {
-    pub(crate) svc__: String,
+    pub(crate) service: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -47,14 +47,14 @@ pub(crate) struct CellLabel {
 /// Labels of a group's outcomes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct OutcomeLabel {
-    pub(crate) svc__: String,
+    pub(crate) service: String,
     pub(crate) outcome: &'static str,
 }
 
 /// Labels of the answers of a group to tickets that have done nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct MissedTicketLabel {
-    pub(crate) svc__: String,
+    pub(crate) service: String,
     pub(crate) reason: &'static str,
 }
 
@@ -271,7 +271,7 @@ type Sample = (Vec<(&'static str, String)>, u64);
 type GaugeOf<T> = (&'static str, &'static str, fn(&T) -> Vec<Sample>);
 
 const GROUP_GAUGES: [GaugeOf<ServiceInfo>; 4] = [
-    ("service_state", "1 for the state that the group has now", |group| {
+    ("service_state", "1 for the state that the service is in", |group| {
         vec![(vec![("state", group.state.to_string())], 1)]
     }),
     ("dead_letters_held", "Dead letters that wait for an operator", |it| plain(it.dead_letters)),

@@ -406,7 +406,7 @@ async fn causes_and_consequences_are_found() {
 
     let history = node.admin.deliveries().history(&first, true).await.unwrap();
     assert_eq!(history.caused_by, None);
-    let emitted = &history.groups[0].emitted;
+    let emitted = &history.services[0].emitted;
     assert_eq!(emitted.iter().map(|event| event.offset).collect::<Vec<_>>(), [1]);
     let history = node.admin.deliveries().history(&emitted[0].id, true).await.unwrap();
     let cause = history.caused_by.unwrap();

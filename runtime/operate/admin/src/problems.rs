@@ -80,7 +80,7 @@ pub(crate) fn problems(
                 | ProblemKind::CannotStart
                 | ProblemKind::Stopped
         );
-        is_of_task || problem.svc__.as_deref() != Some(SENDER_GROUP)
+        is_of_task || problem.service.as_deref() != Some(SENDER_GROUP)
     });
     // The problem of a node whose threads are all blocked names the handlers.
     let blocked = problems.iter().filter(|problem| problem.kind == ProblemKind::HandlersBlocked);
@@ -111,7 +111,7 @@ pub(crate) fn problems(
     }
     for paused in bridges.iter().filter(|it| it.state == BridgeState::Paused) {
         let group = Some(bridge_group(&paused.name));
-        problems.retain(|problem| problem.kind != ProblemKind::Retrying || problem.svc__ != group);
+        problems.retain(|problem| problem.kind != ProblemKind::Retrying || problem.service != group);
     }
     problems.extend(bridges.iter().flat_map(notes_on_bridge));
     sort(&mut problems);
@@ -303,7 +303,7 @@ fn of_service(
     let base = ProblemInfo {
         error: group.last_error.clone(),
         base_service: Some(service.to_owned()),
-        svc__: Some(group.name.clone()),
+        service: Some(group.name.clone()),
         command: format!("tidings service retrying {}", group.name),
         ..ProblemInfo::default()
     };
@@ -345,7 +345,7 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
         error: bridge.last_error.clone(),
         since: bridge.state_since.clone(),
         base_service: Some(group.clone()),
-        svc__: Some(group.clone()),
+        service: Some(group.clone()),
         command: format!("tidings bridge show {name}"),
         ..problem(Severity::Error, ProblemKind::Failing, format!("{group} is failing"))
     }
@@ -358,7 +358,7 @@ fn explain_paused_bridge(
     groups: &[ServiceInfo],
     bridges: &[BridgeInfo],
 ) {
-    let group = groups.iter().find(|group| problem.svc__.as_ref() == Some(&group.name));
+    let group = groups.iter().find(|group| problem.service.as_ref() == Some(&group.name));
     let Some(group) = group.filter(|it| it.paused_by == Some(PausedBy::Operator)) else {
         return;
     };
@@ -403,7 +403,7 @@ pub(crate) fn unread_sources(
                 group.name
             ),
             base_service: Some(group.name.clone()),
-            svc__: Some(group.name.clone()),
+            service: Some(group.name.clone()),
             command: "tidings bridge ls".to_owned(),
             ..problem(Severity::Warning, ProblemKind::NotRunning, format!("No node reads the source of {}", group.name))
         })
@@ -424,7 +424,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     let note = |kind, title: String, detail: &str| ProblemInfo {
         detail: detail.to_owned(),
         base_service: Some(group.clone()),
-        svc__: Some(group.clone()),
+        service: Some(group.clone()),
         command: format!("tidings bridge show {name}"),
         ..problem(Severity::Notice, kind, title)
     };

@@ -132,24 +132,24 @@ impl Recorder {
     }
 
     fn ticket_missed(&self, group: GroupId, name: String, why: MissedTicket, now: Duration) {
-        let labels = MissedTicketLabel { svc__: name, reason: reason_label(why) };
+        let labels = MissedTicketLabel { service: name, reason: reason_label(why) };
         self.metrics.missed_tickets.get_or_create(&labels).inc();
         let mut deliveries = self.deliveries.lock();
         let record = deliveries.of(group);
         record.missed_tickets.add(why, now);
-        record.metric_label = labels.svc__;
+        record.metric_label = labels.service;
     }
 
     fn remove_group(&self, group: GroupId) {
         let Some(record) = self.deliveries.lock().remove(group) else { return };
         for outcome in AttemptOutcome::KNOWN {
             let labels =
-                OutcomeLabel { svc__: record.metric_label.clone(), outcome: outcome.as_str() };
+                OutcomeLabel { service: record.metric_label.clone(), outcome: outcome.as_str() };
             self.metrics.attempts.remove(&labels);
             self.metrics.handler_seconds.remove(&labels);
         }
         for reason in REASONS.map(reason_label) {
-            let labels = MissedTicketLabel { svc__: record.metric_label.clone(), reason };
+            let labels = MissedTicketLabel { service: record.metric_label.clone(), reason };
             self.metrics.missed_tickets.remove(&labels);
         }
     }
@@ -232,7 +232,7 @@ impl Recorder {
             if n_outcomes == 0 {
                 continue;
             }
-            let labels = OutcomeLabel { svc__: group.to_owned(), outcome: label.as_str() };
+            let labels = OutcomeLabel { service: group.to_owned(), outcome: label.as_str() };
             self.metrics.attempts.get_or_create(&labels).inc_by(n_outcomes);
             if *label == AttemptOutcome::Ignored {
                 // No handler ran.

@@ -136,7 +136,7 @@ impl Schedules<'_> {
     pub async fn remove(self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
         let info = self.get(name).await?;
         let name = name.clone();
-        if let Some(group) = info.svc__.as_ref().and_then(|group| GroupName::new(group).ok()) {
+        if let Some(group) = info.service.as_ref().and_then(|group| GroupName::new(group).ok()) {
             let found = self.admin.groups().find(&group).await?;
             let ticks = EventFilter::of_ticks(&info.kind);
             let view = self.admin.cluster().view_of(Scope::group(&found.name)).await?;
@@ -172,7 +172,7 @@ impl Schedules<'_> {
             cron: timing.expression,
             description: cron.as_ref().map(Cron::describe).unwrap_or_default(),
             zone: timing.zone,
-            svc__: group,
+            service: group,
             topic: self.reader.topic_text(topic),
             kind: event.kind,
             key: event.key,

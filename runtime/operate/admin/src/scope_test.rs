@@ -94,7 +94,7 @@ async fn one_group_or_topic_is_described_as_in_the_list_also_while_a_node_is_dow
                 );
             }
             for listed in admin.topics().list().await.unwrap() {
-                assert_eq!((listed.publishers.len(), listed.groups.len()), (3, 1));
+                assert_eq!((listed.publishers.len(), listed.services.len()), (3, 1));
                 assert_eq!(
                     admin.topics().get(&TopicName::new(&listed.name).unwrap()).await,
                     Ok(listed)

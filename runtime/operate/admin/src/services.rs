@@ -107,7 +107,7 @@ impl Services<'_> {
         {
             return Err(FindError::NotFound { what: format!("running service {name}") });
         }
-        tree.sort_by(|a, b| service_of(&a.svc__).0.cmp(service_of(&b.svc__).0));
+        tree.sort_by(|a, b| service_of(&a.service).0.cmp(service_of(&b.service).0));
         Ok(tree)
     }
 
@@ -131,7 +131,7 @@ impl Services<'_> {
         }
         let n_listed = children.iter().filter(|child| child.is_worker()).count();
         Ok(SupervisorInfo {
-            svc__: group.to_owned(),
+            service: group.to_owned(),
             node: instance.to_owned(),
             state: WorkersState::from(&service.state),
             since_ms: age_ms,
@@ -220,7 +220,7 @@ impl Services<'_> {
 
 fn unreachable_supervisor(group: &str, process: &str) -> SupervisorInfo {
     SupervisorInfo {
-        svc__: group.to_owned(),
+        service: group.to_owned(),
         node: process.to_owned(),
         state: WorkersState::Unreachable,
         ..SupervisorInfo::default()

@@ -173,7 +173,7 @@ impl Health<'_> {
                 uptime_ms: millis(uptime),
                 data_dir: data_dir.display().to_string(),
                 topics: state.topics().all().filter(|it| !it.name.is_audit()).count() as u64,
-                svc__s: state.groups().ids().len() as u64,
+                services: state.groups().ids().len() as u64,
             }
         };
         self.reports.replica(query).await
@@ -237,7 +237,7 @@ impl Health<'_> {
             problems,
             nodes,
             topics,
-            svc__s: groups,
+            services: groups,
             bridges,
             instances,
         })

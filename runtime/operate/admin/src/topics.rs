@@ -161,7 +161,7 @@ impl Topics<'_> {
         readers.retain(|group| !self.reader.only_forwards(group, topic.name.as_str()));
         let view = self.admin.cluster().view_of(Scope::topic(&topic.name)).await?;
         let info = self.infos(vec![topic], &[], &view).pop().ok_or(FindError::NotFound { what })?;
-        Ok(TopicInfo { svc__s: readers.iter().map(ToString::to_string).collect(), ..info })
+        Ok(TopicInfo { services: readers.iter().map(ToString::to_string).collect(), ..info })
     }
 
     pub(crate) fn infos(
@@ -193,7 +193,7 @@ impl Topics<'_> {
             uncompressed_bytes: topic.uncompressed_bytes,
             retention: retention_info(&topic.retention, &cluster),
             overrun: overrun_policy(&topic.retention),
-            svc__s: readers.remove(topic.name.as_str()).unwrap_or_default(),
+            services: readers.remove(topic.name.as_str()).unwrap_or_default(),
             publishers: view.publishers(topic.name.as_str()),
             published_per_second,
         };

@@ -35,7 +35,7 @@ use crate::problem::Problem;
 
 /// The fields of queries and bodies that are recorded. A new field stays out until it is known to have no data.
 const RECORDED: &str = "age all all_cells bytes cancel_expiry cell compact consume cron dead_letter_bytes delete_state \
-    discard_unhandled dry_run emit_again events expires_in_ms force groups keep_newest keep_old_ms \
+    discard_unhandled dry_run emit_again events expires_in_ms force services keep_newest keep_old_ms \
     keep_state limit name nodes offset offsets overrun own owner partition partitions publish publish_rate role since \
     state_bytes successor this_cell to topic topics type until where zone";
 /// The bytes of all arguments in one record.

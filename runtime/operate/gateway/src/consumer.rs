@@ -117,7 +117,7 @@ fn client(
 ) -> Result<ClientIdentity, Problem> {
     let cut = |text: &str| text.chars().take(ID_BYTES_MAX).collect();
     let language = language(user_agent);
-    let Some(ClientRequest { id, program, version, host, pid, svc__s: groups, drain_timeout_ms }) =
+    let Some(ClientRequest { id, program, version, host, pid, services: groups, drain_timeout_ms }) =
         body
     else {
         let program = Program { name: cut(user_agent), language, ..Program::default() };

@@ -118,7 +118,7 @@ impl Emitted {
         later: &ReplyLaterRequest,
         call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
-        let groups = later.svc__s.iter().map(|name| GroupName::new(name.as_str()));
+        let groups = later.services.iter().map(|name| GroupName::new(name.as_str()));
         let groups = groups.collect::<Result<Vec<_>, _>>().map_err(bad_ticket)?;
         let within = Duration::from_millis(later.within_ms);
         match ticket_within(within, &call.cause.delivery, call.group(), call.node.cell_number()) {
@@ -190,8 +190,8 @@ impl Emitted {
 
     /// Adds a request to the ask that has begun last.
     async fn request(&mut self, json: &RawValue, call: HandlerCall<'_>) -> Result<(), Problem> {
-        let parser = || Ok((read_asked(json)?, without_group(json)?));
-        let (AskedEvent { svc__: group, topic, .. }, event) =
+        let parser = || Ok((read_asked(json)?, without_service(json)?));
+        let (AskedEvent { service: group, topic, .. }, event) =
             call.caller.parse(call.node, json.get().len(), parser).await?;
         self.allow(&topic, call).await?;
         check_topic(call.node, &topic)?;
@@ -360,7 +360,7 @@ fn read_asked(request: &RawValue) -> Result<AskedEvent, Problem> {
 }
 
 /// The JSON of a request as that of an emitted event, whose parser refuses unknown fields. No payload changes.
-fn without_group(request: &RawValue) -> Result<String, Problem> {
+fn without_service(request: &RawValue) -> Result<String, Problem> {
     let mut fields: BTreeMap<String, &RawValue> =
         serde_json::from_str(request.get()).map_err(|it| json_problem(&it))?;
     fields.remove("service");

@@ -105,7 +105,6 @@ impl KnownRequests {
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
-        // After a panic, at worst the count of bytes is too high.
         self.0.lock()
     }
 }

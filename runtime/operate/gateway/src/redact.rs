@@ -92,7 +92,7 @@ impl Redact for OverviewInfo {
     fn redact(&mut self, from: &Identity) {
         self.problems.redact(from);
         self.nodes.redact(from);
-        self.svc__s.redact(from);
+        self.services.redact(from);
         self.bridges.redact(from);
         self.instances.redact(from);
     }
@@ -121,7 +121,7 @@ impl Redact for NodeInfo {
 
 impl Redact for ProblemInfo {
     fn redact(&mut self, from: &Identity) {
-        if !self.svc__.iter().chain(&self.base_service).any(|it| from.can_read_group(it)) {
+        if !self.service.iter().chain(&self.base_service).any(|it| from.can_read_group(it)) {
             hide(&mut self.error);
         }
     }
@@ -134,7 +134,7 @@ impl Redact for IncidentInfo {
             IncidentKind::ServiceStopped => "stopped",
             _ => return,
         };
-        let group = self.svc__.as_deref().unwrap_or("a service");
+        let group = self.service.as_deref().unwrap_or("a service");
         if !from.can_read_group(group) {
             self.message = format!("{group} {verb} {HIDDEN}");
         }
@@ -161,7 +161,7 @@ impl Redact for ServiceInfo {
 
 impl Redact for SupervisorInfo {
     fn redact(&mut self, from: &Identity) {
-        if !from.can_read_group(&self.svc__) {
+        if !from.can_read_group(&self.service) {
             hide(&mut self.reason);
             hide(self.children.iter_mut().flat_map(|it| &mut it.last_reason));
         }
@@ -170,11 +170,12 @@ impl Redact for SupervisorInfo {
 
 impl Redact for InstanceInfo {
     fn redact(&mut self, from: &Identity) {
-        let groups = || self.joined_services.iter().chain(self.services.iter().map(|it| &it.svc__));
+        let groups =
+            || self.joined_services.iter().chain(self.services.iter().map(|it| &it.service));
         if groups().next().is_none() || !groups().all(|it| from.can_read_group(it)) {
             hide(&mut self.last_error);
         }
-        let foreign = self.services.iter_mut().filter(|it| !from.can_read_group(&it.svc__));
+        let foreign = self.services.iter_mut().filter(|it| !from.can_read_group(&it.service));
         hide(foreign.flat_map(|it| &mut it.reason));
     }
 }
@@ -192,19 +193,19 @@ impl Redact for DeliveryHistoryInfo {
         if !from.can_read_topic(&self.topic) {
             hide_event(&mut self.event);
         }
-        self.svc__s.redact(from);
+        self.services.redact(from);
     }
 }
 
 impl Redact for ChainInfo {
     fn redact(&mut self, from: &Identity) {
-        self.events.iter_mut().for_each(|event| event.svc__s.redact(from));
+        self.events.iter_mut().for_each(|event| event.services.redact(from));
     }
 }
 
 impl Redact for ServiceDeliveryInfo {
     fn redact(&mut self, from: &Identity) {
-        if !from.can_read_group(&self.svc__) {
+        if !from.can_read_group(&self.service) {
             hide(&mut self.error);
             hide(self.attempt_history.iter_mut().flat_map(|it| &mut it.message));
             hide(self.progress.iter_mut().flat_map(|it| &mut it.message));
@@ -221,7 +222,7 @@ impl Redact for DeadLetterList {
 
 impl Redact for DeadLetterInfo {
     fn redact(&mut self, from: &Identity) {
-        if from.can_read_group(&self.svc__) && from.can_read_topic(&self.topic) {
+        if from.can_read_group(&self.service) && from.can_read_topic(&self.topic) {
             return;
         }
         self.original.iter_mut().chain([&mut self.event]).for_each(hide_event);

@@ -46,7 +46,6 @@ impl Wakes {
     }
 
     fn lock(&self) -> MutexGuard<'_, Phase> {
-        // Every change is a single assignment, so the phase is valid after a panic.
         self.0.lock()
     }
 }

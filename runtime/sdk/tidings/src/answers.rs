@@ -93,7 +93,7 @@ pub struct Answer<R: Request> {
     /// The place of the request in its ask, from 0.
     pub index: usize,
     /// The service that was asked.
-    pub svc__: String,
+    pub service: String,
     /// The request.
     pub request: R,
     /// Its reply, or why it has none.
@@ -225,9 +225,9 @@ impl<T> Answers<T> {
 
     async fn read(&self, from: u32) -> Handled<AnswersPage> {
         let reader = self.reader();
-        let svc__ = reader.context.group.clone();
+        let service = reader.context.group.clone();
         let query = AnswersQuery { ask: self.ended.ask, late: self.ended.late.clone(), from };
-        let page = reader.context.publisher().handle.read_answers(svc__, query).await;
+        let page = reader.context.publisher().handle.read_answers(service, query).await;
         page.map_err(|error| {
             let reason = format!("the answers cannot be read: {error}");
             reader.fail(match error {
@@ -344,7 +344,7 @@ fn decode<R: Request>(item: AnswerItem) -> Handled<Option<Answer<R>>> {
         Some(answer::Answer::Unavailable) => Err(NoAnswer::Unavailable),
         None => Err(NoAnswer::Timeout),
     };
-    Ok(Some(Answer { index, svc__: asked.group, request, outcome }))
+    Ok(Some(Answer { index, service: asked.group, request, outcome }))
 }
 
 fn is_version_of<E: Event>(kind: &str) -> bool {

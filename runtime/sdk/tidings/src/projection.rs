@@ -462,7 +462,7 @@ mod tests {
         let disk = FullDisk(InMemoryBackend::new(), Arc::clone(&is_full));
         let full = Database::builder().create_with_backend(disk).unwrap();
         is_full.store(true, Ordering::Relaxed);
-        *projection.database.write().unwrap() = Some(full);
+        *projection.database.write() = Some(full);
         let error = add(&projection, "b").unwrap_err();
         assert!(matches!(error, Error::Storage { .. }), "{error:?}");
 

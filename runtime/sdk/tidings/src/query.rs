@@ -24,28 +24,28 @@ pub use tidings_actors::cluster::ReadStateError;
 #[non_exhaustive]
 pub enum StateError {
     /// No leader has answered for 5 s, the service is not stateful, or the credential of this instance does not name it.
-    #[error("the state of {svc__} cannot be read: {source}")]
+    #[error("the state of {service} cannot be read: {source}")]
     Read {
-        /// The service of the service.
-        svc__: &'static str,
+        /// The service's name.
+        service: &'static str,
         /// Why the read has failed.
         source: ReadStateError,
     },
     /// The stored state does not fit the type of this process.
-    #[error("key {key:?} of {svc__}: {source}")]
+    #[error("key {key:?} of {service}: {source}")]
     Unreadable {
-        /// The service of the service.
-        svc__: &'static str,
+        /// The service's name.
+        service: &'static str,
         /// The key that was read.
         key: String,
         /// Why it does not fit.
         source: UnreadableState,
     },
     /// A stored entry does not fit the types of its map in this process.
-    #[error("key {key:?} of {svc__}: {source}")]
+    #[error("key {key:?} of {service}: {source}")]
     UnreadableEntry {
-        /// The service of the service.
-        svc__: &'static str,
+        /// The service's name.
+        service: &'static str,
         /// The key that was read.
         key: String,
         /// The entry, and why it does not fit.
@@ -54,12 +54,12 @@ pub enum StateError {
     /// A range [with the state](crate::map::MapRange::with_state) needs several reads, and the entries of the key have
     /// changed between them, again and again.
     #[error(
-        "the entries of key {key:?} of {svc__} keep changing while they are read; ask for at most 1,000 \
+        "the entries of key {key:?} of {service} keep changing while they are read; ask for at most 1,000 \
          entries and 256 KiB together with the state"
     )]
     Changing {
-        /// The service of the service.
-        svc__: &'static str,
+        /// The service's name.
+        service: &'static str,
         /// The key that was read.
         key: String,
     },
@@ -92,7 +92,7 @@ fn group_of<S: Service>() -> Result<GroupName, StateError> {
 }
 
 const fn read_failed<S: Service>(source: ReadStateError) -> StateError {
-    StateError::Read { svc__: S::NAME, source }
+    StateError::Read { service: S::NAME, source }
 }
 
 /// Decodes the version and the JSON that a read has found.
@@ -103,6 +103,8 @@ fn decode_state<S: Service + Stateful>(
     let Some((version, json)) = stored else { return Ok(None) };
     match Loaded::decode(&format_of::<S>(), version, &json.into()) {
         Ok(loaded) => Ok(Some(loaded.into_value())),
-        Err(source) => Err(StateError::Unreadable { svc__: S::NAME, key: key.to_owned(), source }),
+        Err(source) => {
+            Err(StateError::Unreadable { service: S::NAME, key: key.to_owned(), source })
+        }
     }
 }

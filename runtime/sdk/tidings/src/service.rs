@@ -27,7 +27,7 @@ use crate::planned_handler::{PlannedHandler, default_policy};
 use crate::service_handler::{Lifecycle, new_handler};
 use tidings_actors::service::headers;
 
-/// A microservice: a consumer svc__ with its subscriptions, workers and handlers.
+/// A microservice: a supervised actor group with its subscriptions, workers and handlers.
 ///
 /// **`self` belongs to a worker, not to a key.** Each worker is an actor with its own value of the
 /// service, and the events of one key go to any worker of any process. So keep clients and
@@ -69,7 +69,7 @@ use tidings_actors::service::headers;
     note = "add `impl Service for {Self}` with its `NAME` and its `plan`"
 )]
 pub trait Service: Sized + Send + 'static {
-    /// Name of the consumer svc__, which identifies its subscriptions and their positions. A
+    /// The service's name, which identifies its subscriptions and their positions. A
     /// service with a new name starts from the first event.
     const NAME: &'static str;
 
@@ -92,197 +92,201 @@ pub trait Service: Sized + Send + 'static {
 #[non_exhaustive]
 pub enum PlanError {
     /// The name of the service is invalid.
-    #[error("service {svc__:?}: {source}")]
+    #[error("service {service:?}: {source}")]
     Name {
         /// The invalid name.
-        svc__: &'static str,
+        service: &'static str,
         /// Why it is invalid.
         source: BadName,
     },
     /// The name of a topic is invalid.
-    #[error("service {svc__}: topic {topic:?}: {source}")]
+    #[error("service {service}: topic {topic:?}: {source}")]
     Topic {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The invalid name.
         topic: &'static str,
         /// Why it is invalid.
         source: BadName,
     },
     /// The plan has no event type.
-    #[error("service {svc__}: plan has no event type; add a handler with `.on(Self::method)`")]
+    #[error("service {service}: plan has no event type; add a handler with `.on(Self::method)`")]
     NoEvents {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
     },
     /// An event type has two handlers, or two reactions to its dead letters.
-    #[error("service {svc__}: plan names {event_type} twice")]
+    #[error("service {service}: plan names {event_type} twice")]
     Twice {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The event type.
         event_type: &'static str,
     },
     /// The plan reacts to dead letters of a type that it does not handle.
     #[error(
-        "service {svc__}: plan reacts to dead letters of {event_type}, but has no handler for it"
+        "service {service}: plan reacts to dead letters of {event_type}, but has no handler for it"
     )]
     ReactionWithoutHandler {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The event type.
         event_type: &'static str,
     },
     /// The plan has more than one hook.
-    #[error("service {svc__}: plan has `.around(…)` twice; do the work of both hooks in one")]
+    #[error("service {service}: plan has `.around(…)` twice; do the work of both hooks in one")]
     TwoHooks {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
     },
     /// The plan propagates a header that tidings sets.
-    #[error("service {svc__}: the header {header} is set by tidings and cannot be propagated")]
+    #[error("service {service}: the header {header} is set by tidings and cannot be propagated")]
     ReservedHeader {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// Name of the header.
         header: &'static str,
     },
     /// Two tasks have the same name.
-    #[error("service {svc__}: plan names task {task:?} twice")]
+    #[error("service {service}: plan names task {task:?} twice")]
     TaskTwice {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// Name of the tasks.
         task: &'static str,
     },
     /// Two actors have the same name or the same type.
     #[error(
-        "service {svc__}: actor {actor:?} repeats another actor's name or type; handlers find an actor by its type"
+        "service {service}: actor {actor:?} repeats another actor's name or type; handlers find an actor by its type"
     )]
     ActorTwice {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// Name of the second actor.
         actor: &'static str,
     },
     /// The plan has too many tasks.
-    #[error("service {svc__}: {n_tasks} tasks exceed the limit of {SERVICE_TASKS_MAX}")]
+    #[error("service {service}: {n_tasks} tasks exceed the limit of {SERVICE_TASKS_MAX}")]
     TooManyTasks {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// Number of tasks.
         n_tasks: usize,
     },
     /// The number of workers is out of bounds.
-    #[error("service {svc__}: {workers} workers; allowed are 1 to {GROUP_WORKERS_MAX}")]
+    #[error("service {service}: {workers} workers; allowed are 1 to {GROUP_WORKERS_MAX}")]
     Workers {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// Number of workers in the plan.
         workers: usize,
     },
     /// An event type has a handler and is also ignored.
-    #[error("service {svc__}: plan handles and ignores {event_type}; remove one of the two")]
+    #[error("service {service}: plan handles and ignores {event_type}; remove one of the two")]
     HandledAndIgnored {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The event type.
         event_type: &'static str,
     },
     /// No event can have the type that the plan ignores.
     #[error(
-        "service {svc__}: ignored type {event_type:?} must have 1 to {ID_BYTES_MAX} bytes, and cannot be `*`"
+        "service {service}: ignored type {event_type:?} must have 1 to {ID_BYTES_MAX} bytes, and cannot be `*`"
     )]
     IgnoredType {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The invalid type.
         event_type: &'static str,
     },
     /// The plan handles and ignores too many event types.
-    #[error("service {svc__}: {n_types} event types exceed the limit of {GROUP_TYPES_MAX}")]
+    #[error("service {service}: {n_types} event types exceed the limit of {GROUP_TYPES_MAX}")]
     TooManyTypes {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// Number of handled and ignored types.
         n_types: usize,
     },
     /// A limit is zero, so no event could start.
-    #[error("service {svc__}: {method} has {setting}(0), so no event could start; the least is 1")]
+    #[error(
+        "service {service}: {method} has {setting}(0), so no event could start; the least is 1"
+    )]
     ZeroLimit {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// `limit` or `limit_per_key_prefix`.
         method: &'static str,
         /// `concurrency`, `per_second`, `per_minute` or `per_hour`.
         setting: &'static str,
     },
     /// The limits per key prefix do not agree on where a prefix ends.
-    #[error("service {svc__}: key prefixes end at {first:?} and at {second:?}; use one separator")]
+    #[error(
+        "service {service}: key prefixes end at {first:?} and at {second:?}; use one separator"
+    )]
     TwoSeparators {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The separator of the first limit.
         first: char,
         /// The other separator.
         second: char,
     },
     /// The size of batches is out of bounds.
-    #[error("service {svc__}: batches of {size} events; allowed are 1 to {DELIVERY_EVENTS_MAX}")]
+    #[error("service {service}: batches of {size} events; allowed are 1 to {DELIVERY_EVENTS_MAX}")]
     BatchSize {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The size in the plan.
         size: usize,
     },
     /// Batches wait too long.
-    #[error("service {svc__}: a batch wait of {wait:?} exceeds the limit of {BATCH_WAIT_MAX:?}")]
+    #[error("service {service}: a batch wait of {wait:?} exceeds the limit of {BATCH_WAIT_MAX:?}")]
     BatchWait {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The wait in the plan.
         wait: Duration,
     },
     /// The plan sets the size of batches, but no handler takes them.
     #[error(
-        "service {svc__}: plan has `.batch(…)` and no batch handler; add one that takes `Batch<E>`"
+        "service {service}: plan has `.batch(…)` and no batch handler; add one that takes `Batch<E>`"
     )]
     NoBatchHandler {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
     },
     /// A handler takes no state, although another handler does.
     #[error(
-        "service {svc__}: the handler of {event_type} must be `async fn name(&mut self, state: &mut State, \
+        "service {service}: the handler of {event_type} must be `async fn name(&mut self, state: &mut State, \
          event: E, cx: &mut StateCx)`, because the service is stateful"
     )]
     HandlerWithoutState {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The event type of that handler.
         event_type: &'static str,
     },
     /// The service has a database, and something that does not fit one transaction for each event.
-    #[error("service {svc__}: a service with a database cannot have {conflict}")]
+    #[error("service {service}: a service with a database cannot have {conflict}")]
     BesideDatabase {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The other part of the plan, with the reason.
         conflict: &'static str,
     },
     /// A stateful service has `broadcast` or `replay_on_start` in its plan.
     #[error(
-        "service {svc__}: a stateful service cannot broadcast, because all processes share its state"
+        "service {service}: a stateful service cannot broadcast, because all processes share its state"
     )]
     StatefulBroadcast {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
     },
     /// A schedule has an invalid name, expression or zone, or the service cannot have it.
-    #[error("service {svc__}: {reason}")]
+    #[error("service {service}: {reason}")]
     Schedule {
         /// Name of the service.
-        svc__: &'static str,
+        service: &'static str,
         /// The mistake, with a correction if one is known.
         reason: ScheduleRefused,
     },
@@ -319,10 +323,10 @@ fn checked_spec(
     lifecycle: Lifecycle,
     probes: Probes,
 ) -> Result<ServiceSpec, PlanError> {
-    let svc__ = plan.name;
-    let name = GroupName::new(svc__).map_err(|source| PlanError::Name { svc__, source })?;
+    let service = plan.name;
+    let name = GroupName::new(service).map_err(|source| PlanError::Name { service, source })?;
     let schedules =
-        schedules(&plan, &name).map_err(|reason| PlanError::Schedule { svc__, reason })?;
+        schedules(&plan, &name).map_err(|reason| PlanError::Schedule { service, reason })?;
     let mut topics = topics_of(&plan)?;
     if !schedules.is_empty() {
         topics.extend(name.tick_topic());
@@ -331,11 +335,11 @@ fn checked_spec(
     check_database(&plan)?;
     check_state(&plan)?;
     if plan.is_stateful() {
-        topics.push(name.timer_topic().map_err(|source| PlanError::Name { svc__, source })?);
+        topics.push(name.timer_topic().map_err(|source| PlanError::Name { service, source })?);
         plan.handlers.push(PlannedHandler::of_expiry());
     }
     if !(1..=GROUP_WORKERS_MAX).contains(&plan.workers) {
-        return Err(PlanError::Workers { svc__, workers: plan.workers });
+        return Err(PlanError::Workers { service, workers: plan.workers });
     }
     check_handlers(&plan)?;
     check_tasks(&plan)?;
@@ -345,10 +349,10 @@ fn checked_spec(
     check_batching(&plan)?;
     if let Some(journal) = &probes.journal {
         if matches!(plan.start, GroupStart::Replay) {
-            journal.add_replay(svc__);
+            journal.add_replay(service);
         }
         for (topic, kind) in plan.types() {
-            journal.add_handler(svc__, topic, kind);
+            journal.add_handler(service, topic, kind);
         }
     }
     let plan = Arc::new(plan);
@@ -374,33 +378,33 @@ fn checked_spec(
 
 /// A service with this task only.
 pub(crate) fn node_task(task: TaskSpec) -> Result<ServiceSpec, PlanError> {
-    let svc__ = task.name;
-    let name = GroupName::new(svc__).map_err(|source| PlanError::Name { svc__, source })?;
+    let service = task.name;
+    let name = GroupName::new(service).map_err(|source| PlanError::Name { service, source })?;
     Ok(ServiceSpec::of_task(name, task))
 }
 
 fn check_handlers(plan: &ErasedPlan) -> Result<(), PlanError> {
-    let svc__ = plan.name;
+    let service = plan.name;
     if plan.hooks.len() > 1 {
-        return Err(PlanError::TwoHooks { svc__ });
+        return Err(PlanError::TwoHooks { service });
     }
     if let Some(header) = plan.propagated.iter().find(|header| headers::is_reserved(header)) {
-        return Err(PlanError::ReservedHeader { svc__, header });
+        return Err(PlanError::ReservedHeader { service, header });
     }
     for (idx, event_type) in plan.reactions.iter().map(|reaction| reaction.kind).enumerate() {
         if plan.reactions.iter().take(idx).any(|earlier| earlier.kind == event_type) {
-            return Err(PlanError::Twice { svc__, event_type });
+            return Err(PlanError::Twice { service, event_type });
         }
         if !plan.handlers.iter().any(|planned| planned.reaction_kind() == event_type) {
-            return Err(PlanError::ReactionWithoutHandler { svc__, event_type });
+            return Err(PlanError::ReactionWithoutHandler { service, event_type });
         }
     }
     Ok(())
 }
 
-fn schedules(plan: &ErasedPlan, svc__: &GroupName) -> Result<DeclaredSchedules, ScheduleRefused> {
+fn schedules(plan: &ErasedPlan, service: &GroupName) -> Result<DeclaredSchedules, ScheduleRefused> {
     let declared =
-        cron::declared(svc__, plan.handlers.iter().filter_map(|it| it.schedule.clone()))?;
+        cron::declared(service, plan.handlers.iter().filter_map(|it| it.schedule.clone()))?;
     for (name, timing) in &declared {
         cron::parse_named(name, timing)?;
     }
@@ -412,13 +416,13 @@ fn schedules(plan: &ErasedPlan, svc__: &GroupName) -> Result<DeclaredSchedules, 
 }
 
 fn check_state(plan: &ErasedPlan) -> Result<(), PlanError> {
-    let svc__ = plan.name;
+    let service = plan.name;
     let is_stateful = plan.is_stateful();
     if is_stateful && let Some(planned) = plan.handlers.iter().find(|it| !it.is_stateful()) {
-        return Err(PlanError::HandlerWithoutState { svc__, event_type: planned.kind() });
+        return Err(PlanError::HandlerWithoutState { service, event_type: planned.kind() });
     }
     if is_stateful && plan.is_broadcast {
-        Err(PlanError::StatefulBroadcast { svc__ })
+        Err(PlanError::StatefulBroadcast { service })
     } else {
         Ok(())
     }
@@ -435,7 +439,7 @@ fn check_database(plan: &ErasedPlan) -> Result<(), PlanError> {
         ),
     ];
     match conflicts.into_iter().find(|&(is_planned, _)| is_planned && plan.database().is_some()) {
-        Some((_, conflict)) => Err(PlanError::BesideDatabase { svc__: plan.name, conflict }),
+        Some((_, conflict)) => Err(PlanError::BesideDatabase { service: plan.name, conflict }),
         None => Ok(()),
     }
 }
@@ -444,68 +448,68 @@ fn check_actors(plan: &ErasedPlan) -> Result<(), PlanError> {
     for (idx, actor) in plan.actors.iter().enumerate() {
         let mut earlier = plan.actors.iter().take(idx);
         if earlier.any(|other| other.name == actor.name || other.actor_type == actor.actor_type) {
-            return Err(PlanError::ActorTwice { svc__: plan.name, actor: actor.name });
+            return Err(PlanError::ActorTwice { service: plan.name, actor: actor.name });
         }
     }
     Ok(())
 }
 
 fn check_tasks(plan: &ErasedPlan) -> Result<(), PlanError> {
-    let svc__ = plan.name;
+    let service = plan.name;
     let tasks = &plan.tasks;
     if tasks.len() > SERVICE_TASKS_MAX {
-        return Err(PlanError::TooManyTasks { svc__, n_tasks: tasks.len() });
+        return Err(PlanError::TooManyTasks { service, n_tasks: tasks.len() });
     }
     let twice = tasks
         .iter()
         .enumerate()
         .find(|(idx, task)| tasks.iter().take(*idx).any(|earlier| earlier.name == task.name));
-    twice.map_or(Ok(()), |(_, task)| Err(PlanError::TaskTwice { svc__, task: task.name }))
+    twice.map_or(Ok(()), |(_, task)| Err(PlanError::TaskTwice { service, task: task.name }))
 }
 
 fn check_types(plan: &ErasedPlan) -> Result<(), PlanError> {
-    let svc__ = plan.name;
+    let service = plan.name;
     let n_types = plan.types().count() + plan.ignored.len() + plan.ignored_in.len();
     if n_types > GROUP_TYPES_MAX {
-        return Err(PlanError::TooManyTypes { svc__, n_types });
+        return Err(PlanError::TooManyTypes { service, n_types });
     }
     for &kind in plan.ignored.iter().chain(plan.ignored_in.iter().map(|(_, kind)| kind)) {
         if !(1..=ID_BYTES_MAX).contains(&kind.len()) || kind == ANY_TYPE {
-            return Err(PlanError::IgnoredType { svc__, event_type: kind });
+            return Err(PlanError::IgnoredType { service, event_type: kind });
         }
     }
     for &kind in &plan.ignored {
         if plan.handlers.iter().any(|planned| planned.handles(kind)) {
-            return Err(PlanError::HandledAndIgnored { svc__, event_type: kind });
+            return Err(PlanError::HandledAndIgnored { service, event_type: kind });
         }
     }
     Ok(())
 }
 
 fn check_limits(plan: &ErasedPlan) -> Result<(), PlanError> {
-    let svc__ = plan.name;
+    let service = plan.name;
     let of_group = plan.limits.iter().map(|limit| ("limit", limit));
     let of_tenants = plan.tenant_limits.iter().map(|(_, limit)| ("limit_per_key_prefix", limit));
     for (method, limit) in of_group.chain(of_tenants) {
         if let Some(setting) = limit.zero_setting() {
-            return Err(PlanError::ZeroLimit { svc__, method, setting });
+            return Err(PlanError::ZeroLimit { service, method, setting });
         }
     }
     let mut separators = plan.tenant_limits.iter().map(|&(separator, _)| separator);
     let Some(first) = separators.next() else { return Ok(()) };
     let other = separators.find(|separator| *separator != first);
-    other.map_or(Ok(()), |second| Err(PlanError::TwoSeparators { svc__, first, second }))
+    other.map_or(Ok(()), |second| Err(PlanError::TwoSeparators { service, first, second }))
 }
 
 fn check_batching(plan: &ErasedPlan) -> Result<(), PlanError> {
-    let svc__ = plan.name;
+    let service = plan.name;
     let Some(Batching { size, wait }) = plan.batching else { return Ok(()) };
     if !(1..=DELIVERY_EVENTS_MAX).contains(&size) {
-        Err(PlanError::BatchSize { svc__, size })
+        Err(PlanError::BatchSize { service, size })
     } else if wait > BATCH_WAIT_MAX {
-        Err(PlanError::BatchWait { svc__, wait })
+        Err(PlanError::BatchWait { service, wait })
     } else if plan.declaration().batched.is_empty() {
-        Err(PlanError::NoBatchHandler { svc__ })
+        Err(PlanError::NoBatchHandler { service })
     } else {
         Ok(())
     }
@@ -513,9 +517,9 @@ fn check_batching(plan: &ErasedPlan) -> Result<(), PlanError> {
 
 /// The topics of the handlers, without patterns and internal topics.
 fn topics_of(plan: &ErasedPlan) -> Result<Vec<TopicName>, PlanError> {
-    let svc__ = plan.name;
+    let service = plan.name;
     let parse = |topic: &'static str| {
-        topic.parse::<TopicPattern>().map_err(|source| PlanError::Topic { svc__, topic, source })
+        topic.parse::<TopicPattern>().map_err(|source| PlanError::Topic { service, topic, source })
     };
     let mut topics = Vec::new();
     let versions = plan.handlers.iter().flat_map(|it| &it.versions);
@@ -523,7 +527,7 @@ fn topics_of(plan: &ErasedPlan) -> Result<Vec<TopicName>, PlanError> {
         // One Rust type may have handlers for several topics.
         let mut namesakes = versions.clone().take(idx).filter(|it| it.name == version.name);
         if namesakes.any(|it| it.topic == version.topic || it.id != version.id) {
-            return Err(PlanError::Twice { svc__, event_type: version.name });
+            return Err(PlanError::Twice { service, event_type: version.name });
         }
         let name = parse(version.topic)?.name().filter(|it| {
             ![TIMER_TOPIC_PREFIX, TICK_TOPIC_PREFIX].contains(&version.topic)
@@ -535,24 +539,24 @@ fn topics_of(plan: &ErasedPlan) -> Result<Vec<TopicName>, PlanError> {
         parse(topic)?;
     }
     let has_events = plan.types().any(|(topic, _)| topic != TIMER_TOPIC_PREFIX);
-    if has_events { Ok(topics) } else { Err(PlanError::NoEvents { svc__ }) }
+    if has_events { Ok(topics) } else { Err(PlanError::NoEvents { service }) }
 }
 
-fn pausing_topics(plan: &ErasedPlan, svc__: &GroupName) -> Vec<TopicName> {
+fn pausing_topics(plan: &ErasedPlan, service: &GroupName) -> Vec<TopicName> {
     let pauses = |policy: &HandlerPolicy| policy.on_max_attempts == OnMaxAttempts::PauseKey;
     let pausing = plan.handlers.iter().filter(|planned| pauses(&planned.policy));
     let topic = |(topic, _): (&str, &str)| match topic {
-        TIMER_TOPIC_PREFIX => svc__.timer_topic(),
+        TIMER_TOPIC_PREFIX => service.timer_topic(),
         _ => TopicName::new(topic),
     };
     pausing.flat_map(PlannedHandler::types).flat_map(topic).collect()
 }
 
-fn schemas(plan: &ErasedPlan, svc__: &GroupName) -> Vec<(TopicName, RegisteredSchema)> {
+fn schemas(plan: &ErasedPlan, service: &GroupName) -> Vec<(TopicName, RegisteredSchema)> {
     let versions = plan.handlers.iter().flat_map(|planned| &planned.versions);
     let schemas = versions.filter_map(|version| {
         let event_type = version.name.to_owned();
-        let owner = SchemaOwner::of_group(svc__);
+        let owner = SchemaOwner::of_group(service);
         let schema = RegisteredSchema::new(event_type, owner, (version.schema)()?.into());
         Some((TopicName::new(version.topic).ok()?, schema))
     });

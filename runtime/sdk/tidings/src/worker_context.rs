@@ -110,7 +110,7 @@ impl WorkerContext {
     /// The spans of one call of a handler or of a reaction.
     pub(crate) fn spans(&self, first: &Delivery, n_events: usize) -> CallSpans {
         let fields = CallFields {
-            svc__: Arc::clone(&self.group),
+            service: Arc::clone(&self.group),
             first: first.event.clone(),
             attempt: first.attempt,
             n_events,

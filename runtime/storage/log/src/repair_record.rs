@@ -110,7 +110,6 @@ impl RepairRecord {
     }
 
     fn lock(&self) -> MutexGuard<'_, Repairs> {
-        // After a panic, at worst one repair is not counted.
         self.repairs.lock()
     }
 }

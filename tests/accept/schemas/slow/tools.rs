@@ -40,7 +40,7 @@ fn check(node: &Node, Case { name, schema, valid, wrong }: &Case) {
     let request = RegisterSchema::request(
         "cases",
         name,
-        &RegisterQuery { group: None, all_cells: false },
+        &RegisterQuery { service: None, all_cells: false },
         &schema,
     );
     if let Err(error) = RUNTIME.block_on(Connection::local(node.port).call(request)) {

@@ -382,7 +382,7 @@ impl SupervisorActor {
                 let since = self.process().now();
                 let n_restarts = child.n_restarts();
                 if n_restarts > 0 {
-                    let label = ServiceLabel { svc__: state.name.to_string() };
+                    let label = ServiceLabel { service: state.name.to_string() };
                     self.process().metrics().child_restarts.get_or_create(&label).inc();
                 }
                 self.show(state, |status| {

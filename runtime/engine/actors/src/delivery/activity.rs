@@ -159,7 +159,6 @@ impl WorkerActivity {
     }
 
     fn lock(&self) -> MutexGuard<'_, Calls> {
-        // After a panic, at worst a note is missing.
         self.0.lock()
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_api::Language;
 use tidings_types::cell::CellSettings;
-use tidings_types::disk_share::DiskShares;
+use tidings_types::disk_quota::DiskQuotas;
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::limits::{CALL_TIMEOUT, LEADER_WAIT_MAX};
@@ -28,13 +28,13 @@ use crate::status::summary::ServiceSummary;
 /// The largest request, except for store queries. The leader keeps one report of each instance.
 pub const RPC_BYTES_MAX: usize = 256 * 1_024;
 
-crate::rpc!(InstanceReport, "report", ReportReply);
+rpc!(InstanceReport, "report", ReportReply);
 // The reply is `None` if the wait has not ended after a few seconds.
-crate::rpc!(Wait, "wait", Option<WaitEnd>);
-crate::rpc!(CancelRequest, "cancel", Result<Cancelled, CancelError>);
+rpc!(Wait, "wait", Option<WaitEnd>);
+rpc!(CancelRequest, "cancel", Result<Cancelled, CancelError>);
 // Cells also send these two to each other.
-crate::rpc!(CancelScheduled, "cancel_scheduled", Result<Cancelled, CancelError>);
-crate::rpc!(StoreQuery, "read_store", Result<StoreReading, ReadStateError>, Binary);
+rpc!(CancelScheduled, "cancel_scheduled", Result<Cancelled, CancelError>);
+rpc!(StoreQuery, "read_store", Result<StoreReading, ReadStateError>, Binary);
 
 /// Describes the cluster, with these topics and all topics that these groups read.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,17 +42,17 @@ pub struct DescribeCluster {
     pub topics: BTreeSet<TopicName>,
     pub groups: BTreeSet<GroupId>,
 }
-crate::rpc!(DescribeCluster, "describe_cluster", ClusterView);
+rpc!(DescribeCluster, "describe_cluster", ClusterView);
 
 /// See [`Cluster::position`](crate::cluster::Cluster::position). Also `None` if the instance may not join the group.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Position(pub GroupName);
-crate::rpc!(Position, "position", Option<GroupPosition>);
+rpc!(Position, "position", Option<GroupPosition>);
 
 /// Selects the groups whose handlers also run in another process.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ServedElsewhere(pub BTreeSet<GroupName>);
-crate::rpc!(ServedElsewhere, "served_elsewhere", Vec<(GroupId, GroupName)>);
+rpc!(ServedElsewhere, "served_elsewhere", Vec<(GroupId, GroupName)>);
 
 /// The part of the replicated state that an instance needs.
 #[derive(Debug, Serialize, Deserialize)]
@@ -61,8 +61,8 @@ pub struct ClusterView {
 
     /// The topics whose scheduled events have used up their quota, if the instance may publish to them.
     pub full_schedules: BTreeSet<TopicId>,
-    /// The shares of the disk. Of the holders, they have only topics to which the instance may publish.
-    pub disk_shares: DiskShares,
+    /// The disk quotas. Of the holders, they have only topics to which the instance may publish.
+    pub disk_quotas: DiskQuotas,
     /// The topics of the RPC that exist and that the instance may use.
     pub topics: Vec<VisibleTopic>,
     /// The cell, with the shared topics that the instance may use.

@@ -94,7 +94,7 @@ impl BlockedHandlerMonitor {
                     blocked_s = duration.as_secs(),
                     "handler blocks its thread: use async calls or tokio::task::spawn_blocking"
                 );
-                let label = ServiceLabel { svc__: group.to_string() };
+                let label = ServiceLabel { service: group.to_string() };
                 process.metrics().handlers_blocked.get_or_create(&label).inc();
             }
             self.reported.insert(id, since);

@@ -41,7 +41,7 @@ impl ProcessHandle {
         let listed = tasks.iter().chain(notable_workers(workers, now));
         let children: Vec<_> = listed.map(|child| self.child_info(child, now)).collect();
         SupervisorInfo {
-            svc__: group.to_string(),
+            service: group.to_string(),
             node: self.id().to_string(),
             state: WorkersState::from(&SupervisorState::from(service.state)),
             since_ms: millis(now.saturating_sub(service.since)),

@@ -266,7 +266,7 @@ pub fn note_unreached(process: &ProcessHandle, group: &str, event: &str, names: 
         ?steps,
         "the handler has succeeded without reaching recorded steps"
     );
-    let label = ServiceLabel { svc__: group.to_owned() };
+    let label = ServiceLabel { service: group.to_owned() };
     process.metrics().steps_unreached.get_or_create(&label).inc();
     // Names can have personal data, which no erasure would find in an incident.
     let count = if names.is_empty() { "any".to_owned() } else { names.len().to_string() };

@@ -18,7 +18,7 @@ use tidings_types::id::NodeId;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ServiceLabel {
-    pub svc__: String,
+    pub service: String,
 }
 
 /// Label of a stage between publish and commit that holds bytes.
@@ -107,12 +107,12 @@ impl Metrics {
     /// Creates the counters of a group, because Prometheus does not see the first increase of a
     /// counter that did not exist before it.
     pub(crate) fn add_group(&self, group: String) {
-        drop(self.child_restarts.get_or_create(&ServiceLabel { svc__: group }));
+        drop(self.child_restarts.get_or_create(&ServiceLabel { service: group }));
     }
 
     /// Removes the counters of a group that was removed.
     pub fn remove_group(&self, group: String) {
-        let label = ServiceLabel { svc__: group };
+        let label = ServiceLabel { service: group };
         for counters in [&self.child_restarts, &self.handlers_blocked, &self.steps_unreached] {
             counters.remove(&label);
         }

@@ -944,7 +944,7 @@ impl World {
             StoreQuery::Timers { .. } => Vec::new(),
         };
         let result = StoreResult { group, id, rows: Ok(rows), entry_sizes: Vec::new() };
-        self.step(|it, now| it.end_store_read(now, result));
+        self.turn(|it, now| it.end_store_read(now, result));
     }
 
     /// Ends the leadership. Proposals are applied before the next term, later, or never. Some are

@@ -34,7 +34,6 @@ impl GroupTopics {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupName, Arc<[TopicName]>>> {
-        // Every change is a single operation, so the map is consistent after a panic.
         self.0.lock()
     }
 }

@@ -37,7 +37,6 @@ impl RefusedServices {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<CredentialName, (RefusedService, Instant)>> {
-        // A panic cannot leave the map half-changed.
         self.0.lock()
     }
 }

@@ -202,7 +202,6 @@ impl Relay {
     }
 
     fn lock(&self) -> MutexGuard<'_, Links> {
-        // Its users abort the process after a panic.
         self.links.lock()
     }
 }

@@ -124,7 +124,8 @@ impl NodeRole {
                 }
                 &Effect::Paused { group, is_paused } => self.paused_by_operator(group, is_paused),
                 Effect::Settled { group, dead: true, range, .. } => {
-                    let label = ServiceLabel { svc__: self.node.catalog().groups.name_of(*group) };
+                    let label =
+                        ServiceLabel { service: self.node.catalog().groups.name_of(*group) };
                     self.node
                         .parts
                         .metrics
@@ -133,7 +134,8 @@ impl NodeRole {
                         .inc_by(range.len.into());
                 }
                 Effect::Cancelled { group, events, .. } => {
-                    let label = ServiceLabel { svc__: self.node.catalog().groups.name_of(*group) };
+                    let label =
+                        ServiceLabel { service: self.node.catalog().groups.name_of(*group) };
                     let counters = &self.node.parts.metrics.cancelled_events;
                     counters.get_or_create(&label).inc_by(events.len() as u64);
                 }
@@ -144,7 +146,7 @@ impl NodeRole {
                         service = group,
                         topic, n_events, "retention deleted events before they were handled"
                     );
-                    let label = ServiceLabel { svc__: group };
+                    let label = ServiceLabel { service: group };
                     self.node.parts.metrics.lost_events.get_or_create(&label).inc_by(n_events);
                 }
                 &Effect::Missed { group, topic, n_events } => {

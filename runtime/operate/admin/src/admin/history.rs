@@ -130,7 +130,7 @@ impl History {
             totals: self.totals(),
             detail_interval_ms: millis(SAMPLE_INTERVAL) * SAMPLES_PER_DETAIL as u64,
             topics: topics.collect(),
-            svc__s: groups.collect(),
+            services: groups.collect(),
         }
     }
 
@@ -181,7 +181,7 @@ mod tests {
         let mut history = History::default();
         assert_eq!(info(&history).totals, HistoryTotals::default());
         (0..7_200).for_each(|second| history.add(&sample(second)));
-        let HistoryInfo { totals, topics, groups, .. } = info(&history);
+        let HistoryInfo { totals, topics, services: groups, .. } = info(&history);
         assert_eq!(totals.published, vec![20.0; 360]);
         assert_eq!(totals.handled, vec![10.0; 360]);
         assert_eq!((totals.lag.len(), totals.lag.last()), (360, Some(&71_900)));

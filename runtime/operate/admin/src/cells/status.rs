@@ -61,7 +61,7 @@ impl Cells<'_> {
     }
 
     pub(crate) async fn cell_status(self) -> Result<CellStatusInfo, CallError> {
-        let OverviewInfo { problems, nodes, svc__s: groups, cell, .. } =
+        let OverviewInfo { problems, nodes, services: groups, cell, .. } =
             self.admin.health().overview().await?;
         Ok(CellStatusInfo {
             number: self.node.cell_number(),

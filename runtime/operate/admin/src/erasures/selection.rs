@@ -39,12 +39,12 @@ pub(super) fn scope_of(
     }
     let keys = request.keys.iter().map(|key| KeyDigest::of(key.as_bytes())).collect();
     // A list that a program has computed can be empty by mistake, and must not select everything then.
-    for (field, list) in [("topics", &request.topics), ("services", &request.svc__s)] {
+    for (field, list) in [("topics", &request.topics), ("services", &request.services)] {
         if list.as_ref().is_some_and(Vec::is_empty) {
             return Err(EraseError::EmptyList { field: field.to_owned() });
         }
     }
-    if request.topics.is_none() && request.svc__s.is_none() {
+    if request.topics.is_none() && request.services.is_none() {
         return Ok(ErasureScope { keys, topics: None });
     }
     let mut topics = topics_of(request, state, unknown)?;
@@ -86,7 +86,7 @@ fn topics_of(
     unknown: UnknownNames,
 ) -> Result<BTreeSet<TopicId>, FindError> {
     let [topic_patterns, group_patterns] =
-        [&request.topics, &request.svc__s].map(|list| list.as_deref().unwrap_or_default());
+        [&request.topics, &request.services].map(|list| list.as_deref().unwrap_or_default());
     let topics =
         select("topic", topic_patterns, unknown, state.topics().all(), |pattern, topic| {
             matches(pattern, topic.name.shown())
@@ -98,7 +98,7 @@ fn topics_of(
         })?;
     if request.topics.is_none() {
         topics.extend(groups.iter().flat_map(|group| read_topics(group, state)));
-    } else if request.svc__s.is_none() {
+    } else if request.services.is_none() {
         let reads = |group: &GroupView| read_topics(group, state).any(|it| topics.contains(&it));
         groups.extend(state.groups().all().filter(reads));
     }

@@ -274,7 +274,7 @@ impl Eraser {
             dry_run: self.request.dry_run,
             keys: scope.keys.len() as u64,
             topics: Vec::from_iter(topics),
-            svc__s: stateful_groups(scope, state).iter().map(|it| it.name.to_string()).collect(),
+            services: stateful_groups(scope, state).iter().map(|it| it.name.to_string()).collect(),
             at_broker,
             cells: Vec::new(),
             unknown_keys,

@@ -44,7 +44,7 @@ impl Tally {
         let describe = |(found, &count): (&Found, &u64)| ErasedCount {
             kind: found.kind.into(),
             topic: found.topic.map(|it| admin.reader.topic_text(it)),
-            svc__: found.group.map(|it| admin.reports.group_text(it)),
+            service: found.group.map(|it| admin.reports.group_text(it)),
             count,
         };
         self.0.iter().map(describe).collect()

@@ -299,7 +299,7 @@ impl Chains<'_> {
             let cause = cause_idx.zip(link).map(|(index, Cause { group, .. })| {
                 let after_ms =
                     stored_ms.get(index).map_or(0, |&at| stored.stored_ms.saturating_sub(at));
-                CauseInfo { index, svc__: group.to_owned(), after_ms }
+                CauseInfo { index, service: group.to_owned(), after_ms }
             });
             stored_ms.push(stored.stored_ms);
             infos.push(self.chain_event_info(stored, cause, &events).await?);
@@ -332,7 +332,7 @@ impl Chains<'_> {
             request: self.request_of(stored).await?,
             answers: self.answers_of(stored),
             cause,
-            svc__s: groups,
+            services: groups,
         })
     }
 }

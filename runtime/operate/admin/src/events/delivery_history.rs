@@ -161,11 +161,11 @@ impl Deliveries<'_> {
         for info in groups {
             if matches!(info.settled_as, Some(SettledAs::DeadLettered | SettledAs::Unknown))
                 && let Some(offset) =
-                    self.find_moved_dead_letter(&info.svc__, found, offset).await?
+                    self.find_moved_dead_letter(&info.service, found, offset).await?
             {
                 let placed = StoredEvent { offset, ..found.clone() };
                 let mut deliveries = self.group_deliveries(&placed, with_steps).await?.into_iter();
-                if let Some(dead) = deliveries.find(|it| it.svc__ == info.svc__) {
+                if let Some(dead) = deliveries.find(|it| it.service == info.service) {
                     *info = dead;
                 }
                 if !mem::replace(&mut has_dead_letter, true) {
@@ -222,7 +222,7 @@ impl Deliveries<'_> {
             published_by: found.event.shown_publisher().map(str::to_owned),
             caused_by,
             note: note(&groups, is_complete),
-            svc__s: groups,
+            services: groups,
         })
     }
 
@@ -326,7 +326,7 @@ impl Deliveries<'_> {
     ) -> ServiceDeliveryInfo {
         let mut info = ServiceDeliveryInfo {
             base_service: service_of(&group).0.to_owned(),
-            svc__: group,
+            service: group,
             state: delivery_state(event_state),
             attempt_history: attempts,
             ..ServiceDeliveryInfo::default()
@@ -376,7 +376,7 @@ impl Deliveries<'_> {
         let mut n_left = EMITTED_EVENTS_MAX;
         let add = |stored: StoredEvent| {
             let group = Cause::of(&stored.event).filter(|it| it.id == cause.event.id())?.group;
-            let info = groups.iter_mut().find(|info| info.svc__ == group)?;
+            let info = groups.iter_mut().find(|info| info.service == group)?;
             info.emitted.push(self.related(&stored, group));
             n_left -= 1;
             (n_left == 0).then_some(())

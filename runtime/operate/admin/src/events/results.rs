@@ -58,7 +58,7 @@ impl Deliveries<'_> {
                 // An event that is no longer retained has no outcome.
                 let how = outcomes.remove(&offset).unwrap_or(SettledAs::Unknown);
                 results.entry(offset).or_default().push(ServiceResultInfo {
-                    svc__: group.name.to_string(),
+                    service: group.name.to_string(),
                     base_service: service_of(group.name.as_str()).0.to_owned(),
                     settled_as: (state == DeliveryState::Settled).then_some(how),
                     state,
@@ -67,7 +67,7 @@ impl Deliveries<'_> {
         }
         let results = results.into_iter();
         Ok(results
-            .map(|(offset, groups)| EventResultsInfo { offset: offset.get(), svc__s: groups })
+            .map(|(offset, groups)| EventResultsInfo { offset: offset.get(), services: groups })
             .collect())
     }
 

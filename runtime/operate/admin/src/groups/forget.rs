@@ -52,7 +52,7 @@ impl Groups<'_> {
         // The leader reads nothing for a group without members, and knows only the next type of each key.
         let unsettled = self.forget(&found, filters, dry_run).await?;
         Ok(ForgetInfo {
-            svc__: group.name,
+            service: group.name,
             topics,
             kind: kind.to_owned(),
             waiting_keys: unsettled.n_keys.max(waiting.iter().map(|count| count.keys).sum()),

@@ -174,7 +174,7 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
                 "It also reads {topic}, which is not in cell.topics. An event of that topic changes the state in the \
                  cell where it is published, whichever cell owns its key."
             ),
-            svc__: Some(group.to_string()),
+            service: Some(group.to_string()),
             command: format!("tidings service show {group}"),
             ..problem(Severity::Warning, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
         })

@@ -17,7 +17,7 @@ pub(crate) fn event_cycle(group: &ServiceInfo, cycle: &Cycle) -> ProblemInfo {
             quoted(kind)
         ),
         base_service: Some(group.base_service.clone()),
-        svc__: Some(name.clone()),
+        service: Some(name.clone()),
         command: format!("tidings event show {}", shell_quote(id)),
         ..problem(
             Severity::Warning,

@@ -220,7 +220,7 @@ fn used_up_quota(holding: &Holding, quota_bytes: u64) -> ProblemInfo {
             holding.remedy()
         ),
         base_service: group.map(|name| service_of(name).0.to_owned()),
-        svc__: group.cloned(),
+        service: group.cloned(),
         command: holding.command(),
         ..problem(
             Severity::Critical,

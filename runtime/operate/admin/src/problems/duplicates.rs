@@ -74,7 +74,7 @@ pub(crate) fn emitted(group: &ServiceInfo, newest: &EmittedDuplicate, topic: &st
             quoted(&newest.id)
         ),
         base_service: Some(group.base_service.clone()),
-        svc__: Some(group.name.clone()),
+        service: Some(group.name.clone()),
         command: format!("tidings event show {}", shell_quote(&newest.cause)),
         ..problem(
             Severity::Notice,

@@ -17,7 +17,7 @@ pub(crate) fn with_own_errors(
         let is_paused = problem.kind == ProblemKind::PausedKeys;
         // A node that may have missed an erasure shows no error.
         if (is_paused || problem.kind == ProblemKind::Retrying) && problem.error.is_some() {
-            let group = problem.svc__.as_deref();
+            let group = problem.service.as_deref();
             problem.error = group.and_then(|group| first_error(state, group, is_paused));
         }
     }

@@ -81,7 +81,7 @@ impl GroupProblems<'_> {
             title,
             detail,
             base_service: Some(self.group.base_service.clone()),
-            svc__: Some(self.group.name.clone()),
+            service: Some(self.group.name.clone()),
             command: format!("tidings service show {}", self.group.name),
             ..ProblemInfo::default()
         }

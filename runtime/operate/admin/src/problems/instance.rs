@@ -75,7 +75,7 @@ fn troubled_services(instances: &[&InstanceInfo], groups: &[ServiceInfo]) -> Vec
                 continue;
             };
             let troubled = TroubledService {
-                service: service_of(&it.svc__).0,
+                service: service_of(&it.service).0,
                 trouble,
                 credential: &instance.credential,
             };

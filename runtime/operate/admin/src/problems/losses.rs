@@ -27,7 +27,7 @@ pub(crate) fn loss_incident(record: &LossRecord, node: &str) -> IncidentInfo {
         time: time_text(record.first_wall_ms),
         kind: IncidentKind::EventsLost,
         node: node.to_owned(),
-        svc__: record.loss.group.as_ref().map(ToString::to_string),
+        service: record.loss.group.as_ref().map(ToString::to_string),
         message: describe(&record.loss),
     }
 }
@@ -53,7 +53,7 @@ fn of_group(group: Option<&str>, records: &[&LossRecord]) -> ProblemInfo {
         detail: format!("{} This problem ends an hour after the last loss.", described.join(" ")),
         since: records.iter().map(|record| record.first_wall_ms).min().map(time_text),
         base_service: group.map(|group| service_of(group).0.to_owned()),
-        svc__: group.map(str::to_owned),
+        service: group.map(str::to_owned),
         command,
         ..problem(severity, ProblemKind::EventsLost, title)
     }

@@ -16,7 +16,7 @@ pub(crate) fn emits_repeated(group: &ServiceInfo, topic: &str, below: Offset) ->
             below.get()
         ),
         base_service: Some(group.base_service.clone()),
-        svc__: Some(name.clone()),
+        service: Some(name.clone()),
         command: format!("tidings service show {name}"),
         ..problem(
             Severity::Warning,

@@ -30,7 +30,7 @@ pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
             count(*n_open, "request waits", "requests wait"),
         ),
         base_service: Some(service_of(group.as_str()).0.to_owned()),
-        svc__: Some(group.to_string()),
+        service: Some(group.to_string()),
         command: format!("tidings service show {group}"),
         ..problem(
             Severity::Error,
@@ -61,7 +61,7 @@ pub(crate) fn missed_tickets(group: &ServiceInfo, counts: MissedCounts) -> Probl
     ProblemInfo {
         detail: format!("{} The other work of these handlers is committed.", sentences.join(" ")),
         base_service: Some(group.base_service.clone()),
-        svc__: Some(name.clone()),
+        service: Some(name.clone()),
         command: format!("tidings service show {name}"),
         ..problem(
             Severity::Notice,

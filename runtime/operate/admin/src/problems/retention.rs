@@ -19,7 +19,7 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &ServiceInfo) -> Pr
             show_rounded_size(held.n_bytes)
         ),
         base_service: Some(group.base_service.clone()),
-        svc__: Some(name.clone()),
+        service: Some(name.clone()),
         command: format!("tidings event show {event}"),
         ..problem(
             severity,
@@ -39,7 +39,7 @@ pub(crate) fn missed(incident: IncidentInfo, group: &ServiceInfo) -> ProblemInfo
         ),
         since: Some(incident.time),
         base_service: Some(group.base_service.clone()),
-        svc__: Some(group.name.clone()),
+        service: Some(group.name.clone()),
         command: "tidings topic ls".to_owned(),
         ..problem(
             Severity::Notice,

@@ -66,7 +66,7 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
             ),
             since: Some(time_text(schedule.next_ms)),
             base_service: group.clone(),
-            svc__: group,
+            service: group,
             command: format!("tidings schedule show {name}"),
             ..problem(
                 Severity::Warning,

@@ -24,7 +24,7 @@ pub(crate) fn steps_full(load: &StepLoad) -> Option<ProblemInfo> {
             quota_bytes >> 10,
         ),
         base_service: Some(service.to_owned()),
-        svc__: Some(group.to_string()),
+        service: Some(group.to_string()),
         command: format!("tidings service show {group}"),
         ..problem(
             Severity::Error,

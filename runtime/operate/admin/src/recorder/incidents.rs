@@ -94,7 +94,7 @@ impl Incident {
             time: time_text(self.at_ms),
             kind: self.kind.into(),
             node: node.to_owned(),
-            svc__: self.group.clone(),
+            service: self.group.clone(),
             message: self.message.clone(),
         }
     }
@@ -138,7 +138,7 @@ mod tests {
             time: format!("2026-01-01T00:00:{time}Z"),
             kind: IncidentKind::NodeUnreachable.into(),
             node: node.to_owned(),
-            group: None,
+            service: None,
             message: "n3 is unreachable".to_owned(),
         };
         let all = vec![incident("01.2", "n1"), incident("01.3", "n2"), incident("30", "n1")];

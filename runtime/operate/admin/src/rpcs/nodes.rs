@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_actors::messages::rpc::{RpcRequest, rpc};
-use tidings_api::{IncidentInfo, ServiceInfo};
+use tidings_api::{IncidentInfo, SupervisorInfo};
 use tidings_node::handle::reports::Scope;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::GroupName;

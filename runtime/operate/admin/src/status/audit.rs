@@ -45,5 +45,5 @@ fn incident(record: AuditRecord) -> Option<IncidentInfo> {
     let change = format!("{} {}", record.action, record.target);
     let message = format!("{}: {}", record.operator(), change.trim_end());
     let AuditRecord { time, node, .. } = record;
-    Some(IncidentInfo { time, kind: IncidentKind::Change, node, svc__: None, message })
+    Some(IncidentInfo { time, kind: IncidentKind::Change, node, service: None, message })
 }

@@ -136,7 +136,7 @@ impl OpenInstance {
             state: state(link.as_ref().is_some_and(|link| link.is_up), report),
             started_at: (report.started_ms > 0).then(|| time_text(report.started_ms)),
             joined_services: groups,
-            services: services
+            services
                 .iter()
                 .map(|(group, service)| service_info(group, service))
                 .collect(),
@@ -169,7 +169,7 @@ const fn state(is_linked: bool, report: &InstanceReport) -> InstanceState {
 fn service_info(group: &GroupName, service: &ServiceSummary) -> InstanceServiceInfo {
     let state = service.state.clone();
     let reason = service.reason.clone();
-    InstanceServiceInfo { svc__: group.to_string(), state, reason }
+    InstanceServiceInfo { service: group.to_string(), state, reason }
 }
 
 fn publishers(

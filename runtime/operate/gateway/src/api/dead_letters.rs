@@ -29,7 +29,7 @@ use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
 pub(crate) async fn list(api: Api, call: Call<ListDeadLetters>) -> ApiResult<DeadLetterList> {
-    let name = call.query.svc__.clone().map(group).transpose()?;
+    let name = call.query.service.clone().map(group).transpose()?;
     list_page(&api, &call.request.identity(), name, call.query).await
 }
 
@@ -38,10 +38,10 @@ pub(crate) async fn list_of(
     call: Call<ListServiceDeadLetters>,
 ) -> ApiResult<DeadLetterList> {
     let name = group(call.path.service)?;
-    if call.query.svc__.is_some() {
+    if call.query.service.is_some() {
         return Err(Problem::new(
             error_codes::BAD_QUERY,
-            "`group` is not allowed here: the path names the group",
+            "`service` is not allowed here: the path names the service",
         ));
     }
     list_page(&api, &call.request.identity(), Some(name), call.query).await
@@ -63,7 +63,7 @@ async fn list_page(
     if after.is_some() && name.is_none() {
         return Err(Problem::new(
             error_codes::BAD_QUERY,
-            "`after` needs a group, because each group has its own dead letters",
+            "`after` needs a service, because each service has its own dead letters",
         ));
     }
     let conditions = DeadLetterConditions { topic, kind, reason, error, since, until };

@@ -79,7 +79,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let events = events.iter().enumerate();
     let info = LeaseInfo {
         instance: instance.to_string(),
-        svc__: consumer.group.to_string(),
+        service: consumer.group.to_string(),
         now_ms: api.handle().wall_ms(),
         is_catching_up,
         lease: lease.as_ref().map(|lease| lease.id.to_string()),

@@ -39,7 +39,7 @@ pub(crate) async fn asyncapi(api: Api, _: Call<DescribeEvents>) -> ApiResult<Val
 
 /// Registers a schema. The response has nothing of other owners, because credentials may use this route.
 pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<RegistrationInfo> {
-    let group: Option<GroupName> = field(error_codes::BAD_QUERY, "service", call.query.svc__)?;
+    let group: Option<GroupName> = field(error_codes::BAD_QUERY, "service", call.query.service)?;
     let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
     let caller = call.request.caller();
     let scope = if call.query.all_cells { call.request.all_cells() } else { CellScope::ThisCell };

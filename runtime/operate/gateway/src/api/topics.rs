@@ -36,7 +36,7 @@ pub(crate) async fn create(api: Api, call: Call<CreateTopic>) -> ApiResult<Topic
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
     let mut info = api.admin().topics().get(&name).await?;
     if caller.credential().is_some() {
-        (info.svc__s, info.publishers, info.broker) = Default::default();
+        (info.services, info.publishers, info.broker) = Default::default();
     }
     json(status, &info)
 }

@@ -8,7 +8,7 @@ use super::{Cx, StateCx};
 use crate::publish::Request;
 
 impl StateCx {
-    /// Asks the service with this [service](crate::service::Service::NAME) if, and only if, this handler call succeeds.
+    /// Asks the service with this [name](crate::service::Service::NAME) if, and only if, this handler call succeeds.
     /// No worker waits: the answer returns to this key as an event, for the handler that takes
     /// [`Answers`](crate::answers::Answers) of `R`. Other events of the key are handled meanwhile.
     ///
@@ -32,8 +32,8 @@ impl StateCx {
     /// - No handler in the plan takes the answers to all types of the ask, or one call makes more than 1,000 asks.
     /// - A request [has an id](crate::event::Event::with_id).
     /// - A broker stores the topic of a request.
-    pub fn ask<R: Request>(&mut self, svc__: &str, request: R, timeout: Duration) -> Ask<'_> {
-        self.ask_all(svc__, [request], timeout)
+    pub fn ask<R: Request>(&mut self, service: &str, request: R, timeout: Duration) -> Ask<'_> {
+        self.ask_all(service, [request], timeout)
     }
 
     /// As [`ask`](Self::ask), with many requests whose answers return as one event. Without requests, that event comes
@@ -43,13 +43,13 @@ impl StateCx {
     /// 128 KiB, its further requests enter their topics after the commit, and so after its other events.
     pub fn ask_all<R: Request>(
         &mut self,
-        svc__: &str,
+        service: &str,
         requests: impl IntoIterator<Item = R>,
         timeout: Duration,
     ) -> Ask<'_> {
         let cx = &mut self.cx;
         cx.emitted.begin_ask::<R>(timeout, &cx.metadata, &cx.context);
-        Ask { cx }.and_all(svc__, requests)
+        Ask { cx }.and_all(service, requests)
     }
 }
 
@@ -61,14 +61,14 @@ pub struct Ask<'a> {
 
 impl Ask<'_> {
     /// Adds a request, which may have another type and go to another service.
-    pub fn and<R: Request>(self, svc__: &str, request: R) -> Self {
-        self.and_all(svc__, [request])
+    pub fn and<R: Request>(self, service: &str, request: R) -> Self {
+        self.and_all(service, [request])
     }
 
     /// Adds many requests.
-    pub fn and_all<R: Request>(self, svc__: &str, requests: impl IntoIterator<Item = R>) -> Self {
+    pub fn and_all<R: Request>(self, service: &str, requests: impl IntoIterator<Item = R>) -> Self {
         let Cx { context, metadata, emitted, .. } = &mut *self.cx;
-        emitted.push_requests(svc__, requests, metadata, context);
+        emitted.push_requests(service, requests, metadata, context);
         self
     }
 

@@ -40,13 +40,13 @@ pub trait HasDatabase {}
 
 #[doc(hidden)]
 impl Cx {
-    pub fn ask<R>(&mut self, _svc__: &str, _request: R, _timeout: Duration)
+    pub fn ask<R>(&mut self, _service: &str, _request: R, _timeout: Duration)
     where
         for<'a> &'a Self: CanAsk,
     {
     }
 
-    pub fn ask_all<R>(&mut self, _svc__: &str, _requests: R, _timeout: Duration)
+    pub fn ask_all<R>(&mut self, _service: &str, _requests: R, _timeout: Duration)
     where
         for<'a> &'a Self: CanAsk,
     {

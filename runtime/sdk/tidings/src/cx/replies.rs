@@ -20,16 +20,16 @@ impl Cx {
         self.ticket_for(std::iter::empty::<&str>(), within)
     }
 
-    /// As [`ticket`](Self::ticket), for a request that the services with these [services](crate::service::Service::NAME)
+    /// As [`ticket`](Self::ticket), for a request that the services with these [names](crate::service::Service::NAME)
     /// may answer too. See [the example](crate::reply).
     ///
     /// The handled event becomes a dead letter if a name is invalid, or if there are more than eight names.
     pub fn ticket_for<T>(
         &mut self,
-        svc__s: impl IntoIterator<Item: AsRef<str>>,
+        services: impl IntoIterator<Item: AsRef<str>>,
         within: Duration,
     ) -> Ticket<T> {
-        Ticket::new(self.emitted.ticket(svc__s, within, &self.metadata, &self.context))
+        Ticket::new(self.emitted.ticket(services, within, &self.metadata, &self.context))
     }
 
     /// Answers the request of a ticket if, and only if, this handler call succeeds. The reply is committed together

@@ -25,7 +25,7 @@ thread_local! {
 }
 
 pub(crate) struct CallFields {
-    pub(crate) svc__: Arc<str>,
+    pub(crate) service: Arc<str>,
     pub(crate) first: records::Event,
     pub(crate) attempt: u32,
     pub(crate) n_events: usize,
@@ -37,7 +37,7 @@ impl CallFields {
         error_span!(
             target: "tidings::event",
             "event",
-            svc__ = &*self.svc__,
+            service = &*self.service,
             event_id = self.first.id(),
             key = &*String::from_utf8_lossy(self.first.key()),
             attempt = self.attempt,
@@ -213,7 +213,7 @@ mod tests {
         });
         let section = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
         let first = Records::parse(section).unwrap().events().next().unwrap().unwrap();
-        CallSpan::new(CallFields { svc__: "g".into(), first, attempt: 1, n_events: 1 })
+        CallSpan::new(CallFields { service: "g".into(), first, attempt: 1, n_events: 1 })
     }
 
     /// Each call notices its span in another way. All of this is one test, because a process has one subscriber.

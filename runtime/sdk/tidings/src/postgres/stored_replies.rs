@@ -41,7 +41,7 @@ struct StoredReplies {
 struct Deferral {
     within_ms: u64,
     #[serde(default)]
-    svc__s: Vec<String>,
+    services: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -78,10 +78,10 @@ pub(super) fn encode(replies: &[Reply], asked_ms: u64) -> serde_json::Result<Opt
             Reply::Now { json, .. } => {
                 stored.reply = Some(RawValue::from_string(json.to_string())?)
             }
-            Reply::Later { ticket, groups: svc__s } => {
+            Reply::Later { ticket, groups: services } => {
                 let within_ms = ticket.deadline_ms.unwrap_or_default().saturating_sub(asked_ms);
-                let svc__s = svc__s.iter().map(ToString::to_string).collect();
-                stored.reply_later = Some(Deferral { within_ms, svc__s });
+                let services = services.iter().map(ToString::to_string).collect();
+                stored.reply_later = Some(Deferral { within_ms, services });
             }
             Reply::ToTicket { ticket, json } => {
                 let reply = RawValue::from_string(json.to_string())?;
@@ -106,8 +106,8 @@ pub(crate) fn replay(
     if let Some(json) = stored.reply {
         emitted.reply(|| Returned::Now(Ok(json.get().into())), event, context);
     }
-    if let Some(Deferral { within_ms, svc__s }) = stored.reply_later {
-        let ticket = emitted.ticket(svc__s, Duration::from_millis(within_ms), event, context);
+    if let Some(Deferral { within_ms, services }) = stored.reply_later {
+        let ticket = emitted.ticket(services, Duration::from_millis(within_ms), event, context);
         emitted.reply(|| Returned::Later(ticket), event, context);
     }
     for TicketReply { ticket, reply } in stored.ticket_replies {
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn a_deferral_and_the_replies_to_tickets_survive_the_column() {
         let ticket = Ticket { position: position(), identity: 3, cell: 0, deadline_ms: Some(70) };
-        let later = Reply::Later { ticket, svc__s: vec![GroupName::new("orders").unwrap()] };
+        let later = Reply::Later { ticket, groups: vec![GroupName::new("orders").unwrap()] };
         let column = encode(&[later], 10).unwrap().unwrap();
         assert_eq!(
             column,

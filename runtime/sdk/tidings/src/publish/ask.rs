@@ -22,7 +22,7 @@ use crate::codec::{DecodeError, Json};
 use crate::event::{Event, EventId, WithHeaders, WithId};
 use crate::outgoing::Outgoing;
 
-/// How long a service that starts for the first time gets to create its service.
+/// How long a service that starts for the first time gets to subscribe.
 const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
 const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause before a request that has found no room is sent again. Callers over HTTP are told the same.
@@ -68,45 +68,47 @@ impl<R: Request> Request for WithHeaders<R> {}
 pub enum AskError {
     /// A handler has called `ask` or `wait_for_reply`. Nothing was published.
     #[error(
-        "a handler cannot ask {svc__}: two services that wait for each other would stop; use `cx.ask`, whose answer returns as an event"
+        "a handler cannot ask {service}: two services that wait for each other would stop; use `cx.ask`, whose answer returns as an event"
     )]
     AskedByHandler {
         /// The service that was asked.
-        svc__: String,
+        service: String,
     },
     /// The service does not exist, or does not read the topic. Nothing was published.
-    #[error("no service {svc__} reads the topic {topic}; nothing was stored")]
+    #[error("no service {service} reads the topic {topic}; nothing was stored")]
     NotSubscribed {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Topic of the event.
         topic: &'static str,
     },
     /// Another broker stores the topic, and cannot commit a reply with an ack. Nothing was published.
-    #[error("{svc__} cannot reply, because a broker stores the topic {topic}; nothing was stored")]
+    #[error(
+        "{service} cannot reply, because a broker stores the topic {topic}; nothing was stored"
+    )]
     AtBroker {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Topic of the event.
         topic: &'static str,
     },
     /// Until the timeout, the open requests of this credential have filled its quota of the cluster's memory for
     /// requests. Nothing was published, and a later try can succeed.
-    #[error("{svc__} cannot be asked: {}", Refused::TooManyOpenRequests)]
+    #[error("{service} cannot be asked: {}", Refused::TooManyOpenRequests)]
     TooManyOpenRequests {
         /// The service that was asked.
-        svc__: String,
+        service: String,
     },
     /// The event could not be published. [`PublishError::retry`] tells whether it may have been stored.
     #[error(transparent)]
     Publish(#[from] PublishError),
     /// The event will still be handled. [`Publisher::wait_for_reply`] waits longer.
     #[error(
-        "the event {id} is stored at offset {offset}, but {svc__} has not answered within {timeout:?}"
+        "the event {id} is stored at offset {offset}, but {service} has not answered within {timeout:?}"
     )]
     Timeout {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Id of the stored event.
         id: EventId,
         /// Offset of the stored event.
@@ -115,55 +117,55 @@ pub enum AskError {
         timeout: Duration,
     },
     /// The handler only watches the request, or has skipped the event, or the service has no handler for its type.
-    #[error("{svc__} has settled the event {id} without a reply")]
+    #[error("{service} has settled the event {id} without a reply")]
     NoReply {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Id of the stored event.
         id: EventId,
     },
     /// The event has become a dead letter.
-    #[error("{svc__} has given up the event {id}: {message}")]
+    #[error("{service} has given up the event {id}: {message}")]
     DeadLetter {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Id of the stored event.
         id: EventId,
         /// The last error of its handler.
         message: String,
     },
     /// The handler has taken a [ticket](crate::reply::Ticket), and nobody has answered it before its deadline.
-    #[error("{svc__} has put off the reply to the event {id}, and its ticket has expired")]
+    #[error("{service} has put off the reply to the event {id}, and its ticket has expired")]
     Expired {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Id of the stored event.
         id: EventId,
     },
     /// The event was cancelled before the service had settled it.
-    #[error("the event {id} was cancelled in {svc__}")]
+    #[error("the event {id} was cancelled in {service}")]
     Cancelled {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Id of the stored event.
         id: EventId,
     },
     /// The cluster has no answer for this caller, and will not get one.
     #[error(
-        "the event {id} is stored, but its answer is no longer kept, {svc__} has left the topic, or the first \
+        "the event {id} is stored, but its answer is no longer kept, {service} has left the topic, or the first \
          event with this id was no request of this caller to that service"
     )]
     Unavailable {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Id of the stored event.
         id: EventId,
     },
     /// The handler has succeeded, but its reply is no [`Event::Reply`].
-    #[error("the reply of {svc__} to the event {id}: {source}")]
+    #[error("the reply of {service} to the event {id}: {source}")]
     Undecodable {
         /// The service that was asked.
-        svc__: String,
+        service: String,
         /// Id of the stored event.
         id: EventId,
         /// Error of the codec.
@@ -173,15 +175,19 @@ pub enum AskError {
 
 /// A reply before it is decoded.
 struct RawReply {
-    svc__: String,
+    service: String,
     id: EventId,
     json: Arc<str>,
 }
 
 impl RawReply {
     fn decode<T: DeserializeOwned>(self) -> Result<T, AskError> {
-        let Self { svc__, id, json } = self;
-        Json::decode(json.as_bytes()).map_err(|source| AskError::Undecodable { svc__, id, source })
+        let Self { service, id, json } = self;
+        Json::decode(json.as_bytes()).map_err(|source| AskError::Undecodable {
+            service,
+            id,
+            source,
+        })
     }
 }
 
@@ -211,22 +217,22 @@ impl Publisher {
     /// See [`AskError`]. After [`AskError::Timeout`], the event is stored and will still be handled.
     pub async fn ask<R: Request>(
         &self,
-        svc__: &str,
+        service: &str,
         request: &R,
         timeout: Duration,
     ) -> Result<R::Reply, AskError> {
-        self.ask_erased(svc__, request, timeout).await?.decode()
+        self.ask_erased(service, request, timeout).await?.decode()
     }
 
     async fn ask_erased(
         &self,
-        svc__: &str,
+        service: &str,
         request: &dyn Outgoing,
         timeout: Duration,
     ) -> Result<RawReply, AskError> {
         let mut time_left = timeout;
         loop {
-            match self.ask_once(svc__, request, time_left).await {
+            match self.ask_once(service, request, time_left).await {
                 Err(AskError::TooManyOpenRequests { .. })
                     if time_left > CAPACITY_CHECK_INTERVAL => {}
                 asked => return asked,
@@ -238,22 +244,22 @@ impl Publisher {
 
     async fn ask_once(
         &self,
-        svc__: &str,
+        service: &str,
         request: &dyn Outgoing,
         timeout: Duration,
     ) -> Result<RawReply, AskError> {
         let event_type = request.event_type();
-        let svc__ = svc__.to_owned();
+        let service = service.to_owned();
         if self.is_used_by_handler() {
-            return Err(AskError::AskedByHandler { svc__ });
+            return Err(AskError::AskedByHandler { service });
         }
         let topic = topic_name(event_type.topic, event_type.name)?;
         if self.handle.topic_store().is_some_and(|store| store.address_of(&topic).is_some()) {
-            return Err(AskError::AtBroker { svc__, topic: event_type.topic });
+            return Err(AskError::AtBroker { service, topic: event_type.topic });
         }
         let topic_id = self.topic_of(&event_type).await?;
-        let Some(asked) = self.find_reader(&svc__, &topic).await? else {
-            return Err(AskError::NotSubscribed { svc__, topic: event_type.topic });
+        let Some(asked) = self.find_reader(&service, &topic).await? else {
+            return Err(AskError::NotSubscribed { service, topic: event_type.topic });
         };
 
         let caller = self.handle.own_credential();
@@ -268,11 +274,11 @@ impl Publisher {
         let stored = self.node.publish(topic_id, &event, DuplicateCheck::Id).await;
         encoded.put_back();
         if matches!(stored, Err(NodeError::Refused(Refused::TooManyOpenRequests))) {
-            return Err(AskError::TooManyOpenRequests { svc__ });
+            return Err(AskError::TooManyOpenRequests { service });
         }
         let offset = stored.map_err(|error| self.explained(error))?.position.offset;
         let request = StoredRequest { group: asked, topic, offset, id: id.as_str() };
-        self.reply_to(request, svc__, id.clone(), timeout).await
+        self.reply_to(request, service, id.clone(), timeout).await
     }
 
     /// Waits for the reply to a stored request of the type `R`, and publishes nothing. `id` and `offset` come from
@@ -299,41 +305,41 @@ impl Publisher {
     /// kept, or if another event has this offset.
     pub async fn wait_for_reply<R: Request>(
         &self,
-        svc__: &str,
+        service: &str,
         id: &str,
         offset: Offset,
         timeout: Duration,
     ) -> Result<R::Reply, AskError> {
         if self.is_used_by_handler() {
-            return Err(AskError::AskedByHandler { svc__: svc__.to_owned() });
+            return Err(AskError::AskedByHandler { service: service.to_owned() });
         }
         let topic = topic_name(R::TOPIC, R::TYPE)?;
-        let Ok(name) = GroupName::new(svc__) else {
-            return Err(AskError::NotSubscribed { svc__: svc__.to_owned(), topic: R::TOPIC });
+        let Ok(name) = GroupName::new(service) else {
+            return Err(AskError::NotSubscribed { service: service.to_owned(), topic: R::TOPIC });
         };
         let request = StoredRequest { group: self.handle.group_of(&name), topic, offset, id };
-        self.reply_to(request, svc__.to_owned(), EventId::chosen(id), timeout).await?.decode()
+        self.reply_to(request, service.to_owned(), EventId::chosen(id), timeout).await?.decode()
     }
 
-    /// Waits for the reply to a stored request, and decodes it. `svc__` and `id` are for the errors.
+    /// Waits for the reply to a stored request, and decodes it. `service` and `id` are for the errors.
     async fn reply_to(
         &self,
         request: StoredRequest<'_>,
-        svc__: String,
+        service: String,
         id: EventId,
         timeout: Duration,
     ) -> Result<RawReply, AskError> {
         let offset = request.offset;
         match self.handle.wait_for_answer(request, self.handle.own_credential(), timeout).await {
-            Some(Answer::Replied(json)) => Ok(RawReply { svc__, id, json }),
-            Some(Answer::NoReply) => Err(AskError::NoReply { svc__, id }),
+            Some(Answer::Replied(json)) => Ok(RawReply { service, id, json }),
+            Some(Answer::NoReply) => Err(AskError::NoReply { service, id }),
             Some(Answer::DeadLetter(message)) => {
-                Err(AskError::DeadLetter { svc__, id, message: message.to_string() })
+                Err(AskError::DeadLetter { service, id, message: message.to_string() })
             }
-            Some(Answer::Expired) => Err(AskError::Expired { svc__, id }),
-            Some(Answer::Cancelled) => Err(AskError::Cancelled { svc__, id }),
-            Some(Answer::Unavailable) => Err(AskError::Unavailable { svc__, id }),
-            None => Err(AskError::Timeout { svc__, id, offset, timeout }),
+            Some(Answer::Expired) => Err(AskError::Expired { service, id }),
+            Some(Answer::Cancelled) => Err(AskError::Cancelled { service, id }),
+            Some(Answer::Unavailable) => Err(AskError::Unavailable { service, id }),
+            None => Err(AskError::Timeout { service, id, offset, timeout }),
         }
     }
 
@@ -350,7 +356,7 @@ impl Publisher {
         Ok(self.wall_ms())
     }
 
-    /// The service of a service, if it reads the topic.
+    /// A service's consumer group, if it reads the topic.
     async fn find_reader(
         &self,
         service: &str,

@@ -31,10 +31,10 @@ impl From<&Published> for Position<'static> {
 #[non_exhaustive]
 pub enum WaitError {
     /// The service is behind, or it is retrying the event.
-    #[error("{svc__} has not handled {topic}@{offset} within {timeout:?}")]
+    #[error("{service} has not handled {topic}@{offset} within {timeout:?}")]
     Timeout {
-        /// The service of the service.
-        svc__: String,
+        /// The service's name.
+        service: String,
         /// Topic of the event.
         topic: String,
         /// Offset of the event.
@@ -43,10 +43,10 @@ pub enum WaitError {
         timeout: Duration,
     },
     /// No service of this name reads the topic from the log of this cluster.
-    #[error("no service {svc__} reads the topic {topic} from the log of this cluster")]
+    #[error("no service {service} reads the topic {topic} from the log of this cluster")]
     NotSubscribed {
-        /// The service of the service.
-        svc__: String,
+        /// The service's name.
+        service: String,
         /// Topic of the event.
         topic: String,
     },
@@ -83,21 +83,21 @@ impl Publisher {
     /// [`WaitError::NotSubscribed`] if the service does not read the topic or another broker stores it.
     pub async fn wait_for(
         &self,
-        svc__: &str,
+        service: &str,
         event: impl Into<Position<'_>>,
         timeout: Duration,
     ) -> Result<(), WaitError> {
         let Position { topic, offset } = event.into();
         let not_subscribed =
-            || WaitError::NotSubscribed { svc__: svc__.into(), topic: topic.into() };
-        let (Ok(group_name), Ok(topic_name)) = (GroupName::new(svc__), TopicName::new(topic))
+            || WaitError::NotSubscribed { service: service.into(), topic: topic.into() };
+        let (Ok(group_name), Ok(topic_name)) = (GroupName::new(service), TopicName::new(topic))
         else {
             return Err(not_subscribed());
         };
         let settled = self.handle.wait_until_settled(&group_name, topic_name, offset, timeout);
         settled.await.map_err(|error| match error {
             NotSettled::Timeout => {
-                WaitError::Timeout { svc__: svc__.into(), topic: topic.into(), offset, timeout }
+                WaitError::Timeout { service: service.into(), topic: topic.into(), offset, timeout }
             }
             NotSettled::NotSubscribed => not_subscribed(),
         })

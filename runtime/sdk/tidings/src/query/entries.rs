@@ -164,7 +164,7 @@ where
             Ok((self.map.parse_name(name)?, self.map.load(name, entry)?.into_value()))
         });
         decoded.collect::<Result<_, _>>().map_err(|source| StateError::UnreadableEntry {
-            svc__: S::NAME,
+            service: S::NAME,
             key: self.key.key.clone(),
             source,
         })
@@ -190,7 +190,7 @@ where
                 return Ok((state, reader.decode(&reading.entries)?));
             }
         }
-        Err(StateError::Changing { svc__: S::NAME, key: reader.key.key })
+        Err(StateError::Changing { service: S::NAME, key: reader.key.key })
     }
 }
 

@@ -37,13 +37,13 @@ impl Caller {
         self.publisher.state::<S>(key).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    pub(super) async fn ask<R: Request>(&self, svc__: &str, request: R) -> R::Reply {
-        let asked = self.publisher.ask(svc__, &request, self.timeout).await;
+    pub(super) async fn ask<R: Request>(&self, service: &str, request: R) -> R::Reply {
+        let asked = self.publisher.ask(service, &request, self.timeout).await;
         asked.unwrap_or_else(|error| panic!("{error}"))
     }
 }
 
 /// Whether each event of a service is handled or a dead letter.
-pub(super) const fn is_settled(svc__: &ServiceInfo) -> bool {
-    svc__.lag == 0 && svc__.redriven == 0
+pub(super) const fn is_settled(service: &ServiceInfo) -> bool {
+    service.lag == 0 && service.redriven == 0
 }

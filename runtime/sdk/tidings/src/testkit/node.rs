@@ -206,18 +206,18 @@ impl TestNode {
     ///
     /// # Panics
     /// If the service does not exist after a minute, or events are unsettled after an hour. The message shows the state of the service.
-    pub async fn wait_until_settled(&self, svc__: &str) {
+    pub async fn wait_until_settled(&self, service: &str) {
         let mut waited = Duration::ZERO;
         let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
         loop {
-            let found = self.group(svc__).await;
+            let found = self.group(service).await;
             if found.as_ref().is_some_and(is_settled) {
                 return;
             }
             if found.is_none() && waited >= JOIN_TIMEOUT {
-                self.assert_group_exists(svc__).await;
+                self.assert_group_exists(service).await;
             }
-            assert!(waited < SETTLE_TIMEOUT, "service {svc__} is not settled: {found:?}");
+            assert!(waited < SETTLE_TIMEOUT, "service {service} is not settled: {found:?}");
             let poll = backoff.next_delay();
             sleep(poll).await;
             waited += poll;
@@ -233,13 +233,13 @@ impl TestNode {
         self.caller.state::<S>(key).await
     }
 
-    /// Publishes a request, and waits in virtual time for the reply of `svc__`.
+    /// Publishes a request, and waits in virtual time for the reply of `service`.
     ///
     /// # Panics
     /// After any error of [`Publisher::ask`], with a timeout of an hour. The message also has the problems that
     /// `tidings status` would show. To test an error, call that method.
-    pub async fn ask<R: Request>(&self, svc__: &str, request: R) -> R::Reply {
-        let error = match self.publisher().ask(svc__, &request, self.caller.timeout).await {
+    pub async fn ask<R: Request>(&self, service: &str, request: R) -> R::Reply {
+        let error = match self.publisher().ask(service, &request, self.caller.timeout).await {
             Ok(reply) => return reply,
             Err(error) => error,
         };
@@ -255,25 +255,25 @@ impl TestNode {
     }
 
     /// Panics if there is no group with this name. A node that cannot catch up does not know the groups, and passes.
-    async fn assert_group_exists(&self, svc__: &str) {
+    async fn assert_group_exists(&self, service: &str) {
         let names = self.core.handle.read_state(|state| {
             state.groups().names().map(ToString::to_string).collect::<Vec<_>>()
         });
         if let (Ok(()), Ok(names)) = (self.core.handle.catch_up().await, names.await) {
             assert!(
-                names.iter().any(|name| name == svc__),
-                "there is no service {svc__}; the services are {names:?}"
+                names.iter().any(|name| name == service),
+                "there is no service {service}; the services are {names:?}"
             );
         }
     }
 
-    async fn group(&self, svc__: &str) -> Option<ServiceInfo> {
+    async fn group(&self, service: &str) -> Option<ServiceInfo> {
         self.core.handle.catch_up().await.ok()?;
-        let name = GroupName::new(svc__).expect("services have valid service names");
+        let name = GroupName::new(service).expect("services have valid service names");
         match self.admin.groups().get(&name).await {
             Ok(found) => Some(found),
             Err(FindError::NotFound { .. }) => None,
-            Err(error) => panic!("service {svc__}: {error}"),
+            Err(error) => panic!("service {service}: {error}"),
         }
     }
 

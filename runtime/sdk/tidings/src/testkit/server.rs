@@ -203,15 +203,15 @@ impl TestServer {
     /// # Panics
     /// If the service does not exist, or events are unsettled after an hour has been skipped; and as
     /// [`advance`](Self::advance).
-    pub async fn wait_until_settled(&self, svc__: &str) {
+    pub async fn wait_until_settled(&self, service: &str) {
         let mut skipped = Duration::ZERO;
         self.advance(Duration::ZERO).await;
         loop {
-            let found = self.node.send(ShowService::request(svc__)).await;
+            let found = self.node.send(ShowService::request(service)).await;
             if is_settled(&found) {
                 return;
             }
-            assert!(skipped < SETTLE_TIMEOUT, "service {svc__} is not settled: {found:?}");
+            assert!(skipped < SETTLE_TIMEOUT, "service {service} is not settled: {found:?}");
             self.advance(SETTLE_STEP).await;
             skipped += SETTLE_STEP;
         }
@@ -226,12 +226,12 @@ impl TestServer {
         self.caller.state::<S>(key).await
     }
 
-    /// Publishes a request, and waits in real time for the reply of `svc__`.
+    /// Publishes a request, and waits in real time for the reply of `service`.
     ///
     /// # Panics
     /// After any error of [`Publisher::ask`], with a timeout of 25 s. To test an error, call that method.
-    pub async fn ask<R: Request>(&self, svc__: &str, request: R) -> R::Reply {
-        self.caller.ask(svc__, request).await
+    pub async fn ask<R: Request>(&self, service: &str, request: R) -> R::Reply {
+        self.caller.ask(service, request).await
     }
 
     /// All stored events of a type, in order. Includes events that services emitted.

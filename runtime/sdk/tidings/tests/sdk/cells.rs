@@ -279,7 +279,7 @@ async fn a_cell_that_does_not_answer_is_named_and_its_unsent_events_become_a_pro
     let problems = cells.two.admin().health().status().await.unwrap().problems;
     let kinds: Vec<_> = problems.iter().map(|it| &it.kind).collect();
     assert!(kinds.contains(&&ProblemKind::CellLag), "{problems:?}");
-    assert!(problems.iter().all(|it| it.group.as_deref() != Some("bridge.cell")), "{problems:?}");
+    assert!(problems.iter().all(|it| it.service.as_deref() != Some("bridge.cell")), "{problems:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -114,12 +114,13 @@ async fn assert_outcomes(cluster: &TestCluster, expected: &[&str]) {
             node.admin().deliveries().results(&topic, offsets).await.expect("the topic exists");
         assert_eq!(results.len(), expected.len());
         for (event, &expected) in results.iter().zip(expected) {
-            assert_eq!(event.groups.len(), 3);
-            for result in &event.groups {
+            assert_eq!(event.services.len(), 3);
+            for result in &event.services {
                 let outcome =
                     result.settled_as.as_ref().map_or(result.state.as_str(), |how| how.as_str());
-                let expected = if result.service == "late" { "never_delivered" } else { expected };
-                assert_eq!(outcome, expected, "{} at {}", result.service, event.offset);
+                let expected =
+                    if result.base_service == "late" { "never_delivered" } else { expected };
+                assert_eq!(outcome, expected, "{} at {}", result.base_service, event.offset);
             }
         }
     }

@@ -74,7 +74,7 @@ fn errors(limit: Duration) {
 async fn dead_letters(node: &TestNode) {
     for dead in node.dead_letters().await {
         let event = dead.event;
-        let _: [String; 4] = [dead.group, dead.topic, dead.message, dead.dead_at];
+        let _: [String; 4] = [dead.service, dead.topic, dead.message, dead.dead_at];
         let _: DeadLetterReason = dead.reason;
         let _: (u32, u32, u64) = (dead.attempts, event.partition, event.offset);
         let _: [String; 3] = [event.id, event.kind, event.time];

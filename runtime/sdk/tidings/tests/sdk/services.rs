@@ -561,7 +561,7 @@ mod slow {
         assert!(node.dead_letters().await.is_empty());
         let history =
             node.admin().deliveries().history(&skipped.id.to_string(), false).await.unwrap();
-        let attempt = &history.groups[0].attempt_history[0];
+        let attempt = &history.services[0].attempt_history[0];
         assert_eq!(attempt.outcome, AttemptOutcome::Skipped);
         assert!(attempt.message.as_ref().unwrap().starts_with("the user is gone: "), "{attempt:?}");
     }

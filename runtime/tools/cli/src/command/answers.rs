@@ -128,7 +128,7 @@ fn cells(item: &AnswerInfo) -> Vec<String> {
     let cell = |text: Option<&str>| excerpt(text.unwrap_or("-"));
     vec![
         item.index.to_string(),
-        cell(item.svc__.as_deref()),
+        cell(item.service.as_deref()),
         cell(item.kind.as_deref()),
         cell(item.key.as_deref()),
         cell(item.data.as_deref().map(RawValue::get)),

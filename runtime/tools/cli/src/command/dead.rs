@@ -130,7 +130,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let output = &context.output;
     match command {
         Command::Ls { group, filter, limit } => {
-            let query = DeadLetterQuery { svc__: group, limit: Some(limit), ..filter.query() };
+            let query = DeadLetterQuery { service: group, limit: Some(limit), ..filter.query() };
             list(output, &server.call(ListDeadLetters::request(&query)).await?)?;
         }
         Command::Show { group, event } => {
@@ -205,7 +205,7 @@ fn list(output: &Output, page: &DeadLetterList) -> Result<(), CliError> {
         (_, true) => output.hint(&format!("and at least {more} more; {advice}")),
     }
     if let Some(dead_letter) = dead_letters.first() {
-        let group = &dead_letter.svc__;
+        let group = &dead_letter.service;
         let event_ref = place_of(dead_letter);
         output.next(&[&format!("tidings dead show {group} {event_ref}"), &remedy(dead_letter)]);
     }
@@ -214,7 +214,7 @@ fn list(output: &Output, page: &DeadLetterList) -> Result<(), CliError> {
 
 /// The command that helps. An event in a wrong topic would become a dead letter again with each redrive.
 fn remedy(dead_letter: &DeadLetterInfo) -> String {
-    let group = &dead_letter.svc__;
+    let group = &dead_letter.service;
     let event_ref = place_of(dead_letter);
     match dead_letter.reason {
         DeadLetterReason::WrongTopic => {
@@ -230,7 +230,7 @@ fn place_of(dead_letter: &DeadLetterInfo) -> EventRef {
 
 fn cells(dead_letter: &DeadLetterInfo) -> Vec<String> {
     vec![
-        dead_letter.svc__.clone(),
+        dead_letter.service.clone(),
         place_of(dead_letter).to_string(),
         dead_letter.event.kind.clone(),
         dead_letter.reason.to_string(),
@@ -241,7 +241,7 @@ fn cells(dead_letter: &DeadLetterInfo) -> Vec<String> {
 }
 
 fn show(dead_letter: &DeadLetterInfo) -> String {
-    let DeadLetterInfo { svc__: group, reason, message, attempts, dead_at, .. } = dead_letter;
+    let DeadLetterInfo { service: group, reason, message, attempts, dead_at, .. } = dead_letter;
     let event = event_text::event(&dead_letter.topic, &dead_letter.event);
     let attempts = count_noun((*attempts).into(), "attempt");
     let mut text = format!(

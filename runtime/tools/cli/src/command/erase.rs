@@ -85,7 +85,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let request = EraseRequest {
         keys,
         topics: (!topics.is_empty()).then_some(topics),
-        svc__s: (!groups.is_empty()).then_some(groups),
+        services: (!groups.is_empty()).then_some(groups),
         discard_unhandled,
         wipe_now,
         dry_run,
@@ -282,8 +282,8 @@ fn describe(erased: &EraseInfo) -> String {
     let verb = if erased.dry_run { "would erase" } else { "erased" };
     let mut text =
         format!("{verb} {} in {}", count_noun(erased.keys, "key"), names(&erased.topics, "topic"));
-    if !erased.svc__s.is_empty() {
-        text += &format!(", and in the state of {}", names(&erased.svc__s, "service"));
+    if !erased.services.is_empty() {
+        text += &format!(", and in the state of {}", names(&erased.services, "service"));
     }
     if erased.cells.len() > 1 {
         let cells: Vec<_> = erased.cells.iter().map(|it| it.cell).collect();
@@ -299,7 +299,7 @@ fn describe(erased: &EraseInfo) -> String {
         vec![
             it.kind.as_str().replace('_', " "),
             or_dash(&it.topic),
-            or_dash(&it.svc__),
+            or_dash(&it.service),
             count(it.count),
         ]
     });

@@ -93,8 +93,8 @@ async fn look_up(context: &Context, args: Args) -> Result<(), CliError> {
     output.one(&found, show)?;
     let Found { history, chain, .. } = &found;
     let place = format!("{}@{}", history.topic, history.event.position());
-    match history.svc__s.iter().find(|group| group.state == DeliveryState::Dead) {
-        Some(ServiceDeliveryInfo { svc__: group, .. }) => {
+    match history.services.iter().find(|group| group.state == DeliveryState::Dead) {
+        Some(ServiceDeliveryInfo { service: group, .. }) => {
             output.next(&[&format!("tidings dead show {group} {place}")])
         }
         None => suggest(output, chain, Some(&history.event.id)),
@@ -107,7 +107,7 @@ fn suggest(output: &Output, chain: &ChainInfo, shown_id: Option<&str>) {
     let mut others = chain.events.iter().filter(|event| Some(event.id.as_str()) != shown_id);
     let open = others
         .clone()
-        .find(|event| event.svc__s.iter().any(|it| it.state != DeliveryState::Settled));
+        .find(|event| event.services.iter().any(|it| it.state != DeliveryState::Settled));
     match open.or_else(|| others.next_back()) {
         Some(event) => output.next(&[&format!("tidings event show {}", shell_quote(&event.id))]),
         None => output.next(&["tidings service ls"]),
@@ -146,10 +146,10 @@ fn show(Found { history, chain, answers }: &Found) -> String {
     if let Some(publisher) = &history.published_by {
         text.push_str(&format!("\npublished by {publisher}"));
     }
-    if history.svc__s.is_empty() {
+    if history.services.is_empty() {
         text.push_str("\nno service subscribes to this topic");
     }
-    for group in &history.svc__s {
+    for group in &history.services {
         text.push_str(&format!("\n{}", status_line(group)));
         // After a restart, the attempts are no longer known.
         if let Some(error) = group.error.as_ref().filter(|_| group.attempt_history.is_empty()) {

@@ -65,8 +65,9 @@ pub(crate) fn activity(progress: Option<&ProgressInfo>, step: Option<&str>) -> V
 
 /// The state of an event in one group.
 pub(crate) fn status_line(history: &ServiceDeliveryInfo) -> String {
-    let ServiceDeliveryInfo { svc__: group, instance, attempt, duration_ms, cancelled_at, .. } =
-        history;
+    let ServiceDeliveryInfo {
+        service: group, instance, attempt, duration_ms, cancelled_at, ..
+    } = history;
     if let (Some(instance), Some(attempt), Some(ms)) = (instance, attempt, duration_ms) {
         let time = duration(Duration::from_millis(*ms));
         let mut parts =
@@ -118,8 +119,8 @@ mod tests {
 
     fn line(state: &str, settled_as: Option<SettledAs>, failed_attempts: u32) -> String {
         status_line(&ServiceDeliveryInfo {
-            group: "mail".to_owned(),
             service: "mail".to_owned(),
+            base_service: "mail".to_owned(),
             state: state.into(),
             settled_as,
             failed_attempts,
@@ -130,7 +131,7 @@ mod tests {
     #[test]
     fn a_running_event_says_where_it_runs_and_how_far_it_is() {
         let running = ServiceDeliveryInfo {
-            group: "mail".to_owned(),
+            service: "mail".to_owned(),
             instance: Some("i1".to_owned()),
             attempt: Some(2),
             duration_ms: Some(61_250),
@@ -146,7 +147,7 @@ mod tests {
     fn the_next_attempt_is_named_once() {
         let line = |reason| {
             status_line(&ServiceDeliveryInfo {
-                group: "mail".to_owned(),
+                service: "mail".to_owned(),
                 state: "retrying".into(),
                 next_attempt_at: Some("noon".to_owned()),
                 waits_for: Some(WaitInfo::new(reason, None)),

@@ -32,21 +32,24 @@ fn event_lines(
         let later = chain.events.iter().enumerate().skip(idx + 1);
         later.filter_map(|it| Some((it.1.cause.as_ref().filter(|cause| cause.index == idx)?, it)))
     };
-    let (passive, active): (Vec<_>, Vec<_>) = event.svc__s.iter().partition(|group| {
-        passive_word(group).is_some() && emitted().all(|(cause, _)| cause.svc__ != group.svc__)
+    let (passive, active): (Vec<_>, Vec<_>) = event.services.iter().partition(|group| {
+        passive_word(group).is_some() && emitted().all(|(cause, _)| cause.service != group.service)
     });
-    let mut groups: Vec<_> = active.iter().map(|it| (&it.svc__, group_line(it))).collect();
+    let mut groups: Vec<_> = active.iter().map(|it| (&it.service, group_line(it))).collect();
     for (cause, _) in emitted() {
-        if groups.iter().all(|(name, _)| **name != cause.svc__) {
-            groups.push((&cause.svc__, format!("{}: not subscribed now", printable(&cause.svc__))));
+        if groups.iter().all(|(name, _)| **name != cause.service) {
+            groups.push((
+                &cause.service,
+                format!("{}: not subscribed now", printable(&cause.service)),
+            ));
         }
     }
     // A group without consequences stays next to its event, however long the rest of the chain is.
-    groups.sort_by_key(|(name, _)| emitted().any(|(cause, _)| cause.svc__ == **name));
+    groups.sort_by_key(|(name, _)| emitted().any(|(cause, _)| cause.service == **name));
     let branches = groups.into_iter().map(|(name, line)| {
-        let of_group = emitted().filter(|(cause, _)| cause.svc__ == *name);
+        let of_group = emitted().filter(|(cause, _)| cause.service == *name);
         let events = of_group.map(|(_, (idx, event))| event_lines(chain, idx, event, marked));
-        let timers = event.pending_timers.iter().filter(|timer| timer.svc__ == *name);
+        let timers = event.pending_timers.iter().filter(|timer| timer.service == *name);
         let timers =
             timers.map(|it| vec![format!("timer {}  fires at {}", printable(&it.name), it.due_at)]);
         tree(line, events.chain(timers).collect())
@@ -75,7 +78,7 @@ fn passive_word(group: &ServiceDeliveryInfo) -> Option<&'static str> {
 fn passive_line(groups: &[&ServiceDeliveryInfo]) -> String {
     let mut by_word = BTreeMap::<_, Vec<_>>::new();
     for group in groups {
-        by_word.entry(passive_word(group).unwrap_or_default()).or_default().push(&*group.svc__);
+        by_word.entry(passive_word(group).unwrap_or_default()).or_default().push(&*group.service);
     }
     let parts = by_word.iter().map(|(word, names)| format!("{word} by {}", names.join(", ")));
     parts.collect::<Vec<_>>().join("; ")
@@ -101,7 +104,9 @@ fn event_line(event: &ChainEventInfo) -> String {
     }
 }
 
-fn request_text(ChainRequestInfo { svc__: group, ticket_expires_at }: &ChainRequestInfo) -> String {
+fn request_text(
+    ChainRequestInfo { service: group, ticket_expires_at }: &ChainRequestInfo,
+) -> String {
     let ticket = ticket_expires_at.as_ref().map(|at| format!(", whose ticket is open until {at}"));
     format!("  asks {}{}", printable(group), ticket.unwrap_or_default())
 }

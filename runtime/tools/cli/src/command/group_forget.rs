@@ -37,12 +37,12 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
     }
     let forgotten = forget(args.dry_run).await?;
     output.one(&forgotten, describe)?;
-    output.next(&[&format!("tidings service show {}", forgotten.svc__)]);
+    output.next(&[&format!("tidings service show {}", forgotten.service)]);
     Ok(())
 }
 
 fn describe(forgotten: &ForgetInfo) -> String {
-    let ForgetInfo { svc__: group, topics, kind, waiting_keys, waiting_events, lag, dry_run } =
+    let ForgetInfo { service: group, topics, kind, waiting_keys, waiting_events, lag, dry_run } =
         forgotten;
     let (forgets, will) = if *dry_run { ("would forget", "would") } else { ("forgets", "will") };
     let topics = topics.join(", ");

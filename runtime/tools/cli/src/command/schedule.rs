@@ -116,7 +116,7 @@ fn cells(schedule: &ScheduleInfo) -> Vec<String> {
 
 fn details(schedule: &ScheduleInfo) -> String {
     let ScheduleInfo { name, cron, description, zone, topic, kind, key, next_at, .. } = schedule;
-    let owner = schedule.svc__.as_ref().map(|group| format!(", declared by the service {group}"));
+    let owner = schedule.service.as_ref().map(|group| format!(", declared by the service {group}"));
     let delay = match schedule.state {
         ScheduleState::Waiting => ", waits until the last tick is handled",
         ScheduleState::Late => ", late; see `tidings status`",

@@ -112,8 +112,14 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&["tidings schema check"]);
         }
         Command::Put { of, file, group, this_cell } => {
-            put(context, &server, &of, &file, RegisterQuery { svc__: group, all_cells: !this_cell })
-                .await?
+            put(
+                context,
+                &server,
+                &of,
+                &file,
+                RegisterQuery { service: group, all_cells: !this_cell },
+            )
+            .await?
         }
         Command::Rm { of, owner, keep_newest, this_cell } => {
             let query = RemoveSchemasQuery { owner, keep_newest, this_cell };
@@ -164,7 +170,7 @@ async fn put(
     }
 
     let topic = server.call(ShowSchemas::request(&of.topic)).await?;
-    match query.svc__.as_deref() {
+    match query.service.as_deref() {
         Some(group) if !topic.consumers.iter().any(|it| it == group) => {
             output.hint(&format!("no service {group} reads {}; check both names", of.topic));
         }

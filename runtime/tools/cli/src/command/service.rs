@@ -94,7 +94,7 @@ fn tree(supervisors: &[SupervisorInfo]) -> String {
 }
 
 fn service_name(supervisor: &SupervisorInfo) -> &str {
-    service_of(&supervisor.svc__).0
+    service_of(&supervisor.service).0
 }
 
 fn of_supervisor(supervisor: &SupervisorInfo) -> Vec<String> {
@@ -213,7 +213,7 @@ mod tests {
         };
         let poller = ChildInfo { restart: RestartPolicy::Transient, ..child("task poll") };
         let service = SupervisorInfo {
-            group: "mail".to_owned(),
+            service: "mail".to_owned(),
             node: "n2".to_owned(),
             state: WorkersState::Running,
             reason: None,
@@ -231,7 +231,7 @@ mod tests {
             ..service.clone()
         };
         let down = SupervisorInfo {
-            group: "users".to_owned(),
+            service: "users".to_owned(),
             node: "n3".to_owned(),
             state: WorkersState::Unreachable,
             ..SupervisorInfo::default()

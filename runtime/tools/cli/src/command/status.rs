@@ -150,7 +150,7 @@ fn show(status: &StatusInfo, with_details: bool) -> String {
         format!(
             "  holds    {}   {}   log {}",
             count_noun(status.topics, "topic"),
-            count_noun(status.svc__s, "service"),
+            count_noun(status.services, "service"),
             rounded(status.log_bytes)
         ),
         format!("  cluster  {cluster}   version {cluster_version}"),
@@ -192,7 +192,7 @@ fn detail_lines(status: &StatusInfo) -> Vec<String> {
         status
             .problems
             .iter()
-            .any(|it| it.severity > Severity::Notice && it.svc__.as_deref() == Some(group))
+            .any(|it| it.severity > Severity::Notice && it.service.as_deref() == Some(group))
     };
     // A bridge can be idle on this node while it fails on another.
     let fails_elsewhere = |check: &str| bridge_name(check).is_some() && has_problem(check);

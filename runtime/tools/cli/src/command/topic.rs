@@ -112,7 +112,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 }
 
 fn cells(topic: &TopicInfo) -> Vec<String> {
-    let groups = match topic.svc__s.as_slice() {
+    let groups = match topic.services.as_slice() {
         [] => "-".to_owned(),
         groups => groups.join(", "),
     };

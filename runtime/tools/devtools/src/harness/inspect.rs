@@ -236,7 +236,7 @@ impl Inspector {
     /// Counts a dead letter against its service.
     fn count_dead(
         &self,
-        DeadLetterInfo { svc__: group, reason, message, event, .. }: &DeadLetterInfo,
+        DeadLetterInfo { service: group, reason, message, event, .. }: &DeadLetterInfo,
     ) {
         // The run has killed three processes during a slow handler. A process that crashes by
         // itself fails the run anyway.

@@ -32,7 +32,7 @@ fn stateful_world() -> World {
         types: Default::default(),
         credential: None,
     });
-    world.groups = vec![world.state.stateful_group(&name).unwrap()];
+    world.groups = vec![world.state.group(&name).unwrap().id];
     world.topics = vec![world.state.topic_id(&topic).unwrap()];
     for node in NODES {
         world.add_member(node);

@@ -28,7 +28,7 @@ impl Chains<'_> {
             .node
             .read_state(move |state| state.requests().ticket_deadline_ms(position))
             .await?;
-        Ok(Some(ChainRequestInfo { svc__: group, ticket_expires_at: deadline_ms.map(time_text) }))
+        Ok(Some(ChainRequestInfo { service: group, ticket_expires_at: deadline_ms.map(time_text) }))
     }
 
     /// The answers for which an event stands. Only the leader appends to timer topics, so nobody can forge them.

@@ -68,7 +68,7 @@ impl Chains<'_> {
         groups: &[ServiceDeliveryInfo],
         chain: &[StoredEvent],
     ) -> Result<Vec<PendingTimerInfo>, FindError> {
-        let names: Vec<_> = groups.iter().filter_map(|it| GroupName::new(&it.svc__).ok()).collect();
+        let names: Vec<_> = groups.iter().filter_map(|it| GroupName::new(&it.service).ok()).collect();
         let stateful = self.node.read_state(move |state| {
             let groups = names.iter().filter_map(|name| state.group(name));
             groups.filter(|group| group.state.is_some()).collect::<Vec<_>>()
@@ -88,7 +88,7 @@ impl Chains<'_> {
                 if timer.token == token && timer.name != RowTimer::EXPIRY && !has_fired {
                     let group = group.name.to_string();
                     let due_at = time_text(timer.due_ms);
-                    pending.push(PendingTimerInfo { svc__: group, name: timer.name, due_at });
+                    pending.push(PendingTimerInfo { service: group, name: timer.name, due_at });
                 }
             }
         }

@@ -30,9 +30,9 @@ impl TestNode {
     }
 
     async fn cancel_as_operator(&self, service: &str, target: CancelTarget) -> Cancelled {
-        let svc__ = GroupName::new(service).unwrap_or_else(|error| panic!("{service}: {error}"));
+        let service = GroupName::new(service).unwrap_or_else(|error| panic!("{service}: {error}"));
         let request = CancelRequest {
-            group: svc__,
+            group: service,
             target,
             except: None,
             by: None,

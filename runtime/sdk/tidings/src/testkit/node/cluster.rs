@@ -144,8 +144,8 @@ impl TestCluster {
     ///
     /// # Panics
     /// If events are unsettled after an hour.
-    pub async fn wait_until_settled(&self, svc__: &str) {
-        self.any().wait_until_settled(svc__).await;
+    pub async fn wait_until_settled(&self, service: &str) {
+        self.any().wait_until_settled(service).await;
     }
 
     /// As [`TestNode::state`], at any connected node.
@@ -160,8 +160,8 @@ impl TestCluster {
     ///
     /// # Panics
     /// If the request gets no reply within an hour.
-    pub async fn ask<R: Request>(&self, svc__: &str, request: R) -> R::Reply {
-        self.any().ask(svc__, request).await
+    pub async fn ask<R: Request>(&self, service: &str, request: R) -> R::Reply {
+        self.any().ask(service, request).await
     }
 
     /// As [`TestNode::published`], at any connected node.
@@ -311,7 +311,7 @@ impl TestCluster {
         changed.unwrap_or_else(|error| panic!("credential {name}: {error}"));
     }
 
-    /// Starts a service instance. `services` comes from [`TestNode::builder`]. They join their services in the
+    /// Starts a service instance. `services` comes from [`TestNode::builder`]. They join the cluster in the
     /// background.
     ///
     /// ```

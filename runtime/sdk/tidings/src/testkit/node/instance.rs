@@ -38,14 +38,14 @@ impl TestCredential {
 pub(super) fn permissions(consume: &[&str], publish: &[&str]) -> Permissions {
     let pattern =
         |text: &str| text.parse::<TopicPattern>().unwrap_or_else(|error| panic!("{text}: {error}"));
-    let svc__ = |text: &&str| {
-        let (svc__, topics) =
+    let service = |text: &&str| {
+        let (service, topics) =
             text.split_once('=').unwrap_or_else(|| panic!("{text} is not GROUP=TOPIC,TOPIC"));
-        let svc__ = GroupName::new(svc__).unwrap_or_else(|error| panic!("{svc__}: {error}"));
-        (svc__, topics.split(',').map(pattern).collect::<BTreeSet<_>>())
+        let service = GroupName::new(service).unwrap_or_else(|error| panic!("{service}: {error}"));
+        (service, topics.split(',').map(pattern).collect::<BTreeSet<_>>())
     };
     Permissions {
-        consume: consume.iter().map(svc__).collect(),
+        consume: consume.iter().map(service).collect(),
         publish: publish.iter().copied().map(pattern).collect(),
         ..Permissions::default()
     }

@@ -66,7 +66,7 @@ async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
         .iter()
         .filter(|it| matches!(it.kind, ProblemKind::EventsLost | ProblemKind::EventsMissed));
     // A group without state wants only the newest event of each key.
-    assert_eq!(Vec::from_iter(missed.map(|it| it.group.as_deref())), [Some("lister")]);
+    assert_eq!(Vec::from_iter(missed.map(|it| it.service.as_deref())), [Some("lister")]);
 
     // The status of a group, a reset and a seek must all count the gaps.
     let lister = GroupName::new("lister").unwrap();

@@ -50,7 +50,7 @@ async fn settled_as(node: &TestNode, ids: &[String]) -> Vec<Option<SettledAs>> {
     let mut all = Vec::new();
     for id in ids {
         let history = node.admin().deliveries().history(id, false).await.expect("it is stored");
-        all.extend(history.groups.iter().map(|group| group.settled_as.clone()));
+        all.extend(history.services.iter().map(|group| group.settled_as.clone()));
     }
     all
 }

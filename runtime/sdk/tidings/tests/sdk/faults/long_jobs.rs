@@ -65,7 +65,7 @@ async fn a_job_is_shown_while_it_runs_and_when_it_is_done() {
     assert_eq!((wait.reason, wait.offset), (WaitReason::EarlierEvent, Some(0)));
     let doses = TopicName::new("doses").unwrap();
     let history = node.admin().deliveries().history_at(&doses, Offset::ZERO, false).await.unwrap();
-    assert_eq!(history.groups[0].state, DeliveryState::Running);
+    assert_eq!(history.services[0].state, DeliveryState::Running);
     assert!(!has_hot_key(&node).await);
 
     node.admin().groups().pause(&name).await.unwrap();

@@ -16,7 +16,7 @@ fn tree(node: &TestNode, group: &str) -> SupervisorInfo {
     let services = node.admin().services().list();
     services
         .into_iter()
-        .find(|service| service.group == group)
+        .find(|service| service.service == group)
         .expect("the service runs on this node")
 }
 

@@ -136,7 +136,7 @@ async fn task_of_the_node_runs_without_a_service() {
     assert_eq!(n_runs.load(Ordering::Relaxed), 3, "it had finished");
     assert_eq!(node.published::<Dose>().await.len(), 3);
     let services = node.admin().services().list();
-    let names: Vec<_> = services.iter().map(|service| service.group.as_str()).collect();
+    let names: Vec<_> = services.iter().map(|service| service.service.as_str()).collect();
     assert_eq!(names, ["sweeper"]);
     assert_eq!(node.admin().groups().list().await.unwrap().len(), 0, "it needs no group");
 }

@@ -217,7 +217,7 @@ async fn an_emitted_duplicate_is_a_problem_and_is_in_the_history_of_its_cause() 
     for (offset, expected) in [(0, &[][..]), (1, &["poll-7"])] {
         let history =
             node.admin().deliveries().history_at(&topic("pings"), Offset::new(offset), false).await;
-        let duplicates = history.unwrap().groups.remove(0).duplicates;
+        let duplicates = history.unwrap().services.remove(0).duplicates;
         assert_eq!(duplicates.iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), expected);
     }
     let [problem] = problems(&node, ProblemKind::EmittedDuplicate).await.try_into().unwrap();
@@ -258,7 +258,7 @@ async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
     assert!(problems(&node, ProblemKind::EventCycle).await.is_empty(), "30 turns are no cycle");
     sleep(3.mins()).await;
     let cycles = problems(&node, ProblemKind::EventCycle).await;
-    let groups: BTreeSet<_> = cycles.iter().filter_map(|it| it.group.as_deref()).collect();
+    let groups: BTreeSet<_> = cycles.iter().filter_map(|it| it.service.as_deref()).collect();
     assert_eq!(groups, ["player", "wall"].into());
     assert!(cycles.iter().all(|it| it.detail.contains(r#"the key "rally""#)), "{cycles:?}");
     let pongs = node.published::<Pong>().await;

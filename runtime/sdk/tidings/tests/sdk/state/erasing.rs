@@ -41,7 +41,9 @@ async fn found(leader: &TestNode, key: &str) -> Vec<String> {
     let request = EraseRequest { keys: vec![key.to_owned()], dry_run: true, ..of_ann() };
     let found = erase(leader.admin(), request).await.expect("the node leads").found.into_iter();
     found
-        .map(|it| format!("{} {} {}", it.count, it.kind, it.topic.or(it.group).unwrap_or_default()))
+        .map(|it| {
+            format!("{} {} {}", it.count, it.kind, it.topic.or(it.service).unwrap_or_default())
+        })
         .collect()
 }
 
@@ -84,7 +86,7 @@ async fn only_the_chosen_key_is_erased_in_the_chosen_places() {
     assert!(matches!(refused, Err(EraseError::Find(FindError::NotFound { .. }))), "{refused:?}");
 
     let erased =
-        erase(node.admin(), EraseRequest { groups: Some(vec!["acc*".into()]), ..of_ann() }).await;
+        erase(node.admin(), EraseRequest { services: Some(vec!["acc*".into()]), ..of_ann() }).await;
     assert_eq!(erased.unwrap().searched, 4, "it reads the rows of both keys, and no settled event");
     assert_eq!(found(&node, "ann").await, ["1 events counts"]);
     assert_eq!((totals(&node).await.n_timers, node.dead_letters().await.len()), (1, 1));

@@ -104,6 +104,6 @@ async fn instance_reads_only_the_groups_of_its_credential() {
 
     let foreign = cluster.create_credential("mail", &["mail=commands"], &[]).await;
     let other = cluster.start_instance(&foreign, TestNode::builder()).await.unwrap();
-    let refused = StateError::Read { group: "accounts", source: ReadStateError::Forbidden };
+    let refused = StateError::Read { service: "accounts", source: ReadStateError::Forbidden };
     assert_eq!(other.publisher().state::<Accounts>("ann").await, Err(refused));
 }

@@ -359,7 +359,7 @@ async fn instance_reads_the_entries_of_the_groups_of_its_credential() {
 
     let foreign = cluster.create_credential("mail", &["mail=commands"], &[]).await;
     let other = cluster.start_instance(&foreign, TestNode::builder()).await.unwrap();
-    let refused = StateError::Read { group: "accounts", source: ReadStateError::Forbidden };
+    let refused = StateError::Read { service: "accounts", source: ReadStateError::Forbidden };
     assert_eq!(other.publisher().key::<Sellers>("ann").map(OPEN).len().await, Err(refused.clone()));
     assert_eq!(other.publisher().states::<Sellers>("").await, Err(refused));
 }
