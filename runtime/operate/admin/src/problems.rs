@@ -111,7 +111,8 @@ pub(crate) fn problems(
     }
     for paused in bridges.iter().filter(|it| it.state == BridgeState::Paused) {
         let group = Some(bridge_group(&paused.name));
-        problems.retain(|problem| problem.kind != ProblemKind::Retrying || problem.service != group);
+        problems
+            .retain(|problem| problem.kind != ProblemKind::Retrying || problem.service != group);
     }
     problems.extend(bridges.iter().flat_map(notes_on_bridge));
     sort(&mut problems);

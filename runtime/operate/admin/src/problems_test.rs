@@ -300,7 +300,8 @@ fn an_unreachable_broker_is_a_problem() {
     let lag = 5_000;
     let oldest_unsettled_ms = 60_000;
     let name = "bridge.orders".to_owned();
-    let group = ServiceInfo { base_service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
+    let group =
+        ServiceInfo { base_service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
     let bridges = [bridge("running"), bridge("failing")];
     assert_eq!(
         problems(&nodes(ALL_UP), &[], std::slice::from_ref(&group), &[])[0].kind,
@@ -335,7 +336,8 @@ fn instances_with_the_same_cause_share_one_problem() {
     let instance = |id: &str, state, service_state: &str, reason: Option<&str>| {
         let group = "mail".to_owned();
         let reason = reason.map(str::to_owned);
-        let services = vec![InstanceServiceInfo { service: group, state: service_state.into(), reason }];
+        let services =
+            vec![InstanceServiceInfo { service: group, state: service_state.into(), reason }];
         let id = id.to_owned();
         let credential = "mailer".to_owned();
         InstanceInfo { id, credential, state, services, ..InstanceInfo::default() }

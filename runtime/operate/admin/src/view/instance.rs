@@ -136,7 +136,7 @@ impl OpenInstance {
             state: state(link.as_ref().is_some_and(|link| link.is_up), report),
             started_at: (report.started_ms > 0).then(|| time_text(report.started_ms)),
             joined_services: groups,
-            services
+            services: services
                 .iter()
                 .map(|(group, service)| service_info(group, service))
                 .collect(),

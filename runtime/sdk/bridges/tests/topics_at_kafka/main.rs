@@ -227,7 +227,7 @@ async fn a_request_for_a_reply_is_refused() {
     let dir = TempDir::new().expect("a temporary directory can be created");
     let running = start(Node::with(config(&dir, &cluster.bootstrap_servers()))).await;
     let asked = running.publisher().ask("shop", &Placed { id: "a".to_owned() }, LIMIT).await;
-    assert_eq!(asked, Err(AskError::AtBroker { group: "shop".to_owned(), topic: "orders" }));
+    assert_eq!(asked, Err(AskError::AtBroker { service: "shop".to_owned(), topic: "orders" }));
     running.stop().await;
 }
 

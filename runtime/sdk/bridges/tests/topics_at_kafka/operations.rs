@@ -162,7 +162,7 @@ async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
     assert_eq!(position(&brokers).await, Offset::Offset(1));
 
     let history = node.deliveries().history(&id, false).await.unwrap();
-    assert_eq!((&*history.topic, &history.groups[0].state), ("orders", &DeliveryState::Dead));
+    assert_eq!((&*history.topic, &history.services[0].state), ("orders", &DeliveryState::Dead));
     assert_eq!(history.event.position(), EventPosition::new(0, 0));
 
     node.services().restart(&group()).await.unwrap();

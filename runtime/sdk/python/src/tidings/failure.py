@@ -118,7 +118,7 @@ def _from_handler(frames: TracebackType | None) -> TracebackType | None:
 
 
 def unwrap(error: BaseException) -> BaseException:
-    """The only exception of a service. A `TaskGroup` wraps the exception of its task."""
+    """The only exception of an exception group. A `TaskGroup` wraps the exception of its task."""
     while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error

@@ -379,7 +379,7 @@ class Service(Generic[State]):
         await self.client._wait_for_service(self._current_service, event, timeout)
 
     def _current_service(self) -> str:
-        return self._consumer.group if self._consumer else self.name
+        return self._consumer.service if self._consumer else self.name
 
     @overload
     async def publish(

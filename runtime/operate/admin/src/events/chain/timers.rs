@@ -68,7 +68,8 @@ impl Chains<'_> {
         groups: &[ServiceDeliveryInfo],
         chain: &[StoredEvent],
     ) -> Result<Vec<PendingTimerInfo>, FindError> {
-        let names: Vec<_> = groups.iter().filter_map(|it| GroupName::new(&it.service).ok()).collect();
+        let names: Vec<_> =
+            groups.iter().filter_map(|it| GroupName::new(&it.service).ok()).collect();
         let stateful = self.node.read_state(move |state| {
             let groups = names.iter().filter_map(|name| state.group(name));
             groups.filter(|group| group.state.is_some()).collect::<Vec<_>>()
