@@ -42,7 +42,7 @@ fn an_existing_folder_and_wrong_names_are_refused() {
 fn a_packed_library_is_copied_into_the_project() {
     // A hard link needs the file system of the binary.
     let package = tempfile::tempdir_in(binary().parent().unwrap()).unwrap();
-    let [bin, library] = ["bin", "quota/tidings/rust/runtime"].map(|it| package.path().join(it));
+    let [bin, library] = ["bin", "share/tidings/rust/runtime"].map(|it| package.path().join(it));
     fs::create_dir(&bin).unwrap();
     fs::create_dir_all(&library).unwrap();
     fs::hard_link(binary(), bin.join("tidings")).unwrap();

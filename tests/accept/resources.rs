@@ -67,7 +67,7 @@ fn without_any_descriptor_publishing_pauses_and_resumes() {
         status
     });
     node.order(&mut client, "nothing");
-    assert!(!node.log().contains("corruption") && !node.log().contains("disk full"));
+    assert!(!node.log().contains("corrupt") && !node.log().contains("disk full"));
     node.restart();
 
     // After a restart, old events are only on disk.
@@ -167,7 +167,7 @@ mod slow {
             n2.order(&mut n2.client(), "leak");
             n1.restart();
             n1.order(&mut n1.client(), "release");
-            assert!(!n2.log().contains("certificate_invalid") && !n2.log().contains("corruption"));
+            assert!(!n2.log().contains("certificate_invalid") && !n2.log().contains("corrupt"));
         }
 
         /// While the system refuses new threads, work for a blocking pool must still be done: a read from

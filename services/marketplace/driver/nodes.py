@@ -14,7 +14,7 @@ class Nodes(Connection):
     """A connection to the nodes, with the rights of an operator."""
 
     async def services(self) -> list[Any]:
-        """The services of all services."""
+        """All services."""
         services: list[Any] = await self.get("/v1/services")
         return services
 

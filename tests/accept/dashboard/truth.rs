@@ -175,7 +175,7 @@ const NEW_PROBLEMS: &str = "import('./store.js').then(({ state }) => {
     const problems = [
         { severity: 'critical', kind: 'on_fire', title: 'n1 is on fire', node: 'n1', error: 'smoke at 451 F',
           detail: 'Run `tidings node drain n1` first.', command: 'tidings extinguish n1' },
-        { severity: 'warning', kind: 'too_cold', title: 'analytics is cold', service: 'analytics',
+        { severity: 'warning', kind: 'too_cold', title: 'analytics is cold', base_service: 'analytics',
           detail: 'Warm it.', command: '' },
     ];
     let tick = state.tick;

@@ -12,9 +12,8 @@ fn change(key: &str, action: &str) -> Value {
 
 /// The handlers change the state before they skip or fail.
 pub(super) fn only_successes_change_the_state(it: &Deployment) {
-    let [first, burst_allowance, last] =
-        [5, -100, 2].map(|n| deposit(&format!("ann{n}"), "ann", n));
-    it.handle("accounts", [first, change("ann", "skip"), burst_allowance, last]);
+    let [first, overdraft, last] = [5, -100, 2].map(|n| deposit(&format!("ann{n}"), "ann", n));
+    it.handle("accounts", [first, change("ann", "skip"), overdraft, last]);
     let account = it.account("ann");
     assert_eq!((&account["state"], number(&account["version"])), (&json!({"balance": 7}), 1));
 }

@@ -10,7 +10,7 @@ use crate::open_enum::open_enum;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScheduleInfo {
-    /// The name of the schedule, which is `GROUP.NAME` for the schedule of a service.
+    /// The name of the schedule, which is `SERVICE.NAME` for the schedule of a service.
     pub name: String,
     /// The cron expression, such as `0 2 * * *`.
     pub cron: String,

@@ -19,7 +19,7 @@ pub enum ServicesError {
     #[error("service {group} has {n_workers} workers; it must have 1 to {GROUP_WORKERS_MAX}")]
     Workers { group: String, n_workers: usize },
     /// The group's name is too long. The node's name is appended to it for a broadcast service.
-    #[error("service name {group} is too long: there must be capacity for the node's name")]
+    #[error("service name {group} is too long: there must be space for the node's name")]
     NameTooLong { group: String },
 }
 

@@ -231,7 +231,7 @@ function draw() {
   const worst = state.tick?.problems[0];
   document.title = isAtLeast(worst, 'warning') ? `${worst.title} · tidings` : 'tidings';
   const stage = document.querySelector('.map');
-  // A scroll bar that disappears leaves a little more capacity. Using it could bring the bar back.
+  // A scroll bar that disappears leaves a little more room. Using it could bring the bar back.
   const isOther = stage && (stage.clientWidth < map.width || map.width + 20 < stage.clientWidth);
   if (isOther) {
     map.width = stage.clientWidth;

@@ -342,7 +342,7 @@ function resultsOf(groups) {
 }
 
 /**
- * Without capacity for a column each: the services that are not done, or else the services that have worked.
+ * Without room for a column each: the services that are not done, or else the services that have worked.
  * @param {Map<string, Api.ServiceDelivery>} results
  */
 function shortResult(results) {

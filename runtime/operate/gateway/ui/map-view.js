@@ -330,16 +330,16 @@ function serviceCard(service, common) {
  */
 function workersLine(service) {
   if (!service.ignoredRate) return workersView(service);
-  const hasCapacity = service.places.length === 1 && service.places[0].workers <= 8;
+  const hasRoom = service.places.length === 1 && service.places[0].workers <= 8;
   const nodes = h('span.soft.cut', service.places.map((place) => place.node).join(' '));
   return h(
     'p',
-    hasCapacity ? workersView(service) : nodes,
+    hasRoom ? workersView(service) : nodes,
     h('span.soft', `${rate(service.ignoredRate)} ignored`),
   );
 }
 
-/** Instances that a card has capacity to name. */
+/** Instances that a card has room to name. */
 const PLACES_MAX = 4;
 
 /**

@@ -77,7 +77,7 @@ export function resultView(group, text = durationOrResult(group)) {
 }
 
 /**
- * The results of one event in a line. A narrow page has capacity only for the first result, without its services.
+ * The results of one event in a line. A narrow page has room only for the first result, without its services.
  * @param {Api.ServiceResult[]} groups
  */
 export function resultsLine(groups) {

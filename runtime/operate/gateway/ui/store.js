@@ -325,7 +325,7 @@ export function describe(name, groups) {
   const bridge = state.tick.bridges?.find((it) => `bridge.${it.name}` === name);
   const here = groups.filter((group) => !isDown(group));
   const of = here.length ? here : groups;
-  const problem = problems.find((it) => it.service === name && isAtLeast(it, 'warning'));
+  const problem = problems.find((it) => it.base_service === name && isAtLeast(it, 'warning'));
   // The group with the problem, or the one that is furthest behind.
   const main =
     of.find((group) => group.name === problem?.service) ?? of.toSorted((a, b) => b.lag - a.lag)[0];

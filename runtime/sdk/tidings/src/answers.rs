@@ -48,7 +48,7 @@ use crate::publish::Request;
 /// ```
 ///
 /// One handler must take all types of an ask, and each type can have one such handler in a service.
-/// It is an ordinary event of its key in the topic `tidings.timers.GROUP`, which is retried and becomes a dead letter as
+/// It is an ordinary event of its key in the topic `tidings.timers.SERVICE`, which is retried and becomes a dead letter as
 /// the plan says. A [reaction](crate::plan::Plan::on_dead_letter) can read the answers too.
 ///
 /// An answer that comes after the timeout is delivered once more to this handler, in an event that [is late](Self::is_late).

@@ -146,7 +146,7 @@ pub(crate) fn format_of<S: Stateful>() -> Format<S::State> {
 /// async fn timer(&mut self, state: &mut Self::State, timer: Timer, cx: &mut StateCx) -> Handled
 /// ```
 ///
-/// It is an ordinary event of its key in the topic `tidings.timers.GROUP`: it follows the events that were stored
+/// It is an ordinary event of its key in the topic `tidings.timers.SERVICE`: it follows the events that were stored
 /// before it fired, and is retried and becomes a dead letter as the plan says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timer(pub(crate) FiredTimer);

@@ -6,7 +6,7 @@ use tidings_types::cron::TickData;
 
 /// A due time of a schedule that [`Plan::cron`](crate::plan::Plan::cron) has declared.
 ///
-/// It is an ordinary event in the topic `tidings.schedules.GROUP`, whose key is the name of its schedule. It is
+/// It is an ordinary event in the topic `tidings.schedules.SERVICE`, whose key is the name of its schedule. It is
 /// retried and becomes a dead letter as the plan says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tick(pub(crate) TickData);

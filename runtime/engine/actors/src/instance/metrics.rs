@@ -19,7 +19,7 @@ struct TopicLabel {
 /// Labels of the attempts that the workers of an instance have made.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct AttemptLabel {
-    group: String,
+    service: String,
     /// How the attempt has ended: `success` or `failure`.
     result: &'static str,
 }
@@ -91,7 +91,7 @@ impl InstanceMetrics {
             }
         }
         for (result, n_attempts) in [("success", n_successes), ("failure", n_failures)] {
-            let label = AttemptLabel { group: group.to_owned(), result };
+            let label = AttemptLabel { service: group.to_owned(), result };
             self.attempts.get_or_create(&label).inc_by(n_attempts);
         }
         last_failure

@@ -8,7 +8,7 @@ use tidings_types::name::{GroupName, TopicName};
 use super::{Position, Publisher};
 
 impl Publisher {
-    /// Cancels an event in the service with this [`GROUP`](crate::service::Service::NAME), whose handler must be
+    /// Cancels an event in the service with this [`NAME`](crate::service::Service::NAME), whose handler must be
     /// [`cancellable`](crate::handler::HandlerExt::cancellable). Other services still get the event.
     ///
     /// ```no_run

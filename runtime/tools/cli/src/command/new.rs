@@ -61,7 +61,7 @@ const RUST: Template = Template {
     files: files!("rust": ".gitignore", "tidings.project.toml", "Cargo.toml.in", "src/main.rs",
         "src/tests.rs"),
     test: "cargo test",
-    packed: "quota/tidings/rust",
+    packed: "share/tidings/rust",
     library_in_project: "vendor/runtime/sdk/tidings",
     library_in_checkout: "runtime/sdk/tidings",
 };
@@ -77,7 +77,7 @@ const PYTHON: Template = Template {
     files: files!("python": ".gitignore", "tidings.project.toml", "requirements.txt.in",
         "pytest.ini", "service.py", "test_service.py"),
     test: "python3 -m venv .venv && .venv/bin/pip install -r requirements.txt && .venv/bin/pytest",
-    packed: "quota/tidings/python",
+    packed: "share/tidings/python",
     library_in_project: concat!("vendor/tidings-", env!("CARGO_PKG_VERSION"), "-py3-none-any.whl"),
     library_in_checkout: "runtime/sdk/python",
 };
@@ -98,7 +98,7 @@ const TYPESCRIPT: Template = Template {
     files: files!("typescript": ".gitignore", "tidings.project.toml", "package.json.in",
         "tsconfig.json", "main.mts", "service.mts", "service.test.mts"),
     test: "npm install && npm test",
-    packed: "quota/tidings/typescript",
+    packed: "share/tidings/typescript",
     library_in_project: concat!("vendor/tidings-", env!("CARGO_PKG_VERSION"), ".tgz"),
     library_in_checkout: "runtime/sdk/typescript",
 };

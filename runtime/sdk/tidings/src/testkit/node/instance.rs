@@ -40,7 +40,7 @@ pub(super) fn permissions(consume: &[&str], publish: &[&str]) -> Permissions {
         |text: &str| text.parse::<TopicPattern>().unwrap_or_else(|error| panic!("{text}: {error}"));
     let service = |text: &&str| {
         let (service, topics) =
-            text.split_once('=').unwrap_or_else(|| panic!("{text} is not GROUP=TOPIC,TOPIC"));
+            text.split_once('=').unwrap_or_else(|| panic!("{text} is not SERVICE=TOPIC,TOPIC"));
         let service = GroupName::new(service).unwrap_or_else(|error| panic!("{service}: {error}"));
         (service, topics.split(',').map(pattern).collect::<BTreeSet<_>>())
     };

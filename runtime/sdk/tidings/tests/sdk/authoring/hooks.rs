@@ -69,7 +69,7 @@ async fn the_hook_sees_each_call_and_log_lines_name_their_event() {
     let logs = tracing_subscriber::fmt().with_ansi(false).without_time().with_target(false);
     let filter: Targets = "error,sdk::authoring::hooks=warn".parse().unwrap();
     logs.with_writer(move || writer.clone()).finish().with(filter).init();
-    let own_lines = || lines.all().into_iter().filter(|line| line.contains(r#"group="hooked""#));
+    let own_lines = || lines.all().into_iter().filter(|line| line.contains(r#"service="hooked""#));
     let node = TestNode::start(|| Shop).await;
 
     let id = node.publish(placed("ann")).await.id;
