@@ -30,8 +30,9 @@ pub enum DecodeError {
 /// # Panics
 /// If the type's `Serialize` returns an error, which none of ours does.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    bincode::serde::encode_to_vec(value, bincode::config::legacy())
-        .expect("our own types always encode")
+    let mut buffer = Vec::new();
+    encode_into(value, &mut buffer);
+    buffer
 }
 
 /// Appends the bytes of [`encode`] to a buffer.

@@ -1,5 +1,7 @@
 //! What the link of a cell needs of its cluster. The leading node implements it, and so does the simulator.
 
+use std::any::Any;
+
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use thiserror::Error;
@@ -89,7 +91,11 @@ pub async fn read<T: Send + 'static>(
     host: &dyn Host,
     query: impl FnOnce(&StateMachine) -> T + Send + 'static,
 ) -> Result<T, HostError> {
-    let (sender, receiver) = oneshot::channel();
-    host.inspect(Box::new(move |state| _ = sender.send(query(state)))).await?;
-    receiver.await.map_err(|_| HostError::Unavailable("the node has stopped".to_owned()))
+    // One channel type serves all queries, which keeps the build small.
+    let (sender, receiver) = oneshot::channel::<Box<dyn Any + Send>>();
+    host.inspect(Box::new(move |state| _ = sender.send(Box::new(query(state))))).await?;
+    let Ok(value) = receiver.await else {
+        return Err(HostError::Unavailable("the node has stopped".to_owned()));
+    };
+    Ok(*value.downcast().expect("the query returns a `T`"))
 }

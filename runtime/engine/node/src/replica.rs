@@ -5,6 +5,7 @@ pub(crate) mod cluster_time;
 pub mod progress;
 pub(crate) mod waiters;
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,8 @@ use tidings_types::seam::Clock;
 use tokio::time::{sleep, timeout};
 
 use crate::replica::cluster_time::ClusterTime;
+
+type ErasedQuery = Box<dyn FnOnce(&NodeProcess<CommandPort>) -> Box<dyn Any + Send> + Send>;
 
 /// How long a node with a full disk waits until it has caught up.
 const FULL_DISK_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -108,10 +111,13 @@ impl ReplicaClient {
         &self,
         query: impl FnOnce(&NodeProcess<CommandPort>) -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        let inspect = |port| {
-            let inspection = move |core: &NodeProcess<_>| send_reply(port, query(core));
-            ToReplica::Inspect(Box::new(inspection))
-        };
+        let value = self.inspect_erased(Box::new(|core| Box::new(query(core)))).await?;
+        Ok(*value.downcast().expect("the query returns a `T`"))
+    }
+
+    /// Not generic, so that the call and its timeout are compiled once instead of once per query.
+    async fn inspect_erased(&self, query: ErasedQuery) -> Result<Box<dyn Any + Send>, CallError> {
+        let inspect = |port| ToReplica::Inspect(Box::new(|core| send_reply(port, query(core))));
         self.address.call(inspect).await
     }
 
@@ -128,7 +134,7 @@ impl ReplicaClient {
         &self,
         query: impl FnOnce(&StateMachine) -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        self.inspect_replica(|replica| query(replica.state())).await
+        self.inspect(|core| query(core.replica().state())).await
     }
 
     /// Waits until this node has applied everything that the cluster had committed when this was called.

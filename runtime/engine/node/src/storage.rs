@@ -7,6 +7,7 @@ pub mod reader;
 pub(crate) mod running_backups;
 pub(crate) mod scrub;
 
+use std::any::Any;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -89,7 +90,13 @@ impl Storage {
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
-        if self.reads_inline { Ok(read()) } else { self.core.spawn_blocking(read).await }
+        if self.reads_inline {
+            return Ok(read());
+        }
+        // Tokio compiles a task for each closure type, so all reads use the same type.
+        let read: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(read()));
+        let value = self.core.spawn_blocking(read).await?;
+        Ok(*value.downcast().expect("the read returns a `T`"))
     }
 
     /// Keeps the error of the last write of each kind for the node's status.

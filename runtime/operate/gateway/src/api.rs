@@ -136,14 +136,14 @@ impl Api {
     }
 
     /// Reads the JSON body of a command.
-    async fn read_json<T: DeserializeOwned>(
+    async fn read_json<T: DeserializeOwned + Send>(
         &self,
         request: Incoming<impl HasBody<T>>,
     ) -> Result<T, Problem> {
         self.read_json_up_to(request, COMMAND_BYTES_MAX).await
     }
 
-    async fn read_json_up_to<T: DeserializeOwned>(
+    async fn read_json_up_to<T: DeserializeOwned + Send>(
         &self,
         request: Incoming<impl HasBody<T>>,
         n_bytes_max: usize,
@@ -153,7 +153,7 @@ impl Api {
 
     /// Reads and parses a JSON body, and also returns the body. A request that may wait keeps it, so that its memory
     /// still counts.
-    async fn hold_json<T: DeserializeOwned>(
+    async fn hold_json<T: DeserializeOwned + Send>(
         &self,
         request: Incoming<impl HasBody<T>>,
         n_bytes_max: usize,

@@ -101,21 +101,25 @@ impl Caller {
     }
 
     /// Runs costly work in a turn of this caller.
-    pub(crate) async fn in_turn<T>(
+    pub(crate) async fn in_turn<T: Send>(
         &self,
         node: &NodeHandle,
-        work: impl FnOnce() -> Result<T, Problem>,
+        work: impl FnOnce() -> Result<T, Problem> + Send,
     ) -> Result<T, Problem> {
+        let mut result = None;
+        // The work's type is erased, so that the wait is compiled only once.
+        let work: Box<dyn FnOnce() + Send + '_> = Box::new(|| result = Some(work()));
         // Boxed, because most requests take no turn, and their futures should stay small.
-        Box::pin(self.within_time_limit(node, node.turns().run(self.credential(), work))).await?
+        Box::pin(self.within_time_limit(node, node.turns().run(self.credential(), work))).await?;
+        result.expect("the turn has run the work")
     }
 
     /// Runs a parser of `n_bytes`: at once if these are few, and otherwise in a turn.
-    pub(crate) async fn parse<T>(
+    pub(crate) async fn parse<T: Send>(
         &self,
         node: &NodeHandle,
         n_bytes: usize,
-        parser: impl FnOnce() -> Result<T, Problem>,
+        parser: impl FnOnce() -> Result<T, Problem> + Send,
     ) -> Result<T, Problem> {
         if n_bytes <= BRIEF_PARSE_BYTES_MAX { parser() } else { self.in_turn(node, parser).await }
     }
