@@ -18,7 +18,7 @@ use crate::node_lock::descends_from;
 use crate::process::NodeProcess;
 
 /// The name of the check in `/readyz` that fails if the cluster refuses a group of an instance.
-const GROUPS_CHECK: &str = "services";
+const ADMISSION_CHECK: &str = "admission";
 const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RUNNING_MIN: Duration = Duration::from_secs(1);
@@ -149,7 +149,7 @@ async fn readyz(port: u16) -> Result<(), NotReady> {
         Ok(Ok(response)) => {
             let checks = serde_json::from_slice(&response.body).map(|it: ReadinessInfo| it.checks);
             if let Some(failed) = checks.into_iter().flatten().find(|check| !check.ok) {
-                let is_refused = failed.check == GROUPS_CHECK;
+                let is_refused = failed.check == ADMISSION_CHECK;
                 let cause = if is_refused { Cause::InstanceRefused } else { Cause::Pending };
                 return Err(NotReady { check: failed.check, cause, detail: failed.detail });
             }

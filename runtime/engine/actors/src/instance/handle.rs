@@ -104,7 +104,7 @@ impl InstanceHandle {
             self.condition().is_draining().then(|| "the instance is stopping".to_owned());
         vec![
             leader,
-            check("services", refused, "no service is refused"),
+            check("admission", refused, "no service is refused"),
             check("services", stopped.or(starting), "all services run"),
             check("threads", blocked, "the threads of the services run"),
             check("intake", draining, "the instance takes work"),
