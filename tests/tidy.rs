@@ -82,7 +82,7 @@ const RETIRED: [(&str, &str, &[&str]); 11] = [
     ("lane", "key queue", &[]),
     ("seat", "inbox or permit", &[]),
     ("crew", "member workers", &[]),
-    ("overdraft", "burst allowance", &[]),
+    ("overdraft", "burst allowance", &["tests/accept/languages/"]),
     ("standstill", "stall", &[]),
     ("conceal", "redact", &[]),
     ("objection", "rejection", &[]),

@@ -7,7 +7,7 @@ use crate::supervisors::SupervisorState;
 
 /// An open instance.
 ///
-/// The cluster vouches for `id`, `credential`, `is_revoked`, `address` and `services`. The other fields are the
+/// The cluster vouches for `id`, `credential`, `is_revoked`, `address` and `joined_services`. The other fields are the
 /// instance's own account, cut in length and without control characters. They are empty until it has reported
 /// to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

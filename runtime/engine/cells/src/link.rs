@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Cell, Channel};
@@ -195,7 +195,7 @@ impl Link {
     }
 
     pub(crate) fn begin_call(&self) -> Result<OpenCall, LinkError> {
-        let mut calls = self.calls();
+        let mut calls = self.calls.lock();
         if calls.waiting.len() >= CALLS_MAX {
             calls.waiting.retain(|_, caller| !caller.is_closed());
         }
@@ -210,13 +210,9 @@ impl Link {
     }
 
     pub(crate) fn end_call(&self, id: u64, reply: Bytes) {
-        if let Some(caller) = self.calls().waiting.remove(&id) {
+        if let Some(caller) = self.calls.lock().waiting.remove(&id) {
             _ = caller.send(reply);
         }
-    }
-
-    fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock()
     }
 
     /// Appends a message, and returns the offset of its first frame when the broker has confirmed it.

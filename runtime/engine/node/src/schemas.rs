@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_actors::catalog::Catalog;
 use tidings_schema::{CompiledSchemas, TopicRules, UnhandledType};
 use tidings_types::effect::GroupSnapshot;
@@ -45,13 +45,13 @@ pub struct SchemaReport {
 impl SchemaTable {
     /// The rules of a topic, or else the generation with which to [insert](Self::insert) them.
     pub(crate) fn get(&self, topic: TopicId) -> Result<Arc<TopicRules>, u64> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         inner.rules.get(&topic).cloned().ok_or(inner.generation)
     }
 
     /// Keeps rules, unless the state has changed since `generation`.
     pub(crate) fn insert(&self, topic: TopicId, rules: Arc<TopicRules>, generation: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.generation == generation {
             inner.rules.insert(topic, rules);
         }
@@ -59,21 +59,21 @@ impl SchemaTable {
 
     /// Forgets all rules, because schemas or groups have changed.
     pub(crate) fn invalidate(&self) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.generation += 1;
         inner.rules.clear();
     }
 
     /// Forgets the mistakes with types that this group handles.
     pub(crate) fn note_handled(&self, group: &GroupSnapshot) {
-        self.lock().mistakes.retain(|(topic, mistake), _| {
+        self.inner.lock().mistakes.retain(|(topic, mistake), _| {
             let name = group.topic_names.get(topic);
             name.is_none_or(|it| !group.filters.matches(it.shown(), &mistake.event_type))
         });
     }
 
     pub(crate) fn note_mistake(&self, topic: TopicId, mistake: UnhandledType, now: Duration) {
-        let mistakes = &mut self.lock().mistakes;
+        let mistakes = &mut self.inner.lock().mistakes;
         mistakes.retain(|_, seen| now < *seen + MISTAKE_SHOWN_FOR);
         let key = (topic, mistake);
         if mistakes.len() < FINDINGS_MAX || mistakes.contains_key(&key) {
@@ -82,7 +82,7 @@ impl SchemaTable {
     }
 
     pub(crate) fn report(&self, now: Duration, catalog: &Catalog) -> SchemaReport {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let recent = inner.mistakes.iter().filter(|(_, seen)| now < **seen + MISTAKE_SHOWN_FOR);
         let invalid = inner.rules.values().flat_map(|rules| rules.invalid_schemas());
         let invalid =
@@ -96,9 +96,5 @@ impl SchemaTable {
                 .chain(catalog.schemas.refusals())
                 .collect(),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_api::{LeaseRequest, error_codes};
 use tidings_node::http_consumers::{Consumer, LeaseTerms, RequestNumber};
 use tidings_types::name::{CredentialName, GroupName};
@@ -86,7 +86,7 @@ impl RawRequest {
 
 impl KnownRequests {
     pub(crate) fn get(&self, request: &RawRequest) -> Option<Arc<CheckedRequest>> {
-        if request.is_small() { self.lock().requests.get(request).cloned() } else { None }
+        if request.is_small() { self.0.lock().requests.get(request).cloned() } else { None }
     }
 
     pub(crate) fn insert(&self, request: RawRequest, checked: Arc<CheckedRequest>) {
@@ -96,16 +96,12 @@ impl KnownRequests {
         let n_bytes = (request.body.len() + request.user_agent.len()).max(REQUEST_BYTES_MIN);
         // Otherwise the body would keep the whole buffer of its connection.
         let body = Bytes::copy_from_slice(&request.body);
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         if known.n_bytes + n_bytes > KNOWN_BYTES_MAX {
             *known = Known::default();
         }
         known.n_bytes += n_bytes;
         known.requests.insert(RawRequest { body, ..request }, checked);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock()
     }
 }
 

@@ -38,7 +38,7 @@ const RESULTS = {
 };
 
 /**
- * The result of an entry in the `groups` of a delivery history, as { name, text, tone, help, isPassive }. A passive group did nothing.
+ * The result of an entry in the `services` of a delivery history, as { name, text, tone, help, isPassive }. A passive group did nothing.
  * @param {Api.ServiceResult} group
  */
 export function resultOf(group) {

@@ -56,7 +56,7 @@ export const stackView = (trace) =>
     : null;
 
 /**
- * The recorded steps of an entry in the `groups` of a delivery history, or of a dead letter, and the running step.
+ * The recorded steps of an entry in the `services` of a delivery history, or of a dead letter, and the running step.
  * @param {Partial<Api.ServiceDelivery>} delivery
  */
 export function stepsView({

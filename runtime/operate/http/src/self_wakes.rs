@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Awaits a future, and polls it again at once if it was woken during a poll. The runtime learns of a wake during that
 /// second poll, so a busy future still lets other tasks run.
@@ -42,11 +42,7 @@ enum Phase {
 impl Wakes {
     /// Begins a phase, and returns the one that has ended.
     fn enter(&self, phase: Phase) -> Phase {
-        mem::replace(&mut *self.lock(), phase)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Phase> {
-        self.0.lock()
+        mem::replace(&mut *self.0.lock(), phase)
     }
 }
 
@@ -56,7 +52,7 @@ impl Wake for Wakes {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let task = match &mut *self.lock() {
+        let task = match &mut *self.0.lock() {
             Phase::FirstPoll { is_woken } => {
                 *is_woken = true;
                 return;

@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tidings_actors::delivery::handler_panic::simulate_crash;
 use tidings_types::step::{Step, StepResult};
@@ -42,15 +42,15 @@ impl StepProbe {
     }
 
     pub(crate) fn steps(&self) -> Vec<TestStep> {
-        self.lock().clone()
+        self.steps.lock().clone()
     }
 
     pub(crate) fn n_calls(&self, name: &str) -> u32 {
-        self.lock().iter().filter(|step| step.name == name).map(|step| step.n_calls).sum()
+        self.steps.lock().iter().filter(|step| step.name == name).map(|step| step.n_calls).sum()
     }
 
     pub(crate) fn called(&self, service: &str, event: &Metadata, name: &str) {
-        let mut steps = self.lock();
+        let mut steps = self.steps.lock();
         match steps.iter_mut().rfind(|step| step.is(service, event, name)) {
             Some(step) => step.n_calls += 1,
             None => steps.push(TestStep {
@@ -70,7 +70,9 @@ impl StepProbe {
             StepResult::Value(json) => Ok(serde_json::from_slice(json).unwrap_or_default()),
             StepResult::Failed(text) => Err(text.clone()),
         };
-        if let Some(step) = self.lock().iter_mut().rfind(|it| it.is(service, event, &record.name)) {
+        if let Some(step) =
+            self.steps.lock().iter_mut().rfind(|it| it.is(service, event, &record.name))
+        {
             step.result = Some(result);
         }
         if self.must_crash.load(Ordering::Relaxed) {
@@ -79,10 +81,6 @@ impl StepProbe {
                 record.name
             ));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<TestStep>> {
-        self.steps.lock()
     }
 }
 

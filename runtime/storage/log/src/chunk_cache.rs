@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_types::offset::Offset;
 
 use crate::archive_name::ArchiveName;
@@ -32,14 +32,14 @@ struct CachedChunk {
 impl ChunkCache {
     /// Removes a chunk. A reader that does not reach its end puts it back.
     pub(crate) fn take(&self, id: ChunkId) -> Option<Vec<Block>> {
-        let mut chunks = self.lock();
+        let mut chunks = self.0.lock();
         let idx = chunks.iter().position(|chunk| chunk.id == id)?;
         chunks.remove(idx).map(|chunk| chunk.blocks)
     }
 
     pub(crate) fn put(&self, id: ChunkId, blocks: Vec<Block>) {
         let n_bytes = blocks.iter().map(|it| size_of::<Block>() + it.records.n_bytes()).sum();
-        let mut chunks = self.lock();
+        let mut chunks = self.0.lock();
         let mut all_bytes = 0;
         chunks.push_front(CachedChunk { id, blocks, n_bytes });
         chunks.truncate(CHUNKS_MAX);
@@ -47,9 +47,5 @@ impl ChunkCache {
             all_bytes += chunk.n_bytes;
             all_bytes <= BYTES_MAX
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<CachedChunk>> {
-        self.0.lock()
     }
 }

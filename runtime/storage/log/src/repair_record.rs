@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
 
@@ -74,7 +74,7 @@ pub struct RepairRecord {
 impl RepairRecord {
     /// Notes the progress of a repair, and logs a change.
     pub fn update(&self, part: &CorruptedPart, progress: RepairProgress) {
-        let open = &mut self.lock().open;
+        let open = &mut self.repairs.lock().open;
         let before = open.get(part);
         if before == Some(&progress) || before.is_none() && open.len() >= PARTS_MAX {
             return;
@@ -91,7 +91,7 @@ impl RepairRecord {
     /// Notes that a part is intact again. `at_ms` is wall time in milliseconds since 1970.
     pub fn finish(&self, part: CorruptedPart, at_ms: u64) {
         tracing::warn!(%part, "repaired");
-        let mut repairs = self.lock();
+        let mut repairs = self.repairs.lock();
         repairs.open.remove(&part);
         if repairs.finished.len() == PARTS_MAX {
             repairs.finished.pop_front();
@@ -102,14 +102,10 @@ impl RepairRecord {
 
     /// Forgets an open repair that is not needed any more, for example because retention has deleted the part.
     pub fn cancel(&self, part: &CorruptedPart) {
-        self.lock().open.remove(part);
+        self.repairs.lock().open.remove(part);
     }
 
     pub fn get(&self) -> Repairs {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Repairs> {
-        self.repairs.lock()
+        self.repairs.lock().clone()
     }
 }

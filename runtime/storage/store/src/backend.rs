@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock};
 use tidings_log::page_file::{NewPage, PAGE_BYTES, PageFile};
 use tidings_log::{ReadError, Reader};
 use tidings_types::id::ClusterId;
@@ -112,17 +112,9 @@ impl Backend {
         self.0.defers_header.store(defers_header, Relaxed);
     }
 
-    fn deferred_header(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
-        self.0.deferred_header.lock()
-    }
-
     /// Whether redb has handed over pages before its commit, because they exceed its cache.
     pub(crate) fn has_unwritten_pages(&self) -> bool {
-        !self.unwritten().is_empty()
-    }
-
-    fn unwritten(&self) -> RwLockReadGuard<'_, BTreeMap<u64, NewPage>> {
-        self.0.unwritten.read()
+        !self.0.unwritten.read().is_empty()
     }
 
     /// The maximum number of pages that wait: a little more than the pages of one transaction of a flush.
@@ -144,7 +136,7 @@ impl Backend {
     fn write_unwritten(&self) -> io::Result<()> {
         let _writing = self.0.writing.lock();
         if self.has_unwritten_pages() {
-            self.write_sorted(&self.unwritten().values().collect::<Vec<_>>())?;
+            self.write_sorted(&self.0.unwritten.read().values().collect::<Vec<_>>())?;
             self.0.unwritten.write().clear();
         }
         Ok(())
@@ -193,7 +185,8 @@ impl redb::StorageBackend for Backend {
         if !self.0.is_readable.load(Relaxed) {
             return Err(io::Error::other("its compaction has failed"));
         }
-        let is_unwritten = self.unwritten().range(at..at + buffer.len() as u64).next().is_some();
+        let is_unwritten =
+            self.0.unwritten.read().range(at..at + buffer.len() as u64).next().is_some();
         if is_unwritten {
             self.write_unwritten()?;
         }
@@ -213,7 +206,7 @@ impl redb::StorageBackend for Backend {
     fn sync_data(&self) -> io::Result<()> {
         self.write_unwritten()?;
         self.sync_pages()?;
-        let Some(header) = self.deferred_header().take() else { return Ok(()) };
+        let Some(header) = self.0.deferred_header.lock().take() else { return Ok(()) };
         self.writable()?.write_header(&header)?;
         self.sync_pages()
     }
@@ -224,7 +217,7 @@ impl redb::StorageBackend for Backend {
             return Ok(());
         }
         if at == 0 && self.0.defers_header.load(Relaxed) {
-            *self.deferred_header() = Some(bytes.to_vec());
+            *self.0.deferred_header.lock() = Some(bytes.to_vec());
             return Ok(());
         }
         let file = self.writable()?;

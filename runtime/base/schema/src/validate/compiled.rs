@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_types::name::CredentialName;
 use tidings_types::quota::{Quota, Usage};
 use tidings_types::schema::RegisteredSchema;
@@ -34,11 +34,11 @@ impl CompiledSchemas {
     ) -> Result<Arc<Schema>, InvalidSchema> {
         let RegisteredSchema { json, credential, .. } = registered;
         let address = json.as_ptr().addr();
-        if let Some(entry) = self.lock().get(&address) {
+        if let Some(entry) = self.entries.lock().get(&address) {
             return Ok(Arc::clone(&entry.schema));
         }
         let schema = Arc::new(Schema::parse(json)?);
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         entries.retain(|_, entry| entry.text.strong_count() > 0);
         if credential.is_some() {
             let held = entries.values().map(|it| (it.credential == *credential, it.schema.n_bytes));
@@ -52,10 +52,6 @@ impl CompiledSchemas {
         let credential = credential.clone();
         entries.insert(address, Entry { text, credential, schema: Arc::clone(&schema) });
         Ok(schema)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, Entry>> {
-        self.entries.lock()
     }
 }
 

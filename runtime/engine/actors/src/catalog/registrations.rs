@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_types::id::TopicId;
 use tidings_types::schema::SchemaOwner;
 
@@ -28,11 +28,11 @@ impl SchemaRegistrations {
         event_type: &'static str,
         owner: SchemaOwner,
     ) -> bool {
-        self.lock().offered.insert((topic, event_type, owner))
+        self.0.lock().offered.insert((topic, event_type, owner))
     }
 
     pub(crate) fn note_refusal(&self, message: String) {
-        let refusals = &mut self.lock().refusals;
+        let refusals = &mut self.0.lock().refusals;
         if refusals.len() < REFUSALS_MAX {
             refusals.insert(message);
         }
@@ -40,10 +40,6 @@ impl SchemaRegistrations {
 
     /// Says for each refused schema why it was not registered.
     pub fn refusals(&self) -> BTreeSet<String> {
-        self.lock().refusals.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock()
+        self.0.lock().refusals.clone()
     }
 }

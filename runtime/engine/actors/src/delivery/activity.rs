@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_api::{PROGRESS_MESSAGE_BYTES_MAX, ProgressInfo};
 use tidings_core::worker_batches::Delivery;
 use tidings_types::limits::STEP_NAME_BYTES_MAX;
@@ -103,7 +103,7 @@ impl WorkerActivity {
         now: Duration,
         change: impl FnOnce(&mut Activity),
     ) {
-        let mut calls = self.lock();
+        let mut calls = self.0.lock();
         calls.own.take_if(|own| !own.is_same_call(&call));
         let own = calls.own.get_or_insert(call);
         let mut activity = own.activity.clone();
@@ -113,7 +113,7 @@ impl WorkerActivity {
 
     /// Takes a client's word that a call runs.
     pub fn note_lent(&self, call: RunningCall, activity: Activity, now: Duration) {
-        let mut calls = self.lock();
+        let mut calls = self.0.lock();
         let known = calls.lent.iter().position(|it| it.event == call.event);
         let known = known.map(|idx| calls.lent.swap_remove(idx));
         let RunningCall { since, ran_before, .. } = call;
@@ -125,7 +125,7 @@ impl WorkerActivity {
     /// Ends the calls of a client whose events have their outcomes. If no call is left, the client is taken to run
     /// `next`, because not every client says what it runs.
     pub fn follow_lent(&self, is_open: impl Fn(TopicOffset) -> bool, next: Option<RunningCall>) {
-        let mut calls = self.lock();
+        let mut calls = self.0.lock();
         calls.lent.retain(|call| is_open(call.event));
         if calls.lent.is_empty() {
             calls.lent.extend(next);
@@ -134,7 +134,7 @@ impl WorkerActivity {
 
     /// All calls of the worker. `own` has the running events of its batches, which all wait for the same call.
     pub(crate) fn calls(&self, mut own: Vec<RunningCall>) -> Vec<RunningCall> {
-        let calls = self.lock();
+        let calls = self.0.lock();
         if let Some(noted) = &calls.own
             && own.iter().any(|call| call.is_same_call(noted))
         {
@@ -149,17 +149,13 @@ impl WorkerActivity {
 
     /// Forgets the texts that the handlers of erased keys have written.
     pub(crate) fn forget_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
-        let Calls { own, lent } = &mut *self.lock();
+        let Calls { own, lent } = &mut *self.0.lock();
         for call in own.iter_mut().chain(lent).filter(|call| is_erased(call.key_hash)) {
             call.activity.step = None;
             if let Some(progress) = &mut call.activity.progress {
                 progress.message = None;
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Calls> {
-        self.0.lock()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, time_text};
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::name::BRIDGE_PREFIX;
@@ -88,14 +88,14 @@ impl BridgeStatus {
 
     /// Notes that the broker answers. The number of events to copy that it reported earlier may be out of date.
     pub fn connected(&self, wall_ms: u64) {
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         report.info.lag = None;
         report.succeed(wall_ms);
     }
 
     /// Notes that this node leaves the copying to another node, so its own state no longer describes the bridge.
     pub fn stand_by(&self, wall_ms: u64) {
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         report.info.lag = None;
         report.has_succeeded = false;
         report.is_recurring = false;
@@ -106,7 +106,7 @@ impl BridgeStatus {
 
     /// Notes that the broker cannot be reached, or fails a request.
     pub fn failed(&self, reason: &str, wall_ms: u64) {
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         if report.info.state != BridgeState::Failing
             || report.info.last_error.as_deref() != Some(reason)
         {
@@ -125,27 +125,27 @@ impl BridgeStatus {
     /// Whether the link or an ingress topic of a cell has stored the messages that gathered at the broker before its turn, or
     /// during its last failure. Read models wait for that.
     pub fn has_caught_up(&self) -> bool {
-        self.lock().has_caught_up
+        self.report.lock().has_caught_up
     }
 
     /// Lets [`Self::has_caught_up`] return `true`, until the bridge fails or stands by.
     pub fn set_caught_up(&self) {
-        self.lock().has_caught_up = true;
+        self.report.lock().has_caught_up = true;
     }
 
     /// Notes that the broker has refused an event. The group of the bridge knows whether that event is still retried.
     pub fn event_failed(&self, reason: &str, wall_ms: u64) {
-        self.lock().set_error(reason, wall_ms);
+        self.report.lock().set_error(reason, wall_ms);
     }
 
     /// Shows a remark that needs no action.
     pub fn set_note(&self, note: &str) {
-        self.lock().info.note = Some(note.to_owned());
+        self.report.lock().info.note = Some(note.to_owned());
     }
 
     /// Shows a warning in place of the last warning with the same cause. `None` withdraws it.
     pub fn set_warning(&self, cause: &'static str, warning: Option<String>) {
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         let Some(warning) = warning else {
             report.warnings.remove(cause);
             return;
@@ -160,7 +160,7 @@ impl BridgeStatus {
     /// warning.
     pub fn lost(&self, sentence: String) {
         self.set_warning("loss", Some(sentence.clone()));
-        self.lock().loss = Some((sentence, Instant::now()));
+        self.report.lock().loss = Some((sentence, Instant::now()));
     }
 
     /// Counts copied events. `remote_position` is the position of the last event at the broker, and `offset` is its
@@ -172,7 +172,7 @@ impl BridgeStatus {
         offset: Option<u64>,
         wall_ms: u64,
     ) {
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         report.succeed(wall_ms);
         let info = &mut report.info;
         info.copied += n_events;
@@ -191,23 +191,23 @@ impl BridgeStatus {
 
     /// Counts copied events that may be duplicates. If the broker can tell, this is called with 0 at first.
     pub fn repeated(&self, n_events: u64) {
-        *self.lock().info.repeated.get_or_insert(0) += n_events;
+        *self.report.lock().info.repeated.get_or_insert(0) += n_events;
     }
 
     /// Counts a message that cannot become an event.
     pub fn refused(&self) {
-        self.lock().info.refused += 1;
+        self.report.lock().info.refused += 1;
     }
 
     /// Replaces that count, for a source that keeps its refused messages until an operator deals with them.
     pub fn set_refused(&self, n_messages: u64) {
-        self.lock().info.refused = n_messages;
+        self.report.lock().info.refused = n_messages;
     }
 
     /// Sets the number of messages to copy, as the broker reports it. `None` if another node copies
     /// them.
     pub fn set_lag(&self, n_messages: Option<u64>) {
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         report.info.lag = n_messages;
         if n_messages == Some(0) {
             report.oldest_unread_ms = None;
@@ -217,7 +217,7 @@ impl BridgeStatus {
     /// Notes the time of the oldest message that is not stored yet. It counts until the lag is zero, also while the
     /// bridge is failing.
     pub fn set_oldest_unread(&self, wall_ms: u64) {
-        self.lock().oldest_unread_ms = Some(wall_ms);
+        self.report.lock().oldest_unread_ms = Some(wall_ms);
     }
 
     /// Waits until an operator has paused the bridge or, if `is_paused` is false, until it is not
@@ -244,7 +244,7 @@ impl BridgeStatus {
     /// follows it.
     pub fn forget_error_text(&self) {
         let is_paused = *self.is_paused.borrow();
-        let info = &mut self.lock().info;
+        let info = &mut self.report.lock().info;
         let is_paused_webhook = is_paused && info.remote.is_empty();
         let Some(text) = info.last_error.as_mut().filter(|_| info.direction != BridgeDirection::In)
         else {
@@ -258,7 +258,7 @@ impl BridgeStatus {
     }
 
     pub fn info(&self, wall_ms: u64) -> BridgeInfo {
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         if report.has_succeeded {
             report.succeed(wall_ms);
         }
@@ -278,10 +278,6 @@ impl BridgeStatus {
             info.state = BridgeState::Paused;
         }
         info
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Report> {
-        self.report.lock()
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_resources::descriptors::is_exhausted;
 use tidings_types::id::{ClusterId, NodeId};
 use tokio::sync::Notify;
@@ -49,11 +49,11 @@ impl Credentials {
     }
 
     pub(crate) fn current(&self) -> Arc<Tls> {
-        Arc::clone(&self.lock().tls)
+        Arc::clone(&self.state.lock().tls)
     }
 
     pub(crate) fn status(&self) -> CertificateStatus {
-        let state = self.lock();
+        let state = self.state.lock();
         CertificateStatus {
             dir: self.dir.clone(),
             own_expires_ms: state.tls.expiry.own_ms,
@@ -92,7 +92,7 @@ impl Credentials {
             Some(CertsError::Read { problem, .. }) if is_exhausted(problem) => return,
             error => error.map(ToString::to_string),
         };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.error = error;
         if let Ok(tls) = loaded {
             if tls.expiry != state.tls.expiry {
@@ -115,10 +115,6 @@ impl Credentials {
              first line"
         );
         Err(CertsError::Invalid { path: self.dir.join(AUTHORITY), problem })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

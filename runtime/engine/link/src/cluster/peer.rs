@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_types::id::NodeId;
 use tidings_types::limits::LINK_CONNECT_TIMEOUT;
 use tidings_types::version::ClusterVersion;
@@ -68,11 +68,11 @@ impl Peer {
     }
 
     pub(crate) fn address(&self) -> String {
-        self.lock().address.clone()
+        self.state.lock().address.clone()
     }
 
     pub(crate) fn set_address(&self, address: String) {
-        self.lock().address = address;
+        self.state.lock().address = address;
     }
 
     // Sends a message. Called by the PubSub actor.
@@ -82,7 +82,7 @@ impl Peer {
     }
 
     pub(crate) fn owns(&self, frame: &Frame) -> bool {
-        self.lock().link.as_ref().is_some_and(|link| link.is_from_peer(frame))
+        self.state.lock().link.as_ref().is_some_and(|link| link.is_from_peer(frame))
     }
 
     pub(crate) fn receive(&self, frame: Frame) -> Option<LinkEvent> {
@@ -98,7 +98,7 @@ impl Peer {
     }
 
     pub(crate) fn info(&self) -> LinkInfo {
-        let state = self.lock();
+        let state = self.state.lock();
         let link = state.link.as_ref().filter(|link| link.is_up());
         LinkInfo {
             peer: self.id,
@@ -121,7 +121,7 @@ impl Peer {
     /// link is being made, an older process is accepted, too: its data directory was emptied or
     /// restored, which the replicas notice.
     pub(crate) fn admit(&self, process: &Identity) -> Result<(), Refusal> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_linked = state.link.as_ref().is_some_and(Link::is_up);
         let connect_timeout = process.timeout_factor() * LINK_CONNECT_TIMEOUT;
         let is_superseded = state.newest_process.as_ref().is_some_and(|(newest, admitted_at)| {
@@ -136,7 +136,7 @@ impl Peer {
     }
 
     pub(crate) fn begin(&self, link: Link) {
-        let earlier = self.lock().link.replace(link);
+        let earlier = self.state.lock().link.replace(link);
         assert!(earlier.is_none(), "an earlier link must end first");
     }
 
@@ -157,12 +157,12 @@ impl Peer {
 
     /// Whether the PubSub actor has handled a frame of this peer since the last tick.
     pub(crate) fn has_handled_frame(&self) -> bool {
-        self.lock().link.as_ref().is_some_and(Link::has_handled_frame)
+        self.state.lock().link.as_ref().is_some_and(Link::has_handled_frame)
     }
 
     /// Waits until the link has a reason to end.
     pub(crate) async fn ending(&self) {
-        while self.lock().link.as_ref().is_some_and(|link| link.end_reason().is_none()) {
+        while self.state.lock().link.as_ref().is_some_and(|link| link.end_reason().is_none()) {
             self.has_ended.notified().await;
         }
     }
@@ -170,7 +170,7 @@ impl Peer {
     /// Removes the link. Messages that the peer has sent and the PubSub actor has not received are
     /// lost.
     pub(crate) fn finish(&self, report: &Report) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(link) = state.link.take() else { return };
         let reason = link.end_reason().unwrap_or("it was closed").to_owned();
         if link.was_up() {
@@ -187,7 +187,7 @@ impl Peer {
     /// Notes why there is no link. Each problem is logged once a minute.
     pub(crate) fn fail(&self, problem: &Problem) {
         let is_unreachable = matches!(problem, Problem::Unreachable(_));
-        self.lock().fail(self, problem.to_string(), is_unreachable);
+        self.state.lock().fail(self, problem.to_string(), is_unreachable);
     }
 
     fn went_up(&self) -> LinkEvent {
@@ -196,17 +196,13 @@ impl Peer {
     }
 
     fn on_link<T>(&self, action: impl FnOnce(&mut Link, Duration) -> T) -> Option<T> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let link = state.link.as_mut()?;
         let result = action(link, self.created.elapsed());
         if link.end_reason().is_some() {
             self.has_ended.notify_one();
         }
         Some(result)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

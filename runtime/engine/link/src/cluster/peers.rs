@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use tidings_types::id::NodeId;
 use tokio::sync::{Notify, mpsc};
 use tracing::{info, warn};
@@ -116,7 +116,7 @@ impl Peers {
             let peer = Arc::new(Peer::new(node, address));
             let (sender, arrivals) = mpsc::channel(1);
             known.insert(node, Known { peer: Arc::clone(&peer), arrivals: sender });
-            self.lock_new().push(NewPeer { peer, arrivals });
+            self.new.lock().push(NewPeer { peer, arrivals });
             self.has_changed.notify_one();
         }
     }
@@ -134,7 +134,7 @@ impl Peers {
 
     /// Peers that were added since the last call.
     pub(crate) fn take_new(&self) -> Vec<NewPeer> {
-        std::mem::take(&mut *self.lock_new())
+        std::mem::take(&mut *self.new.lock())
     }
 
     /// Waits until there is a new peer or address.
@@ -183,10 +183,6 @@ impl Peers {
 
     fn read<T>(&self, read: impl FnOnce(&BTreeMap<NodeId, Known>) -> T) -> T {
         read(&self.known.read())
-    }
-
-    fn lock_new(&self) -> MutexGuard<'_, Vec<NewPeer>> {
-        self.new.lock()
     }
 }
 

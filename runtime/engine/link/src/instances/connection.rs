@@ -112,11 +112,6 @@ impl Sender {
             self.queue.closed.notify_one();
         }
     }
-
-    /// Bytes that are not written yet.
-    pub fn queued_bytes(&self) -> usize {
-        self.queue.n_bytes.load(Ordering::Relaxed)
-    }
 }
 
 impl Connection {

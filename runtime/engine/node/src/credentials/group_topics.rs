@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_state_machine::StateMachine;
 use tidings_types::name::{GroupName, TopicName};
 
@@ -14,7 +14,7 @@ pub(crate) struct GroupTopics(Mutex<BTreeMap<GroupName, Arc<[TopicName]>>>);
 
 impl GroupTopics {
     pub(crate) fn get(&self, group: &GroupName) -> Option<Arc<[TopicName]>> {
-        self.lock().get(group).cloned()
+        self.0.lock().get(group).cloned()
     }
 
     /// Reads the topics of a group from the state, and keeps them. A group that does not exist has none, and takes no
@@ -25,15 +25,11 @@ impl GroupTopics {
             return Arc::from(Vec::new());
         };
         let topics: Arc<[TopicName]> = ids.filter_map(|id| state.topic_name(id).cloned()).collect();
-        self.lock().insert(group, Arc::clone(&topics));
+        self.0.lock().insert(group, Arc::clone(&topics));
         topics
     }
 
     pub(crate) fn clear(&self) {
-        self.lock().clear();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupName, Arc<[TopicName]>>> {
-        self.0.lock()
+        self.0.lock().clear();
     }
 }

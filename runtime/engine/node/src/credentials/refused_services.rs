@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_types::name::{CredentialName, GroupName};
 use tokio::time::Instant;
 
@@ -27,16 +27,12 @@ pub struct RefusedServices(Mutex<BTreeMap<CredentialName, (RefusedService, Insta
 impl RefusedServices {
     /// Makes a refusal a problem of this node for a few seconds.
     pub fn note(&self, refused: RefusedService) {
-        self.lock().insert(refused.credential.clone(), (refused, Instant::now()));
+        self.0.lock().insert(refused.credential.clone(), (refused, Instant::now()));
     }
 
     pub(crate) fn recent(&self) -> Vec<RefusedService> {
-        let mut refusals = self.lock();
+        let mut refusals = self.0.lock();
         refusals.retain(|_, (_, at)| at.elapsed() < SHOWN_FOR);
         refusals.values().map(|(refused, _)| refused.clone()).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<CredentialName, (RefusedService, Instant)>> {
-        self.0.lock()
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_actors::instance::rpcs::InstanceReport;
 use tidings_actors::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 use tidings_link::Body;
@@ -144,7 +144,7 @@ impl Entry {
 impl InstanceLinks {
     /// Returns the link that the new link replaces, if that is up.
     pub(crate) fn insert(&self, link: &Arc<InstanceLink>) -> Option<Arc<InstanceLink>> {
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         let before = entries.remove(&link.instance);
         let same_process = before.as_ref().filter(|it| it.link.incarnation == link.incarnation);
         let report = same_process.and_then(|it| it.report.clone());
@@ -161,18 +161,18 @@ impl InstanceLinks {
     }
 
     pub(crate) fn get(&self, instance: NodeId) -> Option<Arc<InstanceLink>> {
-        self.lock().get(&instance).filter(|it| it.is_up).map(|it| Arc::clone(&it.link))
+        self.0.lock().get(&instance).filter(|it| it.is_up).map(|it| Arc::clone(&it.link))
     }
 
     /// The links that a node relays.
     pub(crate) fn relayed_by(&self, node: NodeId) -> Vec<RelayedLink> {
-        let entries = self.lock();
+        let entries = self.0.lock();
         let relayed = entries.values().filter_map(|it| it.link.sender.relayed());
         relayed.filter(|(host, _)| *host == node).map(|(_, link)| link).collect()
     }
 
     pub(crate) fn set_down(&self, instance: NodeId) {
-        self.lock().entry(instance).and_modify(|entry| entry.is_up = false);
+        self.0.lock().entry(instance).and_modify(|entry| entry.is_up = false);
     }
 
     /// Keeps the report of an instance. Returns the groups whose services the instance has to restart.
@@ -181,14 +181,14 @@ impl InstanceLinks {
         instance: NodeId,
         report: InstanceReport,
     ) -> BTreeSet<GroupName> {
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         let Some(entry) = entries.get_mut(&instance) else { return BTreeSet::new() };
         entry.report = Some(Arc::new(report));
         std::mem::take(&mut entry.restarts)
     }
 
     pub(crate) fn forget_error_texts(&self) {
-        for report in self.lock().values_mut().filter_map(|entry| entry.report.as_mut()) {
+        for report in self.0.lock().values_mut().filter_map(|entry| entry.report.as_mut()) {
             Arc::make_mut(report).forget_error_texts();
         }
     }
@@ -201,12 +201,12 @@ impl InstanceLinks {
             entry.restarts.insert(GroupName::new(group).ok()?);
             Some(id)
         };
-        self.lock().iter_mut().filter(|(_, entry)| entry.is_up).filter_map(request).collect()
+        self.0.lock().iter_mut().filter(|(_, entry)| entry.is_up).filter_map(request).collect()
     }
 
     /// Forgets the instances that are closed and down, and returns the links that are up.
     pub(crate) fn sweep(&self, state: &StateMachine) -> Vec<Arc<InstanceLink>> {
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         entries.retain(|&node, entry| {
             entry.is_up
                 || state.access().is_open(ProcessId { node, incarnation: entry.link.incarnation })
@@ -215,24 +215,20 @@ impl InstanceLinks {
     }
 
     pub(crate) fn send(&self, to: NodeId, body: Body) {
-        if let Some(entry) = self.lock().get(&to).filter(|it| it.is_up) {
+        if let Some(entry) = self.0.lock().get(&to).filter(|it| it.is_up) {
             entry.link.sender.send(body);
         }
     }
 
     pub(crate) fn close_all(&self, reason: &str) {
-        self.lock().values().for_each(|entry| entry.link.sender.close(reason));
+        self.0.lock().values().for_each(|entry| entry.link.sender.close(reason));
     }
 
     pub(crate) fn describe(&self, instance: NodeId) -> Option<LinkedInstance> {
-        self.lock().get(&instance).map(Entry::describe)
+        self.0.lock().get(&instance).map(Entry::describe)
     }
 
     pub(crate) fn reports(&self) -> Vec<(NodeId, Arc<InstanceReport>)> {
-        self.lock().iter().filter_map(|(&id, entry)| Some((id, entry.report.clone()?))).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Entry>> {
-        self.0.lock()
+        self.0.lock().iter().filter_map(|(&id, entry)| Some((id, entry.report.clone()?))).collect()
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_actors::time::beat;
 use tidings_actors::time::clock::SystemClock;
 use tidings_resources::descriptors;
@@ -33,7 +33,7 @@ pub(crate) struct Shortages {
 
 impl Shortages {
     pub(crate) fn current(&self) -> Vec<Resource> {
-        self.lock().keys().copied().collect()
+        self.n_checks_left.lock().keys().copied().collect()
     }
 
     /// Checks until the task is cancelled. The blocking pools of `runtimes` are watched.
@@ -50,7 +50,7 @@ impl Shortages {
     }
 
     fn update(&self, counts: &mut [(Resource, u64)]) {
-        let mut n_checks_left = self.lock();
+        let mut n_checks_left = self.n_checks_left.lock();
         n_checks_left.retain(|_, n_left| {
             *n_left -= 1;
             *n_left > 0
@@ -61,10 +61,6 @@ impl Shortages {
                 n_checks_left.insert(*resource, QUIET_CHECKS);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Resource, u32>> {
-        self.n_checks_left.lock()
     }
 }
 

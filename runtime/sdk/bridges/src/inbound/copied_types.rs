@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_node::handle::NodeHandle;
 use tidings_types::schema::TopicReader;
 use tokio::time::sleep;
@@ -48,7 +48,7 @@ struct OtherKey {
 
 impl CopiedTypes {
     pub(super) fn note(&self, event_type: &str) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.is_any_handled {
             return;
         }
@@ -64,7 +64,7 @@ impl CopiedTypes {
     pub(super) fn note_other_key(&self, received: &Received) {
         let event_type = received.fields.kind.clone();
         let position = received.position.clone();
-        self.lock().other_key = Some(OtherKey { event_type, position, at: Instant::now() });
+        self.0.lock().other_key = Some(OtherKey { event_type, position, at: Instant::now() });
     }
 
     /// Keeps the warnings of the bridge up to date. It never returns.
@@ -74,24 +74,20 @@ impl CopiedTypes {
             // A cell has no settings for keys and types.
             if bridge.cell.is_none() {
                 let warning =
-                    self.lock().other_key.as_ref().and_then(|it| it.warning(Instant::now()));
+                    self.0.lock().other_key.as_ref().and_then(|it| it.warning(Instant::now()));
                 bridge.status.set_warning("keys", warning);
             }
             let is_needed = self.needs_readers();
             let readers = if is_needed { readers_of(bridge, node).await } else { Some(Vec::new()) };
             let Some(readers) = readers else { continue };
-            let warning = self.lock().check(readers, &bridge.config.topic, Instant::now());
+            let warning = self.0.lock().check(readers, &bridge.config.topic, Instant::now());
             bridge.status.set_warning("types", warning);
         }
     }
 
     fn needs_readers(&self) -> bool {
-        let state = self.lock();
+        let state = self.0.lock();
         !state.types.is_empty() && !state.is_any_handled
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
     }
 }
 

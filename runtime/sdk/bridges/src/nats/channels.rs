@@ -10,7 +10,7 @@ use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tidings_cells::broker::{Broker, BrokerFailure, ChannelReader, Extent, StoredMessage};
 use tidings_config::config::{BridgeConfig, CellConfig};
 use tidings_types::cell::Channel;
@@ -52,7 +52,7 @@ impl CellBroker for NatsBroker {
     }
 
     async fn check_channels(&self) {
-        let channels: Vec<_> = self.replicas().keys().copied().collect();
+        let channels: Vec<_> = self.replicas.lock().keys().copied().collect();
         for channel in channels {
             if let Err(error) = self.extent(channel).await {
                 debug!(%error, "cannot check the stream of a channel");
@@ -112,7 +112,7 @@ impl Broker for NatsBroker {
 
     fn warnings(&self) -> Vec<String> {
         let streams: Vec<_> =
-            self.replicas().iter().map(|(it, n)| (self.stream(*it), *n)).collect();
+            self.replicas.lock().iter().map(|(it, n)| (self.stream(*it), *n)).collect();
         let remedy = format!(
             "Run NATS as a cluster of three servers, and `nats stream edit STREAM --replicas 3` for each stream that \
              begins with {}-.",
@@ -137,10 +137,6 @@ impl NatsBroker {
         stream_of(&self.subject(channel))
     }
 
-    fn replicas(&self) -> MutexGuard<'_, BTreeMap<Channel, usize>> {
-        self.replicas.lock()
-    }
-
     /// Fails while the client connects again, because it would collect all messages until then.
     async fn connection(&self) -> Result<&Connection, BrokerError> {
         let connecting = || Box::pin(connect(&self.bridge));
@@ -159,7 +155,7 @@ impl NatsBroker {
         let subjects = vec![subject.clone()];
         let stream = Box::pin(create_stream_for(context, &subject, subjects, &self.bridge)).await?;
         let info = stream.cached_info();
-        self.replicas().insert(channel, info.config.num_replicas);
+        self.replicas.lock().insert(channel, info.config.num_replicas);
         let found = extent_of(info);
         let retention = Some(info.config.max_age).filter(|age| !age.is_zero());
         Ok(Extent { oldest: found.oldest.min(found.end), end: found.end, retention })
@@ -168,7 +164,7 @@ impl NatsBroker {
     async fn store(&self, channel: Channel, message: Bytes) -> Result<u64, BrokerError> {
         let connection = self.connection().await?;
         let mut interruptions = connection.incidents.interruptions();
-        let is_known = self.replicas().contains_key(&channel);
+        let is_known = self.replicas.lock().contains_key(&channel);
         if !is_known {
             self.find(channel).await?;
         }

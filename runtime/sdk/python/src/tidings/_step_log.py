@@ -71,7 +71,13 @@ class LeasedStepLog:
                 await asyncio.sleep(_HAND_OVER_PAUSE)
             try:
                 return await lease.process.transport.request(
-                    "POST", path, body, expected, deadline=deadline, wait=_WAIT, refusal=_NO_CAPACITY
+                    "POST",
+                    path,
+                    body,
+                    expected,
+                    deadline=deadline,
+                    wait=_WAIT,
+                    refusal=_NO_CAPACITY,
                 )
             except Refused as refused:
                 if refused.status == 413 and refused.code:

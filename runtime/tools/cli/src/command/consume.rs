@@ -7,7 +7,7 @@ use std::process::{ChildStderr, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::process::{Pid, kill_process_group};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -178,7 +178,7 @@ impl Consumer<'_> {
 
     async fn handle(&self, lease: &str, event: &RawValue) -> Result<(), CliError> {
         let Position { topic, offset } = serde_json::from_str(event.get()).map_err(|error| {
-            let server = self.client().url().to_owned();
+            let server = self.client.lock().url().to_owned();
             ClientError::NotUnderstood { server, reason: error.to_string() }
         })?;
         // Line breaks in JSON are white space, because strings escape them.
@@ -270,20 +270,16 @@ impl Consumer<'_> {
         &self,
         request: impl Fn() -> Request<T>,
     ) -> Result<T, ClientError> {
-        let client = self.client().clone();
+        let client = self.client.lock().clone();
         let result = client.call(request()).await;
         if let Err(ClientError::Refused(problem)) = &result
             && problem.status == 401
             && let Ok(renewed) = self.context.client_of_service()
         {
-            *self.client() = renewed.clone();
+            *self.client.lock() = renewed.clone();
             return renewed.call(request()).await;
         }
         result
-    }
-
-    fn client(&self) -> MutexGuard<'_, NodeClient> {
-        self.client.lock()
     }
 }
 
