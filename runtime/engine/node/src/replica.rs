@@ -106,7 +106,7 @@ impl ReplicaClient {
         self.address.call(|reply| ToReplica::Input(input(reply))).await?
     }
 
-    /// Runs a closure on the core, between two steps of the actor.
+    /// Runs a closure on the core, between two turns of the actor.
     pub(crate) async fn inspect<T: Send + 'static>(
         &self,
         query: impl FnOnce(&NodeProcess<CommandPort>) -> T + Send + 'static,
@@ -121,7 +121,7 @@ impl ReplicaClient {
         self.address.call(inspect).await
     }
 
-    /// Runs a closure on the replica, between two steps of the actor.
+    /// Runs a closure on the replica, between two turns of the actor.
     pub(crate) async fn inspect_replica<T: Send + 'static>(
         &self,
         query: impl FnOnce(&Replica) -> T + Send + 'static,
@@ -129,7 +129,7 @@ impl ReplicaClient {
         self.inspect(|core| query(core.replica())).await
     }
 
-    /// Runs a closure on the replicated state, between two steps of the actor.
+    /// Runs a closure on the replicated state, between two turns of the actor.
     pub(crate) async fn read_state<T: Send + 'static>(
         &self,
         query: impl FnOnce(&StateMachine) -> T + Send + 'static,

@@ -133,7 +133,7 @@ impl NodeHandle {
     }
 }
 
-/// Moves the clock towards the next work, and returns that work. It runs between two steps of the process, so no
+/// Moves the clock towards the next work, and returns that work. It runs between two turns of the process, so no
 /// work can begin between the look and the jump.
 fn skip_idle_time<R>(process: &NodeProcess<R>, clock: &SkippingClock, limit: Duration) -> NextWork {
     let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };

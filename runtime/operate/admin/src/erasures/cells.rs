@@ -155,8 +155,8 @@ impl Eraser {
     async fn cells_with_mirrors(&self, cells: &[u16], progress: &Progress) -> Vec<u16> {
         let cells: Vec<_> =
             cells.iter().copied().filter(|it| !progress.failed_cells.contains(it)).collect();
-        let questions: Vec<_> = cells.iter().map(|&cell| self.has_mirrors(cell)).collect();
-        let answers = cells.into_iter().zip(join_all(questions).await);
+        let calls: Vec<_> = cells.iter().map(|&cell| self.has_mirrors(cell)).collect();
+        let answers = cells.into_iter().zip(join_all(calls).await);
         answers.filter_map(|(cell, has_mirrors)| has_mirrors.then_some(cell)).collect()
     }
 

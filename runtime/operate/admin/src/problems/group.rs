@@ -474,7 +474,7 @@ impl GroupProblems<'_> {
         let state =
             state.filter(|it| is_nearly_full(it.ask_memory_bytes, it.ask_memory_bytes_max))?;
         let detail = format!(
-            "Its asks use {} of {} MiB of memory, and {} open. Beyond that share, an event whose handler asks waits, \
+            "Its asks use {} of {} MiB of memory, and {} open. Beyond that quota, an event whose handler asks waits, \
              and uses no attempt. An ask keeps its capacity until each request has an answer, also after its timeout. So look \
              for an asked service that is down or behind; `tidings state get {name} KEY` names it. If that is {service} \
              itself, or has too many asks as well, the requests may be behind events that wait for their answers. Then \

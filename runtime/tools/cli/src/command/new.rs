@@ -166,7 +166,7 @@ fn parse_name(name: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-/// Finds the library of a template in the installed package. Each package has the binary in `bin`, beside `quota`. The
+/// Finds the library of a template in the installed package. Each package has the binary in `bin`, beside `share`. The
 /// command on the `PATH` may be a link to it.
 fn find_packed(template: &Template) -> Option<PathBuf> {
     let binary = env::current_exe().and_then(fs::canonicalize).ok()?;
