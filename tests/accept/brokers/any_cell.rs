@@ -136,7 +136,7 @@ pub(super) fn assert_any_cell_answers(kind: Kind) {
     let cancelled = one.run(&format!("event cancel --service errands --key {of_two}"));
     assert_eq!(cancelled["cancelled"], 1, "{cancelled}");
     one.send_errand(of_two, json!({ "note": "last" }));
-    one.assert_lines(of_two, &["first", "missed", "last"]);
+    one.assert_lines(of_two, &["first", "last"]);
     assert_eq!(one.list(&format!("state entries errands {of_two} notes")).len(), 2);
 }
 
@@ -179,7 +179,7 @@ fn each_cell_reports_that_a_paused_outbox_is_out_of_reach() {
     }
     commit_notes("last");
     one.run("bridge resume shop");
-    keys.iter().for_each(|key| one.assert_lines(key, &["first", "last"]));
+    keys.iter().for_each(|key| one.assert_lines(key, &["first", "missed", "last"]));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The answers of asks: `GET /v1/services/{group}/asks/{ask}/answers`, and the first pages that come with a lease.
+//! The answers of asks: `GET /v1/services/{service}/asks/{ask}/answers`, and the first pages that come with a lease.
 
 use std::collections::BTreeMap;
 

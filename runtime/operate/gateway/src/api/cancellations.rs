@@ -1,4 +1,4 @@
-//! `POST /v1/services/{group}/cancellations`: cancel an event, or the unsettled events of a key.
+//! `POST /v1/services/{service}/cancellations`: cancel an event, or the unsettled events of a key.
 
 use tidings_actors::cluster::{
     CancelError, CancelOutcome, CancelRequest, CancelTarget, SparedEvent,

@@ -1,4 +1,4 @@
-//! `/v1/dead` and `/v1/services/{group}/dead`: list, edit, redrive and discard dead letters.
+//! `/v1/dead` and `/v1/services/{service}/dead`: list, edit, redrive and discard dead letters.
 
 use std::borrow::Cow;
 use std::num::NonZeroU32;

@@ -1,4 +1,4 @@
-//! Reads the entries of a key, for its handlers and for queries: `POST /v1/services/{group}/state/entries`.
+//! Reads the entries of a key, for its handlers and for queries: `POST /v1/services/{service}/state/entries`.
 
 use tidings_actors::cluster::{EntryQuery, EntryReading, EntrySelection};
 use tidings_api::routes::ReadEntries;

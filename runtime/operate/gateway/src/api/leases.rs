@@ -1,4 +1,4 @@
-//! Consumers in any language ask for events and stop: `POST /v1/services/{group}/lease` and `POST /v1/clients/{client}`.
+//! Consumers in any language ask for events and stop: `POST /v1/services/{service}/lease` and `POST /v1/clients/{client}`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `/v1/services/{group}/state`: read, list, set and remove the state of keys, or reset all of it.
+//! `/v1/services/{service}/state`: read, list, set and remove the state of keys, or reset all of it.
 //!
 //! A reader can also wait until a group has settled its event.
 //!

@@ -1,4 +1,4 @@
-//! Shows what runs, waits and is done: `GET /v1/services/{group}/work` and `GET /v1/topics/{topic}/results`.
+//! Shows what runs, waits and is done: `GET /v1/services/{service}/work` and `GET /v1/topics/{topic}/results`.
 
 use std::collections::BTreeSet;
 

@@ -261,7 +261,7 @@ fn a_lease_that_cannot_be_written_is_given_back_without_costing_an_attempt() {
     socket.send(&[post(1, LEASE, ONE_EVENT)].into_iter().chain(pages).collect::<Vec<_>>().concat());
     wait_for_line(&node, "/metrics", r#"{route="/v1/topics/{topic}/events",code="200"} 6"#);
     publish(&node, &["ann"]);
-    wait_for_line(&node, "/metrics", r#"{route="/v1/services/{group}/lease",code="200"} 1"#);
+    wait_for_line(&node, "/metrics", r#"{route="/v1/services/{service}/lease",code="200"} 1"#);
     drop(socket);
     assert_eq!(leased(&node.post(LEASE, ONE_EVENT)).1, (0, 1));
 }
