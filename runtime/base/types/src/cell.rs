@@ -22,7 +22,7 @@ pub const CELLS_MAX: u16 = 64;
 pub const PARTITIONS_MAX: u16 = 256;
 /// The group whose ack floors say which events of the shared topics the broker has confirmed. It has no members.
 pub const SENDER_GROUP: &str = "bridge.cell";
-/// With the name of a topic after it, this is the group of the bridge that reads the ingress topic of that topic.
+/// The group name prefix for bridges that read an ingress topic. The shared topic's name follows it.
 pub const INGRESS_PREFIX: &str = "bridge.cell.";
 /// The type of an event that only gives an offset to a dead letter that has moved to this cell. No group gets it.
 pub const PLACEHOLDER_TYPE: &str = "tidings.moved-dead-letter.v1";

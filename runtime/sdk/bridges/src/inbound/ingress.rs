@@ -1,4 +1,4 @@
-//! The ingress topic of a shared topic: the bridge through which a cell gets the messages of other publishers.
+//! The bridge that reads an ingress topic, through which other publishers reach a cell's shared topic.
 //!
 //! A cell reads the partitions that it owns at present. Each has its own source offset, which moves with the partition. A move
 //! also raises the position of the source, so the log refuses every batch that was read for the earlier partitions.
@@ -110,7 +110,7 @@ async fn copy<R: Reader>(
     }
 }
 
-/// The partitions that the ingress topic of a topic has to read. `None` while the cell may not read it at all.
+/// The ingress partitions that this cell must read. `None` while it may not read the topic at all.
 fn readable(state: &StateMachine, topic: TopicId) -> Option<Vec<u16>> {
     let ownership = state
         .cells()

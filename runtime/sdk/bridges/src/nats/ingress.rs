@@ -1,4 +1,4 @@
-//! Reads some partitions of the ingress topic of a shared topic at NATS, whose subjects are `TOPIC.PARTITION.KEY`.
+//! Reads some partitions of an ingress topic on NATS, whose subjects are `TOPIC.PARTITION.KEY`.
 //!
 //! Each partition has its own [`Tail`] and its own source offset. Its offsets are sequences of the whole stream, so they have
 //! gaps. Heartbeats tell how far a partition has no messages, or the deletion of those gaps would look like a loss.

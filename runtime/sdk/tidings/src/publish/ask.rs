@@ -25,7 +25,7 @@ use crate::outgoing::Outgoing;
 /// How long a service that starts for the first time gets to subscribe.
 const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
 const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause before a request that has found no room is sent again. Callers over HTTP are told the same.
+/// The pause before retrying a request that exceeded its quota. Callers over HTTP are told the same.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event whose handler returns a reply, so that a [publisher](Publisher::ask) or
@@ -50,7 +50,7 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// ```
 ///
 /// The reply is committed together with the ack, so to refuse a request, return a value that says so. It is encoded
-/// only if somebody has asked the service of the handler. The event then becomes a dead letter if the reply cannot be
+/// only if somebody has asked the handler's service. The event then becomes a dead letter if the reply cannot be
 /// encoded as JSON, or exceeds 64 KiB. A handler can also [reply later](crate::reply).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no reply type",
@@ -161,7 +161,7 @@ pub enum AskError {
         /// Id of the stored event.
         id: EventId,
     },
-    /// The handler has succeeded, but its reply is no [`Event::Reply`].
+    /// The handler has succeeded, but its reply is not a valid [`Event::Reply`].
     #[error("the reply of {service} to the event {id}: {source}")]
     Undecodable {
         /// The service that was asked.
@@ -321,7 +321,7 @@ impl Publisher {
         self.reply_to(request, service.to_owned(), EventId::chosen(id), timeout).await?.decode()
     }
 
-    /// Waits for the reply to a stored request, and decodes it. `service` and `id` are for the errors.
+    /// Waits for the reply to a stored request. `service` and `id` are for the errors.
     async fn reply_to(
         &self,
         request: StoredRequest<'_>,

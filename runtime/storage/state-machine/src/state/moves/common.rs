@@ -77,7 +77,7 @@ pub(super) fn change_rows(
     }
 }
 
-/// The name of the source that is the ingress topic of a topic.
+/// The source name of a topic's ingress bridge.
 pub(super) fn ingress_of(state: &StateMachine, topic: TopicId) -> String {
     format!("{INGRESS_PREFIX}{}", state.topic_name(topic).map_or("", |name| name.as_str()))
 }
