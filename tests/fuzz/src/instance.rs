@@ -25,7 +25,7 @@ use tidings_types::id::{
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, GroupStart, PoisonEvent};
-use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
+use tidings_types::layout::entries::{EntryWrites, MapEntry, Revision};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::{MapTotals, Row, RowTimer, row_hash};
 use tidings_types::name::{GroupName, TopicName};
@@ -309,7 +309,7 @@ impl Attacker<'_> {
         let choice = self.byte();
         let mut entries = EntryWrites::default();
         if choice >= 128 {
-            let entry = Entry { version: 1, json: Bytes::from_static(b"1") };
+            let entry = MapEntry { version: 1, json: Bytes::from_static(b"1") };
             let map = self.pick(&["m", "n", ""]);
             let name = self.pick(&["a", "b"]).to_owned();
             entries.clears_all = self.byte() == 1;

@@ -9,7 +9,7 @@ use tidings_types::ask::answers_type;
 use tidings_types::id::{GroupId, NodeId, TopicId, TypeHash};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::Command;
-use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
+use tidings_types::layout::entries::{EntryWrites, MapEntry, Revision};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::key_transactions::{
     KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
@@ -117,7 +117,7 @@ fn key_transactions(seeds: &mut Seeds) {
     let group = GroupName::new("mails").expect("it is good");
 
     let mut writes = EntryWrites::default();
-    writes.set("open", "a".to_owned(), Some(Entry { version: 1, json: "{}".into() }));
+    writes.set("open", "a".to_owned(), Some(MapEntry { version: 1, json: "{}".into() }));
     writes.set("open", "b".to_owned(), None);
     let row = Row { revision: Some(Revision { number: 1, digest: 2 }), ..Row::default() };
     let write = RowWrite::with_entries(key, &Bytes::new(), row.encode(), &writes, &[]);

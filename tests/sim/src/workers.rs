@@ -6,7 +6,7 @@ use tidings_core::worker_batches::entry_view::{EntryView, NameRange};
 use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::id::{GroupId, TopicId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
-use tidings_types::layout::entries::Entry;
+use tidings_types::layout::entries::MapEntry;
 use tidings_types::offset::Offset;
 use tidings_types::step::StepAction;
 
@@ -79,12 +79,12 @@ pub(crate) struct Job {
 /// One use of the maps of a key by a handler. A read has what the handler has found.
 #[derive(Clone, Debug)]
 pub(crate) enum EntryOp {
-    Set { map: &'static str, name: &'static str, entry: Entry },
+    Set { map: &'static str, name: &'static str, entry: MapEntry },
     Remove { map: &'static str, name: &'static str },
     Clear { map: &'static str },
     ClearAll,
-    Get { map: &'static str, name: &'static str, found: Option<Entry> },
-    Range { map: &'static str, range: NameRange, found: Vec<(String, Entry)> },
+    Get { map: &'static str, name: &'static str, found: Option<MapEntry> },
+    Range { map: &'static str, range: NameRange, found: Vec<(String, MapEntry)> },
     Count { map: &'static str, found: u64 },
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use tidings_types::layout::entries::{Entry, Revision};
+use tidings_types::layout::entries::{MapEntry, Revision};
 use tidings_types::layout::row::MapTotals;
 
 use crate::fields::{empty_as_none, null_as_default, present};
@@ -117,7 +117,7 @@ pub struct MapInfo {
 
 impl EntryInfo {
     /// Describes a stored entry.
-    pub fn new(name: String, entry: &Entry) -> Self {
+    pub fn new(name: String, entry: &MapEntry) -> Self {
         Self { name, version: entry.version, value: serde_json::from_slice(&entry.json).ok() }
     }
 }

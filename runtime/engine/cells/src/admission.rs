@@ -8,21 +8,21 @@ use tidings_types::cell::{Cell, Channel};
 use tidings_types::layout::cell_command::CellCommand;
 use tokio::time::sleep;
 
-use crate::link::{Link, LinkError};
+use crate::link::{CellLink, LinkError};
 use crate::status::Part;
 use crate::wire::{Envelope, Message};
 
 const GREETING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Has the cell admitted if it is new, and then keeps its claim at the broker. It never returns.
-pub(crate) async fn run(link: &Link) {
+pub(crate) async fn run(link: &CellLink) {
     loop {
         link.persist(Part::Admission, || greet(link)).await;
         sleep(GREETING_INTERVAL).await;
     }
 }
 
-async fn greet(link: &Link) -> Result<(), LinkError> {
+async fn greet(link: &CellLink) -> Result<(), LinkError> {
     let (id, is_admitted) =
         link.read(|state| (state.cells().link().id, state.cells().link().is_admitted)).await?;
     let cell = link.cell;
@@ -38,7 +38,7 @@ async fn greet(link: &Link) -> Result<(), LinkError> {
     Ok(())
 }
 
-async fn check_others(link: &Link, own_id: u64) -> Result<(), LinkError> {
+async fn check_others(link: &CellLink, own_id: u64) -> Result<(), LinkError> {
     let own = link.cell;
     for number in link.broker.cells().await? {
         let channel = Channel::Cell(number);

@@ -5,7 +5,7 @@ use tidings_types::cell::Channel;
 use tokio::sync::mpsc;
 use tracing::debug;
 
-use crate::link::{Link, LinkError};
+use crate::link::{CellLink, LinkError};
 use crate::mirror_source;
 use crate::receiving::Errand;
 use crate::wire::{Call, CallKind, Message};
@@ -16,7 +16,7 @@ const RUNNING_MAX: usize = 256;
 const CLOCK_SKEW_MS: u64 = 5_000;
 
 /// Runs errands until their receivers have ended.
-pub(crate) async fn run(link: &Link, mut errands: mpsc::Receiver<Errand>) {
+pub(crate) async fn run(link: &CellLink, mut errands: mpsc::Receiver<Errand>) {
     let run_one = |errand| async move {
         let result = match errand {
             Errand::Send { channel, message } => link.send(channel, &message).await.map(drop),
@@ -31,7 +31,7 @@ pub(crate) async fn run(link: &Link, mut errands: mpsc::Receiver<Errand>) {
         .await;
 }
 
-async fn answer(link: &Link, channel: Channel, call: Call) -> Result<(), LinkError> {
+async fn answer(link: &CellLink, channel: Channel, call: Call) -> Result<(), LinkError> {
     if call.deadline_ms.saturating_add(CLOCK_SKEW_MS) < link.host.wall_ms() {
         return Ok(());
     }

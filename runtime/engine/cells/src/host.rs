@@ -75,7 +75,7 @@ pub trait Host: Send + Sync + 'static {
     /// `Erased`, `GroupChanged` or `GroupRemoved`.
     fn changes(&self) -> watch::Receiver<()>;
 
-    /// Answers the [call](crate::link::Link::call) of a cell. `None` if the call is for a partition that this cell no
+    /// Answers the [call](crate::link::CellLink::call) of a cell. `None` if the call is for a partition that this cell no
     /// longer owns.
     fn answer(&self, call: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 

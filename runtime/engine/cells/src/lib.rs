@@ -1,6 +1,6 @@
 //! How cells exchange events and move partitions. The `README.md` of this crate has the design.
 //!
-//! The leader of a cell makes a [`Link`](link::Link), and [runs](run) it for as long as it leads.
+//! The leader of a cell makes a [`CellLink`](link::CellLink), and [runs](run) it for as long as it leads.
 
 // In reading order; each module uses only the modules above it.
 pub mod broker;

@@ -54,7 +54,7 @@ pub enum LinkError {
 }
 
 /// Connects a cell to the others, for one term of one leader. It does nothing unless it [runs](crate::run).
-pub struct Link {
+pub struct CellLink {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) broker: Arc<dyn Broker>,
     pub(crate) cell: Cell,
@@ -83,7 +83,7 @@ pub(crate) struct OpenCall {
     pub(crate) reply: oneshot::Receiver<Bytes>,
 }
 
-impl Link {
+impl CellLink {
     /// Waits until the log has recorded that the cluster is a cell. `seed` is a random number.
     pub async fn open(host: Arc<dyn Host>, broker: Arc<dyn Broker>, seed: u64) -> Self {
         let progress = loop {

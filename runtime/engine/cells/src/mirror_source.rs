@@ -22,7 +22,7 @@ use tidings_types::runs::Runs;
 use tokio::time::{Instant, timeout_at};
 
 use crate::host::HostError;
-use crate::link::Link;
+use crate::link::CellLink;
 use crate::pack::RUNS_MAX;
 use crate::scan::{LogScan, find_start};
 use crate::view::Progress;
@@ -66,7 +66,7 @@ pub(crate) struct MirrorSection {
 }
 
 /// Answers the call of another cell. An error is sent as its text.
-pub(crate) async fn answer_call(link: &Link, body: &[u8]) -> Bytes {
+pub(crate) async fn answer_call(link: &CellLink, body: &[u8]) -> Bytes {
     let answer = match codec::decode(body) {
         Ok(request) => answer(link, request).await.map_err(|error| error.to_string()),
         Err(_) => Err("it cannot decode the request; run the same release in all cells".to_owned()),
@@ -78,7 +78,10 @@ pub(crate) async fn answer_call(link: &Link, body: &[u8]) -> Bytes {
 ///
 /// # Errors
 /// If the log cannot be read.
-pub(crate) async fn answer(link: &Link, request: MirrorRequest) -> Result<MirrorBatch, HostError> {
+pub(crate) async fn answer(
+    link: &CellLink,
+    request: MirrorRequest,
+) -> Result<MirrorBatch, HostError> {
     // The answer must not have the events of an erasure that has ended before the request.
     link.host.catch_up().await?;
     let deadline = Instant::now() + request.hold.min(HOLD_MAX);
@@ -113,9 +116,9 @@ struct Advance {
 
 /// The events of one answer, and the cursors after them.
 struct Selection<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     strands: BTreeMap<Strand, Advance>,
-    runs: Runs<Run>,
+    runs: Runs<MirroredRun>,
     n_bytes: usize,
     /// The partition of the last event.
     last_partition: u16,
@@ -123,7 +126,7 @@ struct Selection<'a> {
     has_gap: bool,
 }
 
-struct Run {
+struct MirroredRun {
     topic: TopicId,
     records: RecordsBuilder,
 }
@@ -138,7 +141,11 @@ struct Pass<'a> {
 }
 
 impl<'a> Selection<'a> {
-    fn new(link: &'a Link, progress: &Progress, asked: BTreeMap<TopicName, MirrorCursors>) -> Self {
+    fn new(
+        link: &'a CellLink,
+        progress: &Progress,
+        asked: BTreeMap<TopicName, MirrorCursors>,
+    ) -> Self {
         let mut strands = BTreeMap::new();
         for (name, cursors) in asked {
             let Some(topic) = progress.layout.topic_id(&name) else { continue };
@@ -273,7 +280,7 @@ impl<'a> Selection<'a> {
         }
         self.headers.clear();
         headers::put_mirrored(event.headers(), &mut self.headers);
-        let begin = || Run { topic, records: RecordsBuilder::with_capacity(0) };
+        let begin = || MirroredRun { topic, records: RecordsBuilder::with_capacity(0) };
         let run = self.runs.run_for(event.key_hash, |run| run.topic == topic, begin);
         run.records.push(&NewEvent { headers: &self.headers, ..event.as_new() });
         self.n_bytes = n_bytes;
@@ -318,7 +325,7 @@ impl<'a> Selection<'a> {
                 batch.cursors.entry(name_of(topic)).or_default().insert(partition, cursor);
             }
         }
-        for Run { topic, records } in self.runs.finish() {
+        for MirroredRun { topic, records } in self.runs.finish() {
             let records = records.finish_compressed(TopicId::default());
             batch.sections.push(MirrorSection { topic: name_of(topic), records });
         }

@@ -19,7 +19,7 @@ use tidings_types::name::TopicName;
 use tokio::time::{sleep, timeout};
 
 use crate::host::HostError;
-use crate::link::{Link, LinkError, RETRY_PAUSE};
+use crate::link::{CellLink, LinkError, RETRY_PAUSE};
 use crate::mirror_source::{self, HOLD_MAX, MirrorBatch, MirrorRequest, MirrorSection};
 use crate::wire::CallKind;
 
@@ -36,7 +36,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 /// Mirrors the topics that need it. It never returns.
-pub(crate) async fn run(link: &Link) {
+pub(crate) async fn run(link: &CellLink) {
     let mirroring = async {
         loop {
             let topics = link.until(|it| !it.mirrored.is_empty()).await.mirrored.clone();
@@ -56,7 +56,7 @@ pub(crate) async fn run(link: &Link) {
 }
 
 /// Follows all cells that the broker knows of. It never returns.
-async fn follow_cells(link: &Link, topics: &BTreeSet<TopicId>) {
+async fn follow_cells(link: &CellLink, topics: &BTreeSet<TopicId>) {
     // Nothing has caught up while the state is read.
     link.report(|status| status.n_mirrors_behind = 1);
     let topics = &topics_with_capacity(link, topics).await;
@@ -89,7 +89,7 @@ async fn follow_cells(link: &Link, topics: &BTreeSet<TopicId>) {
 
 /// Names those of the topics whose mirrors have capacity, and reports the others.
 async fn topics_with_capacity(
-    link: &Link,
+    link: &CellLink,
     topics: &BTreeSet<TopicId>,
 ) -> BTreeMap<TopicName, TopicId> {
     let without_capacity = loop {
@@ -117,7 +117,7 @@ async fn topics_with_capacity(
     named.map(|(topic, name)| (name, topic)).collect()
 }
 
-async fn wait_for_other_cells(link: &Link, known: Option<&[u16]>) -> Vec<u16> {
+async fn wait_for_other_cells(link: &CellLink, known: Option<&[u16]>) -> Vec<u16> {
     loop {
         // The receivers report a broker that is down.
         if let Ok(cells) = link.cells().await
@@ -130,7 +130,7 @@ async fn wait_for_other_cells(link: &Link, known: Option<&[u16]>) -> Vec<u16> {
 }
 
 /// Ends the mirrors that no read model has needed for [`KEPT_FOR`]. It never returns.
-async fn end_unread(link: &Link) {
+async fn end_unread(link: &CellLink) {
     loop {
         let topics = link.until(|it| !it.unread_mirrors.is_empty()).await.unread_mirrors.clone();
         if timeout(KEPT_FOR, link.until(|it| it.unread_mirrors != topics)).await.is_err() {
@@ -142,7 +142,7 @@ async fn end_unread(link: &Link) {
 
 /// Follows one cell.
 struct Follower<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     topics: &'a BTreeMap<TopicName, TopicId>,
     cell: u16,
 }

@@ -30,7 +30,7 @@ use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer};
 use tidings_types::layout::transfer::{MoveCommand, Selection};
 use tidings_types::ownership::Role;
 
-use crate::link::Link;
+use crate::link::CellLink;
 use crate::moves::common::{make_offer, run};
 
 pub use common::MoveError;
@@ -59,7 +59,7 @@ pub struct MovePlan {
 ///
 /// # Errors
 /// If the move cannot work, or the other cell does not answer.
-pub async fn plan(link: &Link, to: u16, choice: Choice) -> Result<MovePlan, MoveError> {
+pub async fn plan(link: &CellLink, to: u16, choice: Choice) -> Result<MovePlan, MoveError> {
     let from = link.cell.number;
     link.host.catch_up().await?;
     let Chosen { partitions, offer } =
@@ -79,7 +79,7 @@ pub async fn plan(link: &Link, to: u16, choice: Choice) -> Result<MovePlan, Move
 ///
 /// # Errors
 /// As [`plan`]. Unless the move was refused, it may have started nevertheless.
-pub async fn start(link: &Link, to: u16, choice: Choice) -> Result<MovePlan, MoveError> {
+pub async fn start(link: &CellLink, to: u16, choice: Choice) -> Result<MovePlan, MoveError> {
     let plan = plan(link, to, choice).await?;
     if !plan.was_running {
         let partitions = plan.partitions.clone();
@@ -92,7 +92,7 @@ pub async fn start(link: &Link, to: u16, choice: Choice) -> Result<MovePlan, Mov
 ///
 /// # Errors
 /// If there is no such move, or its partitions are frozen already.
-pub async fn abort(link: &Link) -> Result<(), MoveError> {
+pub async fn abort(link: &CellLink) -> Result<(), MoveError> {
     run(link, MoveCommand::Abort).await
 }
 

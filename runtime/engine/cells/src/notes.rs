@@ -11,7 +11,7 @@ use tidings_types::cell::Channel;
 use tidings_types::codec;
 use tokio::time::{Instant, timeout_at};
 
-use crate::link::{Link, LinkError};
+use crate::link::{CellLink, LinkError};
 use crate::status::Part;
 use crate::wire::Message;
 
@@ -44,7 +44,7 @@ struct Oldest {
 }
 
 /// Sends the notes. It never returns.
-pub(crate) async fn run(link: &Link) {
+pub(crate) async fn run(link: &CellLink) {
     let mut progress = link.progress.subscribe();
     let mut last_sent = 0;
     let mut oldest = BTreeMap::new();
@@ -101,7 +101,7 @@ pub(crate) async fn run(link: &Link) {
 }
 
 /// The unconfirmed notes after a number.
-async fn read(link: &Link, after: u64) -> Result<Unconfirmed, LinkError> {
+async fn read(link: &CellLink, after: u64) -> Result<Unconfirmed, LinkError> {
     let query = move |state: &StateMachine| {
         let mut by_channel = BTreeMap::<_, Vec<_>>::new();
         for (number, note) in state.cells().link().notes_after(after) {
@@ -137,7 +137,11 @@ fn is_overdue(
     is_overdue
 }
 
-async fn send(link: &Link, channel: Channel, notes: Vec<NumberedNote>) -> Result<(), LinkError> {
+async fn send(
+    link: &CellLink,
+    channel: Channel,
+    notes: Vec<NumberedNote>,
+) -> Result<(), LinkError> {
     let mut notes = notes.into_iter().peekable();
     while notes.peek().is_some() {
         let mut batch = Vec::new();

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::broker::{BrokerFailure, ChannelReader};
 use crate::host::HostError;
-use crate::link::{Link, RETRY_PAUSE};
+use crate::link::{CellLink, RETRY_PAUSE};
 use crate::receiver::{Action, Arrival, COMMAND_BYTES, Plan, Receiver};
 use crate::sending::RECORD_INTERVAL;
 use crate::status::Part;
@@ -91,7 +91,7 @@ struct LastRequest {
 }
 
 struct Receiving<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     part: Part,
     outputs: Outputs,
     layout: Arc<Layout>,
@@ -112,7 +112,7 @@ struct Receiving<'a> {
 }
 
 /// Reads the channels of the owned partitions, or with [`Part::Inbox`] that of the cell. It never returns.
-pub(crate) async fn run(link: &Link, part: Part, outputs: Outputs) {
+pub(crate) async fn run(link: &CellLink, part: Part, outputs: Outputs) {
     let mut layouts = link.layout.subscribe();
     layouts.mark_changed();
     let mut this = Receiving {
@@ -151,7 +151,7 @@ pub(crate) async fn run(link: &Link, part: Part, outputs: Outputs) {
 }
 
 /// Reads a channel from an offset on, and opens it again after each failure.
-pub(crate) fn follow(link: &Link, channel: Channel, from: u64) -> BoxStream<'_, Reading> {
+pub(crate) fn follow(link: &CellLink, channel: Channel, from: u64) -> BoxStream<'_, Reading> {
     struct Follower {
         next: u64,
         reader: Option<Box<dyn ChannelReader>>,

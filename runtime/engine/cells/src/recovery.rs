@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::link::{Link, LinkError};
+use crate::link::{CellLink, LinkError};
 use crate::lost::{LOST_EVENTS_MAX, Likeness, LostEvents, cause_hash, name_of};
 use crate::moves::export::disown;
 use crate::receiving::{Reading, follow};
@@ -68,7 +68,7 @@ struct Searched {
 /// Finds the lost events if the cell is recovering, and gives them to the sender. Then it returns the rest of the
 /// recovery, which has to run beside the other tasks.
 pub(crate) async fn begin<'a>(
-    link: &'a Link,
+    link: &'a CellLink,
     to_sender: &'a watch::Sender<Option<Arc<LostEvents>>>,
 ) -> Option<impl Future<Output = ()> + 'a> {
     let recovery =
@@ -97,7 +97,7 @@ pub(crate) async fn begin<'a>(
 }
 
 /// Searches all partitions, and lets the groups run.
-async fn confirm(link: &Link, recovery: &Recovery) -> Result<Found, LinkError> {
+async fn confirm(link: &CellLink, recovery: &Recovery) -> Result<Found, LinkError> {
     let found = Mutex::new(Found::default());
     let searched = search_all(link, recovery, &|topic, event| {
         let mut found = found.lock();
@@ -123,7 +123,7 @@ async fn confirm(link: &Link, recovery: &Recovery) -> Result<Found, LinkError> {
 /// Those causes of the emitted events that no handler of this cell gets again, because their keys were erased or have
 /// moved away. Their events cannot come again, and are not missing.
 async fn find_gone_causes(
-    link: &Link,
+    link: &CellLink,
     searched: &[Searched],
     emitted: &HashMap<u64, u64>,
 ) -> Result<HashSet<u64>, LinkError> {
@@ -167,7 +167,7 @@ async fn find_gone_causes(
 type Visit<'a> = dyn Fn(&str, &Event) + Sync + 'a;
 
 async fn search_all(
-    link: &Link,
+    link: &CellLink,
     recovery: &Recovery,
     visit: &Visit<'_>,
 ) -> Result<Vec<Searched>, LinkError> {
@@ -181,7 +181,7 @@ async fn search_all(
 
 /// Visits the lost events that the receiver of a partition gets. It leaves out the packs after a gap, as that does.
 async fn search(
-    link: &Link,
+    link: &CellLink,
     recovery: &Recovery,
     restore_epochs: &RestoreEpochs,
     partition: u16,
@@ -238,7 +238,7 @@ async fn search(
 
 /// Follows the log while the handlers do their lost work again.
 struct Replay<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     recovery: Arc<Recovery>,
     lost: Arc<LostEvents>,
     /// The names of the emitted events that have not come again.

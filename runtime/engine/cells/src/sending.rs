@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use crate::host::HostError;
-use crate::link::{Link, LinkError, RETRY_PAUSE};
+use crate::link::{CellLink, LinkError, RETRY_PAUSE};
 use crate::lost::LostEvents;
 use crate::scan::{LogScan, find_start};
 use crate::sender::{DuePack, Sender};
@@ -45,7 +45,7 @@ struct Appended {
 }
 
 struct Sending<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     inputs: Inputs,
     sender: Sender,
     scan: LogScan,
@@ -55,7 +55,7 @@ struct Sending<'a> {
 }
 
 /// Sends the events of the shared topics. It never returns.
-pub(crate) async fn run(link: &Link, inputs: Inputs) {
+pub(crate) async fn run(link: &CellLink, inputs: Inputs) {
     let stored = || {
         link.read(|state| Sent {
             floors: state.cells().sent_floors(),
@@ -83,7 +83,7 @@ pub(crate) async fn run(link: &Link, inputs: Inputs) {
 }
 
 /// Commits the progress whenever it has changed. It never returns.
-async fn record(link: &Link, mut recordable: watch::Receiver<Sent>) {
+async fn record(link: &CellLink, mut recordable: watch::Receiver<Sent>) {
     while recordable.changed().await.is_ok() {
         sleep(RECORD_INTERVAL).await;
         let sent = recordable.borrow_and_update().clone();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, watch};
 
-use crate::link::Link;
+use crate::link::CellLink;
 use crate::receiving::Outputs;
 use crate::sending::Inputs;
 use crate::status::Part;
@@ -16,7 +16,7 @@ use crate::{admission, calls, mirroring, moves, notes, receiving, recovery, send
 const QUEUE_MAX: usize = 8_192;
 
 /// Runs a link. It never returns; drop it when the node no longer leads. A second link of the same cell does no harm.
-pub async fn run(link: &Link) {
+pub async fn run(link: &CellLink) {
     run_all(vec![
         Box::pin(follow_state(link)),
         Box::pin(admission::run(link)),
@@ -25,7 +25,7 @@ pub async fn run(link: &Link) {
     .await;
 }
 
-async fn exchange(link: &Link) {
+async fn exchange(link: &CellLink) {
     let lost = watch::Sender::default();
     let replay = recovery::begin(link, &lost).await;
     link.until_running().await;
@@ -58,7 +58,7 @@ async fn run_all(tasks: Vec<BoxFuture<'_, ()>>) {
 }
 
 /// Reads the state after each change, once for all tasks.
-async fn follow_state(link: &Link) {
+async fn follow_state(link: &CellLink) {
     let mut changes = link.host.changes();
     loop {
         changes.mark_unchanged();

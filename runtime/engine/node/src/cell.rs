@@ -2,7 +2,7 @@
 
 use std::sync::Weak;
 
-use tidings_cells::link::Link;
+use tidings_cells::link::CellLink;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::Effect;
 use tokio::sync::{Semaphore, watch};
@@ -13,7 +13,7 @@ const HELD_WAITS_MAX: usize = 128;
 pub(crate) struct CellParts {
     pub(crate) changes: watch::Sender<()>,
     /// The link, while this node runs it.
-    pub(crate) link: watch::Sender<Weak<Link>>,
+    pub(crate) link: watch::Sender<Weak<CellLink>>,
     pub(crate) held_waits: Semaphore,
     /// Each hold of keys has a receiver. The mirrors store no events while there is one.
     pub(crate) key_holds: watch::Sender<()>,

@@ -40,7 +40,7 @@ pub(crate) struct Live {
 struct Shared {
     admin: Arc<Admin>,
     /// The newest tick, while there are viewers.
-    tick: watch::Sender<Option<(Tick, Arc<OverviewInfo>)>>,
+    tick: watch::Sender<Option<(LiveTick, Arc<OverviewInfo>)>>,
     phase: Mutex<Phase>,
     closed: Notify,
     /// The caller of each stream. An entry expires with its [`Viewer`].
@@ -49,7 +49,7 @@ struct Shared {
 
 /// One tick in both forms, as server-sent events.
 #[derive(Clone, Debug)]
-struct Tick {
+struct LiveTick {
     number: u64,
     whole: Bytes,
     changes: Bytes,
@@ -148,7 +148,7 @@ async fn send_ticks(shared: Arc<Shared>) {
     loop {
         // An error means that the node is stopping or overloaded. Viewers then see no new tick.
         if let Ok(overview) = shared.admin.health().overview().await {
-            let tick = Tick::new(number, &overview, &mut previous);
+            let tick = LiveTick::new(number, &overview, &mut previous);
             number += 1;
             // The lock is held meanwhile, so that nothing follows the end of the stream.
             let phase = shared.phase();
@@ -170,7 +170,7 @@ async fn send_ticks(shared: Arc<Shared>) {
     }
 }
 
-impl Tick {
+impl LiveTick {
     /// Encodes an overview, whole and as changes. `previous` is the JSON of the last tick, and is replaced.
     fn new(number: u64, overview: &OverviewInfo, previous: &mut String) -> Self {
         let json = serde_json::to_string(overview).expect("what a node shows is always JSON");
@@ -190,7 +190,7 @@ impl Viewer {
     /// Sends each tick that the client is ready for. `None` ends the stream, and so does a change of the credential.
     async fn forward(
         self,
-        mut ticks: watch::Receiver<Option<(Tick, Arc<OverviewInfo>)>>,
+        mut ticks: watch::Receiver<Option<(LiveTick, Arc<OverviewInfo>)>>,
         mut sender: http_body_util::channel::Sender<Bytes, axum::Error>,
     ) {
         let mut next = None;
@@ -201,7 +201,7 @@ impl Viewer {
             if !identity.can_read_all() {
                 let redact = || {
                     let shown = OverviewInfo::clone(&overview).shown_to(identity);
-                    Tick::new(tick.number, &shown, &mut previous)
+                    LiveTick::new(tick.number, &shown, &mut previous)
                 };
                 tick = self.node.turns().run(identity.name.as_ref(), redact).await;
             }
@@ -221,7 +221,7 @@ mod tests {
     fn a_viewer_gets_changes_only_if_it_has_the_previous_tick() {
         let mut next = None;
         for (number, expected) in [(1, "whole"), (2, "changes"), (4, "whole"), (5, "changes")] {
-            let tick = Tick { number, whole: "whole".into(), changes: "changes".into() };
+            let tick = LiveTick { number, whole: "whole".into(), changes: "changes".into() };
             assert_eq!(tick.into_event(&mut next), expected);
         }
     }

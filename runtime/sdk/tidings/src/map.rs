@@ -15,7 +15,7 @@ use std::marker::PhantomData;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
-use tidings_types::layout::entries::Entry;
+use tidings_types::layout::entries::MapEntry;
 use tidings_types::limits::MAP_NAME_BYTES_MAX;
 
 use crate::failure::Failure;
@@ -100,7 +100,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> Map<K, V> {
         self
     }
 
-    pub(crate) fn load(self, name: &str, entry: &Entry) -> Result<Loaded, UnreadableEntry> {
+    pub(crate) fn load(self, name: &str, entry: &MapEntry) -> Result<Loaded, UnreadableEntry> {
         Loaded::decode(&self.format, entry.version, &entry.json).map_err(|error| {
             let reason = match error {
                 UnreadableState::Newer { stored, known } => format!(

@@ -10,7 +10,7 @@ use crate::archive_index;
 use crate::block::{Block, TailRead};
 use crate::checkpoint;
 use crate::corruption::{Read, is_corruption};
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::ReadError;
 use crate::page_file::{self, PageFile};
 use crate::reader::Reader;
@@ -74,7 +74,11 @@ impl Reader {
     ///
     /// # Errors
     /// If the entries are corrupted or cannot be read.
-    pub fn read_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
+    pub fn read_entries(
+        &self,
+        first: LogIndex,
+        max_bytes: usize,
+    ) -> Result<Vec<LogEntry>, ReadError> {
         self.checked(Read::Entries { first, max_bytes }, || self.entries_on_disk(first, max_bytes))
     }
 

@@ -5,7 +5,7 @@ use tidings_types::seam::{Rng, SplitMix};
 
 use crate::check::check;
 use crate::disk::MemoryDisk;
-use crate::entry::{Entry, HardState};
+use crate::entry::{HardState, LogEntry};
 use crate::error::WriteError;
 use crate::open::OpenedLog;
 use crate::options::LogOptions;
@@ -19,7 +19,7 @@ fn options() -> LogOptions {
 /// Everything that the log has acknowledged.
 #[derive(Clone, Debug, Default)]
 struct Acked {
-    entries: Vec<Entry>,
+    entries: Vec<LogEntry>,
     hard_state: HardState,
 }
 
@@ -36,7 +36,7 @@ fn run(disk: &MemoryDisk, acked: &mut Acked) -> Result<(), String> {
     let mut step = || -> Result<(), WriteError> {
         for batch in 0..8 {
             let first = model.applied.get() + 1;
-            let entries: Vec<Entry> =
+            let entries: Vec<LogEntry> =
                 (first..first + 6).map(|number| events(number, &[(1, 6), (2, 4)])).collect();
             let state = hard_state(1, first + 5);
             write(&mut log, &mut writer, entries.clone(), Some(state))?;
@@ -165,8 +165,8 @@ proptest! {
     fn log_equals_the_acknowledged_entries(steps in steps()) {
         let disk = MemoryDisk::new();
         let mut opened = start_with(&disk, options()).unwrap();
-        let mut acked: Vec<Entry> = Vec::new();
-        let mut unfinished: Vec<Entry> = Vec::new();
+        let mut acked: Vec<LogEntry> = Vec::new();
+        let mut unfinished: Vec<LogEntry> = Vec::new();
         let mut of_term = 1;
         for step in steps {
             let next = acked.len() as u64 + 1;
@@ -174,7 +174,7 @@ proptest! {
                 Step::Append { n, back, bytes } => {
                     of_term += u64::from(back > 0);
                     let first = next.saturating_sub(back).max(1);
-                    let entries: Vec<Entry> =
+                    let entries: Vec<LogEntry> =
                         (first..first + n).map(|number| plain(number, of_term, bytes)).collect();
                     acked.truncate(first as usize - 1);
                     acked.extend(entries.clone());
@@ -207,7 +207,7 @@ proptest! {
             }
             drop(opened);
             opened = start_with(&disk, options()).unwrap();
-            let found: Vec<Entry> = opened.replay.by_ref().map(Result::unwrap).collect();
+            let found: Vec<LogEntry> = opened.replay.by_ref().map(Result::unwrap).collect();
             prop_assert!(acked.len() <= found.len());
             prop_assert_eq!(&found[..acked.len()], &acked[..]);
             prop_assert_eq!(&found[acked.len()..], &unfinished[..found.len() - acked.len()]);

@@ -6,7 +6,7 @@ use tidings_types::offset::{EntryId, LogIndex, Term};
 
 /// A Raft entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct LogEntry {
     pub index: LogIndex,
     pub term: Term,
     /// Entry type of the Raft library; 0 for normal entries.
@@ -14,7 +14,7 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-impl Entry {
+impl LogEntry {
     pub const fn id(&self) -> EntryId {
         EntryId { index: self.index, term: self.term }
     }

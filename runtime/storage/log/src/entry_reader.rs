@@ -14,7 +14,7 @@ use tidings_types::layout::frame::{FRAME_HEADER_BYTES, FrameKind};
 use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::{EntryId, LogIndex, Position};
 
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::{ReadError, segment_failed};
 use crate::frames::{Frame, Frames, SCAN_STEP_BYTES};
 use crate::index_file::{self, IndexHead};
@@ -49,7 +49,7 @@ impl Reader {
         &self,
         first: LogIndex,
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, ReadError> {
+    ) -> Result<Vec<LogEntry>, ReadError> {
         let mut entries = self.find_entries(first, max_bytes)?;
         let Some(corruption) = self.corruption_in_scans() else { return Ok(entries) };
         // The corruption may hide the frames that have replaced these entries.
@@ -77,7 +77,7 @@ impl Reader {
         })
     }
 
-    fn find_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
+    fn find_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<LogEntry>, ReadError> {
         let segments: Vec<Segment> = self.shared.events().index.segments().collect();
         let mut end = LogIndex::new(u64::MAX);
         for segment in segments.iter().rev() {
@@ -135,7 +135,7 @@ impl Reader {
         segment: &Segment,
         positions: &[EntryLocation],
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, ReadError> {
+    ) -> Result<Vec<LogEntry>, ReadError> {
         let mut frames = self.frames(segment, READ_STEP_BYTES)?;
         let mut entries = Vec::new();
         let mut n_bytes = 0;
@@ -152,7 +152,7 @@ impl Reader {
             if n_bytes > max_bytes && !entries.is_empty() {
                 break;
             }
-            entries.push(Entry { index, term, kind: frame.header.flags, data: frame.body });
+            entries.push(LogEntry { index, term, kind: frame.header.flags, data: frame.body });
         }
         Ok(entries)
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tidings_types::offset::EntryId;
 
 use crate::disk::{Disk, File};
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::OpenError;
 use crate::segment;
 use crate::survey::Survey;
@@ -22,7 +22,7 @@ pub struct FetchedEntry(Place);
 
 #[derive(Clone)]
 enum Place {
-    Memory(Entry),
+    Memory(LogEntry),
     File { file: Arc<dyn File>, at: u64, n_bytes: usize, crc: u32, id: EntryId, kind: u8 },
 }
 
@@ -33,8 +33,8 @@ pub struct EntrySpool {
     end: u64,
 }
 
-impl From<Entry> for FetchedEntry {
-    fn from(entry: Entry) -> Self {
+impl From<LogEntry> for FetchedEntry {
+    fn from(entry: LogEntry) -> Self {
         Self(Place::Memory(entry))
     }
 }
@@ -52,7 +52,7 @@ impl FetchedEntry {
     ///
     /// # Errors
     /// If the disk does not return the bytes that were written.
-    pub fn read(&self) -> Result<Entry, OpenError> {
+    pub fn read(&self) -> Result<LogEntry, OpenError> {
         match self.0 {
             Place::Memory(ref entry) => Ok(entry.clone()),
             Place::File { ref file, at, n_bytes, crc, id, kind } => {
@@ -61,7 +61,7 @@ impl FetchedEntry {
                 if crc32c::crc32c(&data) != crc {
                     return Err(failed(io::Error::other("the disk has changed an entry")));
                 }
-                Ok(Entry { index: id.index, term: id.term, kind, data: data.into() })
+                Ok(LogEntry { index: id.index, term: id.term, kind, data: data.into() })
             }
         }
     }
@@ -79,7 +79,7 @@ impl EntrySpool {
     ///
     /// # Errors
     /// If the disk fails or is full.
-    pub fn put(&mut self, entry: &Entry) -> Result<FetchedEntry, OpenError> {
+    pub fn put(&mut self, entry: &LogEntry) -> Result<FetchedEntry, OpenError> {
         let file = match &self.file {
             Some(file) => Arc::clone(file),
             None => self.create().map_err(failed)?,

@@ -7,7 +7,7 @@ use tidings_types::offset::Offset;
 
 use crate::block::DiskSpace;
 use crate::disk::{CrashOutcome, Disk, DiskCall, Fault, MemoryDisk, Survivors};
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::{OpenError, ReadError, WriteError};
 use crate::open::OpenedLog;
 use crate::segment::path;
@@ -16,7 +16,7 @@ use crate::support_test::{Model, Resumed, SEGMENT, events, index, plain, replaye
 /// Opens the log, restores all replayed entries, and returns the next index.
 fn reopen(disk: &MemoryDisk) -> (OpenedLog, u64) {
     let mut opened = start(disk).unwrap();
-    let entries: Vec<Entry> = opened.replay.by_ref().map(Result::unwrap).collect();
+    let entries: Vec<LogEntry> = opened.replay.by_ref().map(Result::unwrap).collect();
     opened.log.restore(entries);
     let next = opened.log.last_index().get() + 1;
     (opened, next)

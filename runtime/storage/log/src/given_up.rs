@@ -18,7 +18,7 @@ use tidings_types::offset::{EntryId, LogIndex, Position};
 use crate::archive::Archive;
 use crate::archive_index::{self, ArchiveIndex, TopicStarts};
 use crate::checkpoint::{self, Checkpoint};
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::OpenError;
 use crate::index_file::{self, unless_unreadable};
 use crate::index_rebuild::Reapply;
@@ -179,7 +179,7 @@ impl Survey {
 }
 
 /// Applies the next entries, and returns their accepted sections, without positions. `None` if an entry is invalid.
-fn sections_of(state: &mut impl Reapply, entries: &[Entry]) -> Option<SectionIndex> {
+fn sections_of(state: &mut impl Reapply, entries: &[LogEntry]) -> Option<SectionIndex> {
     let mut sections = SectionIndex::default();
     for entry in entries {
         for accepted in state.apply(entry)? {
@@ -193,7 +193,7 @@ fn sections_of(state: &mut impl Reapply, entries: &[Entry]) -> Option<SectionInd
 impl Reader {
     /// The first consecutive entries of a range that a repair has given up and kept: at least one entry, and further
     /// entries up to `max_bytes` of frames. The result is empty if none can be read. The call waits for the disk.
-    pub fn read_kept(&self, range: &Range<LogIndex>, max_bytes: usize) -> Vec<Entry> {
+    pub fn read_kept(&self, range: &Range<LogIndex>, max_bytes: usize) -> Vec<LogEntry> {
         let names = self.shared.events().archive.kept.clone();
         let read = |name: KeptName| {
             let path = archive_index::path(self.cluster(), name);
@@ -203,7 +203,7 @@ impl Reader {
         let is_wanted = |name: &KeptName| name.first < range.end && name.last >= range.start;
         let entries = names.into_iter().filter(is_wanted).find_map(read).unwrap_or_default();
         let mut n_bytes = 0;
-        let fits = |entry: &Entry| {
+        let fits = |entry: &LogEntry| {
             let is_first = n_bytes == 0;
             n_bytes += FrameHeader::frame_bytes(entry.data.len());
             is_first || n_bytes <= max_bytes

@@ -9,7 +9,7 @@ use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::LogIndex;
 
 use crate::checkpoint::{self, Checkpoint};
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::{ReadError, path_failed};
 use crate::index_file;
 use crate::reader::Reader;
@@ -23,7 +23,7 @@ pub trait Reapply: Sized {
     fn start(checkpoint: Option<&Checkpoint>) -> Option<Self>;
 
     /// Applies the next entry, and returns the events that it has accepted. `None` if the entry is invalid.
-    fn apply(&mut self, entry: &Entry) -> Option<Vec<Accepted>>;
+    fn apply(&mut self, entry: &LogEntry) -> Option<Vec<Accepted>>;
 }
 
 impl Reader {

@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes};
 use tidings_types::layout::ByteReader;
 use tidings_types::offset::{LogIndex, Term};
 
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 
 const SUFFIX: &str = ".entries";
 
@@ -39,9 +39,9 @@ impl KeptName {
 }
 
 /// The content of a file with these consecutive entries.
-pub(crate) fn encode(entries: &[Entry]) -> Vec<u8> {
+pub(crate) fn encode(entries: &[LogEntry]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for Entry { term, kind, data, .. } in entries {
+    for LogEntry { term, kind, data, .. } in entries {
         bytes.put_u64_le(term.get());
         bytes.put_u8(*kind);
         bytes.put_u32_le(u32::try_from(data.len()).expect("an entry fits a frame"));
@@ -53,7 +53,7 @@ pub(crate) fn encode(entries: &[Entry]) -> Vec<u8> {
 }
 
 /// The entries of a file; `None` if it is corrupted.
-pub(crate) fn decode(name: KeptName, file: &Bytes) -> Option<Vec<Entry>> {
+pub(crate) fn decode(name: KeptName, file: &Bytes) -> Option<Vec<LogEntry>> {
     let (content, crc) = file.split_last_chunk::<4>()?;
     if crc32c::crc32c(content) != u32::from_le_bytes(*crc) {
         return None;
@@ -63,7 +63,7 @@ pub(crate) fn decode(name: KeptName, file: &Bytes) -> Option<Vec<Entry>> {
         let term = Term::new(reader.u64().ok()?);
         let kind = reader.u8().ok()?;
         let n_bytes = reader.u32().ok()? as usize;
-        Some(Entry { index, term, kind, data: reader.bytes(n_bytes).ok()? })
+        Some(LogEntry { index, term, kind, data: reader.bytes(n_bytes).ok()? })
     };
     (name.first.get()..=name.last.get()).map(LogIndex::new).map(take).collect()
 }
@@ -79,7 +79,7 @@ mod tests {
         assert_eq!(name.to_string(), "000000000000001a-000000000000001a.entries");
         assert_eq!(KeptName::parse(&name.to_string()), Some(name));
 
-        let entries = vec![Entry { index, term: Term::new(2), kind: 1, data: "ab".into() }];
+        let entries = vec![LogEntry { index, term: Term::new(2), kind: 1, data: "ab".into() }];
         let file = encode(&entries);
         assert_eq!(&file[..file.len() - 4], b"\x02\0\0\0\0\0\0\0\x01\x02\0\0\0ab");
         assert_eq!(decode(name, &file.clone().into()), Some(entries));

@@ -189,7 +189,7 @@ pub use block::{Block, DiskSpace, TailRead};
 pub use checkpoint::Checkpoint;
 pub use compaction::{Compactor, Horizons};
 pub use disk::{Disk, MemoryDisk, RealDisk};
-pub use entry::{Entry, HardState};
+pub use entry::{HardState, LogEntry};
 pub use entry_spool::{EntrySpool, FetchedEntry};
 pub use erasure_filter::ErasureFilter;
 pub use error::{OpenError, ReadError, WriteError};

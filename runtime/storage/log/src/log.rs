@@ -19,7 +19,7 @@ use tidings_types::offset::{EntryId, LogIndex, Position, Term};
 use tidings_types::version::ClusterVersion;
 
 use crate::block::Block;
-use crate::entry::{Entry, HardState};
+use crate::entry::{HardState, LogEntry};
 use crate::erasure_filter::ErasureFilter;
 use crate::identity::TailCut;
 use crate::queue::pop_front_if;
@@ -46,7 +46,7 @@ struct Replayed {
 }
 
 struct TailEntry {
-    entry: Entry,
+    entry: LogEntry,
     /// The position of its frame; `None` until the entry is persisted.
     position: Option<Position>,
     /// The memory of the entry and of its blocks.
@@ -95,7 +95,7 @@ pub struct Log {
     tail_cut: Option<TailCut>,
 }
 
-fn entry_bytes(entry: &Entry) -> usize {
+fn entry_bytes(entry: &LogEntry) -> usize {
     FrameHeader::frame_bytes(entry.data.len())
 }
 
@@ -130,7 +130,7 @@ impl Log {
     ///
     /// # Panics
     /// If the entries leave a gap or replace an applied entry.
-    pub fn append(&mut self, entries: Vec<Entry>, hard_state: Option<HardState>) -> WriteJob {
+    pub fn append(&mut self, entries: Vec<LogEntry>, hard_state: Option<HardState>) -> WriteJob {
         if let Some(first) = entries.first() {
             assert!(self.applied < first.index, "entry {} was already applied", first.index);
             self.truncate(first.index);
@@ -144,7 +144,7 @@ impl Log {
                 self.marks.push_back((entry.index, self.appended_bytes));
             }
         }
-        self.shared.put_terms(entries.iter().map(Entry::id));
+        self.shared.put_terms(entries.iter().map(LogEntry::id));
         let mut job = self.next_job();
         job.entries = entries;
         job.hard_state = hard_state;
@@ -176,7 +176,7 @@ impl Log {
         }
     }
 
-    fn push(&mut self, entry: Entry, position: Option<Position>) {
+    fn push(&mut self, entry: LogEntry, position: Option<Position>) {
         let follows = |last: &TailEntry| entry.index == last.entry.index.next();
         assert!(self.tail.back().is_none_or(follows), "the tail has no gaps");
         let n_bytes = entry_bytes(&entry) + ENTRY_OVERHEAD_BYTES;
@@ -225,7 +225,7 @@ impl Log {
     ///
     /// # Panics
     /// If they do not end with the last entry of the log.
-    pub fn restore(&mut self, entries: Vec<Entry>) {
+    pub fn restore(&mut self, entries: Vec<LogEntry>) {
         let Some(last) = entries.last() else { return };
         assert!(self.tail.is_empty(), "restore() comes before append()");
         assert_eq!(last.index, self.last_index(), "restored entries must end with the last one");
@@ -379,7 +379,7 @@ impl Log {
     }
 
     /// An entry, if it is in the tail.
-    pub fn entry(&self, index: LogIndex) -> Option<Entry> {
+    pub fn entry(&self, index: LogIndex) -> Option<LogEntry> {
         self.tail_entry(index).map(|tail_entry| tail_entry.entry.clone())
     }
 

@@ -5,7 +5,7 @@ use tidings_types::offset::{EntryId, Offset};
 
 use crate::block::{DiskSpace, TailRead};
 use crate::disk::{Disk, MemoryDisk};
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::{OpenError, ReadError, WriteError};
 use crate::fill_throttle::{FillSpeed, FillThrottle};
 use crate::log::Log;
@@ -67,7 +67,7 @@ fn tail_is_limited_but_keeps_unapplied_entries() {
     let options = LogOptions { tail_bytes_max: 4096, ..LogOptions::small(SEGMENT) };
     let OpenedLog { mut log, mut writer, .. } = start_with(&disk, options).unwrap();
     let mut model = Model::default();
-    let entries: Vec<Entry> = (1..=40).map(|number| events(number, &[(1, 3)])).collect();
+    let entries: Vec<LogEntry> = (1..=40).map(|number| events(number, &[(1, 3)])).collect();
     write(&mut log, &mut writer, entries.clone(), None).unwrap();
     assert_eq!(log.entry(index(1)).as_ref(), entries.first());
     for entry in &entries {
@@ -97,13 +97,13 @@ fn the_limit_of_the_tail_covers_the_overhead_of_small_entries() {
     let mut model = Model::default();
     let options = LogOptions { tail_bytes_max: 8192, ..LogOptions::small(SEGMENT) };
     let OpenedLog { mut log, mut writer, .. } = start_with(&disk, options).unwrap();
-    let entries: Vec<Entry> = (1..=60).map(|number| events(number, &[(1, 1), (2, 1)])).collect();
+    let entries: Vec<LogEntry> = (1..=60).map(|number| events(number, &[(1, 1), (2, 1)])).collect();
     write(&mut log, &mut writer, entries.clone(), None).unwrap();
     for entry in &entries {
         model.apply(&mut log, entry);
     }
     let kept = (1..=60).filter_map(|number| log.entry(index(number)));
-    let overhead = size_of::<Entry>() + 2 * size_of::<crate::block::Block>();
+    let overhead = size_of::<LogEntry>() + 2 * size_of::<crate::block::Block>();
     let n_bytes: usize = kept.map(|entry| entry.data.len() + overhead).sum();
     assert!((2048..=8192).contains(&n_bytes), "{n_bytes}");
 }
@@ -449,7 +449,7 @@ fn late_confirmation_of_a_replaced_entry_is_ignored() {
     let disk = MemoryDisk::new();
     let OpenedLog { mut log, mut writer, .. } = start(&disk).unwrap();
     let old = log.append(vec![events(1, &[(1, 1)])], None);
-    let entry = Entry { term: term(2), ..events(1, &[(1, 4)]) };
+    let entry = LogEntry { term: term(2), ..events(1, &[(1, 4)]) };
     let new = log.append(vec![entry.clone()], None);
     log.persisted(&writer.write(vec![old]).unwrap());
     log.persisted(&writer.write(vec![new]).unwrap());

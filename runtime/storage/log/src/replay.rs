@@ -6,7 +6,7 @@ use tidings_types::layout::frame::FrameKind;
 use tidings_types::offset::{LogIndex, Position, Term};
 
 use crate::disk::Disk;
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::ReadError;
 use crate::frames::{Frames, SCAN_STEP_BYTES};
 use crate::segment::{self, Segment};
@@ -37,7 +37,7 @@ impl Replay {
         index: LogIndex,
         term: Term,
         position: Position,
-    ) -> Result<Entry, ReadError> {
+    ) -> Result<LogEntry, ReadError> {
         let n_upto = self.segments.partition_point(|segment| segment.first <= position);
         let segment = n_upto.checked_sub(1).and_then(|idx| self.segments.get(idx)).copied();
         let segment = segment.expect("every entry is in a segment");
@@ -57,12 +57,12 @@ impl Replay {
         });
         let why = "invalid frame";
         let frame = is_it.ok_or(ReadError::Corrupted { segment: number, position, why })?;
-        Ok(Entry { index, term, kind: frame.header.flags, data: frame.body })
+        Ok(LogEntry { index, term, kind: frame.header.flags, data: frame.body })
     }
 }
 
 impl Iterator for Replay {
-    type Item = Result<Entry, ReadError>;
+    type Item = Result<LogEntry, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let &(term, position) = self.entries.get(self.n_read)?;

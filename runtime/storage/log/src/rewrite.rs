@@ -13,7 +13,7 @@ use tidings_types::limits::WRITE_BYTES_MAX;
 use tidings_types::offset::{EntryId, LogIndex, Position};
 
 use crate::disk::Disk;
-use crate::entry::{Entry, HardState};
+use crate::entry::{HardState, LogEntry};
 use crate::entry_spool::FetchedEntry;
 use crate::error::{OpenError, WriteError};
 use crate::fill_throttle::FillThrottle;
@@ -223,8 +223,8 @@ impl<'a> NewSegments<'a> {
         self.writer.put(frame).map(drop).map_err(write_failed)
     }
 
-    fn put_entry(&mut self, entry: Entry) -> Result<(), OpenError> {
-        let Entry { index, term, kind: flags, data: body } = entry;
+    fn put_entry(&mut self, entry: LogEntry) -> Result<(), OpenError> {
+        let LogEntry { index, term, kind: flags, data: body } = entry;
         self.put(NewFrame { kind: FrameKind::Entry, flags, term, index, body })?;
         self.head.last = EntryId { index, term };
         Ok(())

@@ -20,7 +20,7 @@ use crate::archive_set::ArchiveSet;
 use crate::block::Block;
 use crate::checkpoint::Checkpoint;
 use crate::disk::Disk;
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::OpenError;
 use crate::index_file::{self, unless_unreadable};
 use crate::section_index::{SectionIndex, SectionLocation, parse_local};
@@ -111,7 +111,7 @@ impl SkippedEvents {
     ///
     /// # Errors
     /// If the disk fails or is full. This value must not be used any more then.
-    pub fn add(&mut self, entries: &[Entry]) -> Result<(), OpenError> {
+    pub fn add(&mut self, entries: &[LogEntry]) -> Result<(), OpenError> {
         let mut blocks = Vec::new();
         let mut n_bytes = 0;
         for entry in entries {

@@ -13,7 +13,7 @@ use tidings_types::offset::{LogIndex, Offset, Term, TopicOffset};
 
 use crate::checkpoint::{self, Checkpoint};
 use crate::disk::MemoryDisk;
-use crate::entry::{Entry, HardState};
+use crate::entry::{HardState, LogEntry};
 use crate::error::{OpenError, WriteError};
 use crate::identity::Identity;
 use crate::log::Log;
@@ -49,9 +49,9 @@ pub(crate) fn term(number: u64) -> Term {
 }
 
 /// An entry without events.
-pub(crate) fn plain(number: u64, of_term: u64, n_bytes: usize) -> Entry {
+pub(crate) fn plain(number: u64, of_term: u64, n_bytes: usize) -> LogEntry {
     let data = Bytes::from(vec![number as u8 | 1; n_bytes]);
-    Entry { index: index(number), term: term(of_term), kind: 1, data }
+    LogEntry { index: index(number), term: term(of_term), kind: 1, data }
 }
 
 pub(crate) fn hard_state(of_term: u64, commit: u64) -> HardState {
@@ -62,7 +62,7 @@ pub(crate) fn hard_state(of_term: u64, commit: u64) -> HardState {
 pub(crate) fn write(
     log: &mut Log,
     writer: &mut Writer,
-    entries: Vec<Entry>,
+    entries: Vec<LogEntry>,
     hard_state: Option<HardState>,
 ) -> Result<(), WriteError> {
     let job = log.append(entries, hard_state);
@@ -83,7 +83,7 @@ pub(crate) const fn stored_ms_of(number: u64) -> u64 {
 }
 
 /// An entry with one batch per topic.
-pub(crate) fn events(number: u64, topics: &[(u32, usize)]) -> Entry {
+pub(crate) fn events(number: u64, topics: &[(u32, usize)]) -> LogEntry {
     let mut builder = EntryBuilder::with_capacity(64);
     for &(topic, n_events) in topics {
         let mut records = RecordsBuilder::with_capacity(64);
@@ -100,7 +100,7 @@ pub(crate) fn events(number: u64, topics: &[(u32, usize)]) -> Entry {
         builder.push(SectionKind::Records, &section);
     }
     let data = builder.finish(NodeId::new(1), number * 10, stored_ms_of(number));
-    Entry { index: index(number), term: term(1), kind: 0, data }
+    LogEntry { index: index(number), term: term(1), kind: 0, data }
 }
 
 /// Accepts all events and remembers their ids.
@@ -120,7 +120,7 @@ pub(crate) struct Resumed {
 }
 
 impl Model {
-    pub(crate) fn apply(&mut self, log: &mut Log, entry: &Entry) {
+    pub(crate) fn apply(&mut self, log: &mut Log, entry: &LogEntry) {
         assert_eq!(entry.index, self.applied.next());
         self.applied = entry.index;
         if entry.kind == 0 {

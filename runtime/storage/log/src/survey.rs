@@ -15,7 +15,7 @@ use tidings_types::offset::{EntryId, LogIndex, Position};
 use crate::checkpoint::{self, Checkpoint, Origin};
 use crate::directory_scan::{failed, head_of};
 use crate::disk::Disk;
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::OpenError;
 use crate::frames::{Frame, Frames, SCAN_STEP_BYTES};
 use crate::identity::{self, Identity, IdentityFile};
@@ -218,7 +218,7 @@ impl Survey {
         &self,
         range: Range<LogIndex>,
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, OpenError> {
+    ) -> Result<Vec<LogEntry>, OpenError> {
         let mut entries = Vec::new();
         let mut n_bytes = 0;
         let mut reader: Option<Frames> = None;
@@ -235,7 +235,7 @@ impl Survey {
             let frame =
                 frame.ok_or(OpenError::Corrupted { segment: segment.number, position, why })?;
             n_bytes += FrameHeader::frame_bytes(frame.body.len());
-            entries.push(Entry { index, term, kind: frame.header.flags, data: frame.body });
+            entries.push(LogEntry { index, term, kind: frame.header.flags, data: frame.body });
             if n_bytes >= max_bytes {
                 break;
             }

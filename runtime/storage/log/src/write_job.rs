@@ -6,7 +6,7 @@ use tidings_types::layout::frame::FrameHeader;
 use tidings_types::offset::{EntryId, LogIndex, Position};
 use tidings_types::version::ClusterVersion;
 
-use crate::entry::{Entry, HardState};
+use crate::entry::{HardState, LogEntry};
 use crate::segment_entries::{ClosedSegment, EntryLocation};
 use crate::segment_head::VOTE_BYTES;
 
@@ -15,7 +15,7 @@ use crate::segment_head::VOTE_BYTES;
 pub struct WriteJob {
     pub id: u64,
     pub(crate) reset: Option<Reset>,
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<LogEntry>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) purge: Option<EntryId>,
     /// Whether the log continues in a new segment after this batch, if enough segments are prepared.

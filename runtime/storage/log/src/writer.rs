@@ -20,7 +20,7 @@ use tidings_types::offset::{EntryId, LogIndex, Position};
 use crate::block::DiskSpace;
 use crate::checkpoint;
 use crate::disk::File;
-use crate::entry::Entry;
+use crate::entry::LogEntry;
 use crate::error::WriteError;
 use crate::fill_throttle::FillThrottle;
 use crate::identity::{IdentityFile, KnownEnd};
@@ -199,7 +199,7 @@ impl Writer {
             self.segment_entries.add_reset(last);
             self.retained.iter_mut().for_each(|retained| retained.max_index = LogIndex::ZERO);
         }
-        for Entry { index, term, kind: flags, data } in job.entries {
+        for LogEntry { index, term, kind: flags, data } in job.entries {
             assert!(index <= self.head.last.index.next(), "no written entry skips an index");
             let body = data.clone();
             let at = self.push(NewFrame { kind: FrameKind::Entry, flags, term, index, body })?;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::BufMut;
-use tidings_log::{Entry, Reader, Survey, TailLoss};
+use tidings_log::{LogEntry, Reader, Survey, TailLoss};
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{EntryId, LogIndex, Term};
@@ -17,7 +17,7 @@ const COPY_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 512 << 10 };
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EntriesCopy {
     /// The entries in ascending order, but not always consecutive.
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<LogEntry>,
     /// The first index that this copy does not cover.
     pub(crate) next: LogIndex,
     pub(crate) coverage: Coverage,
@@ -96,7 +96,7 @@ impl EntriesCopy {
         bytes.put_u8(self.is_learner.into());
         bytes.put_u64_le(end.index.get());
         bytes.put_u64_le(end.term.get());
-        for Entry { index, term, kind, data } in &self.entries {
+        for LogEntry { index, term, kind, data } in &self.entries {
             bytes.put_u64_le(index.get());
             bytes.put_u64_le(term.get());
             bytes.put_u8(*kind);
@@ -123,7 +123,7 @@ impl EntriesCopy {
             let kind = reader.u8()?;
             entry_type(kind).ok_or(reader.malformed("unknown kind of entry"))?;
             let n_bytes = reader.u32()? as usize;
-            entries.push(Entry { index, term, kind, data: reader.bytes(n_bytes)? });
+            entries.push(LogEntry { index, term, kind, data: reader.bytes(n_bytes)? });
         }
         Ok(Self { entries, next, coverage, running_end, is_learner })
     }
@@ -133,7 +133,7 @@ fn take_id(reader: &mut ByteReader) -> Result<EntryId, Malformed> {
     Ok(EntryId { index: LogIndex::new(take_count(reader)?), term: Term::new(take_count(reader)?) })
 }
 
-fn n_bytes_of(entries: &[Entry]) -> usize {
+fn n_bytes_of(entries: &[LogEntry]) -> usize {
     entries.iter().map(|entry| FrameHeader::frame_bytes(entry.data.len())).sum()
 }
 
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn copy_has_its_golden_bytes() {
         let entry =
-            Entry { index: LogIndex::new(4), term: Term::new(2), kind: 0, data: "ab".into() };
+            LogEntry { index: LogIndex::new(4), term: Term::new(2), kind: 0, data: "ab".into() };
         let copy = EntriesCopy {
             running_end: Some(EntryId { index: LogIndex::new(9), term: Term::new(3) }),
             entries: vec![entry],

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use thiserror::Error;
 use tidings_log::{
-    ArchiveFile, Block, Checkpoint, Compactor, Entry, ErasureFilter, Horizons, Patch, Persisted,
+    ArchiveFile, Block, Checkpoint, Compactor, ErasureFilter, Horizons, LogEntry, Patch, Persisted,
     Repaired, Suspect, WriteJob,
 };
 use tidings_state_machine::StateMachine;
@@ -50,7 +50,7 @@ pub enum Input {
     /// The log's writer has synced a job.
     Persisted(Persisted),
     /// The result of [`DiskTask::ReadEntries`]. Empty if the entries cannot be read.
-    EntriesRead(Vec<Entry>),
+    EntriesRead(Vec<LogEntry>),
     /// The checkpoint of [`DiskTask::WriteCheckpoint`] is durable.
     CheckpointWritten { index: LogIndex },
     /// The checkpoint of [`DiskTask::WriteCheckpoint`] could not be written. There will be another

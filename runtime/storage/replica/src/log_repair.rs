@@ -26,7 +26,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tidings_log::{
-    Checkpoint, CorruptedPart, Disk, Entry, EntrySpool, FetchedEntry, Gap, LogBase, LogOptions,
+    Checkpoint, CorruptedPart, Disk, EntrySpool, FetchedEntry, Gap, LogBase, LogEntry, LogOptions,
     OpenError, Rewrite, Survey, TailLoss, checkpoint,
 };
 use tidings_state_machine::StateMachine;
@@ -445,7 +445,7 @@ impl LogRepair {
     }
 
     /// The entries from an anchor on, up to the first that has a checksum, or else up to the next gap or the end.
-    fn entries_until_checksum(&self, anchor: LogIndex) -> Result<Vec<Entry>, OpenError> {
+    fn entries_until_checksum(&self, anchor: LogIndex) -> Result<Vec<LogEntry>, OpenError> {
         let mut entries = vec![self.entry(anchor)?];
         let mut next = anchor.next();
         while !entries.last().and_then(of_log).as_ref().is_some_and(has_checksum)
@@ -483,7 +483,7 @@ impl LogRepair {
     }
 
     /// An entry outside of the gaps that are left.
-    fn entry(&self, index: LogIndex) -> Result<Entry, OpenError> {
+    fn entry(&self, index: LogIndex) -> Result<LogEntry, OpenError> {
         if let Some(entry) = self.rewrite.fetched.get(&index) {
             return entry.read();
         }
@@ -530,7 +530,7 @@ impl Round {
         Ok(Some(facts))
     }
 
-    fn hold(&mut self, entry: Entry) -> Result<(), OpenError> {
+    fn hold(&mut self, entry: LogEntry) -> Result<(), OpenError> {
         let index = entry.index;
         let known = self.entries.get(&index).map(FetchedEntry::read).transpose()?;
         if known.as_ref() == Some(&entry) {
@@ -545,6 +545,6 @@ impl Round {
 }
 
 /// The entry for raft-rs; `None` if its kind is unknown.
-fn of_log(entry: &Entry) -> Option<raft::eraftpb::Entry> {
+fn of_log(entry: &LogEntry) -> Option<raft::eraftpb::Entry> {
     wire::entry_type(entry.kind).map(|_| storage::of_log(entry.clone()))
 }

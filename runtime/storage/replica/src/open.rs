@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
 use thiserror::Error;
-use tidings_log::{Checkpoint, Entry, HardState, Log, ReadError, Replay};
+use tidings_log::{Checkpoint, HardState, Log, LogEntry, ReadError, Replay};
 use tidings_state_machine::{DecodeError, StateMachine};
 use tidings_store::{Store, StoreError};
 use tidings_types::id::NodeId;
@@ -143,7 +143,7 @@ const UNKNOWN_KIND: Malformed = Malformed { what: "entry", why: "unknown kind" }
 
 /// Checks an entry, even if it is not committed yet. A replica that could not apply it later must
 /// not start now.
-fn check(entry: &Entry) -> Result<(), Malformed> {
+fn check(entry: &LogEntry) -> Result<(), Malformed> {
     match wire::entry_type(entry.kind) {
         Some(EntryType::EntryNormal) if entry.data.is_empty() => Ok(()),
         Some(EntryType::EntryNormal) => EntryData::parse(entry.data.clone()).map(drop),
@@ -293,7 +293,7 @@ mod tests {
             let (mut first, mut writer) = recovered(&disk);
             let index = LogIndex::new(1);
             let term = Term::new(1);
-            let entry = Entry { index, term, kind, data: Bytes::from_static(data) };
+            let entry = LogEntry { index, term, kind, data: Bytes::from_static(data) };
             writer.write(vec![first.log.append(vec![entry], None)]).unwrap();
             let (second, _) = recovered(&disk);
             let opened = open(NodeId::new(1), second, &empty_store());
@@ -311,7 +311,7 @@ mod tests {
             let entries = [first, second].map(|entry| {
                 let index = LogIndex::new(entry.index);
                 let term = Term::new(entry.term);
-                Entry { index, term, kind: 0, data: entry.data }
+                LogEntry { index, term, kind: 0, data: entry.data }
             });
             let disk = MemoryDisk::new();
             let (mut written, mut writer) = recovered(&disk);

@@ -307,7 +307,7 @@ impl Consensus {
         out.push(Output::Run(DiskTask::ReadEntries { first, max_bytes: FETCH_BYTES_MAX }));
     }
 
-    pub(crate) fn entries_read(&mut self, entries: Vec<tidings_log::Entry>) {
+    pub(crate) fn entries_read(&mut self, entries: Vec<tidings_log::LogEntry>) {
         self.is_reading = false;
         for context in self.raft.mut_store().entries_read(entries) {
             self.raft.on_entries_fetched(context);

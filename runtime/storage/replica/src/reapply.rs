@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
-use tidings_log::{Checkpoint, Entry, Reapply};
+use tidings_log::{Checkpoint, LogEntry, Reapply};
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::{Accepted, Effect};
 
@@ -17,7 +17,7 @@ impl Reapply for EarlierState {
         Some(Self(decoded.unwrap_or_else(StateMachine::new)))
     }
 
-    fn apply(&mut self, entry: &Entry) -> Option<Vec<Accepted>> {
+    fn apply(&mut self, entry: &LogEntry) -> Option<Vec<Accepted>> {
         let is_normal = wire::entry_type(entry.kind)? == EntryType::EntryNormal;
         let data = if is_normal { entry.data.clone() } else { Bytes::new() };
         let mut effects = Vec::new();

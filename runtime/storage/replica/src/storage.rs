@@ -82,7 +82,7 @@ pub(crate) struct RaftStorage {
     /// `RefCell`, because raft-rs asks through a shared reference.
     requests: RefCell<Vec<(LogIndex, GetEntriesContext)>>,
     /// Consecutive entries from the disk, kept until the next request.
-    fetched: VecDeque<tidings_log::Entry>,
+    fetched: VecDeque<tidings_log::LogEntry>,
     /// The follower that is getting a snapshot.
     pub(crate) sending: Cell<Option<u64>>,
 }
@@ -121,9 +121,9 @@ impl RaftStorage {
     /// requests.
     pub(crate) fn entries_read(
         &mut self,
-        entries: Vec<tidings_log::Entry>,
+        entries: Vec<tidings_log::LogEntry>,
     ) -> Vec<GetEntriesContext> {
-        let is_current = |it: &tidings_log::Entry| self.log.term(it.index) == Some(it.term);
+        let is_current = |it: &tidings_log::LogEntry| self.log.term(it.index) == Some(it.term);
         self.fetched = entries.into_iter().take_while(is_current).collect();
         let requests = self.requests.take();
         // If the read has failed, raft-rs would ask again at once and forever. Without a reply it
@@ -136,7 +136,7 @@ impl RaftStorage {
 
     /// Appends entries and hard state to the log. They can be read at once.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) -> WriteJob {
-        let to_log = |entry: Entry| tidings_log::Entry {
+        let to_log = |entry: Entry| tidings_log::LogEntry {
             index: LogIndex::new(entry.index),
             term: Term::new(entry.term),
             kind: wire::kind_number(entry.get_entry_type()),
@@ -161,7 +161,7 @@ impl RaftStorage {
         self.log.entry(index).or_else(|| self.fetched_entry(index)).map(of_log)
     }
 
-    fn fetched_entry(&self, index: LogIndex) -> Option<tidings_log::Entry> {
+    fn fetched_entry(&self, index: LogIndex) -> Option<tidings_log::LogEntry> {
         let first = self.fetched.front()?.index;
         let idx = usize::try_from(index.get().checked_sub(first.get())?).ok()?;
         self.fetched.get(idx).cloned()
@@ -169,7 +169,7 @@ impl RaftStorage {
 }
 
 /// Converts an entry for raft-rs.
-pub(crate) fn of_log(entry: tidings_log::Entry) -> Entry {
+pub(crate) fn of_log(entry: tidings_log::LogEntry) -> Entry {
     let kind = wire::entry_type(entry.kind).expect("only known kinds are appended");
     let mut of_raft = wire::entry(kind, entry.term.get(), entry.data);
     of_raft.index = entry.index.get();

@@ -15,7 +15,7 @@ use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, NextAttempt
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::ask_rows::AskRow;
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
-use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
+use tidings_types::layout::entries::{EntryWrites, MapEntry, Revision};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{self, AskPlace, CAUSE, ReplyAddress, SOURCE};
 use tidings_types::layout::key_transactions::{
@@ -205,7 +205,7 @@ impl Attempt<'_> {
             Order::Deposit { amount, .. } => {
                 change.account.balance += amount;
                 change.account.n_entries += 1;
-                let entry = Entry { version: 1, json: amount.to_string().into() };
+                let entry = MapEntry { version: 1, json: amount.to_string().into() };
                 change.entries.set("deposits", id.to_owned(), Some(entry));
             }
             Order::Transfer { to, amount } => {

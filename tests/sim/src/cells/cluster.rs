@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use futures_util::future::AbortHandle;
-use tidings_cells::link::Link;
+use tidings_cells::link::CellLink;
 use tidings_state_machine::StateMachine;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::cell::Way;
@@ -56,7 +56,7 @@ pub(super) struct Cluster {
 pub(super) struct Leader {
     pub(super) task: AbortHandle,
     /// `None` until it is open.
-    pub(super) link: Option<Arc<Link>>,
+    pub(super) link: Option<Arc<CellLink>>,
     pub(super) changes: watch::Sender<()>,
     /// What the node had applied when it was cut off from the others.
     pub(super) cut_off: Option<CellLog>,
@@ -91,7 +91,7 @@ impl Cluster {
     }
 
     /// The link of the present leader.
-    pub(super) fn link(&self) -> Option<Arc<Link>> {
+    pub(super) fn link(&self) -> Option<Arc<CellLink>> {
         self.leaders.get(&self.term).filter(|_| self.is_up())?.link.clone()
     }
 

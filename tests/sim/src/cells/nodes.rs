@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidings_cells::host::Host;
-use tidings_cells::link::Link;
+use tidings_cells::link::CellLink;
 use tidings_types::cell::CellSettings;
 use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
@@ -109,7 +109,8 @@ async fn lead(host: SimHost, seed: u64) {
         _ = host.run(Command::Cell(CellCommand::Join { settings: settings.clone(), seed })).await;
         sim.pause(1, 5).await;
     }
-    let link = Arc::new(Link::open(Arc::new(host), Arc::new(SimBroker(sim.clone())), seed).await);
+    let link =
+        Arc::new(CellLink::open(Arc::new(host), Arc::new(SimBroker(sim.clone())), seed).await);
     sim.with_cell(cell, |it| {
         it.cluster.leaders.entry(term).and_modify(|leader| leader.link = Some(Arc::clone(&link)));
     });

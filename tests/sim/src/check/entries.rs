@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_core::worker_batches::entry_view::NameRange;
-use tidings_types::layout::entries::{Entry, store_key};
+use tidings_types::layout::entries::{MapEntry, store_key};
 use tidings_types::layout::row::MapTotals;
 
 use crate::workers::EntryOp;
 
 /// The entries of one key, by their map and their name.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Entries(BTreeMap<(&'static str, &'static str), Entry>);
+pub(crate) struct Entries(BTreeMap<(&'static str, &'static str), MapEntry>);
 
 impl Entries {
     pub(crate) fn is_empty(&self) -> bool {
@@ -39,7 +39,7 @@ impl Entries {
         if is_right { Ok(()) } else { Err(format!("{op:?}, but the key has {self:?}")) }
     }
 
-    fn range(&self, map: &str, range: &NameRange) -> Vec<(String, Entry)> {
+    fn range(&self, map: &str, range: &NameRange) -> Vec<(String, MapEntry)> {
         let mut found = Vec::new();
         for (&(of, name), entry) in &self.0 {
             if of == map

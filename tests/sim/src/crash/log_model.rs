@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidings_log::{Entry, HardState, OpenedLog};
+use tidings_log::{HardState, LogEntry, OpenedLog};
 use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::crash::subject::Stop;
@@ -20,7 +20,7 @@ pub(crate) enum Op {
 }
 
 impl Op {
-    pub(crate) fn entry(entry: &Entry) -> Self {
+    pub(crate) fn entry(entry: &LogEntry) -> Self {
         let crc = crc32c::crc32c(&entry.data);
         Self::Entry { index: entry.index, term: entry.term, crc }
     }
@@ -63,7 +63,7 @@ impl Model {
     }
 
     /// Reads the content of an opened log.
-    pub(crate) fn of(opened: &OpenedLog, replayed: &[Entry]) -> Result<Self, Stop> {
+    pub(crate) fn of(opened: &OpenedLog, replayed: &[LogEntry]) -> Result<Self, Stop> {
         let OpenedLog { log, hard_state, purged, .. } = opened;
         let purged = *purged;
         let hard_state = *hard_state;

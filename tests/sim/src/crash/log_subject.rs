@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_log::{Checkpoint, Entry, HardState, Log, MemoryDisk, WriteJob, Writer, checkpoint};
+use tidings_log::{Checkpoint, HardState, Log, LogEntry, MemoryDisk, WriteJob, Writer, checkpoint};
 use tidings_types::id::NodeId;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::seam::{Rng, SplitMix};
@@ -172,9 +172,9 @@ impl Running<'_> {
         let entry = |n| {
             let index = last.plus(n);
             let filler = index.get().wrapping_mul(31).wrapping_add(term.get()) as u8 | 1;
-            Entry { index, term, kind: 1, data: Bytes::from(vec![filler; n_bytes]) }
+            LogEntry { index, term, kind: 1, data: Bytes::from(vec![filler; n_bytes]) }
         };
-        let entries: Vec<Entry> = (1..=n_entries).map(entry).collect();
+        let entries: Vec<LogEntry> = (1..=n_entries).map(entry).collect();
         let ops: Vec<Op> = entries.iter().map(Op::entry).collect();
         let job = self.log.append(entries, None);
         self.add_job(job, ops);

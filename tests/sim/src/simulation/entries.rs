@@ -8,7 +8,7 @@ use tidings_core::worker_batches::entry_view::{EntryView, Lookup, NameRange, Sca
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_store::{Direction, Store, WithRow};
 use tidings_types::layout::acks::FailureClass;
-use tidings_types::layout::entries::{Entry, EntryWrites, Revision, keys_of_map, store_key};
+use tidings_types::layout::entries::{EntryWrites, MapEntry, Revision, keys_of_map, store_key};
 use tidings_types::layout::row::{Row, has_revision};
 use tidings_types::store::KeyRange;
 
@@ -81,7 +81,8 @@ pub(crate) fn unavailable() -> DeliveryResult {
 /// Reads a page of a map. `None` if the store cannot be read.
 fn read_page(store: &Store, key: &Bytes, map: &str, wanted: Selection<'_>) -> Option<StoredPage> {
     let key_of = |name: &String| store_key(key, map, name.as_bytes());
-    let entry_of = |value: Bytes| Entry::parse(value).expect("the log accepts only valid entries");
+    let entry_of =
+        |value: Bytes| MapEntry::parse(value).expect("the log accepts only valid entries");
     let mut page = StoredPage::default();
     let row = match wanted {
         Selection::Names(names) => {
@@ -163,7 +164,8 @@ impl Simulation {
             0..35 => {
                 // The sizes differ, so that the totals depend on the entry that is replaced.
                 let number = self.rng.number() >> self.rng.below(64);
-                let entry = Entry { version: (number % 3) as u32, json: number.to_string().into() };
+                let entry =
+                    MapEntry { version: (number % 3) as u32, json: number.to_string().into() };
                 call.view.writes().set(map, name.to_owned(), Some(entry.clone()));
                 EntryOp::Set { map, name, entry }
             }
@@ -195,7 +197,7 @@ impl Simulation {
         })
     }
 
-    fn get_entry(&mut self, call: &Call, map: &str, name: &str) -> Option<Option<Entry>> {
+    fn get_entry(&mut self, call: &Call, map: &str, name: &str) -> Option<Option<MapEntry>> {
         if let Lookup::Known(entry) = call.view.get(map, name) {
             return Some(entry);
         }
@@ -208,7 +210,7 @@ impl Simulation {
         call: &Call,
         map: &str,
         range: NameRange,
-    ) -> Option<Vec<(String, Entry)>> {
+    ) -> Option<Vec<(String, MapEntry)>> {
         let mut scan = Scan::new(range);
         while let Some(range) = call.view.next_page(map, &mut scan) {
             let page = self.read_entries(call, map, Selection::Range(&range))?;

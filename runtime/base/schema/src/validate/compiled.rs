@@ -17,11 +17,11 @@ const COMPILED_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone, Debug, Default)]
 pub struct CompiledSchemas {
     /// The compiled schemas by the address of their text, which the entry keeps from being reused.
-    entries: Arc<Mutex<BTreeMap<usize, Entry>>>,
+    entries: Arc<Mutex<BTreeMap<usize, CacheEntry>>>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct CacheEntry {
     text: Weak<str>,
     credential: Option<CredentialName>,
     schema: Arc<Schema>,
@@ -50,7 +50,7 @@ impl CompiledSchemas {
         }
         let text = Arc::downgrade(json);
         let credential = credential.clone();
-        entries.insert(address, Entry { text, credential, schema: Arc::clone(&schema) });
+        entries.insert(address, CacheEntry { text, credential, schema: Arc::clone(&schema) });
         Ok(schema)
     }
 }

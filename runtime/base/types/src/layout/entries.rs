@@ -27,7 +27,7 @@ const WRITE_FIXED_BYTES: usize = 16;
 
 /// The value of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct MapEntry {
     /// The version of the value's type.
     pub version: u32,
     pub json: Bytes,
@@ -47,7 +47,7 @@ pub struct MapWrites {
     /// Whether the map is emptied first.
     pub clears: bool,
     /// The new value of each name. `None` removes the entry.
-    pub entries: BTreeMap<String, Option<Entry>>,
+    pub entries: BTreeMap<String, Option<MapEntry>>,
 }
 
 /// Identifies the entries of a key at one moment.
@@ -85,7 +85,7 @@ pub enum BadEntry {
     TooLarge { map: String, name: String, n_bytes: usize },
 }
 
-impl Entry {
+impl MapEntry {
     /// Its value in the store.
     pub fn encode(&self) -> Bytes {
         [&self.version.to_le_bytes()[..], &self.json].concat().into()
@@ -96,7 +96,7 @@ impl Entry {
         size_of::<u32>() + self.json.len()
     }
 
-    /// The reverse of [`Entry::encode`].
+    /// The reverse of [`MapEntry::encode`].
     pub fn parse(value: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("entry", value);
         Ok(Self { version: reader.u32()?, json: reader.rest() })
@@ -109,7 +109,7 @@ impl EntryWrites {
     }
 
     /// Sets an entry, or removes it with `None`.
-    pub fn set(&mut self, map: &str, name: String, entry: Option<Entry>) {
+    pub fn set(&mut self, map: &str, name: String, entry: Option<MapEntry>) {
         self.maps.entry(map.to_owned()).or_default().entries.insert(name, entry);
     }
 
@@ -272,7 +272,7 @@ mod tests {
 
     fn writes(name: &str, json: &'static str) -> EntryWrites {
         let mut writes = EntryWrites::default();
-        writes.set("m", name.to_owned(), Some(Entry { version: 1, json: json.into() }));
+        writes.set("m", name.to_owned(), Some(MapEntry { version: 1, json: json.into() }));
         writes
     }
 

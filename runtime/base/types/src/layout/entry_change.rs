@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, BytesMut};
 
 use super::byte_reader::{ByteReader, Malformed};
-use super::entries::{Entry, EntryWrites, MapWrites, store_key_bytes};
+use super::entries::{EntryWrites, MapEntry, MapWrites, store_key_bytes};
 use super::row::MapTotals;
 
 const CHANGE_FIXED_BYTES: usize = 34;
@@ -101,8 +101,9 @@ impl EntryChange {
         for (map, of_map) in &self.writes.maps {
             n_bytes += MAP_FIXED_BYTES + map.len();
             for (name, entry) in &of_map.entries {
-                n_bytes +=
-                    WRITE_FIXED_BYTES + name.len() + entry.as_ref().map_or(0, Entry::encoded_bytes);
+                n_bytes += WRITE_FIXED_BYTES
+                    + name.len()
+                    + entry.as_ref().map_or(0, MapEntry::encoded_bytes);
             }
         }
         n_bytes
@@ -125,8 +126,8 @@ impl EntryChange {
             for (name, entry) in entries {
                 bytes.put_u16_le(u16::try_from(name.len()).expect("a checked name is short"));
                 bytes.put_slice(name.as_bytes());
-                bytes.put_u32_le(long(entry.as_ref().map_or(0, Entry::encoded_bytes)));
-                if let Some(Entry { version, json }) = entry {
+                bytes.put_u32_le(long(entry.as_ref().map_or(0, MapEntry::encoded_bytes)));
+                if let Some(MapEntry { version, json }) = entry {
                     bytes.put_u32_le(*version);
                     bytes.put_slice(json);
                 }
@@ -144,7 +145,7 @@ impl EntryChange {
             for _ in 0..reader.u32()? {
                 let name = read_next_name(reader.u16()?.into(), &of_map.entries, reader)?;
                 let value = Some(reader.length_prefixed()?).filter(|value| !value.is_empty());
-                of_map.entries.insert(name, value.map(Entry::parse).transpose()?);
+                of_map.entries.insert(name, value.map(MapEntry::parse).transpose()?);
             }
             writes.maps.insert(map, of_map);
         }
@@ -187,7 +188,7 @@ mod tests {
         for _ in 0..rng.below(6) {
             let map = MAPS[rng.below(3) as usize];
             let name = "n".repeat(rng.below(4) as usize);
-            let entry = Entry { version: 1, json: vec![b'1'; rng.below(9) as usize].into() };
+            let entry = MapEntry { version: 1, json: vec![b'1'; rng.below(9) as usize].into() };
             match rng.below(30) {
                 0 => writes.clear_all(),
                 1..3 => writes.clear(map),

@@ -257,7 +257,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::layout::entries::{Entry, Revision};
+    use crate::layout::entries::{MapEntry, Revision};
     use crate::layout::row::MapTotals;
 
     /// Checks the size, the encoding and the parsing of a section with this one transaction.
@@ -296,7 +296,7 @@ mod tests {
 
     fn writes() -> EntryWrites {
         let mut writes = EntryWrites::default();
-        writes.set("m", "a".to_owned(), Some(Entry { version: 9, json: "{}".into() }));
+        writes.set("m", "a".to_owned(), Some(MapEntry { version: 9, json: "{}".into() }));
         writes.set("m", "b".to_owned(), None);
         writes
     }
@@ -359,7 +359,7 @@ mod tests {
             writes.set(
                 &number.to_string(),
                 String::new(),
-                Some(Entry { version: 1, json: "1".into() }),
+                Some(MapEntry { version: 1, json: "1".into() }),
             );
         }
         let is_valid =

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::ask::{AnswersPage, AnswersQuery};
-use tidings_types::layout::entries::{Entry, ExpectedRevision, Revision};
+use tidings_types::layout::entries::{ExpectedRevision, MapEntry, Revision};
 use tidings_types::limits::{
     ENTRY_NAME_BYTES_MAX, ENVELOPE_BYTES_MAX, EVENT_BYTES_MAX, FRAME_BYTES_MAX, KEY_BYTES_MAX,
     MAP_NAME_BYTES_MAX, STORE_PAGE_BYTES_MAX, STORE_PAGE_ITEMS_MAX,
@@ -73,7 +73,7 @@ pub enum EntrySelection {
 /// The result of an [`EntryQuery`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryReading {
-    pub entries: Vec<(String, Entry)>,
+    pub entries: Vec<(String, MapEntry)>,
     /// Whether the selection goes on after the last entry. It is never set on an empty page.
     pub has_more: bool,
     /// The number of all entries in the stored map.

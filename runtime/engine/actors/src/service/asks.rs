@@ -124,12 +124,12 @@ struct Draft {
     id: String,
     kind: String,
     headers: Vec<u8>,
-    runs: Vec<Run>,
+    runs: Vec<RequestRun>,
 }
 
 /// Consecutive queued requests with the same topic, group and type.
 #[derive(Debug)]
-struct Run {
+struct RequestRun {
     topic: TopicName,
     group: GroupName,
     kind: String,
@@ -246,7 +246,7 @@ impl Asks {
     /// Encodes a section for each ask of the handler of `cause`. `id_of` gives the id of each of the
     /// [topics](Self::topics).
     pub fn seal(self, cause: &Delivery, id_of: impl Fn(&TopicName) -> TopicId) -> Vec<Bytes> {
-        let with_id = |Run { topic, group, kind, requests }| QueuedRequests {
+        let with_id = |RequestRun { topic, group, kind, requests }| QueuedRequests {
             topic: id_of(&topic),
             group,
             kind,
@@ -296,7 +296,7 @@ impl Draft {
             run.requests.push(queued);
             return n_bytes;
         }
-        self.runs.push(Run {
+        self.runs.push(RequestRun {
             topic: topic.clone(),
             group: group.clone(),
             kind: event.kind.to_owned(),

@@ -178,7 +178,7 @@ pub fn unreadable_state(delivery: &Delivery, error: &str) -> DeliveryResult {
 
 #[cfg(test)]
 mod tests {
-    use tidings_types::layout::entries::Entry;
+    use tidings_types::layout::entries::MapEntry;
     use tidings_types::layout::row::MapTotals;
 
     use super::*;
@@ -187,7 +187,7 @@ mod tests {
 
     fn inserting(map: &str) -> RowEdits {
         let mut edits = RowEdits::default();
-        edits.entries.set(map, "a".to_owned(), Some(Entry { version: 1, json: "1".into() }));
+        edits.entries.set(map, "a".to_owned(), Some(MapEntry { version: 1, json: "1".into() }));
         edits
     }
 

@@ -11,7 +11,7 @@ use tidings_types::layout::complete_ask::KeysRow;
 use tidings_types::layout::transfer::{BATCH_BYTES, MovedAsk, MovedItem, Rank, Record};
 use tidings_types::store::{MoveTable, Table};
 
-use crate::link::Link;
+use crate::link::CellLink;
 use crate::moves::common::{MoveError, Ranges};
 use crate::moves::stream::Stream;
 
@@ -59,7 +59,11 @@ impl NamedAsks {
     }
 
     /// Sends the rows of all asks, and a record for each complete one.
-    pub(super) async fn send(self, link: &Link, stream: &mut Stream<'_>) -> Result<(), MoveError> {
+    pub(super) async fn send(
+        self,
+        link: &CellLink,
+        stream: &mut Stream<'_>,
+    ) -> Result<(), MoveError> {
         for (group, asks) in self.asks {
             let mut rows = Ranges::new(Table::Asks(group));
             let mut index = Ranges::new(Table::Asks(group));
@@ -91,7 +95,7 @@ impl NamedAsks {
 
 /// Sends the rows of one ask, and returns their size.
 async fn send_rows(
-    link: &Link,
+    link: &CellLink,
     stream: &mut Stream<'_>,
     table: &mut Ranges,
     group: GroupId,
@@ -122,7 +126,7 @@ async fn send_rows(
 
 /// The keys that a complete ask has asked.
 async fn read_items(
-    link: &Link,
+    link: &CellLink,
     index: &mut Ranges,
     ask: u64,
 ) -> Result<Vec<MovedItem>, MoveError> {

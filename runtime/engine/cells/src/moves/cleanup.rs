@@ -14,12 +14,12 @@ use tidings_types::ownership::Role;
 use tidings_types::store::{KeyRange, StoreWrite, Table, successor};
 use tokio::time::sleep;
 
-use crate::link::{Link, RETRY_PAUSE};
+use crate::link::{CellLink, RETRY_PAUSE};
 use crate::moves::common::{MoveError, PAGE_ROWS, Pages, run as run_command};
 use crate::status::Part;
 
 /// Cleans each partition that is vacated. It never returns.
-pub(crate) async fn run(link: &Link) {
+pub(crate) async fn run(link: &CellLink) {
     loop {
         link.until(|it| it.ownership.with_role(Role::Vacated).next().is_some()).await;
         link.persist(Part::Cleanup, || clean(link)).await;
@@ -28,7 +28,7 @@ pub(crate) async fn run(link: &Link) {
     }
 }
 
-async fn clean(link: &Link) -> Result<(), MoveError> {
+async fn clean(link: &CellLink) -> Result<(), MoveError> {
     let (catalog, partitions, revision) = link
         .read(|state| {
             (
@@ -52,7 +52,7 @@ async fn clean(link: &Link) -> Result<(), MoveError> {
 }
 
 struct Cleaning<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     partitions: BTreeSet<u16>,
     revision: u64,
 }

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::host::HostError;
-use crate::link::{Link, LinkError, OpenCall, RETRY_PAUSE};
+use crate::link::{CellLink, LinkError, OpenCall, RETRY_PAUSE};
 use crate::status::Part;
 use crate::wire::{Message, MoveMessage, MoveReply};
 
@@ -73,13 +73,17 @@ impl MoveError {
     }
 }
 
-pub(super) async fn run(link: &Link, command: MoveCommand) -> Result<(), MoveError> {
+pub(super) async fn run(link: &CellLink, command: MoveCommand) -> Result<(), MoveError> {
     link.run(command.into()).await?;
     Ok(())
 }
 
 /// Runs a command until its result is known. Repeating it must do no harm.
-pub(super) async fn commit(link: &Link, part: Part, command: MoveCommand) -> Result<(), MoveError> {
+pub(super) async fn commit(
+    link: &CellLink,
+    part: Part,
+    command: MoveCommand,
+) -> Result<(), MoveError> {
     loop {
         match run(link, command.clone()).await {
             Err(error) if error.is_unavailable() => link.set_failure(part, Some(error.to_string())),
@@ -100,7 +104,7 @@ impl PendingReply {
 }
 
 pub(super) async fn post(
-    link: &Link,
+    link: &CellLink,
     to: u16,
     body: MoveMessage,
 ) -> Result<PendingReply, MoveError> {
@@ -110,7 +114,11 @@ pub(super) async fn post(
 }
 
 /// Asks another cell. Its refusal is an error.
-pub(super) async fn call(link: &Link, to: u16, body: MoveMessage) -> Result<MoveReply, MoveError> {
+pub(super) async fn call(
+    link: &CellLink,
+    to: u16,
+    body: MoveMessage,
+) -> Result<MoveReply, MoveError> {
     match post(link, to, body).await?.within(CALL_TIMEOUT).await {
         None => Err(LinkError::NoReply(Channel::Cell(to)).into()),
         Some(MoveReply::Refused(refused)) => Err(refused.into()),
@@ -121,7 +129,7 @@ pub(super) async fn call(link: &Link, to: u16, body: MoveMessage) -> Result<Move
 
 /// Lets another cell check whether it can take some partitions.
 pub(super) async fn make_offer(
-    link: &Link,
+    link: &CellLink,
     to: u16,
     offer: Offer,
     load: MoveLoad,
@@ -144,7 +152,7 @@ impl Pages {
     /// The next rows, or `None` at the end.
     pub(super) async fn next(
         &mut self,
-        link: &Link,
+        link: &CellLink,
     ) -> Result<Option<Vec<(Bytes, Bytes)>>, HostError> {
         let Some(keys) = self.unread.clone() else { return Ok(None) };
         let page =
@@ -169,7 +177,7 @@ impl Ranges {
     /// The next row of this range, or `None` at its end.
     pub(super) async fn next_in(
         &mut self,
-        link: &Link,
+        link: &CellLink,
         keys: &KeyRange,
     ) -> Result<Option<(Bytes, Bytes)>, HostError> {
         while self.rows.front().is_some_and(|(key, _)| *key < keys.start) {

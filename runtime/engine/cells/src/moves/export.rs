@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use crate::host::HostError;
-use crate::link::{Link, RETRY_PAUSE};
+use crate::link::{CellLink, RETRY_PAUSE};
 use crate::moves::arrivals::Erased;
 use crate::moves::asks::NamedAsks;
 use crate::moves::common::{MoveError, Pages, call, commit, make_offer, run as run_command};
@@ -45,7 +45,7 @@ const GRACE: Duration = Duration::from_millis(200);
 const GRACE_POLL: Duration = Duration::from_millis(10);
 
 /// Drives one move after the other. It never returns.
-pub(crate) async fn run(link: &Link) {
+pub(crate) async fn run(link: &CellLink) {
     loop {
         let known = link.until(|layout| layout.outgoing.is_some()).await.outgoing;
         let driving = async {
@@ -62,7 +62,7 @@ pub(crate) async fn run(link: &Link) {
 }
 
 /// Brings the outgoing move to its end.
-async fn drive(link: &Link) -> Result<(), MoveError> {
+async fn drive(link: &CellLink) -> Result<(), MoveError> {
     link.host.catch_up().await?;
     let Some(outgoing) = link.read(|state| state.moves().table().outgoing.clone()).await? else {
         return Ok(());
@@ -83,7 +83,7 @@ async fn drive(link: &Link) -> Result<(), MoveError> {
 }
 
 /// Tells the receiver that the released partitions are its own, and ends the move. `false`: it lacks their data.
-async fn hand_over(link: &Link, to: u16) -> Result<bool, MoveError> {
+async fn hand_over(link: &CellLink, to: u16) -> Result<bool, MoveError> {
     link.host.catch_up().await?;
     let release = link.read(move |state| state.moves().table().releases.get(&to).cloned()).await?;
     let release = release.ok_or(HostError::Refused(Refused::CellChanged))?;
@@ -138,7 +138,7 @@ impl Prospect {
 
 /// One attempt.
 struct Export<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     attempt: u64,
     /// The move at the beginning of the attempt.
     outgoing: Arc<Outgoing>,
@@ -150,7 +150,7 @@ struct Export<'a> {
 }
 
 impl<'a> Export<'a> {
-    async fn begin(link: &'a Link) -> Result<Self, MoveError> {
+    async fn begin(link: &'a CellLink) -> Result<Self, MoveError> {
         let from = link.cell.number;
         let Prospect { to, offer, began_ms, last_attempt, last_release } =
             link.read(move |state| Prospect::of(state, from)).await??;
@@ -374,12 +374,12 @@ impl<'a> Export<'a> {
     }
 }
 
-fn selection<'a>(link: &Link, outgoing: &'a Outgoing) -> Selection<'a> {
+fn selection<'a>(link: &CellLink, outgoing: &'a Outgoing) -> Selection<'a> {
     Selection { cell: link.cell, epochs: &outgoing.epochs, catalog: &outgoing.catalog }
 }
 
 /// The events that earlier attempts have taken. They are settled, but they are no history.
-async fn read_taken(link: &Link) -> Result<BTreeSet<TopicOffset>, MoveError> {
+async fn read_taken(link: &CellLink) -> Result<BTreeSet<TopicOffset>, MoveError> {
     let mut taken = BTreeSet::new();
     let keys = KeyRange::with_prefix(Rank::Event.key(&[]));
     let mut pages = Pages::new(Table::Move(MoveTable::Taken), keys);
@@ -394,7 +394,7 @@ async fn read_taken(link: &Link) -> Result<BTreeSet<TopicOffset>, MoveError> {
 }
 
 /// Settles the open events of the partitions that a restored cell has released since its backup, before its groups run.
-pub(crate) async fn disown(link: &Link, releases: Vec<Release>) -> Result<(), HostError> {
+pub(crate) async fn disown(link: &CellLink, releases: Vec<Release>) -> Result<(), HostError> {
     let (catalog, partitions) = link
         .read(move |state| {
             let is_in_doubt =

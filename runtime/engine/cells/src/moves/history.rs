@@ -21,7 +21,7 @@ use tidings_types::ownership::Ownership;
 use tidings_types::seam::millis;
 
 use crate::host::HostError;
-use crate::link::Link;
+use crate::link::CellLink;
 use crate::scan::LogScan;
 
 /// The most waiting events, which take 160 MB. With a larger backlog, the move waits for the services.
@@ -93,7 +93,7 @@ pub(super) struct History {
 impl History {
     /// The events from the start of each shared topic on. With `is_open_only`, it begins at the oldest open event.
     pub(super) async fn new(
-        link: &Link,
+        link: &CellLink,
         catalog: Arc<Catalog>,
         partitions: BTreeSet<u16>,
         taken: BTreeSet<TopicOffset>,
@@ -140,7 +140,7 @@ impl History {
     }
 
     /// Begins a round, which looks at the waiting events again, and then at those up to the present ends.
-    pub(super) async fn begin_round(&mut self, link: &Link) -> Result<(), HostError> {
+    pub(super) async fn begin_round(&mut self, link: &CellLink) -> Result<(), HostError> {
         let catalog = Arc::clone(&self.catalog);
         let (ends, ownership) = link
             .read(move |state| {
@@ -159,7 +159,7 @@ impl History {
     /// early if too many events wait.
     pub(super) async fn next(
         &mut self,
-        link: &Link,
+        link: &CellLink,
         must_scan_all: bool,
     ) -> Result<Option<Vec<MovedEvent>>, HostError> {
         let mut events = Vec::new();
@@ -203,7 +203,7 @@ impl History {
     /// Reads the next events of the partitions into `events`, and returns their spots.
     async fn scan_on(
         &mut self,
-        link: &Link,
+        link: &CellLink,
         events: &mut Vec<Event>,
     ) -> Result<Vec<Spot>, HostError> {
         let mut spots = Vec::new();
@@ -231,7 +231,10 @@ impl History {
     }
 
     /// Removes the newest waiting events, and returns them with the newest first. `None` if none is left.
-    pub(super) async fn take(&mut self, link: &Link) -> Result<Option<Vec<TakenEvent>>, HostError> {
+    pub(super) async fn take(
+        &mut self,
+        link: &CellLink,
+    ) -> Result<Option<Vec<TakenEvent>>, HostError> {
         let spots = &mut self.waiting.spots;
         if spots.is_empty() {
             return Ok(None);
@@ -288,7 +291,7 @@ impl EventReader {
     /// `None` if retention, compaction or an erasure has removed the event since it was scanned.
     async fn read(
         &mut self,
-        link: &Link,
+        link: &CellLink,
         position: TopicOffset,
     ) -> Result<Option<Event>, HostError> {
         let TopicOffset { topic, offset } = position;

@@ -19,7 +19,7 @@ use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
 use tokio::time::sleep;
 use tracing::info;
 
-use crate::link::{Link, LinkError, RETRY_PAUSE};
+use crate::link::{CellLink, LinkError, RETRY_PAUSE};
 use crate::moves::arrivals::{Arrivals, SplitRecords};
 use crate::moves::common::{MoveError, Pages, call, post, run as run_command};
 use crate::receiving::{Reading, follow};
@@ -45,7 +45,7 @@ pub enum ImportEnd {
 ///
 /// # Errors
 /// If there is no such move, this cell has yet to read its channel of moves, or the broker does not answer.
-pub async fn end_import(link: &Link, from: u16) -> Result<ImportEnd, MoveError> {
+pub async fn end_import(link: &CellLink, from: u16) -> Result<ImportEnd, MoveError> {
     let cell = link.cell.number;
     if !*link.has_read_moves.borrow() {
         return Err(MoveRefused::NotReady { cell }.into());
@@ -68,7 +68,7 @@ pub async fn end_import(link: &Link, from: u16) -> Result<ImportEnd, MoveError> 
 }
 
 /// The mark with which the sender has released the partitions. One is enough, as it is for a restore of the sender.
-async fn find_release(link: &Link, incoming: &Incoming) -> Result<Option<Release>, LinkError> {
+async fn find_release(link: &CellLink, incoming: &Incoming) -> Result<Option<Release>, LinkError> {
     let search = |partition| async move {
         let channel = Channel::Partition(partition);
         let extent = link.broker.extent(channel).await?;
@@ -87,11 +87,11 @@ async fn find_release(link: &Link, incoming: &Incoming) -> Result<Option<Release
 }
 
 /// Reads the channel, unpacks released partitions, and gives up the attempts that have ended. It never returns.
-pub(crate) async fn run(link: &Link) {
+pub(crate) async fn run(link: &CellLink) {
     tokio::join!(read_channel(link), unpack_all(link), watch_sender(link));
 }
 
-async fn read_channel(link: &Link) {
+async fn read_channel(link: &CellLink) {
     let channel = Channel::Moves(link.cell.number);
     let stored = || link.read(move |state| state.cells().link().cursor(channel).next);
     let mut readings = follow(link, channel, link.persist(Part::Import, stored).await);
@@ -128,7 +128,7 @@ async fn read_channel(link: &Link) {
 /// The handling of one message of the cell `from`.
 #[derive(Clone, Copy)]
 struct Reception<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     from: u16,
     next_offset: u64,
 }
@@ -348,7 +348,7 @@ struct CurrentImport {
     arrivals: Arrivals,
 }
 
-async fn current(link: &Link) -> Result<Option<CurrentImport>, MoveError> {
+async fn current(link: &CellLink) -> Result<Option<CurrentImport>, MoveError> {
     let cell = link.cell;
     let query = move |state: &StateMachine| {
         let incoming = state.moves().table().incoming.clone()?;
@@ -359,7 +359,7 @@ async fn current(link: &Link) -> Result<Option<CurrentImport>, MoveError> {
 }
 
 /// Adds up the keyed state that writes replace, which the state machine cannot read.
-async fn measure(link: &Link, writes: Vec<StoreWrite>) -> Result<RowChanges, MoveError> {
+async fn measure(link: &CellLink, writes: Vec<StoreWrite>) -> Result<RowChanges, MoveError> {
     let mut keys = BTreeMap::<GroupId, BTreeSet<Bytes>>::new();
     let mut changes = RowChanges::default();
     // Only the last write of a row matters.
@@ -383,7 +383,7 @@ async fn measure(link: &Link, writes: Vec<StoreWrite>) -> Result<RowChanges, Mov
     Ok(changes)
 }
 
-async fn unpack_all(link: &Link) {
+async fn unpack_all(link: &CellLink) {
     loop {
         let is_released = |phase| phase == IncomingPhase::Unpacking;
         let known =
@@ -394,7 +394,7 @@ async fn unpack_all(link: &Link) {
 }
 
 /// Applies the staged records of released partitions.
-async fn unpack(link: &Link) -> Result<(), MoveError> {
+async fn unpack(link: &CellLink) -> Result<(), MoveError> {
     let current = current(link).await?.filter(|it| it.incoming.phase == IncomingPhase::Unpacking);
     let Some(CurrentImport { incoming, arrivals }) = current else { return Ok(()) };
     let attempt = incoming.attempt;
@@ -422,7 +422,7 @@ async fn unpack(link: &Link) -> Result<(), MoveError> {
 }
 
 /// Asks the sender of an attempt that has stalled. So an abort or a restore there needs no message of its own.
-async fn watch_sender(link: &Link) {
+async fn watch_sender(link: &CellLink) {
     let mut interval = INQUIRY_INTERVAL;
     let mut before = None;
     _ = link.has_read_moves.subscribe().wait_for(|has_read| *has_read).await.is_ok();
@@ -455,7 +455,7 @@ async fn watch_sender(link: &Link) {
 }
 
 /// Tells operators if an attempt lacks parts, although its sender has ended the move.
-async fn report_if_incomplete(link: &Link, attempt: u64) {
+async fn report_if_incomplete(link: &CellLink, attempt: u64) {
     let incoming = link.read(|state| state.moves().table().incoming.clone()).await.ok().flatten();
     let incomplete =
         incoming.filter(|it| it.attempt == attempt && it.phase < IncomingPhase::Complete);

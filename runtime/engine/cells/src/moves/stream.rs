@@ -9,7 +9,7 @@ use tidings_types::layout::transfer::BATCH_BYTES;
 use tidings_types::store::StoreWrite;
 use tokio::time::sleep;
 
-use crate::link::Link;
+use crate::link::CellLink;
 use crate::moves::common::{MoveError, PendingReply, call, post};
 use crate::status::Part;
 use crate::wire::{MoveMessage, MovePart, MoveReply};
@@ -22,7 +22,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) struct Stream<'a> {
-    link: &'a Link,
+    link: &'a CellLink,
     to: u16,
     attempt: u64,
     next_number: u64,
@@ -41,7 +41,7 @@ struct Unconfirmed {
 }
 
 impl<'a> Stream<'a> {
-    pub(super) const fn new(link: &'a Link, to: u16, attempt: u64) -> Self {
+    pub(super) const fn new(link: &'a CellLink, to: u16, attempt: u64) -> Self {
         Self {
             link,
             to,

@@ -11,7 +11,7 @@ use tidings_types::layout::transfer::{BATCH_BYTES, Selection};
 use tidings_types::store::{KeyRange, Table};
 
 use crate::host::HostError;
-use crate::link::Link;
+use crate::link::CellLink;
 use crate::moves::common::Pages;
 
 /// The most reads of one table or topic.
@@ -42,7 +42,10 @@ struct Measured<T> {
     is_estimate: bool,
 }
 
-pub(super) async fn measure(link: &Link, selection: Selection<'_>) -> Result<MoveLoad, HostError> {
+pub(super) async fn measure(
+    link: &CellLink,
+    selection: Selection<'_>,
+) -> Result<MoveLoad, HostError> {
     let mut load = MoveLoad::default();
     for (&id, group) in &selection.catalog.groups {
         let Some(view) = link.read(move |state| state.group_by_id(id)).await? else { continue };
@@ -68,7 +71,7 @@ pub(super) async fn measure(link: &Link, selection: Selection<'_>) -> Result<Mov
 
 /// The partition of a key has nothing to do with its order, so the first rows are a fair sample.
 async fn measure_state(
-    link: &Link,
+    link: &CellLink,
     selection: Selection<'_>,
     group: GroupId,
     n_keys: u64,
@@ -94,7 +97,7 @@ async fn measure_state(
 }
 
 async fn measure_dead_letters(
-    link: &Link,
+    link: &CellLink,
     selection: Selection<'_>,
     group: GroupId,
     n_rows: u64,
@@ -121,7 +124,7 @@ async fn measure_dead_letters(
 }
 
 async fn measure_events(
-    link: &Link,
+    link: &CellLink,
     selection: Selection<'_>,
     topic: TopicId,
 ) -> Result<Measured<TopicLoad>, HostError> {

@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::ops::Bound;
 
-use tidings_types::layout::entries::{Entry, EntryWrites, ExpectedRevision, MapWrites, Revision};
+use tidings_types::layout::entries::{
+    EntryWrites, ExpectedRevision, MapEntry, MapWrites, Revision,
+};
 use tidings_types::layout::row::{MapTotals, Row};
 use tidings_types::limits::{ENTRY_NAME_BYTES_MAX, STORE_PAGE_ITEMS_MAX};
 
@@ -33,7 +35,7 @@ pub struct EntryView {
 /// What a view knows of one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    Known(Option<Entry>),
+    Known(Option<MapEntry>),
     /// Only the store knows whether there is such an entry.
     Stored,
 }
@@ -52,7 +54,7 @@ pub struct NameRange {
 /// The result of one read of the store.
 #[derive(Clone, Debug, Default)]
 pub struct StoredPage {
-    pub entries: Vec<(String, Entry)>,
+    pub entries: Vec<(String, MapEntry)>,
     /// Whether the read has ended early, after the last of these entries.
     pub has_more: bool,
     /// The number of all entries of the stored map.
@@ -66,7 +68,7 @@ pub struct Scan {
     /// The part of the range that no page has covered, and the number of entries that are still wanted.
     rest: NameRange,
     has_ended: bool,
-    found: Vec<(String, Entry)>,
+    found: Vec<(String, MapEntry)>,
 }
 
 /// The progress of counting a map. A write does not say whether its name was new, so the store is asked for each
@@ -181,7 +183,7 @@ impl EntryView {
     }
 
     /// The last write of each name between the bounds of a range. `None` is a removal.
-    fn written(&self, map: &str, range: &NameRange) -> BTreeMap<&str, Option<&Entry>> {
+    fn written(&self, map: &str, range: &NameRange) -> BTreeMap<&str, Option<&MapEntry>> {
         let from = range.from.as_deref().map_or(Bound::Unbounded, Bound::Included);
         let to = range.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let mut written = BTreeMap::new();
@@ -235,7 +237,7 @@ impl Scan {
     }
 
     /// The entries in the order of the range.
-    pub fn into_entries(self) -> Vec<(String, Entry)> {
+    pub fn into_entries(self) -> Vec<(String, MapEntry)> {
         self.found
     }
 
@@ -256,7 +258,7 @@ impl Scan {
         covered
     }
 
-    fn extend(&mut self, entries: impl Iterator<Item = (String, Entry)>) {
+    fn extend(&mut self, entries: impl Iterator<Item = (String, MapEntry)>) {
         let n_before = self.found.len();
         self.found.extend(entries.take(self.rest.limit));
         self.rest.limit -= self.found.len() - n_before;

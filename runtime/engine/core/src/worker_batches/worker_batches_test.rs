@@ -6,7 +6,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
-use tidings_types::layout::entries::{Entry, Revision};
+use tidings_types::layout::entries::{MapEntry, Revision};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{KEY_MAPS_MAX, MESSAGE_BYTES_MAX, STATE_BYTES_MAX};
@@ -317,7 +317,11 @@ struct Call {
 /// A success that sets one entry to a value of this size.
 fn setting(map: &str, name: &str, n_bytes: usize) -> Call {
     let mut entries = EntryWrites::default();
-    entries.set(map, name.to_owned(), Some(Entry { version: 1, json: vec![b'1'; n_bytes].into() }));
+    entries.set(
+        map,
+        name.to_owned(),
+        Some(MapEntry { version: 1, json: vec![b'1'; n_bytes].into() }),
+    );
     let row =
         Row { revision: Some(Revision::default().after(&entries)), ..Row::default() }.encode();
     Call { row, entries, result: DeliveryResult::Done }

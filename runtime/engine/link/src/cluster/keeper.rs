@@ -17,7 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout
 use crate::cluster::connection::{ClusterStream, Connection};
 use crate::cluster::dial::dial;
 use crate::cluster::hello::write_hello;
-use crate::cluster::link::Link;
+use crate::cluster::link::PeerLink;
 use crate::cluster::network::{Network, random};
 use crate::cluster::peer::Peer;
 use crate::cluster::problem::Problem;
@@ -86,7 +86,7 @@ async fn run<T>(
     newer: impl Future<Output = T>,
 ) -> Option<T> {
     let Connection { stream, hang_up, own, peer: hello, deadline } = connection;
-    peer.begin(Link::new(hello.token, own.token, network.silent_max));
+    peer.begin(PeerLink::new(hello.token, own.token, network.silent_max));
     let has_received = Arc::new(AtomicBool::new(true));
     let label = format!("{}#{}", peer.id(), own.token);
     let stream = ClusterStream { stream, label, has_received: Arc::clone(&has_received) };

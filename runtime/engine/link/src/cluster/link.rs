@@ -20,7 +20,7 @@ pub(crate) type Outlet = Box<dyn Fn(Frame<Body>) -> bool + Send>;
 /// The most ticks between two pings. Even a link with traffic is pinged, to measure the round trip.
 const TICKS_BETWEEN_PINGS_MAX: u32 = 10;
 
-pub(crate) struct Link {
+pub(crate) struct PeerLink {
     /// The number that ends each frame that is sent.
     token: u64,
     /// The end of each frame that the peer sends.
@@ -54,7 +54,7 @@ pub(crate) enum Received {
     Message(Bytes),
 }
 
-impl Link {
+impl PeerLink {
     pub(crate) fn new(token: u64, peer_token: u64, silent_max: Duration) -> Self {
         let n_ticks = silent_max.as_millis() / LINK_PING_INTERVAL.as_millis();
         Self {
@@ -241,14 +241,14 @@ mod tests {
 
     /// Two ends of one connection. Frames arrive when a test says so.
     struct Pair {
-        links: [Link; 2],
+        links: [PeerLink; 2],
         /// The frames that each end has sent and that are not delivered yet.
         sent: [Arc<Mutex<Vec<Vec<u8>>>>; 2],
     }
 
     impl Pair {
         fn new() -> Self {
-            let links = [Link::new(1, 2, SILENT_MAX), Link::new(2, 1, SILENT_MAX)];
+            let links = [PeerLink::new(1, 2, SILENT_MAX), PeerLink::new(2, 1, SILENT_MAX)];
             Self { links, sent: Default::default() }
         }
 
@@ -269,7 +269,7 @@ mod tests {
             pair.open(1);
             pair.deliver(0);
             pair.deliver(1);
-            assert!(pair.links.iter().all(Link::is_up));
+            assert!(pair.links.iter().all(PeerLink::is_up));
             pair
         }
 

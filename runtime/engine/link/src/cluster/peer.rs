@@ -16,7 +16,7 @@ use crate::body::Body;
 use crate::cluster::carrier::LinkInfo;
 use crate::cluster::frame::Frame;
 use crate::cluster::hello::{Identity, Refusal};
-use crate::cluster::link::{Link, Outlet, Received};
+use crate::cluster::link::{Outlet, PeerLink, Received};
 use crate::cluster::problem::Problem;
 use crate::event::LinkEvent;
 
@@ -39,7 +39,7 @@ pub(crate) struct Peer {
 struct State {
     /// The address of the peer, as `host:port`.
     address: String,
-    link: Option<Link>,
+    link: Option<PeerLink>,
     /// Since when there is no link.
     down_since: Instant,
     /// The newest process that was admitted, and when it was last admitted.
@@ -109,8 +109,8 @@ impl Peer {
                 .map(|(process, _)| ClusterVersion::new(*process.versions.end())),
             is_up: link.is_some(),
             down_for: link.is_none().then(|| state.down_since.elapsed()),
-            round_trip: link.and_then(Link::round_trip),
-            bytes_in_flight: link.map_or(0, Link::bytes_in_flight),
+            round_trip: link.and_then(PeerLink::round_trip),
+            bytes_in_flight: link.map_or(0, PeerLink::bytes_in_flight),
             last_error: state.last_error.clone(),
         }
     }
@@ -122,7 +122,7 @@ impl Peer {
     /// restored, which the replicas notice.
     pub(crate) fn admit(&self, process: &Identity) -> Result<(), Refusal> {
         let mut state = self.state.lock();
-        let is_linked = state.link.as_ref().is_some_and(Link::is_up);
+        let is_linked = state.link.as_ref().is_some_and(PeerLink::is_up);
         let connect_timeout = process.timeout_factor() * LINK_CONNECT_TIMEOUT;
         let is_superseded = state.newest_process.as_ref().is_some_and(|(newest, admitted_at)| {
             let is_connecting = admitted_at.elapsed() < connect_timeout;
@@ -135,7 +135,7 @@ impl Peer {
         Ok(())
     }
 
-    pub(crate) fn begin(&self, link: Link) {
+    pub(crate) fn begin(&self, link: PeerLink) {
         let earlier = self.state.lock().link.replace(link);
         assert!(earlier.is_none(), "an earlier link must end first");
     }
@@ -148,7 +148,7 @@ impl Peer {
     /// Ticks the link, which must happen every [`tidings_types::limits::LINK_PING_INTERVAL`]. Returns whether the link
     /// is up.
     pub(crate) fn tick(&self, has_received: bool) -> bool {
-        let tick = |link: &mut Link, now| {
+        let tick = |link: &mut PeerLink, now| {
             link.tick(now, has_received);
             link.is_up()
         };
@@ -157,7 +157,7 @@ impl Peer {
 
     /// Whether the PubSub actor has handled a frame of this peer since the last tick.
     pub(crate) fn has_handled_frame(&self) -> bool {
-        self.state.lock().link.as_ref().is_some_and(Link::has_handled_frame)
+        self.state.lock().link.as_ref().is_some_and(PeerLink::has_handled_frame)
     }
 
     /// Waits until the link has a reason to end.
@@ -195,7 +195,7 @@ impl Peer {
         LinkEvent::Up(self.id)
     }
 
-    fn on_link<T>(&self, action: impl FnOnce(&mut Link, Duration) -> T) -> Option<T> {
+    fn on_link<T>(&self, action: impl FnOnce(&mut PeerLink, Duration) -> T) -> Option<T> {
         let mut state = self.state.lock();
         let link = state.link.as_mut()?;
         let result = action(link, self.created.elapsed());

@@ -11,7 +11,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{Incarnation, InstanceNonce, Sequence, Token, TypeHash, WorkerId};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::command::{CredentialChange, PoisonEvent, ReplayEmits};
-use tidings_types::layout::entries::{Entry, EntryWrites};
+use tidings_types::layout::entries::{EntryWrites, MapEntry};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE, SOURCE};
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder, renumber};
@@ -493,7 +493,7 @@ fn compressed_rows_are_checked_with_their_uncompressed_size() {
 fn entries_keep_their_limits() {
     let send = |map: &str, n_entries: usize, n_bytes: usize| {
         let mut entries = EntryWrites::default();
-        let entry = Entry { version: 1, json: vec![b'1'; n_bytes].into() };
+        let entry = MapEntry { version: 1, json: vec![b'1'; n_bytes].into() };
         (0..n_entries).for_each(|name| entries.set(map, name.to_string(), Some(entry.clone())));
         let mut message = report(OWN, &[DeliveryResult::Done]);
         let change = StateChange { key: "k".into(), seen: 0, n_events: 1, row: None, entries };

@@ -11,7 +11,7 @@ use tidings_actors::status::bridge::BridgeStatus;
 use tidings_actors::status::failure::ServiceFailure;
 use tidings_cells::broker::Broker;
 use tidings_cells::host::{Host, HostError, Query};
-use tidings_cells::link::Link;
+use tidings_cells::link::CellLink;
 use tidings_cells::status::{LinkStatus, Part};
 use tidings_log::Block;
 use tidings_store::{Page, Read};
@@ -42,7 +42,7 @@ impl NodeHandle {
     /// drop it when this node no longer leads.
     pub async fn run_cell_link(&self, broker: Arc<dyn Broker>, status: Arc<BridgeStatus>) {
         let seed = xxh3_64_with_seed(&self.wall_ms().to_le_bytes(), self.id().get().into());
-        let link = Arc::new(Link::open(Arc::new(Leader(self.clone())), broker, seed).await);
+        let link = Arc::new(CellLink::open(Arc::new(Leader(self.clone())), broker, seed).await);
         self.parts.cell.link.send_replace(Arc::downgrade(&link));
         tokio::join!(
             tidings_cells::run(&link),
@@ -52,7 +52,7 @@ impl NodeHandle {
     }
 
     /// The link of this cell. `None` unless this node leads and runs it.
-    pub fn cell_link(&self) -> Option<Arc<Link>> {
+    pub fn cell_link(&self) -> Option<Arc<CellLink>> {
         self.parts.cell_link()
     }
 
@@ -61,7 +61,7 @@ impl NodeHandle {
         self.parts.cell.changes.subscribe()
     }
 
-    async fn report_link(&self, link: &Link, status: &BridgeStatus) {
+    async fn report_link(&self, link: &CellLink, status: &BridgeStatus) {
         let mut changes = link.status();
         let mut before = LinkStatus::default();
         loop {

@@ -19,7 +19,7 @@ use tidings_actors::error::CommandError;
 use tidings_actors::messages::pubsub_client::RETRY_INTERVAL;
 use tidings_actors::messages::rpc::{Rpc, RpcRequest, rpc};
 use tidings_api::AuditRecord;
-use tidings_cells::link::{Link, LinkError};
+use tidings_cells::link::{CellLink, LinkError};
 use tidings_cells::wire::CallKind;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::Channel;
@@ -134,7 +134,7 @@ impl LinkRequest {
         }
     }
 
-    async fn run(&self, link: &Link) -> Result<LinkReply, CellError> {
+    async fn run(&self, link: &CellLink) -> Result<LinkReply, CellError> {
         let within = self.within();
         let late = || format!("no reply within {within:?}");
         let Self::Call(call, body) = self else {
@@ -155,7 +155,7 @@ impl LinkRequest {
 
 impl ServerParts {
     /// The link of this cell. `None` unless this node leads and runs it.
-    pub(crate) fn cell_link(&self) -> Option<Arc<Link>> {
+    pub(crate) fn cell_link(&self) -> Option<Arc<CellLink>> {
         self.cell.link.borrow().upgrade().filter(|_| self.replica.is_leader())
     }
 
@@ -256,7 +256,7 @@ impl NodeHandle {
 
     /// Learns the retirements that this cell has missed, because it is new, was restored, or was down. It returns when
     /// all cells have answered.
-    pub(crate) async fn learn_retirements(&self, link: &Link) {
+    pub(crate) async fn learn_retirements(&self, link: &CellLink) {
         link.until_running().await;
         while !self.ask_for_retirements().await {
             sleep(RETIREMENTS_INTERVAL).await;

@@ -31,7 +31,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::http_consumers::request::{Consumer, LeasedEvent, Outcome, RunningHandler};
 use crate::http_consumers::rules::Rules;
-use crate::http_consumers::run::{Run, Step};
+use crate::http_consumers::run::{LeasedRun, Step};
 
 pub(super) struct ClientWorker {
     parts: WorkerParts,
@@ -39,7 +39,7 @@ pub(super) struct ClientWorker {
     status: ChildStatus,
     /// The batch that the client handles. It has left the inbox, because the node cannot know which of its events have
     /// started.
-    run: Option<Run<Outcome>>,
+    run: Option<LeasedRun<Outcome>>,
     lent_at: Duration,
     /// The spans of the leased events by position, if the node traces.
     spans: BTreeMap<usize, ProcessSpans>,
@@ -198,7 +198,7 @@ impl ClientWorker {
             position += 1;
             step
         };
-        self.run = (!batches.is_idle()).then(|| Run::new(batches, first_step));
+        self.run = (!batches.is_idle()).then(|| LeasedRun::new(batches, first_step));
         self.lent_at = now;
         for event in leased.iter_mut().take_while(|_| spans::is_enabled()) {
             let span = self.spans.entry(event.position).or_default();

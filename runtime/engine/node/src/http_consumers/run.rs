@@ -13,7 +13,7 @@ use tidings_types::offset::TopicOffset;
 
 /// A batch and the outcomes that wait for their turn. `O` is the outcome of a client.
 #[derive(Debug)]
-pub(super) struct Run<O> {
+pub(super) struct LeasedRun<O> {
     batches: WorkerBatches,
     /// One step for each event of the batch.
     steps: Vec<(TopicOffset, Step<O>)>,
@@ -57,7 +57,7 @@ impl Ending {
     }
 }
 
-impl<O> Run<O> {
+impl<O> LeasedRun<O> {
     /// Takes a batch of which no event has started. `first_step` is called for each event, in their order.
     pub(super) fn new(
         batches: WorkerBatches,

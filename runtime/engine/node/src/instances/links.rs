@@ -119,10 +119,10 @@ pub struct LinkedInstance {
 
 /// The newest link of each open instance. Only the PubSub actor adds and removes links.
 #[derive(Debug, Default)]
-pub(crate) struct InstanceLinks(Mutex<BTreeMap<NodeId, Entry>>);
+pub(crate) struct InstanceLinks(Mutex<BTreeMap<NodeId, LinkEntry>>);
 
 #[derive(Debug)]
-struct Entry {
+struct LinkEntry {
     link: Arc<InstanceLink>,
     is_up: bool,
     report: Option<Arc<InstanceReport>>,
@@ -130,7 +130,7 @@ struct Entry {
     restarts: BTreeSet<GroupName>,
 }
 
-impl Entry {
+impl LinkEntry {
     fn describe(&self) -> LinkedInstance {
         LinkedInstance {
             incarnation: self.link.incarnation,
@@ -150,7 +150,7 @@ impl InstanceLinks {
         let report = same_process.and_then(|it| it.report.clone());
         entries.insert(
             link.instance,
-            Entry { link: Arc::clone(link), is_up: true, report, restarts: BTreeSet::new() },
+            LinkEntry { link: Arc::clone(link), is_up: true, report, restarts: BTreeSet::new() },
         );
         before.filter(|it| it.is_up).map(|it| it.link)
     }
@@ -196,7 +196,7 @@ impl InstanceLinks {
     /// Asks the linked instances that run a service or a group to restart it, and returns their ids.
     pub(crate) fn request_restart(&self, name: &GroupName) -> Vec<NodeId> {
         let is_named = |group: &&String| [group, service_of(group).0].contains(&name.as_str());
-        let request = |(&id, entry): (&NodeId, &mut Entry)| {
+        let request = |(&id, entry): (&NodeId, &mut LinkEntry)| {
             let group = entry.report.as_ref()?.services.keys().find(is_named)?;
             entry.restarts.insert(GroupName::new(group).ok()?);
             Some(id)
@@ -225,7 +225,7 @@ impl InstanceLinks {
     }
 
     pub(crate) fn describe(&self, instance: NodeId) -> Option<LinkedInstance> {
-        self.0.lock().get(&instance).map(Entry::describe)
+        self.0.lock().get(&instance).map(LinkEntry::describe)
     }
 
     pub(crate) fn reports(&self) -> Vec<(NodeId, Arc<InstanceReport>)> {

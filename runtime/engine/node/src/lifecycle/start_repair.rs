@@ -57,7 +57,7 @@ impl RepairDriver {
     pub(crate) async fn run(self) -> Result<Vec<CorruptedPart>, RepairError> {
         let (tx, messages) = mpsc::channel(WAITING_MESSAGES_MAX);
         let Some(links) = self.links.clone() else { return self.take_steps(messages).await };
-        let inbox = Inbox { links: Arc::clone(&links), messages: tx };
+        let inbox = FrameReceiver { links: Arc::clone(&links), messages: tx };
         let spawned = Actor::spawn(None, inbox, ()).await;
         let (actor, stopped) = spawned.map_err(|error| RepairError::Aborted(error.to_string()))?;
         let result = match links.start(Handle::current(), |_| {}).await {
@@ -128,7 +128,7 @@ fn announce(reason: String, problem: &watch::Sender<Option<String>>, links: &Lin
 }
 
 /// The actor that receives the frames of other nodes.
-struct Inbox {
+struct FrameReceiver {
     links: Arc<Links>,
     messages: mpsc::Sender<StartInput>,
 }
@@ -145,7 +145,7 @@ impl ractor::Message for Frame {
     }
 }
 
-impl Actor for Inbox {
+impl Actor for FrameReceiver {
     type Msg = Frame;
     type State = ();
     type Arguments = ();

@@ -11,7 +11,7 @@ use tidings_node_core::asks::read_answers;
 use tidings_state_machine::StateMachine;
 use tidings_store::{Direction, Page, Store, WithRow};
 use tidings_types::id::GroupId;
-use tidings_types::layout::entries::{Entry, keys_of_map, store_key};
+use tidings_types::layout::entries::{MapEntry, keys_of_map, store_key};
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{STORE_PAGE_BYTES_MAX, STORE_PAGE_ITEMS_MAX};
 use tidings_types::offset::LogIndex;
@@ -152,7 +152,7 @@ fn read_entries(
     reading.has_more = page.has_more;
     for (store_key, value) in page.rows {
         let name = String::from_utf8(store_key.slice(n_prefix_bytes..).into());
-        let entry = Entry::parse(value).map_err(ReadStateError::unavailable)?;
+        let entry = MapEntry::parse(value).map_err(ReadStateError::unavailable)?;
         reading.entries.push((name.map_err(ReadStateError::unavailable)?, entry));
     }
     Ok(reading)
@@ -183,7 +183,7 @@ fn read_names(
                 return Ok(EntryReading { has_more: true, ..reading });
             }
             n_bytes += name.len() + value.len();
-            let entry = Entry::parse(value).map_err(ReadStateError::unavailable)?;
+            let entry = MapEntry::parse(value).map_err(ReadStateError::unavailable)?;
             reading.entries.push((name.clone(), entry));
         }
         let Some(next) = chunks.next() else { return Ok(reading) };

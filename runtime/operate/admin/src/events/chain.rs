@@ -282,13 +282,13 @@ impl Chains<'_> {
     ) -> Result<ChainInfo, FindError> {
         events.sort_by_key(|stored| (stored.stored_ms, stored.topic, stored.offset));
         let timers: Vec<_> = events.iter().map(|stored| self.timer_of(stored)).collect();
-        let mut links: Vec<Link<'_>> = Vec::new();
+        let mut links: Vec<ChainLink<'_>> = Vec::new();
         for (StoredEvent { event, .. }, timer) in events.iter().zip(&timers) {
             let setter = timer.as_ref().and_then(|timer| {
                 let id = self.setter_among(&events, timer)?.event.id();
                 Some(Cause { id, group: timer.group.as_str() })
             });
-            links.push(Link { id: event.id(), cause: setter.or_else(|| Cause::of(event)) });
+            links.push(ChainLink { id: event.id(), cause: setter.or_else(|| Cause::of(event)) });
         }
         let order = tree_order(&links);
         let mut infos = Vec::<ChainEventInfo>::new();
@@ -350,7 +350,7 @@ fn windows(times_ms: impl Iterator<Item = u64>, horizon_ms: u64) -> Vec<RangeInc
 }
 
 /// An event of a chain, with its cause.
-struct Link<'a> {
+struct ChainLink<'a> {
     id: &'a str,
     cause: Option<Cause<'a>>,
 }
@@ -359,8 +359,8 @@ struct Link<'a> {
 /// new index of its cause.
 ///
 /// Publishers choose ids and can set any header, so ids may repeat, and causes may form a circle.
-fn tree_order(links: &[Link<'_>]) -> Vec<(usize, Option<usize>)> {
-    let cause_of = |(idx, link): (usize, &Link<'_>)| {
+fn tree_order(links: &[ChainLink<'_>]) -> Vec<(usize, Option<usize>)> {
+    let cause_of = |(idx, link): (usize, &ChainLink<'_>)| {
         let is_cause =
             |other: &usize| links.get(*other).map(|it| it.id) == link.cause.map(|it| it.id);
         (0..idx).rev().chain(idx + 1..links.len()).find(is_cause)

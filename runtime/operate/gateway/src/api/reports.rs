@@ -21,7 +21,7 @@ use tidings_api::{
 use tidings_node::http_consumers::{
     Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome, RunningHandler,
 };
-use tidings_types::layout::entries::Entry;
+use tidings_types::layout::entries::MapEntry;
 use tidings_types::limits::KEY_TIMERS_MAX;
 use tidings_types::seam::millis;
 use tidings_types::stack_trace::StackTrace;
@@ -303,10 +303,10 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
         }
         let version = change.version.unwrap_or(1);
         for (name, json) in change.set {
-            edits.entries.set(&map, name, Some(Entry { version, json: into_bytes(json) }));
+            edits.entries.set(&map, name, Some(MapEntry { version, json: into_bytes(json) }));
         }
         for name in change.set_null {
-            edits.entries.set(&map, name, Some(Entry { version, json: "null".into() }));
+            edits.entries.set(&map, name, Some(MapEntry { version, json: "null".into() }));
         }
     }
     let state = if body.state_is_null { Some("null".into()) } else { body.state.map(into_bytes) };

@@ -19,7 +19,7 @@ const ENTRY_BYTES: usize = 512;
 pub(super) type Answer = Result<Arc<Schema>, Undecodable>;
 
 pub(super) struct Cache {
-    entries: HashMap<SchemaId, Entry>,
+    entries: HashMap<SchemaId, CacheEntry>,
     /// The ids by the number of their last use.
     by_use: BTreeMap<u64, SchemaId>,
     n_uses: u64,
@@ -27,7 +27,7 @@ pub(super) struct Cache {
     bytes_max: usize,
 }
 
-struct Entry {
+struct CacheEntry {
     answer: Answer,
     fetched_at: Instant,
     last_use: u64,
@@ -69,7 +69,8 @@ impl Cache {
         self.n_uses += 1;
         self.n_bytes += n_bytes;
         self.by_use.insert(self.n_uses, id);
-        self.entries.insert(id, Entry { answer, fetched_at: now, last_use: self.n_uses, n_bytes });
+        self.entries
+            .insert(id, CacheEntry { answer, fetched_at: now, last_use: self.n_uses, n_bytes });
     }
 
     fn remove(&mut self, id: SchemaId) {

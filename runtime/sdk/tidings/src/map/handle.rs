@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tidings_actors::cluster::{BoxFuture, EntryQuery, EntrySelection};
 use tidings_core::worker_batches::entry_view::{EntryView, Lookup, NameRange, Scan, StoredPage};
-use tidings_types::layout::entries::Entry;
+use tidings_types::layout::entries::MapEntry;
 use tidings_types::name::GroupName;
 
 use crate::context::ServiceContext;
@@ -58,7 +58,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         );
         self.entries.with(|work| match encoded {
             Ok(Encoded { json, .. }) => {
-                let entry = Entry { version: self.map.format.version, json };
+                let entry = MapEntry { version: self.map.format.version, json };
                 work.view.writes().set(map, name, Some(entry));
             }
             Err(reason) => {
@@ -140,7 +140,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
             let page = self.read(selection_of(wanted)).await?;
             self.view(|view| view.add_page(map, &mut scan, &page));
         }
-        let decode = |(name, entry): (String, Entry)| {
+        let decode = |(name, entry): (String, MapEntry)| {
             let parsed = self.map.parse_name(&name).map_err(|error| self.unreadable(error))?;
             Ok((parsed, self.load(name, &entry)?))
         };
@@ -173,7 +173,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     }
 
     /// Decodes an entry, and notes its unknown fields for [`insert`](Self::insert).
-    fn load(&self, name: String, entry: &Entry) -> Result<V, Failure> {
+    fn load(&self, name: String, entry: &MapEntry) -> Result<V, Failure> {
         let mut loaded = self.map.load(&name, entry).map_err(|error| self.unreadable(error))?;
         let unknown = std::mem::take(&mut loaded.unknown);
         if !unknown.is_empty() {

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tidings_actors::cluster::{BoxFuture, EntryQuery, EntryReading, EntrySelection};
 use tidings_core::worker_batches::entry_view::{NameRange, Scan};
-use tidings_types::layout::entries::Entry;
+use tidings_types::layout::entries::MapEntry;
 use tidings_types::limits::ENTRY_NAME_BYTES_MAX;
 
 use crate::map::reading::{selection_of, take_page};
@@ -159,7 +159,7 @@ where
         self.key.publisher.handle.read_entries(query).await.map_err(read_failed::<S>)
     }
 
-    fn decode(&self, entries: &[(String, Entry)]) -> Result<Vec<(K, V)>, StateError> {
+    fn decode(&self, entries: &[(String, MapEntry)]) -> Result<Vec<(K, V)>, StateError> {
         let decoded = entries.iter().map(|(name, entry)| -> Result<_, UnreadableEntry> {
             Ok((self.map.parse_name(name)?, self.map.load(name, entry)?.into_value()))
         });

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use tidings_log::disk::{DiskCall, Fault};
 use tidings_log::{
-    Checkpoint, Entry, HardState, Identity, MemoryDisk, OpenedLog, Rolled, checkpoint,
+    Checkpoint, HardState, Identity, LogEntry, MemoryDisk, OpenedLog, Rolled, checkpoint,
 };
 use tidings_types::id::{ClusterId, Incarnation};
 use tidings_types::layout::entry::{Checksum, EntryBuilder, SectionKind};
@@ -37,8 +37,8 @@ fn open(disk: &MemoryDisk, idx: usize) -> Result<OpenedLog, tidings_log::OpenErr
 }
 
 /// A chain of entries with these terms. The first entry of each term is empty.
-fn chain(terms: impl IntoIterator<Item = u64>) -> Vec<Entry> {
-    let mut entries: Vec<Entry> = Vec::new();
+fn chain(terms: impl IntoIterator<Item = u64>) -> Vec<LogEntry> {
+    let mut entries: Vec<LogEntry> = Vec::new();
     let mut checksum = Checksum::default();
     for (index, term) in (1..).zip(terms) {
         let id = EntryId { index: LogIndex::new(index), term: Term::new(term) };
@@ -48,7 +48,7 @@ fn chain(terms: impl IntoIterator<Item = u64>) -> Vec<Entry> {
             builder.push(SectionKind::Acks, &[index as u8; 400]);
             data = checksum.chain(id, builder.finish(NodeId::new(1), index, index));
         }
-        let entry = Entry { index: id.index, term: id.term, kind: 0, data };
+        let entry = LogEntry { index: id.index, term: id.term, kind: 0, data };
         checksum = checksum_after(checksum, &storage::of_log(entry.clone()));
         entries.push(entry);
     }
@@ -56,12 +56,12 @@ fn chain(terms: impl IntoIterator<Item = u64>) -> Vec<Entry> {
 }
 
 /// Entries of three terms, which fill several segments.
-fn history() -> Vec<Entry> {
+fn history() -> Vec<LogEntry> {
     chain((0..N_ENTRIES).map(|n| 1 + n / 10))
 }
 
 /// Appends each entry in a batch of its own. The commit index follows one entry behind, up to `commit_max`.
-fn append(disk: &MemoryDisk, idx: usize, entries: &[Entry], commit_max: u64) {
+fn append(disk: &MemoryDisk, idx: usize, entries: &[LogEntry], commit_max: u64) {
     let OpenedLog { mut log, mut writer, replay, .. } = open(disk, idx).unwrap();
     log.restore(replay.map(Result::unwrap).collect());
     for entry in entries {
@@ -74,7 +74,7 @@ fn append(disk: &MemoryDisk, idx: usize, entries: &[Entry], commit_max: u64) {
     writer.close().unwrap();
 }
 
-fn disk_with(idx: usize, entries: &[Entry]) -> MemoryDisk {
+fn disk_with(idx: usize, entries: &[LogEntry]) -> MemoryDisk {
     let disk = MemoryDisk::new();
     append(&disk, idx, entries, u64::MAX);
     disk
@@ -118,7 +118,7 @@ fn flip(disk: &MemoryDisk, place: &Place) {
 }
 
 enum Node {
-    Running(Box<OpenedLog>, Vec<Entry>),
+    Running(Box<OpenedLog>, Vec<LogEntry>),
     Waiting(StartRepair),
     Refused(StartFailure),
 }
@@ -140,7 +140,7 @@ impl Node {
         }
     }
 
-    fn running(&self) -> (&OpenedLog, &[Entry]) {
+    fn running(&self) -> (&OpenedLog, &[LogEntry]) {
         match self {
             Self::Running(opened, entries) => (opened, entries),
             Self::Waiting(repair) => panic!("it waits: {}", repair.problem()),
@@ -504,7 +504,7 @@ fn entries_that_a_peer_has_given_up_do_not_count_as_its_log() {
     let disk = disk_with(0, &history());
     flip(&disk, &place_of(&disk, 10, 1));
     let mut kept = history()[..11].to_vec();
-    kept[9] = Entry { index: LogIndex::new(10), ..kept[10].clone() };
+    kept[9] = LogEntry { index: LogIndex::new(10), ..kept[10].clone() };
 
     let mut node = Node::start(&disk, 0, false);
     let sent = node.turn(Duration::ZERO, StartInput::Tick { peers: vec![node_id(1)] });

@@ -7,7 +7,7 @@ use serde::Serialize;
 use tidings_checker::history::{HistoryEvent, Line, RunInfo, starvation};
 
 use crate::harness::jobs::audit::Audit;
-use crate::harness::jobs::ledger::{Entry, N_STEPS};
+use crate::harness::jobs::ledger::{LedgerEntry, N_STEPS};
 use crate::verify::bank::row;
 use crate::verify::report::{VerifyResult, add_process_failures, faults, last_lines, left_out};
 
@@ -36,7 +36,7 @@ impl JobsReport {
     pub(super) fn new(
         history: &Path,
         lines: &[Line],
-        ledger: &[Entry],
+        ledger: &[LedgerEntry],
         mut doubts: Vec<String>,
     ) -> Self {
         let mut audit = Audit::of(ledger);

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
-use tidings_types::layout::entries::{Entry, EntryWrites, Revision};
+use tidings_types::layout::entries::{EntryWrites, MapEntry, Revision};
 use tidings_types::layout::row::{MapTotals, Row};
 
 use super::{EntryView, Lookup, NameRange, Scan, StoredPage};
 
 const MAP: &str = "m";
 
-type Model = BTreeMap<String, Entry>;
+type Model = BTreeMap<String, MapEntry>;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -62,7 +62,7 @@ impl Store {
     fn read(
         &mut self,
         view: &EntryView,
-        select: impl FnOnce(&Model) -> Vec<(String, Entry)>,
+        select: impl FnOnce(&Model) -> Vec<(String, MapEntry)>,
         limit: usize,
     ) -> StoredPage {
         self.n_reads += 1;
@@ -78,7 +78,7 @@ impl Store {
         StoredPage { entries, has_more, n_entries: model.len() as u64, revision: Some(*revision) }
     }
 
-    fn get(&mut self, view: &EntryView, name: &str) -> Option<Entry> {
+    fn get(&mut self, view: &EntryView, name: &str) -> Option<MapEntry> {
         match view.get(MAP, name) {
             Lookup::Known(entry) => entry,
             Lookup::Stored => {
@@ -87,7 +87,7 @@ impl Store {
         }
     }
 
-    fn range(&mut self, view: &EntryView, range: &NameRange) -> Vec<(String, Entry)> {
+    fn range(&mut self, view: &EntryView, range: &NameRange) -> Vec<(String, MapEntry)> {
         let mut scan = Scan::new(range.clone());
         while let Some(wanted) = view.next_page(MAP, &mut scan) {
             let page = self.read(view, |it| between(it, &wanted), wanted.limit);
@@ -106,16 +106,16 @@ impl Store {
     }
 }
 
-fn entry(version: u32) -> Entry {
-    Entry { version, json: "0".into() }
+fn entry(version: u32) -> MapEntry {
+    MapEntry { version, json: "0".into() }
 }
 
-fn named(model: &Model, names: &[String]) -> Vec<(String, Entry)> {
+fn named(model: &Model, names: &[String]) -> Vec<(String, MapEntry)> {
     names.iter().filter_map(|name| Some((name.clone(), model.get(name)?.clone()))).collect()
 }
 
 /// All entries between the bounds of a range, in its order.
-fn between(model: &Model, range: &NameRange) -> Vec<(String, Entry)> {
+fn between(model: &Model, range: &NameRange) -> Vec<(String, MapEntry)> {
     let mut entries: Vec<_> = model.clone().into_iter().collect();
     entries.retain(|(name, _)| {
         range.from.as_ref().is_none_or(|from| name >= from)

@@ -14,7 +14,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, GroupStart};
-use tidings_types::layout::entries::{Entry, EntryWrites};
+use tidings_types::layout::entries::{EntryWrites, MapEntry};
 use tidings_types::layout::entry_change::EntryTotals;
 use tidings_types::layout::row::{MapTotals, Row};
 use tidings_types::limits::ROW_READ_ENTRIES_MAX;
@@ -173,7 +173,11 @@ impl Subject {
 fn writes(map: &str, names: Range<usize>, json: Option<&'static str>) -> EntryWrites {
     let mut writes = EntryWrites::default();
     for name in names {
-        writes.set(map, name.to_string(), json.map(|json| Entry { version: 1, json: json.into() }));
+        writes.set(
+            map,
+            name.to_string(),
+            json.map(|json| MapEntry { version: 1, json: json.into() }),
+        );
     }
     writes
 }

@@ -82,8 +82,8 @@ async fn a_chain_names_its_gaps() {
 
 #[test]
 fn repeated_ids_and_circles_lose_no_event() {
-    let link = |id, cause| Link { id, cause: Some(Cause { id: cause, group: "shop" }) };
-    let repeated = [Link { id: "a", cause: None }, link("a", "a"), link("b", "a")];
+    let link = |id, cause| ChainLink { id, cause: Some(Cause { id: cause, group: "shop" }) };
+    let repeated = [ChainLink { id: "a", cause: None }, link("a", "a"), link("b", "a")];
     assert_eq!(tree_order(&repeated), [(0, None), (1, Some(0)), (2, Some(1))]);
     let circle = [link("a", "b"), link("b", "a"), link("c", "c")];
     assert_eq!(tree_order(&circle), [(2, None), (0, None), (1, Some(1))]);

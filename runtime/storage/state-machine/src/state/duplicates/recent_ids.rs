@@ -327,7 +327,7 @@ fn is_in_window(stored_ms: u64, now_ms: u64) -> bool {
 
 /// Consecutive events of a section that are not duplicates.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct FreshRun {
     /// Size of the section's events before the run.
     pub(crate) n_skipped_bytes: u32,
     /// A section with only the run.
@@ -335,9 +335,9 @@ pub(crate) struct Run {
 }
 
 /// Splits a valid section at its duplicates.
-pub(crate) fn runs(records: &Records, duplicates: &[Duplicate]) -> Vec<Run> {
+pub(crate) fn runs(records: &Records, duplicates: &[Duplicate]) -> Vec<FreshRun> {
     if duplicates.is_empty() {
-        return vec![Run { n_skipped_bytes: 0, records: records.clone() }];
+        return vec![FreshRun { n_skipped_bytes: 0, records: records.clone() }];
     }
     let mut sizes = records.events().flatten().map(|event| event.encoded_bytes());
     let mut runs = Vec::new();
@@ -349,7 +349,7 @@ pub(crate) fn runs(records: &Records, duplicates: &[Duplicate]) -> Vec<Run> {
         if n_events > 0 {
             let section = records.run(at..at + n_bytes, n_events);
             let records = Records::parse(section).expect("it is part of a valid section");
-            runs.push(Run { n_skipped_bytes: at as u32, records });
+            runs.push(FreshRun { n_skipped_bytes: at as u32, records });
         }
         first = end + 1;
         at = at + n_bytes + sizes.next().unwrap_or_default();

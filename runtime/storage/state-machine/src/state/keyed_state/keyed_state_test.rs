@@ -11,7 +11,7 @@ use tidings_types::layout::command::{
     Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
 };
 use tidings_types::layout::entries::{
-    Entry, EntryWrites, Revision, keys_of_key, keys_of_map, store_key,
+    EntryWrites, MapEntry, Revision, keys_of_key, keys_of_map, store_key,
 };
 use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, SECTION_HEADER_BYTES, SectionKind};
 use tidings_types::layout::key_transactions::{
@@ -151,7 +151,7 @@ fn edit(state: &mut StateMachine, key: &str, write: RowWrite) -> Vec<StoreWrite>
 #[test]
 fn entries_count_in_the_totals_and_leave_with_their_row() {
     let mut state = stateful();
-    let entry = Entry { version: 1, json: "7".into() };
+    let entry = MapEntry { version: 1, json: "7".into() };
     let mut changes = EntryWrites::default();
     changes.clear("m");
     changes.set("m", "x".to_owned(), Some(entry.clone()));

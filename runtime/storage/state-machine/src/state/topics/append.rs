@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::state::access::table::Credentials;
 use crate::state::duplicates::producers::SequenceCheck;
 use crate::state::duplicates::quota_sizes::QuotaId;
-use crate::state::duplicates::recent_ids::{IdOrigin, Run, runs};
+use crate::state::duplicates::recent_ids::{FreshRun, IdOrigin, runs};
 use crate::state::scheduled::table::is_readable;
 use crate::state::topics::table::Topics;
 use crate::state::{StateMachine, requests};
@@ -119,7 +119,7 @@ pub(crate) fn assign_offsets(
     let stored = records.stored();
     let mut all = OffsetRange { topic, first, n_events: 0 };
     let mut uncompressed_bytes = 0;
-    for Run { n_skipped_bytes, records } in runs(records, duplicates) {
+    for FreshRun { n_skipped_bytes, records } in runs(records, duplicates) {
         let n_events = records.n_events;
         let offset_range = OffsetRange { first: first.plus(all.n_events.into()), n_events, topic };
         all.n_events += n_events;

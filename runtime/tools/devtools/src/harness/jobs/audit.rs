@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::Serialize;
 
-use crate::harness::jobs::ledger::{Attempt, Entry, N_STEPS};
+use crate::harness::jobs::ledger::{Attempt, LedgerEntry, N_STEPS};
 
 /// How long a fault can still end attempts after all processes are ready again, as through a late election.
 const AFTERMATH_US: u64 = 2_000_000;
@@ -72,7 +72,7 @@ struct Return {
 
 impl Audit {
     /// Checks the entries of a ledger, in any order. Whether all jobs end is judged only if the ledger was closed.
-    pub fn of(entries: &[Entry]) -> Self {
+    pub fn of(entries: &[LedgerEntry]) -> Self {
         let mut audit = Self::default();
         let mut steps = BTreeMap::<StepId, StepHistory<'_>>::new();
         let mut n_results = BTreeMap::<Attempt, u32>::new();
@@ -81,20 +81,22 @@ impl Audit {
         let mut is_closed = false;
         for entry in entries {
             match *entry {
-                Entry::Acknowledged { job } => {
+                LedgerEntry::Acknowledged { job } => {
                     acknowledged.insert(job);
                 }
-                Entry::Called { attempt, step, ref key, at_us } => {
+                LedgerEntry::Called { attempt, step, ref key, at_us } => {
                     let history = steps.entry(StepId { job: attempt.job, step }).or_default();
                     history.calls.push(Call { attempt, key, at_us });
                 }
-                Entry::Returned { attempt, step, receipt, at_us } => {
+                LedgerEntry::Returned { attempt, step, receipt, at_us } => {
                     let history = steps.entry(StepId { job: attempt.job, step }).or_default();
                     history.returns.push(Return { attempt, receipt, at_us });
                     *n_results.entry(attempt).or_default() += 1;
                 }
-                Entry::Fault { from_us, to_us } => faults.push(from_us..=to_us + AFTERMATH_US),
-                Entry::Closed { n_unsettled, n_dead_letters } => {
+                LedgerEntry::Fault { from_us, to_us } => {
+                    faults.push(from_us..=to_us + AFTERMATH_US)
+                }
+                LedgerEntry::Closed { n_unsettled, n_dead_letters } => {
                     is_closed = true;
                     if n_unsettled > 0 || n_dead_letters > 0 {
                         let left = format!("{n_unsettled} unsettled, {n_dead_letters} dead");
@@ -127,9 +129,11 @@ impl Audit {
     }
 
     /// Stops counting unfinished jobs as a breach if the backlog can hold them all, and then returns its size.
-    pub fn excuse_backlog(&mut self, entries: &[Entry]) -> Option<u64> {
+    pub fn excuse_backlog(&mut self, entries: &[LedgerEntry]) -> Option<u64> {
         let n_waiting = entries.iter().find_map(|entry| match *entry {
-            Entry::Closed { n_unsettled: n_waiting @ 1.., n_dead_letters: 0 } => Some(n_waiting),
+            LedgerEntry::Closed { n_unsettled: n_waiting @ 1.., n_dead_letters: 0 } => {
+                Some(n_waiting)
+            }
             _ => None,
         })?;
         if self.unfinished > n_waiting {
@@ -234,34 +238,39 @@ mod tests {
     const SECOND: u64 = 1_000_000;
     const OLD: Attempt = Attempt { job: 1, began_us: 0, is_reordered: false };
     const NEW: Attempt = Attempt { job: 1, began_us: 100 * SECOND, is_reordered: true };
-    const CLOSED: Entry = Entry::Closed { n_unsettled: 0, n_dead_letters: 0 };
+    const CLOSED: LedgerEntry = LedgerEntry::Closed { n_unsettled: 0, n_dead_letters: 0 };
 
     /// Each step of an attempt takes a second.
     fn time_of(attempt: Attempt, step: u32) -> u64 {
         attempt.began_us + u64::from(step) * SECOND
     }
 
-    fn called(attempt: Attempt, step: u32) -> Entry {
-        Entry::Called { attempt, step, key: format!("key-{step}"), at_us: time_of(attempt, step) }
+    fn called(attempt: Attempt, step: u32) -> LedgerEntry {
+        LedgerEntry::Called {
+            attempt,
+            step,
+            key: format!("key-{step}"),
+            at_us: time_of(attempt, step),
+        }
     }
 
     /// `attempt` gets the result of the call that `caller` has made.
-    fn returned(attempt: Attempt, step: u32, caller: Attempt) -> Entry {
+    fn returned(attempt: Attempt, step: u32, caller: Attempt) -> LedgerEntry {
         let at_us = time_of(attempt, step) + SECOND / 2;
-        Entry::Returned { attempt, step, receipt: time_of(caller, step), at_us }
+        LedgerEntry::Returned { attempt, step, receipt: time_of(caller, step), at_us }
     }
 
-    fn ran(attempt: Attempt, steps: Range<u32>) -> impl Iterator<Item = Entry> {
+    fn ran(attempt: Attempt, steps: Range<u32>) -> impl Iterator<Item = LedgerEntry> {
         steps.flat_map(move |step| [called(attempt, step), returned(attempt, step, attempt)])
     }
 
-    fn fault(from_secs: u64, to_secs: u64) -> Entry {
-        Entry::Fault { from_us: from_secs * SECOND, to_us: to_secs * SECOND }
+    fn fault(from_secs: u64, to_secs: u64) -> LedgerEntry {
+        LedgerEntry::Fault { from_us: from_secs * SECOND, to_us: to_secs * SECOND }
     }
 
     /// A job that a deploy interrupts in step 40, and that the new version ends.
-    fn good() -> Vec<Entry> {
-        let mut entries = vec![Entry::Acknowledged { job: 1 }, fault(41, 42), CLOSED];
+    fn good() -> Vec<LedgerEntry> {
+        let mut entries = vec![LedgerEntry::Acknowledged { job: 1 }, fault(41, 42), CLOSED];
         entries.extend(ran(OLD, 0..40));
         entries.push(called(OLD, 40));
         entries.extend((0..40).map(|step| returned(NEW, step, OLD)));
@@ -270,7 +279,7 @@ mod tests {
     }
 
     /// The rules that the good ledger breaks without some entries, and with some others.
-    fn broken(removed: &[Entry], added: &[Entry]) -> Vec<&'static str> {
+    fn broken(removed: &[LedgerEntry], added: &[LedgerEntry]) -> Vec<&'static str> {
         let mut entries = good();
         assert!(removed.iter().all(|entry| entries.contains(entry)));
         entries.retain(|entry| !removed.contains(entry));
@@ -291,9 +300,12 @@ mod tests {
     #[test]
     fn a_job_that_does_not_end_is_found() {
         assert_eq!(broken(&[returned(NEW, 99, NEW)], &[]), [ENDS]);
-        assert_eq!(broken(&[], &[Entry::Acknowledged { job: 2 }]), [ENDS]);
+        assert_eq!(broken(&[], &[LedgerEntry::Acknowledged { job: 2 }]), [ENDS]);
         for (n_unsettled, n_dead_letters) in [(1, 0), (0, 1)] {
-            assert_eq!(broken(&[CLOSED], &[Entry::Closed { n_unsettled, n_dead_letters }]), [ENDS]);
+            assert_eq!(
+                broken(&[CLOSED], &[LedgerEntry::Closed { n_unsettled, n_dead_letters }]),
+                [ENDS]
+            );
         }
     }
 
@@ -306,7 +318,7 @@ mod tests {
     fn a_changed_or_shared_key_is_found() {
         for (step, key) in [(40, "another"), (41, "key-42")] {
             let at_us = time_of(NEW, step);
-            let call = Entry::Called { attempt: NEW, step, key: key.to_owned(), at_us };
+            let call = LedgerEntry::Called { attempt: NEW, step, key: key.to_owned(), at_us };
             assert_eq!(broken(&[called(NEW, step)], &[call]), [ONE_KEY]);
         }
     }
@@ -333,7 +345,7 @@ mod tests {
     #[test]
     fn a_late_call_is_excused_only_by_a_fault_that_spans_the_first_call() {
         let key = "key-41".to_owned();
-        let late = Entry::Called { attempt: OLD, step: 41, key, at_us: 150 * SECOND };
+        let late = LedgerEntry::Called { attempt: OLD, step: 41, key, at_us: 150 * SECOND };
         assert_eq!(broken(&[], &[fault(145, 150), late.clone()]), [REPEAT_AT_FAULT]);
         assert!(broken(&[], &[fault(41, 150), late]).is_empty());
     }

@@ -15,7 +15,7 @@ pub const N_STEPS: u32 = 100;
 /// One line of the ledger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case")]
-pub enum Entry {
+pub enum LedgerEntry {
     /// The cluster has acknowledged the event of a job.
     Acknowledged { job: u64 },
     /// A step has called the bank with this idempotency key. The time of the call is also its receipt, so that
@@ -52,7 +52,7 @@ impl Ledger {
     }
 
     /// Adds an entry with one write. The line break comes first, because a kill can cut a write short.
-    pub(super) fn add(&self, entry: &Entry) -> io::Result<()> {
+    pub(super) fn add(&self, entry: &LedgerEntry) -> io::Result<()> {
         let mut line = vec![b'\n'];
         serde_json::to_writer(&mut line, entry)?;
         self.0.as_ref().write_all(&line)
@@ -68,7 +68,7 @@ pub fn beside(history: &Path) -> PathBuf {
 ///
 /// # Errors
 /// If the file cannot be read, or has a line that is not the start of an entry.
-pub fn read(path: &Path) -> io::Result<Vec<Entry>> {
+pub fn read(path: &Path) -> io::Result<Vec<LedgerEntry>> {
     let mut entries = Vec::new();
     for line in fs::read_to_string(path)?.lines() {
         match serde_json::from_str(line) {
@@ -88,7 +88,7 @@ mod tests {
     fn a_torn_line_does_not_corrupt_the_next_entry() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), "\n{\"entry\":\"ackno").unwrap();
-        let entry = Entry::Acknowledged { job: 7 };
+        let entry = LedgerEntry::Acknowledged { job: 7 };
         Ledger::open(file.path()).unwrap().add(&entry).unwrap();
         assert_eq!(read(file.path()).unwrap(), [entry]);
 

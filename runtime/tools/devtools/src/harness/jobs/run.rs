@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::harness::NoAnswer;
 use crate::harness::inspect::Inspector;
-use crate::harness::jobs::ledger::{self, Entry, Ledger};
+use crate::harness::jobs::ledger::{self, Ledger, LedgerEntry};
 use crate::harness::jobs::service::{GROUP, Job, TOPIC};
 use crate::harness::journal::Journal;
 use crate::harness::load::{Load, LoadClient};
@@ -76,7 +76,7 @@ async fn all(
     let load = Load::start(PUBLISHERS, workload.rate(), workload.wall, addresses, publisher);
     let survived = under_load(load, seen, &workload, &plan.planned, &mut nemesis, screen).await;
     for &Range { start: from_us, end: to_us } in &nemesis.interruptions_us {
-        ledger.add(&Entry::Fault { from_us, to_us })?;
+        ledger.add(&LedgerEntry::Fault { from_us, to_us })?;
     }
     if let Err(error) = survived {
         recorder.record(error.line());
@@ -103,7 +103,7 @@ async fn publish(
         if until_stored(&mut client, job, TOPIC, &body, &recorder, &acks).await.is_none() {
             return;
         }
-        if let Err(error) = ledger.add(&Entry::Acknowledged { job }) {
+        if let Err(error) = ledger.add(&LedgerEntry::Acknowledged { job }) {
             let message = format!("the ledger cannot be written: {error}");
             return recorder.record(HistoryEvent::Panicked { node: 0, message });
         }
@@ -111,7 +111,7 @@ async fn publish(
 }
 
 /// Waits until all jobs are settled, or none has been for a long time. Returns the last entry of the ledger.
-async fn close(inspector: &mut Inspector) -> Result<Entry, NoAnswer> {
+async fn close(inspector: &mut Inspector) -> Result<LedgerEntry, NoAnswer> {
     let mut n_before = u64::MAX;
     let mut progress_at = Instant::now();
     loop {
@@ -125,7 +125,7 @@ async fn close(inspector: &mut Inspector) -> Result<Entry, NoAnswer> {
         let group = groups.iter().find(|it| it.name == GROUP).ok_or("the service is gone")?;
         if group.lag == 0 || is_overdue {
             let n_dead_letters = group.dead_letters;
-            return Ok(Entry::Closed { n_unsettled: group.lag, n_dead_letters });
+            return Ok(LedgerEntry::Closed { n_unsettled: group.lag, n_dead_letters });
         }
         if group.lag < n_before {
             n_before = group.lag;

@@ -8,7 +8,7 @@ use tidings::prelude::{Cx, Event, Handled, HandlerExt, Node, Plan, Retry, Servic
 use tidings_actors::telemetry::handler_journal::now_us;
 use tokio::time::sleep;
 
-use crate::harness::jobs::ledger::{Attempt, Entry, Ledger, N_STEPS};
+use crate::harness::jobs::ledger::{Attempt, Ledger, LedgerEntry, N_STEPS};
 
 /// The group of the service.
 pub const GROUP: &str = "verify-jobs";
@@ -56,7 +56,7 @@ impl Jobs {
             let step = step_at(turn, is_reordered);
             let name = format!("charge-{step}");
             let receipt = cx.step(name, |key| self.charge(attempt, step, key)).await?;
-            self.ledger.add(&Entry::Returned { attempt, step, receipt, at_us: now_us() })?;
+            self.ledger.add(&LedgerEntry::Returned { attempt, step, receipt, at_us: now_us() })?;
         }
         Ok(())
     }
@@ -64,7 +64,7 @@ impl Jobs {
     /// Calls the bank, and returns the receipt.
     async fn charge(&self, attempt: Attempt, step: u32, key: String) -> io::Result<u64> {
         let at_us = now_us();
-        self.ledger.add(&Entry::Called { attempt, step, key, at_us })?;
+        self.ledger.add(&LedgerEntry::Called { attempt, step, key, at_us })?;
         sleep(CALL_TIME).await;
         Ok(at_us)
     }
