@@ -57,7 +57,7 @@ fn each_kind_of_bad_input_has_its_own_status_and_stores_nothing() {
     lines[6] = r#"{"type":"a.v1","data":"#;
     let response = post("t", "application/x-ndjson", (lines.join("\n") + "\n").as_bytes());
     assert_eq!(response.status, 400);
-    assert_contains(&String::from_utf8_lossy(&response.body), "line 7");
+    assert_contains(&String::from_utf8_lossy(&response.body), r#""line":7"#);
     assert_eq!(post("t", "text/csv", good.as_bytes()).status, 415);
     assert_eq!(post("t", json, good.as_bytes()).status, 201);
 

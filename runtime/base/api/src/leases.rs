@@ -374,6 +374,8 @@ pub enum OutcomeKind {
     UnreadableState,
     /// A system that the handler needs is down. The event waits without a limit, and uses no attempt.
     Unavailable,
+    /// The node had no capacity for a step. The event waits without a limit, and uses no attempt.
+    NoCapacity,
     /// The event was not started, and loses no attempt.
     Release,
     /// The handler goes on after its timeout. The event stays open until another outcome follows, so that its retry

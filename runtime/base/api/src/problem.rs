@@ -75,6 +75,9 @@ pub struct ErrorCodeInfo {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(line) = self.line {
+            write!(f, "line {line}: ")?;
+        }
         let said = [&self.detail, &self.title].into_iter().find(|text| !text.is_empty());
         match said {
             Some(said) => f.write_str(said),

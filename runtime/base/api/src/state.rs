@@ -33,6 +33,8 @@ pub struct KeyedStateInfo {
     /// The part of `bytes` for asks that only wait until the events with their answers are handled, or are no longer
     /// dead letters. It does not count towards `bytes_max`.
     pub answer_bytes: u64,
+    /// Whether events are waiting because the state has no capacity for their asks.
+    pub has_blocked_asks: bool,
     /// The memory of its open asks.
     pub ask_memory_bytes: u64,
     /// The service's quota of the memory for asks. Beyond it, handlers that ask wait.

@@ -281,7 +281,8 @@ impl Groups<'_> {
         // The leader sees no attempt of an event that an operator gives up.
         let has_failed =
             group.n_redriven > 0 || group.subscriptions.iter().any(|it| it.n_failed > 0);
-        let unreadable = match view.delivery(group.name.as_str()).unreadable {
+        let delivery = view.delivery(group.name.as_str());
+        let unreadable = match delivery.unreadable {
             Some(summary) if has_failed => Some(self.unreadable_info(summary).await),
             _ => None,
         };
@@ -293,6 +294,7 @@ impl Groups<'_> {
             bytes_max: group.state_bytes_max,
             timers,
             unreadable,
+            has_blocked_asks: delivery.has_blocked_asks,
             entries,
             open_asks: requests.n_open_asks,
             answer_bytes: requests.answer_bytes,

@@ -458,8 +458,12 @@ fn answers_that_fill_the_quota_of_the_disk_are_named() {
     let orders = ServiceInfo {
         lag: 1,
         retrying: 1,
-        unavailable: Some(tidings_state_machine::Rejection::StateFull.to_string()),
-        keyed_state: Some(KeyedStateInfo { answer_bytes: 1 << 30, ..KeyedStateInfo::default() }),
+        consecutive_failures: 100,
+        keyed_state: Some(KeyedStateInfo {
+            answer_bytes: 1 << 30,
+            has_blocked_asks: true,
+            ..KeyedStateInfo::default()
+        }),
         ..group("orders")
     };
     let [found]: [ProblemInfo; 1] =
@@ -469,12 +473,12 @@ fn answers_that_fill_the_quota_of_the_disk_are_named() {
 }
 
 #[test]
-fn steps_without_capacity_are_no_outage() {
+fn a_handlers_error_text_cannot_hide_an_outage() {
     let unavailable = Some(tidings_types::step::StepRefused::NoCapacity.to_string());
     let orders = ServiceInfo { lag: 1, retrying: 1, unavailable, ..group("orders") };
     let [found]: [ProblemInfo; 1] =
         problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
-    assert_eq!(found.kind.as_str(), "retrying");
+    assert_eq!(found.kind.as_str(), "failing");
 }
 
 /// The leader makes an ask without capacity wait like an event whose database is down.
@@ -488,8 +492,7 @@ fn asks_without_capacity_are_no_outage() {
     };
     for (state, kind) in [
         (KeyedStateInfo { ask_memory_bytes: 90, ..roomy.clone() }, "asks_full"),
-        (KeyedStateInfo { bytes_max: Some(9), ..roomy.clone() }, "state_full"),
-        (KeyedStateInfo { bytes_max: Some(9), answer_bytes: 1, ..roomy.clone() }, "failing"),
+        (KeyedStateInfo { bytes_max: Some(9), ..roomy.clone() }, "failing"),
         (roomy, "failing"),
     ] {
         let unavailable = Some("no capacity".to_owned());

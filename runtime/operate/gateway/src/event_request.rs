@@ -386,14 +386,14 @@ mod tests {
             lines[6] = bad;
             let problem = read_lines(lines.join("\n").as_bytes()).unwrap_err();
             assert_eq!(problem.status(), status, "{bad}");
-            assert!(problem.detail().starts_with("line 7: "), "{}", problem.detail());
+            assert_eq!(problem.line(), Some(7), "{}", problem.detail());
         }
         lines[6] = good;
         let mut bytes = lines.join("\n").into_bytes();
         bytes[6 * (good.len() + 1) + 3] = 0xff;
         let problem = read_lines(&bytes).unwrap_err();
         assert_eq!(problem.status(), 400);
-        assert!(problem.detail().starts_with("line 7: "), "{}", problem.detail());
+        assert_eq!(problem.line(), Some(7), "{}", problem.detail());
         assert_eq!(read_lines(b" \n\n").unwrap_err().code(), error_codes::WRONG_SHAPE);
     }
 

@@ -63,7 +63,6 @@ impl ErrorResponse {
     /// Adds the line of the bad event in a batch, counted from 1.
     #[must_use]
     pub fn at_line(mut self, line: usize) -> Self {
-        self.detail = format!("line {line}: {}", self.detail);
         self.line = Some(line);
         self
     }
@@ -110,6 +109,11 @@ impl ErrorResponse {
 
     pub fn status(&self) -> StatusCode {
         StatusCode::from_u16(self.status).expect("each row has a status that HTTP knows")
+    }
+
+    /// The line of the bad event in a batch, counted from 1.
+    pub fn line(&self) -> Option<usize> {
+        self.line
     }
 
     pub fn detail(&self) -> &str {

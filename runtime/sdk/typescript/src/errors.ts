@@ -75,6 +75,7 @@ export interface Problem {
   code?: string;
   help?: string;
   retry_after_ms?: number;
+  line?: number;
   errors?: { pointer: string; detail: string }[];
 }
 
@@ -100,7 +101,8 @@ export class RequestError extends Error {
   eventIds: readonly string[] = [];
 
   constructor(problem: Problem, options?: ErrorOptions) {
-    super(problem.help ? `${problem.detail} (${problem.help})` : problem.detail, options);
+    const detail = problem.line ? `line ${problem.line}: ${problem.detail}` : problem.detail;
+    super(problem.help ? `${detail} (${problem.help})` : detail, options);
     this.status = problem.status;
     this.code = problem.code;
     this.errors = problem.errors ?? [];

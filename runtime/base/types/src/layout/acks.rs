@@ -38,6 +38,8 @@ pub enum FailureClass {
     UnreadableState = 6,
     /// A system that the handler needs is down, which is no fault of the event.
     Unavailable = 7,
+    /// The service's state has no capacity for the handler's asks, which is no fault of the event.
+    StateFull = 8,
 }
 
 impl FailureClass {
@@ -50,6 +52,7 @@ impl FailureClass {
             5 => Some(Self::ProcessCrashed),
             6 => Some(Self::UnreadableState),
             7 => Some(Self::Unavailable),
+            8 => Some(Self::StateFull),
             _ => None,
         }
     }
@@ -63,6 +66,7 @@ impl FailureClass {
             Self::RetryIn => "retry_in",
             Self::UnreadableState => "unreadable_state",
             Self::Unavailable => "unavailable",
+            Self::StateFull => "state_full",
             Self::ProcessCrashed => "process_crashed",
         }
     }

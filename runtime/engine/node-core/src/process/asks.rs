@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidings_core::session::ToLeader;
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::id::GroupId;
-use tidings_types::layout::acks::{FailureClass, cut_message};
+use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::{RETRY_DELAY_MAX, RETRY_DELAY_MIN};
 use tidings_types::offset::TopicOffset;
 
@@ -48,10 +48,9 @@ impl<R> NodeProcess<R> {
         if let Err(rejection) =
             self.replica.state().asks().check_success(group, event, sections, capacity_bytes)
         {
-            let is_temporary = rejection.is_temporary();
             *result = DeliveryResult::Retry {
                 after: back_off(attempt),
-                class: if is_temporary { FailureClass::Unavailable } else { FailureClass::Error },
+                class: rejection.failure_class(),
                 message: cut_message(&rejection.to_string()).to_owned(),
             };
         }

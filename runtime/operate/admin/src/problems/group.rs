@@ -7,11 +7,9 @@ use tidings_api::{
     WaitReason, WorkersState, printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
-use tidings_state_machine::Rejection;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
-use tidings_types::step::StepRefused;
 
 use crate::problems::advice::Advice;
 use crate::problems::requests::is_nearly_full;
@@ -235,12 +233,15 @@ impl GroupProblems<'_> {
         if lag + redriven == 0 {
             return None;
         }
+        // `state_full` explains these failures.
+        if self.has_blocked_asks() && self.group.unavailable.is_none() {
+            return None;
+        }
         let title = format!("{service} is failing");
         let breakers = &self.backlog.circuit_breakers;
         if let Some(error) = &self.group.unavailable {
-            // An ask or a step without capacity waits as if a system were down, and has a problem that says more.
-            let lacks_step_capacity = error.contains(&StepRefused::NoCapacity.to_string());
-            if self.asks_full().is_some() || self.lacks_state_capacity() || lacks_step_capacity {
+            // An ask without memory waits as if a system were down, and has a problem that says more.
+            if self.asks_full().is_some() {
                 return None;
             }
             let detail = format!(
@@ -419,19 +420,15 @@ impl GroupProblems<'_> {
         state.bytes_max.filter(|&it| state.bytes.saturating_sub(state.answer_bytes) >= it)
     }
 
-    /// Whether events wait because the state has no capacity for their asks. Only their error tells that of a disk quota.
-    fn lacks_state_capacity(&self) -> bool {
-        self.group.unavailable.as_ref().is_some_and(|error| {
-            self.reached_state_limit().is_some()
-                || error.contains(&Rejection::StateFull.to_string())
-        })
+    fn has_blocked_asks(&self) -> bool {
+        self.group.keyed_state.as_ref().is_some_and(|state| state.has_blocked_asks)
     }
 
     fn state_full(&self) -> Option<ProblemInfo> {
         let keys_wait = match self.backlog.waiting_for(WaitReason::StateLimit).next() {
             Some(waiting) => count(waiting.keys, "key waits", "keys wait"),
             // The backlog counts a key whose ask has no capacity among the retries.
-            None if self.lacks_state_capacity() => "Keys wait".to_owned(),
+            None if self.has_blocked_asks() => "Keys wait".to_owned(),
             None => return None,
         };
         let name = &self.group.name;
@@ -461,7 +458,7 @@ impl GroupProblems<'_> {
              other keys go on. {remedy}, or let the service delete or expire states.{answers}",
         );
         let title = format!("{} has no capacity for more state", self.group.base_service);
-        let error = self.group.unavailable.clone();
+        let error = self.group.last_error.clone().filter(|_| self.has_blocked_asks());
         Some(ProblemInfo {
             error,
             ..self.problem(Severity::Error, ProblemKind::StateFull, title, detail)

@@ -103,6 +103,7 @@ pub(crate) struct DeliverySummary {
     pub(crate) missed_tickets: Option<MissedCounts>,
     pub(crate) unreadable: Option<WaitingSummary>,
     pub(crate) unavailable: Option<WaitingSummary>,
+    pub(crate) has_blocked_asks: bool,
 }
 
 impl AttemptSummary {
@@ -198,6 +199,7 @@ impl GroupRecord {
             missed_tickets: self.missed_tickets.summary(now),
             unreadable: self.waiting.unreadable.summary(now),
             unavailable: self.waiting.unavailable.summary(now),
+            has_blocked_asks: self.waiting.state_full.summary(now).is_some(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The events of a group that wait without a limit, because their state is unreadable or a system is unavailable.
+//! The events of a group that wait without a limit, because their state is unreadable or full, or a system is unavailable.
 //!
 //! The replicated state has only the error text of a failure, and not its class. So the leader follows the attempts.
 
@@ -34,11 +34,14 @@ const UNREADABLE: Rule = Rule {
 /// attempt can take long to find that a system is down.
 const UNAVAILABLE: Rule =
     Rule { class: FailureClass::Unavailable, attempt_min: 2, silence_max: Duration::from_secs(60) };
+/// The rule for events whose asks don't fit into the service's state.
+const STATE_FULL: Rule = Rule { class: FailureClass::StateFull, ..UNAVAILABLE };
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WaitingEvents {
     pub(crate) unreadable: LastAttempts,
     pub(crate) unavailable: LastAttempts,
+    pub(crate) state_full: LastAttempts,
 }
 
 /// For each event, the time until which its last attempt counts, and its error. A key has one such event at a time.
@@ -58,6 +61,7 @@ impl WaitingEvents {
     pub(crate) fn record(&mut self, outcomes: &[Outcome], now: Duration) {
         self.unreadable.record(&UNREADABLE, outcomes, now);
         self.unavailable.record(&UNAVAILABLE, outcomes, now);
+        self.state_full.record(&STATE_FULL, outcomes, now);
     }
 
     /// Replaces all error texts, which may quote erased keys. The next attempt of an event brings its text back.

@@ -291,7 +291,7 @@ mod tests {
         ] {
             let problem = checked(&format!("{good}\n\n{bad}\n{good}")).unwrap_err();
             assert_eq!(problem.status(), 422, "{bad}");
-            assert!(problem.detail().starts_with("line 3: "), "{}", problem.detail());
+            assert_eq!(problem.line(), Some(3), "{}", problem.detail());
         }
         let half =
             format!(r#"{{"type":"a","data":"{}"}}"#, "x".repeat(REQUEST_ENCODED_BYTES_MAX / 2));
@@ -301,6 +301,6 @@ mod tests {
         let whole = format!(r#"{{"type":"a","data":"{}"}}"#, "x".repeat(REQUEST_ENCODED_BYTES_MAX));
         let problem = checked(&format!("{good}\n{whole}")).unwrap_err();
         assert_eq!(problem.status(), 413);
-        assert!(problem.detail().starts_with("line 2: "), "{}", problem.detail());
+        assert_eq!(problem.line(), Some(2), "{}", problem.detail());
     }
 }

@@ -274,6 +274,7 @@ fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outco
         (OutcomeKind::Unstorable, _) => Outcome::Unstorable(error()),
         (OutcomeKind::UnreadableState, _) => Outcome::UnreadableState(error()),
         (OutcomeKind::Unavailable, _) => Outcome::Unavailable(error()),
+        (OutcomeKind::NoCapacity, _) => Outcome::WaitForCapacity(error()),
         (OutcomeKind::Release, _) => Outcome::Release,
         (OutcomeKind::Overdue, _) => Outcome::Overdue,
     }

@@ -71,6 +71,7 @@ fn invalid_cloud_events_are_refused_with_the_reason() {
         let answer = served.ask("POST", EVENTS, headers, body);
         assert_eq!(answer.code(), code, "{}", answer.text());
         assert!(answer.json()["detail"].as_str().unwrap().contains(reason), "{}", answer.text());
+        answer.json()
     };
     for (members, reason) in [
         (json!({ "source": "" }), "source is required"),
@@ -85,7 +86,8 @@ fn invalid_cloud_events_are_refused_with_the_reason() {
         let good = envelope("1", json!({}));
         let bad = envelope("2", members);
         refuses(STRUCTURED, &bad.to_string(), "T0120", reason);
-        refuses(BATCH, &json!([good, bad]).to_string(), "T0120", "line 2: ");
+        let problem = refuses(BATCH, &json!([good, bad]).to_string(), "T0120", "");
+        assert_eq!(problem["line"], 2);
     }
     let huge = envelope("1", json!({ "data": "huge" })).to_string().replace("\"huge\"", "1e400");
     refuses(STRUCTURED, &huge, "T0120", "data cannot be decoded");

@@ -205,6 +205,8 @@ def _problem(status: int, content: bytes | bytearray) -> Problem:
 
 def _refusal(status: int, problem: Problem) -> Refused:
     message = f"{problem.detail} ({problem.code})" if problem.code else problem.detail
+    if problem.line is not None:
+        message = f"line {problem.line}: {message}"
     fields = {field.pointer: field.detail for field in problem.errors}
     refused = Refused(message, status, problem.code, fields)
     if problem.help:

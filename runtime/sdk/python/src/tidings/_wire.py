@@ -58,6 +58,7 @@ class Problem(Struct):
     retry: str
     help: str | None = None
     retry_after_ms: int | None = None
+    line: int | None = None
     errors: tuple[WrongField, ...] = ()
 
 

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use tidings::api::routes::{Publish, ShowSchemas, ShowService};
 use tidings::api::{EventBody, EventResult, PublishQuery, PublishedInfo, Text};
-use tidings_client::{ClientError, NDJSON, NodeClient, Problem};
+use tidings_client::{ClientError, NDJSON, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun, shell_quote};
@@ -286,10 +286,7 @@ fn in_file(lines: &[u64], cause: CliError) -> CliError {
     let Some(of_request) = problem.line else { return ClientError::Refused(problem).into() };
     let idx = usize::try_from(of_request).ok().and_then(|line| line.checked_sub(1));
     if let Some(line) = idx.and_then(|idx| lines.get(idx)) {
-        let Problem { detail, title, .. } = &*problem;
-        let said = if detail.is_empty() { title } else { detail };
-        let said = said.strip_prefix(&format!("line {of_request}: ")).unwrap_or(said);
-        problem.detail = format!("line {line}: {}", without_line(said));
+        problem.detail = without_line(&problem.detail);
         problem.line = Some(*line);
     }
     ClientError::Refused(problem).into()
@@ -297,6 +294,8 @@ fn in_file(lines: &[u64], cause: CliError) -> CliError {
 
 #[cfg(test)]
 mod tests {
+    use tidings_client::Problem;
+
     use super::*;
 
     /// Payloads are sent as typed, including numbers and strings that Rust types cannot hold.
@@ -326,9 +325,8 @@ mod tests {
     }
 
     fn refused(line: Option<u64>, retry: &str) -> CliError {
-        let at = line.map(|line| format!("line {line}: ")).unwrap_or_default();
         ClientError::Refused(Box::new(Problem {
-            detail: format!("{at}missing field `data` at line 1 column 12"),
+            detail: "missing field `data` at line 1 column 12".to_owned(),
             code: "T0203".to_owned(),
             status: 422,
             retry: retry.into(),

@@ -205,7 +205,9 @@ impl GroupDispatcher {
             _ => return true,
         };
         let after = match self.scheduler.note_failure(id, message, back_off.is_none(), wall_ms) {
-            Blame::Event => return class != FailureClass::Unavailable,
+            Blame::Event => {
+                return !matches!(class, FailureClass::Unavailable | FailureClass::StateFull);
+            }
             Blame::Unknown => back_off.unwrap_or(BREAKER_PROBE_INTERVAL),
             Blame::Member { has_substitute: true } => Duration::ZERO,
             Blame::Member { .. } => back_off.unwrap_or_default().max(BREAKER_PROBE_INTERVAL),

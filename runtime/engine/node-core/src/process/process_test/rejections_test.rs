@@ -130,6 +130,6 @@ fn an_ask_to_a_missing_group_becomes_a_counted_failure() {
 fn an_ask_without_capacity_becomes_a_failure_that_uses_no_attempt() {
     let mut node = node();
     run(&mut node, Command::SetStateLimit { group: GROUP, n_bytes: Some(0) });
-    assert_becomes(&node, &asking("g"), &retry(FailureClass::Unavailable, &Rejection::StateFull));
+    assert_becomes(&node, &asking("g"), &retry(FailureClass::StateFull, &Rejection::StateFull));
     assert_becomes(&node, &DeliveryResult::Done, &DeliveryResult::Done);
 }

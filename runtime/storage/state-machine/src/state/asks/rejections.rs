@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use thiserror::Error;
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::emitted_asks::{EmittedAsk, asks_in};
 use tidings_types::layout::records::{FLAG_ASK, FLAG_REPLY, Records, has_flag};
 use tidings_types::layout::reply::answered_ticket;
@@ -45,9 +46,17 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// Whether it is no fault of the event, so that its failure uses no attempt.
-    pub const fn is_temporary(&self) -> bool {
-        matches!(self, Self::Unsettled { .. } | Self::TooManyAsks { .. } | Self::StateFull)
+    /// How the attempt is recorded. Only [`FailureClass::Error`] counts against the retry policy.
+    pub const fn failure_class(&self) -> FailureClass {
+        match self {
+            Self::StateFull => FailureClass::StateFull,
+            Self::Unsettled { .. } | Self::TooManyAsks { .. } => FailureClass::Unavailable,
+            Self::Malformed
+            | Self::NotStateful
+            | Self::NoSuchGroup { .. }
+            | Self::NotSubscribed { .. }
+            | Self::NotNamed { .. } => FailureClass::Error,
+        }
     }
 }
 
