@@ -144,7 +144,7 @@ pub const TAIL_BYTES_MAX: usize = 64 * MIB;
 /// Part of the tail that may be pinned, because it is not yet persisted and applied.
 pub const TAIL_PINNED_BYTES_MAX: usize = 32 * MIB;
 /// Size of one read of events from disk.
-pub const READ_STEP_BYTES: usize = 256 * KIB;
+pub const READ_CHUNK_BYTES: usize = 256 * KIB;
 /// The time without a write after which the writer adds a Mark frame.
 pub const MARK_AFTER_IDLE: Duration = Duration::from_millis(50);
 /// The bytes of log after which a checkpoint is proposed. Many remembered ids add to them.
@@ -338,15 +338,15 @@ pub const TICK_EVENT_BYTES_MAX: usize = KIB;
 /// Bytes that the scheduled events of one topic take in the store. Further events are refused.
 pub const TOPIC_SCHEDULED_BYTES_MAX: u64 = 4 * 1024 * MIB as u64;
 /// Due events that one command appends to their topics.
-pub const SCHEDULED_STEP_EVENTS: usize = 1_024;
+pub const SCHEDULED_BATCH_EVENTS: usize = 1_024;
 /// Bytes that these events take in the store, which is more than they take in the command. A single
 /// larger event is appended alone.
-pub const SCHEDULED_STEP_BYTES: usize = MIB;
+pub const SCHEDULED_BATCH_BYTES: usize = MIB;
 /// Cancelled events that the same command removes.
-pub const CANCELLED_STEP_EVENTS: usize = 512;
+pub const CANCELLED_BATCH_EVENTS: usize = 512;
 const _: () = assert!(
-    SCHEDULED_STEP_BYTES <= EVENT_BYTES_MAX
-        && SECTION_BYTES_MAX + CANCELLED_STEP_EVENTS * (ID_BYTES_MAX + 64) < ENTRY_BYTES_MAX,
+    SCHEDULED_BATCH_BYTES <= EVENT_BYTES_MAX
+        && SECTION_BYTES_MAX + CANCELLED_BATCH_EVENTS * (ID_BYTES_MAX + 64) < ENTRY_BYTES_MAX,
     "due and cancelled events must fit into one entry"
 );
 /// Bytes of the events that one handler call emits.
@@ -395,9 +395,9 @@ pub const KEY_TIMERS_MAX: usize = 16;
 /// Longest name of a timer.
 pub const TIMER_NAME_BYTES_MAX: usize = 128;
 /// Timers of one group that are read and fired at a time.
-pub const TIMER_STEP_EVENTS: usize = 1_024;
+pub const TIMER_BATCH_EVENTS: usize = 1_024;
 /// Bytes of their events.
-pub const TIMER_STEP_BYTES: usize = 256 * KIB;
+pub const TIMER_BATCH_BYTES: usize = 256 * KIB;
 /// Bytes of the rows that the leader loads for one group, and again of the outcomes that it has not committed.
 pub const GROUP_ROWS_BYTES_MAX: usize = 32 * MIB;
 /// Reads of keyed state that the leader does for instances at a time. Further reads are repeated.

@@ -13,7 +13,7 @@
 use std::ops::Range;
 
 use tidings_types::id::TopicId;
-use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
+use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_CHUNK_BYTES};
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::EventsSize;
 
@@ -54,7 +54,7 @@ impl Reader {
         events: Range<Offset>,
         max_bytes: usize,
     ) -> Result<ArchiveFile, ReadError> {
-        Self::export_with(|from| self.read(topic, from, READ_STEP_BYTES), events, max_bytes)
+        Self::export_with(|from| self.read(topic, from, READ_CHUNK_BYTES), events, max_bytes)
     }
 
     /// As [`Reader::export`], for the recovery from a stopped node. A follower in the middle of a snapshot has archive
@@ -74,13 +74,13 @@ impl Reader {
     /// Reads the blocks from an offset on, and uses the archive only where the log lacks the events, or cannot be read.
     fn read_preferring_log(&self, topic: TopicId, from: Offset) -> Result<Vec<Block>, ReadError> {
         let log_start =
-            match self.filtered(from, || self.events_in_log(topic, from, READ_STEP_BYTES)) {
+            match self.filtered(from, || self.events_in_log(topic, from, READ_CHUNK_BYTES)) {
                 Ok(blocks) if !blocks.is_empty() => return Ok(blocks),
                 Err(ReadError::Purged { start, .. }) => Some(start),
                 _ => self.shared.events().index.next_start(topic, Some(from)),
             };
         let end = log_start.unwrap_or(Offset::new(u64::MAX));
-        let blocks = self.read(topic, from, READ_STEP_BYTES)?;
+        let blocks = self.read(topic, from, READ_CHUNK_BYTES)?;
         Ok(blocks.into_iter().filter_map(|block| block.within(from..end)).collect())
     }
 
@@ -238,7 +238,7 @@ impl Archive {
             let start = self.reader.shared.events().archive.starts.of(topic);
             next = self.first_missing(topic, next.max(start));
             match Reader::read_while(
-                |from| self.reader.read(topic, from, READ_STEP_BYTES),
+                |from| self.reader.read(topic, from, READ_CHUNK_BYTES),
                 next..Offset::new(u64::MAX),
                 ARCHIVE_FILE_BYTES,
                 |block| block.index <= through,

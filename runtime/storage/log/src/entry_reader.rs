@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::{io, iter};
 
 use tidings_types::layout::frame::{FRAME_HEADER_BYTES, FrameKind};
-use tidings_types::limits::READ_STEP_BYTES;
+use tidings_types::limits::READ_CHUNK_BYTES;
 use tidings_types::offset::{EntryId, LogIndex, Position};
 
 use crate::entry::LogEntry;
@@ -136,7 +136,7 @@ impl Reader {
         positions: &[EntryLocation],
         max_bytes: usize,
     ) -> Result<Vec<LogEntry>, ReadError> {
-        let mut frames = self.frames(segment, READ_STEP_BYTES)?;
+        let mut frames = self.frames(segment, READ_CHUNK_BYTES)?;
         let mut entries = Vec::new();
         let mut n_bytes = 0;
         for &EntryLocation { id: EntryId { index, term }, position } in positions {

@@ -5,7 +5,7 @@
 
 use tidings_types::effect::Accepted;
 use tidings_types::layout::entry::stored_ms;
-use tidings_types::limits::READ_STEP_BYTES;
+use tidings_types::limits::READ_CHUNK_BYTES;
 use tidings_types::offset::LogIndex;
 
 use crate::checkpoint::{self, Checkpoint};
@@ -57,7 +57,7 @@ impl Reader {
         let last = entries.last().unwrap_or_default();
         let mut sections = SectionIndex::default();
         while next <= last {
-            let read = self.read_entries(next, READ_STEP_BYTES)?;
+            let read = self.read_entries(next, READ_CHUNK_BYTES)?;
             if read.first().is_none_or(|entry| entry.index != next) {
                 return Err(failed("the entries before its segment are purged"));
             }

@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use tidings_types::id::TopicId;
-use tidings_types::limits::READ_STEP_BYTES;
+use tidings_types::limits::READ_CHUNK_BYTES;
 use tidings_types::offset::Offset;
 
 use crate::archive_file::{self, ReadFrom};
@@ -43,11 +43,11 @@ impl Reader {
 
     /// Reads from whichever file has the event at `from` intact. The result is empty if no file has.
     fn read_any_copy(&self, topic: TopicId, from: Offset) -> Result<Vec<Block>, ReadError> {
-        if let Some(blocks) = unless_lost(self.read(topic, from, READ_STEP_BYTES))? {
+        if let Some(blocks) = unless_lost(self.read(topic, from, READ_CHUNK_BYTES))? {
             return Ok(blocks);
         }
         for name in self.files_with(topic, from) {
-            let read = || self.read_archive_file(name, ReadFrom::Offset(from), READ_STEP_BYTES);
+            let read = || self.read_archive_file(name, ReadFrom::Offset(from), READ_CHUNK_BYTES);
             if let Some(blocks) = unless_lost(self.filtered(from, read))? {
                 return Ok(blocks);
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tidings_types::id::{ClusterId, TopicId};
-use tidings_types::limits::READ_STEP_BYTES;
+use tidings_types::limits::READ_CHUNK_BYTES;
 use tidings_types::offset::{Offset, Position};
 
 use crate::archive_file::{self, ReadFrom};
@@ -103,7 +103,7 @@ impl Reader {
         let mut n_gaps = 0;
         let mut next = offsets.start;
         while next < offsets.end
-            && let Ok(blocks) = self.read(topic, next, READ_STEP_BYTES)
+            && let Ok(blocks) = self.read(topic, next, READ_CHUNK_BYTES)
             && let Some(last) = blocks.last()
         {
             for gap in blocks.iter().filter(|block| block.is_gap()) {

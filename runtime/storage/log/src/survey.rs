@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use tidings_types::layout::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
-use tidings_types::limits::{READ_STEP_BYTES, SEGMENT_HEADER_BYTES};
+use tidings_types::limits::{READ_CHUNK_BYTES, SEGMENT_HEADER_BYTES};
 use tidings_types::offset::{EntryId, LogIndex, Position};
 
 use crate::checkpoint::{self, Checkpoint, Origin};
@@ -227,7 +227,7 @@ impl Survey {
             let (_, &segment) = found.expect("every entry is in a segment");
             let frames = match reader.take().filter(|frames| frames.segment == segment) {
                 Some(frames) => frames,
-                None => Frames::new(segment, self.open(segment.number)?, READ_STEP_BYTES),
+                None => Frames::new(segment, self.open(segment.number)?, READ_CHUNK_BYTES),
             };
             let frame = reader.insert(frames).read(position);
             let frame = frame.map_err(failed("reading", segment.number))?;

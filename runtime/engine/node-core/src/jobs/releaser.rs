@@ -16,7 +16,7 @@ use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Event, RecordsBuilder};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
-use tidings_types::limits::{CANCELLED_STEP_EVENTS, ID_BYTES_MAX, SCHEDULED_STEP_BYTES};
+use tidings_types::limits::{CANCELLED_BATCH_EVENTS, ID_BYTES_MAX, SCHEDULED_BATCH_BYTES};
 use tidings_types::offset::LogIndex;
 use tidings_types::store::{StoreWrite, Table};
 
@@ -145,7 +145,7 @@ impl Job for Releaser {
     fn start(&mut self, cx: &JobContext<'_>, out: &mut JobOutput) {
         let wall_ms = cx.now.wall_ms;
         let is_due = self.next_ms.is_some_and(|next_ms| next_ms <= wall_ms);
-        let bytes_max = if is_due { SCHEDULED_STEP_BYTES.min(cx.append_bytes_max) } else { 0 };
+        let bytes_max = if is_due { SCHEDULED_BATCH_BYTES.min(cx.append_bytes_max) } else { 0 };
         let n_ready = self.cancellations.partition_point(|it| it.commit <= cx.state.applied());
         if bytes_max == 0 && n_ready == 0 {
             return;
@@ -157,7 +157,7 @@ impl Job for Releaser {
                 .partition(|(_, key)| key.at_ms <= wall_ms);
             self.next_ms = self.earliest.values().map(|key| key.at_ms).min();
         }
-        let ready = self.cancellations.iter().take(n_ready.min(CANCELLED_STEP_EVENTS));
+        let ready = self.cancellations.iter().take(n_ready.min(CANCELLED_BATCH_EVENTS));
         let ids = ready.map(|it| it.id.clone()).collect();
         self.read_at = cx.state.applied();
         let read = ScheduleRead { due, wall_ms, bytes_max, ids, turn: self.turn };

@@ -14,7 +14,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::limits::{CANCELLED_STEP_EVENTS, ENTRY_BYTES_MAX, SCHEDULED_STEP_EVENTS};
+use tidings_types::limits::{CANCELLED_BATCH_EVENTS, ENTRY_BYTES_MAX, SCHEDULED_BATCH_EVENTS};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{EntryId, Term};
 use tidings_types::seam::TurnTime;
@@ -246,18 +246,18 @@ fn large_events_fit_into_entries() {
 #[test]
 fn releases_and_cancellations_do_not_starve_each_other() {
     let mut leader = Leader::new();
-    for number in 0..2 * SCHEDULED_STEP_EVENTS {
+    for number in 0..2 * SCHEDULED_BATCH_EVENTS {
         leader.schedule(A, &format!("due-{number}"), 0);
     }
-    for number in 0..2 * CANCELLED_STEP_EVENTS as u64 {
+    for number in 0..2 * CANCELLED_BATCH_EVENTS as u64 {
         leader.schedule(A, &format!("later-{number}"), 1_000);
         leader.cancel(number, &format!("later-{number}"));
     }
     let replies = leader.turn();
-    assert_eq!(leader.appended.len(), SCHEDULED_STEP_EVENTS);
-    assert_eq!(replies.len(), CANCELLED_STEP_EVENTS);
+    assert_eq!(leader.appended.len(), SCHEDULED_BATCH_EVENTS);
+    assert_eq!(replies.len(), CANCELLED_BATCH_EVENTS);
     let replies = replies.into_iter().chain(leader.run_at(0));
-    assert!(replies.eq((0..2 * CANCELLED_STEP_EVENTS as u64).map(|token| cancelled(token, 1))));
+    assert!(replies.eq((0..2 * CANCELLED_BATCH_EVENTS as u64).map(|token| cancelled(token, 1))));
     leader.assert_empty();
 }
 
@@ -276,7 +276,7 @@ fn event_leaves_once() {
 #[test]
 fn cancellation_takes_all_events_of_its_id_and_none_of_another_topic() {
     let mut leader = Leader::new();
-    let n_events = CANCELLED_STEP_EVENTS + 3;
+    let n_events = CANCELLED_BATCH_EVENTS + 3;
     let mut records = RecordsBuilder::with_capacity(0);
     let event =
         NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 9, headers: b"", payload: b"" };
@@ -356,7 +356,7 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn due_events_take_turns_between_topics() {
-        let small = (5 * SCHEDULED_STEP_EVENTS, 0);
+        let small = (5 * SCHEDULED_BATCH_EVENTS, 0);
         let large = (5, 1_000_000);
         for ((n_events, n_bytes), other_bytes, n_steps) in
             [(small, 0, 1), (small, 1_040_000, 2), (large, 1_000_000, 2)]

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use tidings_store::{Store, StoreError};
 use tidings_types::id::GroupId;
 use tidings_types::layout::row::RowTimer;
-use tidings_types::limits::{ROW_READ_BYTES, STATE_BYTES_MAX, TIMER_STEP_BYTES, TIMER_STEP_EVENTS};
+use tidings_types::limits::{
+    ROW_READ_BYTES, STATE_BYTES_MAX, TIMER_BATCH_BYTES, TIMER_BATCH_EVENTS,
+};
 use tidings_types::ownership::Ownership;
 use tidings_types::store::{KeyRange, Table, successor};
 
@@ -32,7 +34,7 @@ pub enum StoreQuery {
         /// The store keys of the entries.
         entries: Vec<Bytes>,
     },
-    /// The first [`TIMER_STEP_EVENTS`] of the index of timers, as far as they are due at this wall time, and the
+    /// The first [`TIMER_BATCH_EVENTS`] of the index of timers, as far as they are due at this wall time, and the
     /// next timer if that is all of them.
     Timers {
         until_ms: u64,
@@ -126,7 +128,7 @@ fn read_timers(
         })
     };
     let mut page = loop {
-        let mut page = store.scan(table, &due, TIMER_STEP_EVENTS, TIMER_STEP_BYTES)?.value;
+        let mut page = store.scan(table, &due, TIMER_BATCH_EVENTS, TIMER_BATCH_BYTES)?.value;
         let next = page.rows.last().filter(|_| page.has_more).map(|(key, _)| successor(key));
         page.rows.retain(|(index_key, _)| !is_moving(index_key));
         match next.filter(|_| page.rows.is_empty()) {
@@ -136,7 +138,7 @@ fn read_timers(
     };
     if !page.has_more {
         let later = KeyRange { start: end, end: None };
-        page.rows.extend(store.scan(table, &later, 1, TIMER_STEP_BYTES)?.value.rows);
+        page.rows.extend(store.scan(table, &later, 1, TIMER_BATCH_BYTES)?.value.rows);
     }
     Ok(page.rows)
 }

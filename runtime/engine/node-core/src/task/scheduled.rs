@@ -12,7 +12,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::Event;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
-use tidings_types::limits::{CANCELLED_STEP_EVENTS, SCHEDULED_STEP_EVENTS};
+use tidings_types::limits::{CANCELLED_BATCH_EVENTS, SCHEDULED_BATCH_EVENTS};
 use tidings_types::name::CredentialName;
 use tidings_types::store::{KeyRange, Table};
 
@@ -86,7 +86,7 @@ impl ScheduledId {
         let mut rest = self.clone();
         let mut events = Vec::new();
         loop {
-            let page = rest.read_page(store, CANCELLED_STEP_EVENTS)?;
+            let page = rest.read_page(store, CANCELLED_BATCH_EVENTS)?;
             events.extend(page.events);
             match page.resume_at {
                 Some(key) if events.len() < n_max => rest.keys.start = key,
@@ -153,11 +153,11 @@ impl ScheduleRead {
         for id in &self.ids {
             let n_before = found.cancelled.len();
             // Only one page, so that the events of other publishers with this id cannot delay the due events.
-            let page = id.read_page(store, CANCELLED_STEP_EVENTS - n_before)?;
+            let page = id.read_page(store, CANCELLED_BATCH_EVENTS - n_before)?;
             found.cancelled.extend(page.events.into_iter().map(|event| (event.key, event)));
             found.n_cancelled.push((found.cancelled.len() - n_before) as u32);
             found.resume_at = page.resume_at;
-            if found.resume_at.is_some() || found.cancelled.len() >= CANCELLED_STEP_EVENTS {
+            if found.resume_at.is_some() || found.cancelled.len() >= CANCELLED_BATCH_EVENTS {
                 break;
             }
         }
@@ -181,7 +181,7 @@ impl Found {
         let mut n_bytes = 0;
         while let Some(&(topic, key)) = turns.front() {
             self.turn = topic;
-            let n_left = SCHEDULED_STEP_EVENTS - self.due.len();
+            let n_left = SCHEDULED_BATCH_EVENTS - self.due.len();
             if n_left == 0 || n_bytes >= bytes_max {
                 break;
             }

@@ -24,7 +24,7 @@ use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
-use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
+use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_CHUNK_BYTES};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tokio::time::sleep;
@@ -97,7 +97,7 @@ impl EventReader {
     ) -> Result<Option<T>, ReadError> {
         let mut next = from;
         loop {
-            let blocks = self.blocks(topic, next, READ_STEP_BYTES).await?;
+            let blocks = self.blocks(topic, next, READ_CHUNK_BYTES).await?;
             let Some(end) = blocks.last().map(Block::end) else { return Ok(None) };
             for stored in events_from(&blocks, next) {
                 if let Some(found) = each(stored) {

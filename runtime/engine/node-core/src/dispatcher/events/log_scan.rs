@@ -13,7 +13,7 @@ use tidings_types::effect::{Accepted, OffsetRange, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::{Event, Events, Records};
-use tidings_types::limits::READ_STEP_BYTES;
+use tidings_types::limits::READ_CHUNK_BYTES;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::CellFilter;
 
@@ -25,10 +25,10 @@ use crate::task::{EventRead, ReadResult};
 
 /// The maximum size of the fetched events of one group that are not scanned yet. Each subscription may exceed it by one
 /// read.
-const FETCHED_BYTES_MAX: usize = 8 * READ_STEP_BYTES;
+const FETCHED_BYTES_MAX: usize = 8 * READ_CHUNK_BYTES;
 /// The smallest size of a read. With smaller reads, a group with many topics would decompress each chunk of the archive
 /// many times.
-const READ_BYTES_MIN: usize = READ_STEP_BYTES / 8;
+const READ_BYTES_MIN: usize = READ_CHUNK_BYTES / 8;
 /// The maximum number of concurrent reads of one scan.
 const READS_IN_FLIGHT_MAX: usize = 8;
 /// Pause after a read that found nothing although there are events.
@@ -113,7 +113,7 @@ impl LogScan {
     /// Starts the reads that the scan waits for.
     pub(crate) fn request_reads(&mut self, turn: &mut TurnContext<'_>) {
         let max_bytes = (FETCHED_BYTES_MAX / self.subscriptions.len().max(1))
-            .clamp(READ_BYTES_MIN, READ_STEP_BYTES);
+            .clamp(READ_BYTES_MIN, READ_CHUNK_BYTES);
         for &topic in &self.behind {
             if self.n_reads_in_flight < READS_IN_FLIGHT_MAX
                 && let Some(subscription) = self.subscriptions.get_mut(&topic)

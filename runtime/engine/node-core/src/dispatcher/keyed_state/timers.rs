@@ -19,7 +19,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::headers::{self, HEX, KEY_ENCODING};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::RowTimer;
-use tidings_types::limits::TIMER_STEP_BYTES;
+use tidings_types::limits::TIMER_BATCH_BYTES;
 use tidings_types::ownership::Ownership;
 use tidings_types::timer::FiredTimer;
 
@@ -105,7 +105,7 @@ impl Timers {
             let (timer, key) =
                 RowTimer::parse_index_key(index_key.clone()).expect("the state machine wrote it");
             // The last timer tells when to read again, because the read may have stopped at its limit.
-            let must_wait = turn.wall_ms < timer.due_ms || records.n_bytes() >= TIMER_STEP_BYTES;
+            let must_wait = turn.wall_ms < timer.due_ms || records.n_bytes() >= TIMER_BATCH_BYTES;
             if must_wait || number == n_found {
                 self.note(timer.due_ms);
             }

@@ -17,7 +17,7 @@
 
 use tidings_log::Block;
 use tidings_types::layout::records::Event;
-use tidings_types::limits::{READ_AHEAD_EVENTS, READ_PAST_AFTER, READ_STEP_BYTES};
+use tidings_types::limits::{READ_AHEAD_EVENTS, READ_CHUNK_BYTES, READ_PAST_AFTER};
 use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 
@@ -140,7 +140,7 @@ impl Scheduler {
         let cache = &mut self.cache;
         cache.n_delivered += n_events;
         cache.delivered_bytes += n_bytes;
-        let bytes_max = (self.turn.budget.cache_bytes() / 2).max(READ_STEP_BYTES);
+        let bytes_max = (self.turn.budget.cache_bytes() / 2).max(READ_CHUNK_BYTES);
         if cache.n_delivered >= READ_AHEAD_EVENTS || cache.delivered_bytes >= bytes_max {
             if self.turn.now_ms < cache.turned_over_ms + millis(READ_PAST_AFTER) {
                 cache.flows_until_ms = self.turn.now_ms + millis(READ_PAST_AFTER);
@@ -268,7 +268,7 @@ impl Scheduler {
                         group: turn.group,
                         topic: from.topic,
                         from: from.offset,
-                        max_bytes: READ_STEP_BYTES,
+                        max_bytes: READ_CHUNK_BYTES,
                     });
                 }
             }
