@@ -170,8 +170,7 @@ pub(crate) fn erase_stateless<S: 'static, E: Received, C: EventCx<S>, R: 'static
     let erased = C::erase(Box::new(move |stored| {
         let event = E::from_stored(stored)?;
         Ok(Box::new(move |service, cx| {
-            let call = handler.call(downcast(service), event, cx);
-            Box::pin(async move { call.await.map(encode) })
+            Box::pin(async move { handler.call(downcast(service), event, cx).await.map(encode) })
         }))
     }));
     ErasedHandler::Single(ErasedSingle::Stateless(erased))
@@ -185,8 +184,9 @@ pub(crate) fn erase_stateful<S: Stateful, E: Received, C: PartOf<StateCx>, R: 's
         let event = E::from_stored(stored)?;
         Ok(Box::new(move |service, state, cx| {
             let event = event.in_call(cx);
-            let call = handler.call(downcast(service), downcast(state), event, C::of(cx));
-            Box::pin(async move { call.await.map(encode) })
+            Box::pin(async move {
+                handler.call(downcast(service), downcast(state), event, C::of(cx)).await.map(encode)
+            })
         }))
     });
     ErasedHandler::Single(ErasedSingle::Stateful(ErasedStateful {

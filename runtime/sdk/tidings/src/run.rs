@@ -37,10 +37,11 @@ pub(crate) async fn handle(
     };
     let mut cx = worker_context.new_cx(events, delivery, Emitted::default());
     let running = worker_context.started(&cx.metadata.delivery, events);
-    let prepared = worker_context.prepare_call(&cx.metadata, 1);
+    let mut prepared = worker_context.prepare_call(&cx.metadata, 1);
     let handled = prepared.run(call(service, &mut cx)).await;
     let handled = cx.conclude(handled);
-    let result = worker_context.result(events, &cx.metadata.delivery, cx.emitted, handled).await;
+    let result =
+        worker_context.result(events, &cx.metadata.delivery, &mut cx.emitted, handled).await;
     if let Some(running) = running {
         running.end(&result);
     }
@@ -117,7 +118,7 @@ pub(crate) async fn handle_batch(
         }
     }
     if let Some(first) = cx.item_outcomes.first() {
-        let prepared = worker_context.prepare_call(&first.metadata, batch.len());
+        let mut prepared = worker_context.prepare_call(&first.metadata, batch.len());
         let handled = match prepared.run((handler.call)(service, batch, &mut cx)).await {
             Ok(Some(replies)) => cx.set_replies(replies),
             Ok(None) => Ok(()),
@@ -146,7 +147,7 @@ async fn batch_results(
     let is_alone = outcomes.len() == 1;
     let mut results = Vec::with_capacity(outcomes.len());
     for outcome in outcomes {
-        let ItemOutcome { metadata, emitted, failure } = outcome;
+        let ItemOutcome { metadata, mut emitted, failure } = outcome;
         let handled = match (failure, &handled) {
             (Some(failure), _) => Err(failure),
             (None, Ok(())) => Ok(()),
@@ -157,7 +158,8 @@ async fn batch_results(
             // Each event is retried alone, where the failure keeps its meaning.
             (None, Err(all)) => Err(all.copy_for_retry()),
         };
-        results.push(worker_context.result(events, &metadata.delivery, emitted, handled).await);
+        results
+            .push(worker_context.result(events, &metadata.delivery, &mut emitted, handled).await);
     }
     results
 }

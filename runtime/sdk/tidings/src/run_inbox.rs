@@ -33,7 +33,8 @@ pub(crate) async fn handle(
     let mut cx = worker_context.new_cx(events, delivery, Emitted::default());
     let running = worker_context.started(&cx.delivery, events);
     let handled = run(service, handler, worker_context, events, &mut cx).await;
-    let result = worker_context.result(events, &cx.metadata.delivery, cx.emitted, handled).await;
+    let result =
+        worker_context.result(events, &cx.metadata.delivery, &mut cx.emitted, handled).await;
     if let Some(running) = running {
         running.end(&result);
     }
@@ -121,7 +122,7 @@ async fn call(
         let mut spans = worker_context.spans(&cx.delivery, 1);
         return spans.around(call(service, cx)).await.map(drop);
     }
-    let prepared = worker_context.prepare_call(&cx.metadata, 1);
+    let mut prepared = worker_context.prepare_call(&cx.metadata, 1);
     let handled = prepared.run(call(service, cx)).await;
     cx.conclude(handled)
 }

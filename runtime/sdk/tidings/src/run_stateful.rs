@@ -82,7 +82,7 @@ async fn handle_with_row(
     let entries = LazyEntries::begin(mem::take(&mut kept.entries));
     let mut cx = StateCx { cx, edits: RowEdits::default(), entries };
     let running = worker_context.started(&cx.metadata.delivery, events);
-    let prepared = worker_context.prepare_call(&cx.metadata, 1);
+    let mut prepared = worker_context.prepare_call(&cx.metadata, 1);
     let handled = prepared.run(call(service, &mut *loaded.value, &mut cx)).await;
     let handled = cx.conclude(handled);
     let mut problems = EntryProblems::default();

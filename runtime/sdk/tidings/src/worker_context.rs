@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::future::poll_fn;
+use std::mem;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -82,6 +83,7 @@ impl WorkerContext {
     }
 
     /// The context for one call of a handler or of a reaction.
+    #[inline]
     pub(crate) fn new_cx(
         &mut self,
         events: &WorkerEvents,
@@ -100,6 +102,7 @@ impl WorkerContext {
     }
 
     /// Prepares the call of a handler with `n_events`, which begin with `first`.
+    #[inline]
     pub(crate) fn prepare_call(&self, first: &Metadata, n_events: usize) -> PreparedCall<'_> {
         self.context.count_attempts(n_events);
         let call = || Call { context: Arc::clone(&self.context), first: first.clone(), n_events };
@@ -169,12 +172,12 @@ impl WorkerContext {
         &self,
         events: &WorkerEvents,
         delivery: &Delivery,
-        emitted: Emitted,
+        emitted: &mut Emitted,
         handled: Handled,
     ) -> DeliveryResult {
         let sealed = match handled {
             Ok(()) if emitted.is_unused() => return DeliveryResult::Done,
-            Ok(()) => emitted.seal(&self.context, delivery).await,
+            Ok(()) => mem::take(emitted).seal(&self.context, delivery).await,
             Err(failure) => Err(failure),
         };
         match sealed {
@@ -405,12 +408,14 @@ pub(crate) struct PreparedCall<'a> {
 }
 
 impl PreparedCall<'_> {
-    /// Runs the handler, and returns its value. There is none if the hook succeeds although the handler has not.
+    /// Runs the handler once, and returns its value. There is none if the hook succeeds although the handler has not.
+    ///
+    /// It borrows `self`, because an async function would copy an owned argument twice.
     pub(crate) async fn run<R: Send>(
-        mut self,
+        &mut self,
         handler: BoxFuture<'_, Handled<R>>,
     ) -> Handled<Option<R>> {
-        let Some((hook, call)) = self.hook else {
+        let Some((hook, call)) = self.hook.take() else {
             return self.spans.around(handler).await.map(Some);
         };
         let mut value = None;
