@@ -118,6 +118,8 @@ async def test_a_blocked_loop_is_not_blamed_on_the_node() -> None:
 
     async def answer(call: Call) -> tuple[int, Any]:
         time.sleep(4)
+        # The overdue timer must fire before the response arrives.
+        await asyncio.sleep(0.05)
         return STORED
 
     async with (
