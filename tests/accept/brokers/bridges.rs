@@ -357,7 +357,8 @@ mod release {
             let [bridge_in, bridge_out] = renew();
             let read = rate(&mut node, &bridge_in, "topics/orders", "/end", n_messages);
             let ack_floor = "/subscriptions/0/ack_floor";
-            let written = rate(&mut node, &bridge_out, "groups/bridge.out", ack_floor, n_messages);
+            let written =
+                rate(&mut node, &bridge_out, "services/bridge.out", ack_floor, n_messages);
             renew();
             let of_client = |action, place| {
                 route.broker.load(action, place, n_messages).json()["per_s"].as_f64().unwrap()
