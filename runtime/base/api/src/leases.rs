@@ -374,6 +374,11 @@ pub enum OutcomeKind {
     UnreadableState,
     /// A system that the handler needs is down. The event waits without a limit, and uses no attempt.
     Unavailable,
+    /// A step with a retry policy of its own waits for `delay_ms`. This uses no attempt, and has no wait limit.
+    StepRetry,
+    /// The handler did not handle a step's final failure. A stateful key pauses by default, and any other event becomes
+    /// a dead letter.
+    StepFailed,
     /// The node had no capacity for a step. The event waits without a limit, and uses no attempt.
     NoCapacity,
     /// The event was not started, and loses no attempt.

@@ -1,5 +1,7 @@
 //! Steps: the results that handlers record, and the requests with which consumers open and record them.
 
+use std::ops::Not;
+
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_types::name::TopicName;
@@ -7,6 +9,22 @@ use tidings_types::offset::Offset;
 use tidings_types::step::{Step, StepResult};
 
 use crate::fields::present;
+use crate::open_enum::open_enum;
+
+open_enum! {
+    /// Where a step stands. `succeeded`, `failed` and `cancelled` are final.
+    pub enum StepState {
+        Succeeded = "succeeded",
+        /// Its call failed fatally, or its retry policy is exhausted.
+        Failed = "failed",
+        /// Its event was cancelled first.
+        Cancelled = "cancelled",
+        /// A call has started, and its outcome is not recorded.
+        Running = "running",
+        /// Its latest call failed, and will be retried.
+        Retrying = "retrying",
+    }
+}
 
 /// A recorded step of an event.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -21,14 +39,32 @@ pub struct StepInfo {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,
-    /// The text of a step that has failed for good.
+    /// The text of its final or latest failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// When its call has started, in milliseconds since 1970.
+    /// When its latest call started, in milliseconds since 1970.
     pub started_ms: u64,
     pub duration_ms: u64,
     /// The attempt that has recorded it, counted from 1.
     pub attempt: u32,
+    pub state: StepState,
+    /// The number of its latest recorded call, from 1.
+    pub calls: u32,
+    /// The failed calls that count against the step's retry policy.
+    #[serde(default)]
+    pub failures: u32,
+    /// Whether a call timed out or was interrupted, so that it may have taken effect.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub outcome_unknown: bool,
+    /// When a call first failed, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing_since_ms: Option<u64>,
+    /// The earliest time for the next call of a `retrying` step that has a backoff of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_at_ms: Option<u64>,
+    /// Whether another step started after the handler saw this failure. A redrive then keeps the failure.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub handled: bool,
 }
 
 impl StepInfo {
@@ -38,11 +74,11 @@ impl StepInfo {
         let info = Self { input_hash, ..Self::without_result(step) };
         match &step.result {
             StepResult::Value(json) => Self { result: serde_json::from_slice(json).ok(), ..info },
-            StepResult::Failed(text) => Self { error: Some(text.clone()), ..info },
+            other => Self { error: other.error().map(str::to_owned), ..info },
         }
     }
 
-    /// Only the name, the times and the attempt of a step.
+    /// A step without its input hash, result and error text.
     pub fn without_result(step: &Step) -> Self {
         Self {
             name: step.name.clone(),
@@ -52,6 +88,19 @@ impl StepInfo {
             started_ms: step.started_ms,
             duration_ms: step.duration_ms,
             attempt: step.attempt,
+            state: match step.result {
+                StepResult::Value(_) => StepState::Succeeded,
+                StepResult::Failed(_) => StepState::Failed,
+                StepResult::Cancelled => StepState::Cancelled,
+                StepResult::Running { .. } => StepState::Running,
+                StepResult::Retrying(_) => StepState::Retrying,
+            },
+            calls: step.history.n_calls,
+            failures: step.history.n_failures,
+            outcome_unknown: step.history.is_outcome_unknown,
+            failing_since_ms: step.history.failing_since_ms,
+            retry_at_ms: step.history.retry_at_ms,
+            handled: step.history.is_handled,
         }
     }
 }
@@ -81,6 +130,12 @@ pub struct OpenStepsInfo {
     pub key_prefix: String,
     /// The steps, oldest first.
     pub steps: Vec<StepInfo>,
+    /// The cluster's time in milliseconds since 1970, for `retry_at_ms` and `failing_since_ms`.
+    pub now_ms: u64,
+    /// Whether the event is being cancelled. The next unfinished step is then recorded as `cancelled`, unless the
+    /// handler has seen a failure.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub cancelling: bool,
 }
 
 /// A step that the handler of a leased event has run.
@@ -95,7 +150,7 @@ pub struct RecordStepRequest {
     pub step: NewStep,
 }
 
-/// A step to record. It succeeded unless it has an `error`.
+/// A step to record. It replaces an earlier `running` or `retrying` record with its name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -109,12 +164,33 @@ pub struct NewStep {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,
-    /// The text of a step that has failed for good.
+    /// The text of its final or latest failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// When its call has started, in milliseconds since 1970.
+    /// When its latest call started, in milliseconds since 1970.
     pub started_ms: u64,
     pub duration_ms: u64,
+    /// The default is `failed` if there is an `error`, and otherwise `succeeded`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<StepState>,
+    /// The number of this call: one more than in the step's earlier record, or 1 if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub calls: Option<u32>,
+    /// The failed calls that count against the step's retry policy.
+    #[serde(default)]
+    pub failures: u32,
+    /// Whether a call timed out or was interrupted, so that it may have taken effect.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub outcome_unknown: bool,
+    /// When a call first failed, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing_since_ms: Option<u64>,
+    /// The earliest time for the next call of a `retrying` step that has a backoff of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_at_ms: Option<u64>,
+    /// Set this for a `running` step if the handler has seen a failure. It marks all recorded failures as `handled`.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub after_failure: bool,
 }
 
 /// The result of recording a step.

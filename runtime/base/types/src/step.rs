@@ -3,6 +3,8 @@
 //! The libraries of all languages compute [`input_hash`] and [`step_key`] in the same way, and other systems remember
 //! the keys. So neither of them, nor [`KeyPrefix`], may ever change.
 
+use std::mem;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -18,7 +20,7 @@ pub use crate::limits::{
 use crate::offset::TopicOffset;
 use crate::retry::RetryClass;
 
-/// A call of a handler that has ended, with its result.
+/// The journal's record of one step. It changes until the step [is finished](StepResult::is_finished).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// It is unique among the steps of an event.
@@ -26,20 +28,48 @@ pub struct Step {
     /// The [`input_hash`], if the handler has given the step an input.
     pub input_hash: Option<u64>,
     pub result: StepResult,
-    /// Wall time, in milliseconds since 1970.
+    /// When its latest call started, in milliseconds since 1970.
     pub started_ms: u64,
     pub duration_ms: u64,
     /// The attempt that has recorded it, from 1.
     pub attempt: u32,
+    pub history: StepHistory,
 }
 
-/// How the call of a step has ended.
+/// What a step's calls have added up to, across all attempts of its event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepHistory {
+    /// The number of the latest recorded call, from 1.
+    pub n_calls: u32,
+    /// The failed calls that count against the step's retry policy.
+    pub n_failures: u32,
+    /// When a call first failed, in milliseconds since 1970.
+    pub failing_since_ms: Option<u64>,
+    /// The earliest time for the next call, if the step has a backoff of its own.
+    pub retry_at_ms: Option<u64>,
+    /// Whether a call timed out or was interrupted, so that it may have taken effect.
+    pub is_outcome_unknown: bool,
+    /// Whether another step started after the handler saw this one fail. That step may be a compensation, so the
+    /// failure is never cleared.
+    pub is_handled: bool,
+}
+
+/// Where a step stands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StepResult {
     /// Its value, as JSON.
     Value(Bytes),
     /// The text of a final failure.
     Failed(String),
+    /// Its event was cancelled before the step finished.
+    Cancelled,
+    /// A call has started.
+    Running {
+        /// Whether the handler saw a failure first. Recording this marks all failures as handled.
+        is_after_failure: bool,
+    },
+    /// The latest call failed with this text, and will be retried.
+    Retrying(String),
 }
 
 /// The steps that an attempt finds when it opens them.
@@ -49,6 +79,8 @@ pub struct OpenSteps {
     pub key_prefix: String,
     /// The recorded steps, oldest first.
     pub steps: Vec<Step>,
+    /// Whether the event is being cancelled, so that its next step must fail.
+    pub is_cancelling: bool,
 }
 
 /// What a running attempt asks of the leader.
@@ -66,7 +98,7 @@ pub struct StepRequest {
 pub enum StepAction {
     /// Asks for the [`OpenSteps`], once the earlier events of the key are committed. It needs no entry in the log.
     Open { identity: EventIdentity },
-    /// Records a step, unless the event has one with this name.
+    /// Records a step, unless its name has a record that it does not [replace](Step::replaces).
     Record {
         step: Step,
         /// The size of the event, which shares a dead letter with its steps.
@@ -134,6 +166,38 @@ impl Step {
         STEP_OVERHEAD_BYTES + self.content_bytes()
     }
 
+    /// Whether this record replaces an earlier one with its name. Finished records are final, and a delayed copy of an
+    /// unfinished one changes nothing.
+    pub fn replaces(&self, earlier: &Self) -> bool {
+        if earlier.result.is_finished() {
+            return false;
+        }
+        if self.result.is_finished() || self.history.n_calls > earlier.history.n_calls {
+            return true;
+        }
+        self.history.n_calls == earlier.history.n_calls
+            && matches!(earlier.result, StepResult::Running { .. })
+            && matches!(self.result, StepResult::Retrying(_))
+    }
+
+    /// Restarts the step's retry policy for an operator's redrive, and clears its failure unless that was handled.
+    /// The record keeps its size.
+    pub fn redrive(&mut self) {
+        let error = match &mut self.result {
+            StepResult::Value(_) | StepResult::Cancelled => return,
+            StepResult::Failed(_) if self.history.is_handled => return,
+            StepResult::Failed(error) | StepResult::Retrying(error) => mem::take(error),
+            StepResult::Running { .. } => {
+                self.history.is_outcome_unknown = true;
+                String::new()
+            }
+        };
+        self.result = StepResult::Retrying(error);
+        self.history.n_failures = 0;
+        self.history.failing_since_ms = None;
+        self.history.retry_at_ms = None;
+    }
+
     /// Checks the sizes of its name and its result.
     ///
     /// # Errors
@@ -156,18 +220,33 @@ pub fn steps_bytes(steps: &[Step]) -> usize {
 }
 
 impl StepResult {
-    /// Whether it is a failure, or its value is JSON.
+    /// Whether handler code may see this outcome.
+    pub const fn is_finished(&self) -> bool {
+        matches!(self, Self::Value(_) | Self::Failed(_) | Self::Cancelled)
+    }
+
+    /// The text of the final or latest failure.
+    pub fn error(&self) -> Option<&str> {
+        match self {
+            Self::Failed(text) | Self::Retrying(text) => Some(text),
+            Self::Cancelled => Some("the event was cancelled"),
+            Self::Value(_) | Self::Running { .. } => None,
+        }
+    }
+
+    /// Whether its value, if it has one, is JSON.
     pub fn is_well_formed(&self) -> bool {
         match self {
             Self::Value(json) => serde_json::from_slice::<&RawValue>(json).is_ok(),
-            Self::Failed(_) => true,
+            Self::Failed(_) | Self::Cancelled | Self::Running { .. } | Self::Retrying(_) => true,
         }
     }
 
     fn as_bytes(&self) -> &[u8] {
         match self {
             Self::Value(json) => json,
-            Self::Failed(text) => text.as_bytes(),
+            Self::Failed(text) | Self::Retrying(text) => text.as_bytes(),
+            Self::Cancelled | Self::Running { .. } => &[],
         }
     }
 }
@@ -283,6 +362,11 @@ mod tests {
             started_ms: 2,
             duration_ms: 3,
             attempt: 4,
+            history: StepHistory {
+                failing_since_ms: Some(7),
+                retry_at_ms: Some(8),
+                ..StepHistory::default()
+            },
         };
         let n_bytes = step.n_bytes();
         let event = TopicOffset::new(crate::id::TopicId::new(1), crate::offset::Offset::ZERO);

@@ -23,6 +23,7 @@ pub mod error;
 
 pub mod retry;
 
+pub mod step_policy;
 pub mod supervision;
 
 pub mod cron;

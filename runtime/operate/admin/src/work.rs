@@ -44,7 +44,7 @@ impl Item {
     fn set_steps(&mut self, steps: &[Step]) {
         let listed = steps.iter().skip(steps.len().saturating_sub(LISTED_STEPS_MAX));
         self.info.steps = listed.map(step_times).collect();
-        self.info.recorded_steps = steps.len() as u32;
+        self.info.recorded_steps = steps.iter().filter(|it| it.result.is_finished()).count() as u32;
     }
 
     fn set_attempt(&mut self, attempt: &AttemptRecord) {

@@ -26,7 +26,7 @@ use tidings_types::layout::reply::{Reply, ticket_of};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::TopicOffset;
-use tidings_types::step::{Step, StepRecord, StepResult};
+use tidings_types::step::{Step, StepHistory, StepRecord, StepResult};
 use tidings_types::store::Table;
 use tidings_types::ticket::Ticket;
 use tidings_types::timer::FiredTimer;
@@ -338,6 +338,7 @@ impl Attempt<'_> {
                 started_ms: self.env.wall_ms(),
                 duration_ms: 1,
                 attempt: self.n_failures + 1,
+                history: StepHistory::default(),
             };
             let key_hash = self.event.key_hash;
             let event_bytes = self.event.encoded_bytes() as u32;

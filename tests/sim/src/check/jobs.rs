@@ -81,7 +81,7 @@ impl Jobs {
 mod tests {
     use tidings_types::id::{GroupId, TopicId};
     use tidings_types::offset::Offset;
-    use tidings_types::step::StepResult;
+    use tidings_types::step::{StepHistory, StepResult};
 
     use super::*;
 
@@ -93,6 +93,7 @@ mod tests {
             started_ms: 0,
             duration_ms: 0,
             attempt: 1,
+            history: StepHistory::default(),
         }
     }
 

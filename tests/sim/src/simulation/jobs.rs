@@ -14,7 +14,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::offset::TopicOffset;
-use tidings_types::step::{Step, StepAction, StepRequest, StepResult};
+use tidings_types::step::{Step, StepAction, StepHistory, StepRequest, StepResult};
 
 use crate::check::group_model::Place;
 use crate::event_queue::ProcessEvent;
@@ -103,6 +103,7 @@ impl Simulation {
             started_ms: self.now(at).wall_ms,
             duration_ms: takes_us / MS,
             attempt: delivery.attempt,
+            history: StepHistory::default(),
         };
         let event_bytes = delivery.event.encoded_bytes() as u32;
         let Some((job, _)) = self.job(at, key, run) else { return };

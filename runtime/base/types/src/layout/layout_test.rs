@@ -29,7 +29,7 @@ use crate::name::{GroupName, ScheduleName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term, TopicOffset};
 use crate::retention::{Retention, TopicRetention};
 use crate::schema::{RegisteredSchema, SchemaOwner};
-use crate::step::{Step, StepRecord, StepResult};
+use crate::step::{Step, StepHistory, StepRecord, StepResult};
 
 fn offset() -> impl Strategy<Value = Offset> {
     any::<u64>().prop_map(Offset::new)
@@ -369,7 +369,15 @@ fn step_records() -> impl Strategy<Value = Command> {
     (group(), topic(), offset(), content(), fields).prop_map(
         |(group, topic, offset, value, (name, input_hash, key_hash, attempt))| {
             let result = StepResult::Value(value.into());
-            let step = Step { name, input_hash, result, started_ms: 1, duration_ms: 2, attempt };
+            let step = Step {
+                name,
+                input_hash,
+                result,
+                started_ms: 1,
+                duration_ms: 2,
+                attempt,
+                history: StepHistory::default(),
+            };
             let event = TopicOffset { topic, offset };
             Command::RecordStep(StepRecord { group, event, key_hash, event_bytes: 3, step })
         },

@@ -96,8 +96,8 @@ impl StepLog {
         self.client(running).open(patience).await
     }
 
-    /// Commits a step, and returns the step of its name that counts. A new step makes this attempt the first one for
-    /// the retry policy.
+    /// Commits a step, and returns the step of its name that counts. A newly finished step makes this attempt the first
+    /// one for the retry policy.
     ///
     /// # Errors
     /// The step is not recorded, except perhaps after [`StepLogError::Unavailable`].
@@ -107,7 +107,10 @@ impl StepLog {
         let client = self.client(running);
         let step = Step { attempt: self.attempt, ..step };
         let earlier = client.record(step.clone(), patience).await?;
-        if client.is_renewed_by(earlier.as_ref()) && self.running().is_ok() {
+        if step.result.is_finished()
+            && client.is_renewed_by(earlier.as_ref())
+            && self.running().is_ok()
+        {
             self.parts.inbox.with_batches(|batches| batches.renew_attempts(self.event));
         }
         Ok(earlier.unwrap_or(step))

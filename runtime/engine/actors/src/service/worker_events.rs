@@ -365,6 +365,12 @@ impl WorkerEvents {
         DeliveryResult::Retry { after, class: FailureClass::RetryIn, message }
     }
 
+    /// Result of an attempt whose step waits for its backoff. The step's own policy limits these retries.
+    pub fn retry_step(after: Duration, message: String) -> DeliveryResult {
+        let after = after.clamp(RETRY_IN_MIN, RETRY_IN_MAX);
+        DeliveryResult::Retry { after, class: FailureClass::RetryIn, message }
+    }
+
     /// Result of an attempt that needs a system that is down. The event waits for as long as that takes.
     pub fn unavailable(delivery: &Delivery, message: String) -> DeliveryResult {
         let after = (delivery.failing_for / 2).clamp(OUTAGE_WAIT_MIN, OUTAGE_WAIT_MAX);

@@ -21,7 +21,7 @@ use tidings_types::name::ScheduleName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::seam::noise;
-use tidings_types::step::{Step, StepAction, StepRecord, StepRequest, StepResult};
+use tidings_types::step::{Step, StepAction, StepHistory, StepRecord, StepRequest, StepResult};
 
 use super::*;
 use crate::screening::Screened;
@@ -224,6 +224,7 @@ fn steps_are_json_of_an_own_group_and_never_bypass_the_leader() {
         started_ms: 1,
         duration_ms: 2,
         attempt: 1,
+        history: StepHistory::default(),
     };
     let request = |group, json| {
         let action = StepAction::Record { step: step(json), event_bytes: 9 };

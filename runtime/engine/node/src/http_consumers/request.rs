@@ -218,6 +218,8 @@ pub enum Outcome {
     Retry(String),
     /// The event comes again after this delay, and uses no attempt.
     RetryIn(Duration, String),
+    /// As `RetryIn`, but limited by a step's policy instead of the wait limit.
+    StepRetry(Duration, String),
     Timeout(String),
     /// The emitted events cannot be stored now.
     WaitForCapacity(String),
@@ -225,7 +227,7 @@ pub enum Outcome {
     Unavailable(String),
     DeadLetter(String),
     Undecodable(String),
-    /// The state, an emitted event or the reply can never be stored.
+    /// The state, an emitted event or the reply can never be stored, or a step's failure was not handled.
     Unstorable(String),
     UnreadableState(String),
     /// The event was not started, and is delivered again without a failed attempt.

@@ -96,8 +96,9 @@ impl Leases {
     ) -> Result<Option<Step>, LeaseError> {
         let client = self.step_client(event, StepPurpose::Record, holder).await?;
         let _waiting = self.step_requests.admit(RequestKey::new(event, Some(step.name.clone())))?;
+        let is_finished = step.result.is_finished();
         let earlier = self.unless_handed_over(event, client.record(step, PATIENCE).await).await?;
-        if client.is_renewed_by(earlier.as_ref()) {
+        if is_finished && client.is_renewed_by(earlier.as_ref()) {
             // The step is recorded even if the lease has ended meanwhile, and then no outcome needs the renewal.
             let _ = self.step_client(event, StepPurpose::RenewAttempts, holder).await;
         }

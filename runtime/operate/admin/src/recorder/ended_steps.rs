@@ -69,6 +69,8 @@ pub(crate) fn without_result(step: &Step) -> Step {
     let result = match step.result {
         StepResult::Value(_) => StepResult::Value(Bytes::from_static(b"null")),
         StepResult::Failed(_) => StepResult::Failed("failed".to_owned()),
+        StepResult::Retrying(_) => StepResult::Retrying("failed".to_owned()),
+        StepResult::Cancelled | StepResult::Running { .. } => step.result.clone(),
     };
     Step { name: step.name.clone(), input_hash: None, result, ..*step }
 }
@@ -77,6 +79,8 @@ pub(crate) fn without_result(step: &Step) -> Step {
 mod tests {
     use tidings_types::id::TopicId;
     use tidings_types::offset::Offset;
+
+    use tidings_types::step::StepHistory;
 
     use super::*;
 
@@ -92,6 +96,7 @@ mod tests {
             started_ms: 1,
             duration_ms: 2,
             attempt: 1,
+            history: StepHistory::default(),
         };
         let steps = vec![step; 1_000];
         (0..100).for_each(|offset| ended.record(group, event(offset), &steps));

@@ -209,7 +209,8 @@ fn check_fields(
     let state = value_or_null("state", body.state.as_deref(), body.state_is_null)?;
     let mistakes = [
         (
-            body.delay_ms.is_some() && body.outcome != OutcomeKind::Retry,
+            body.delay_ms.is_some()
+                && !matches!(body.outcome, OutcomeKind::Retry | OutcomeKind::StepRetry),
             "only a retry can have delay_ms",
         ),
         (
@@ -268,10 +269,13 @@ fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outco
         (OutcomeKind::Skip, _) => Outcome::Skip(error()),
         (OutcomeKind::Retry, None) => Outcome::Retry(error()),
         (OutcomeKind::Retry, Some(ms)) => Outcome::RetryIn(Duration::from_millis(ms), error()),
+        (OutcomeKind::StepRetry, ms) => {
+            Outcome::StepRetry(Duration::from_millis(ms.unwrap_or_default()), error())
+        }
         (OutcomeKind::Timeout, _) => Outcome::Timeout(error()),
         (OutcomeKind::DeadLetter, _) => Outcome::DeadLetter(error()),
         (OutcomeKind::Undecodable, _) => Outcome::Undecodable(error()),
-        (OutcomeKind::Unstorable, _) => Outcome::Unstorable(error()),
+        (OutcomeKind::Unstorable | OutcomeKind::StepFailed, _) => Outcome::Unstorable(error()),
         (OutcomeKind::UnreadableState, _) => Outcome::UnreadableState(error()),
         (OutcomeKind::Unavailable, _) => Outcome::Unavailable(error()),
         (OutcomeKind::NoCapacity, _) => Outcome::WaitForCapacity(error()),

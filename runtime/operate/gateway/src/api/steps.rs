@@ -3,9 +3,10 @@
 use tidings_api::routes::{OpenSteps, RecordStep};
 use tidings_api::{
     NewStep, OpenStepsInfo, OpenStepsRequest, RecordStepRequest, RecordedStepInfo, StepInfo,
+    StepState,
 };
 use tidings_node::http_consumers::{LeaseId, LeasedEventRef};
-use tidings_types::step::{STEP_NAME_BYTES_MAX, Step, StepResult};
+use tidings_types::step::{STEP_NAME_BYTES_MAX, Step, StepHistory, StepResult};
 
 use crate::api::reports::into_bytes;
 use crate::api::{Api, ApiResult, Call, ok_cleared};
@@ -24,7 +25,13 @@ pub(crate) async fn open(api: Api, call: Call<OpenSteps>) -> ApiResult<OpenSteps
     let event = LeasedEventRef { lease, topic, offset };
     let opened = api.leases().open_steps(&event, caller.secret()).await?;
     let steps = opened.steps.iter().map(StepInfo::new).collect();
-    ok_cleared(clearance, &OpenStepsInfo { key_prefix: opened.key_prefix, steps })
+    let info = OpenStepsInfo {
+        key_prefix: opened.key_prefix,
+        steps,
+        now_ms: api.handle().wall_ms(),
+        cancelling: opened.is_cancelling,
+    };
+    ok_cleared(clearance, &info)
 }
 
 pub(crate) async fn record(api: Api, call: Call<RecordStep>) -> ApiResult<RecordedStepInfo> {
@@ -41,16 +48,38 @@ pub(crate) async fn record(api: Api, call: Call<RecordStep>) -> ApiResult<Record
 
 /// The step of a request. The leader sets its attempt.
 fn parse_step(step: NewStep) -> Result<Step, Problem> {
-    let NewStep { name, input_hash, result, error, started_ms, duration_ms } = step;
+    let NewStep { name, input_hash, result, error, started_ms, duration_ms, state, .. } = step;
     within("the length of the step's name", name.len() as u64, 1..=STEP_NAME_BYTES_MAX as u64)?;
-    let result = match (result, error) {
-        (Some(json), None) => StepResult::Value(into_bytes(json)),
-        (None, Some(text)) => StepResult::Failed(text),
-        (None, None) => StepResult::Value("null".into()),
-        (Some(_), Some(_)) => return Err(wrong("a step cannot have both result and error")),
+    if step.after_failure && state != Some(StepState::Running) {
+        return Err(wrong("only a running step can have after_failure"));
+    }
+    let result = match (state, result, error) {
+        (_, Some(_), Some(_)) => return Err(wrong("a step cannot have both result and error")),
+        (None | Some(StepState::Succeeded), json, None) => {
+            StepResult::Value(json.map_or_else(|| "null".into(), into_bytes))
+        }
+        (None | Some(StepState::Failed), None, Some(text)) => StepResult::Failed(text),
+        (Some(StepState::Retrying), None, Some(text)) => StepResult::Retrying(text),
+        (Some(StepState::Cancelled), None, _) => StepResult::Cancelled,
+        (Some(StepState::Running), None, _) => {
+            StepResult::Running { is_after_failure: step.after_failure }
+        }
+        (Some(_), ..) => {
+            return Err(wrong(
+                "a step must be succeeded with a result, failed or retrying with an error, running, or cancelled",
+            ));
+        }
+    };
+    let history = StepHistory {
+        n_calls: step.calls.unwrap_or(1),
+        n_failures: step.failures,
+        failing_since_ms: step.failing_since_ms,
+        retry_at_ms: step.retry_at_ms,
+        is_outcome_unknown: step.outcome_unknown,
+        is_handled: false,
     };
     let input_hash = input_hash.as_deref().map(parse_hash).transpose()?;
-    Ok(Step { name, input_hash, result, started_ms, duration_ms, attempt: 0 })
+    Ok(Step { name, input_hash, result, started_ms, duration_ms, attempt: 0, history })
 }
 
 fn parse_hash(text: &str) -> Result<u64, Problem> {
@@ -73,7 +102,7 @@ mod tests {
         let step = parsed(r#""input_hash": "00000000000000ff", "result": null"#).unwrap();
         assert_eq!(
             serde_json::to_string(&StepInfo::new(&step)).unwrap(),
-            r#"{"name":"a","input_hash":"00000000000000ff","result":null,"started_ms":1,"duration_ms":2,"attempt":0}"#
+            r#"{"name":"a","input_hash":"00000000000000ff","result":null,"started_ms":1,"duration_ms":2,"attempt":0,"state":"succeeded","calls":1,"failures":0}"#
         );
     }
 
@@ -81,6 +110,10 @@ mod tests {
     fn a_step_has_one_result_and_a_whole_hash() {
         for bad in [
             r#""result": 1, "error": "declined""#,
+            r#""result": 1, "state": "running""#,
+            r#""state": "retrying""#,
+            r#""state": "asleep""#,
+            r#""result": 1, "after_failure": true"#,
             r#""result": 1, "input_hash": "ff""#,
             r#""result": 1, "input_hash": "+0000000000000ff""#,
         ] {

@@ -155,6 +155,7 @@ pub(crate) fn redrive(
         for step in mem::take(&mut row.steps) {
             found.steps.add(event, key_hash, step, &mut state.quota);
         }
+        found.steps.redrive(event);
         let dead_letter = dead_letters.redrive(row, &mut state.quota);
         effects.push(Effect::Redriven { group, dead_letter });
     }

@@ -20,7 +20,7 @@ use std::ops::Range;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
-use tidings_types::step::StepRecord;
+use tidings_types::step::{StepRecord, StepResult};
 
 use crate::state::StateMachine;
 use crate::state::groups::table::group_mut;
@@ -36,8 +36,14 @@ pub(crate) fn record_step(
     }
     let StepRecord { group, event, key_hash, step, .. } = record;
     let found = group_mut(&mut state.groups, group)?;
+    if matches!(step.result, StepResult::Running { is_after_failure: true }) {
+        found.steps.mark_failures_handled(event);
+    }
+    let is_progress = step.result.is_finished();
     found.steps.add(event, key_hash, step, &mut state.quota);
-    if let Some(failures) = found.renew_attempts(event, state.ts_ms, &mut state.quota) {
+    if is_progress
+        && let Some(failures) = found.renew_attempts(event, state.ts_ms, &mut state.quota)
+    {
         effects.push(Effect::AttemptsRenewed { group, event, failures });
     }
     Ok(CommandReply::StepRecorded { earlier: None })

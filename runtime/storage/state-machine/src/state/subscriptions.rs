@@ -56,8 +56,16 @@ pub(crate) fn retry_now(
 ) -> Result<u32, Refused> {
     let found = group_mut(&mut state.groups, group)?;
     let mut n_retried = 0;
-    for &TopicOffset { topic, offset } in events {
+    for &event in events {
+        let TopicOffset { topic, offset } = event;
+        let was_paused = found.failed(topic, offset).is_some_and(|failed| failed.is_paused());
         if found.retry_now(topic, offset) {
+            // Unless the event was paused, an attempt may be acting on a step's failure right now.
+            if was_paused {
+                found.steps.redrive(event);
+            } else {
+                found.steps.skip_backoff(event);
+            }
             effects.push(Effect::RetryNow { group, topic, offset });
             n_retried += 1;
         }

@@ -11,7 +11,7 @@ use tidings::api::routes::{
 };
 use tidings::api::{
     DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, DiscardInfo, EventRef,
-    NewPayload, RedriveInfo, StepInfo, StepsChoice,
+    NewPayload, RedriveInfo, StepInfo, StepState, StepsChoice,
 };
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -265,7 +265,11 @@ fn show(dead_letter: &DeadLetterInfo) -> String {
 
 fn step_line(step: &StepInfo) -> String {
     let StepInfo { name, result, error, duration_ms, attempt, .. } = step;
+    if step.state == StepState::Running {
+        return format!("step {name} of attempt {attempt} started, and its outcome is unknown");
+    }
     let (verb, text) = match error {
+        Some(error) if step.handled => ("was handled after failing with", error.as_str()),
         Some(error) => ("failed with", error.as_str()),
         None => ("returned", result.as_ref().map_or("", |json| json.get())),
     };

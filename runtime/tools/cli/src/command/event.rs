@@ -7,8 +7,8 @@ use serde::Serialize;
 use tidings::api::routes::{ShowChain, ShowEvent, ShowEventAt};
 use tidings::api::{
     AttemptInfo, AttemptOutcome, ChainInfo, ChainQuery, DeliveryHistoryInfo, DeliveryState,
-    DuplicateInfo, EventRef, HistoryQuery, IdQuery, ServiceDeliveryInfo, StepInfo, printable,
-    time_text,
+    DuplicateInfo, EventRef, HistoryQuery, IdQuery, ServiceDeliveryInfo, StepInfo, StepState,
+    printable, time_text,
 };
 use tidings_client::ClientError;
 use tidings_client::NodeClient;
@@ -188,6 +188,11 @@ fn step_line(step: &StepInfo) -> String {
     let at = time_text(step.started_ms);
     let time = duration(Duration::from_millis(step.duration_ms));
     let end = match (&step.error, &step.result) {
+        _ if step.state == StepState::Running => "started".to_owned(),
+        _ if step.state == StepState::Cancelled => "cancelled".to_owned(),
+        (Some(error), _) if step.state == StepState::Retrying => {
+            format!("retrying: {}", excerpt(error))
+        }
         (Some(error), _) => format!("failed in {time}: {}", excerpt(error)),
         (None, Some(result)) => format!("done in {time}: {}", excerpt(result.get())),
         (None, None) => format!("done in {time}"),

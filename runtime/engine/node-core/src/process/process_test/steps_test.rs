@@ -6,7 +6,9 @@ use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResul
 use tidings_core::{CommandFailure, CommandResult, Input, Output, member};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::GroupId;
-use tidings_types::step::{EventIdentity, Step, StepAction, StepRefused, StepRequest, StepResult};
+use tidings_types::step::{
+    EventIdentity, Step, StepAction, StepHistory, StepRefused, StepRequest, StepResult,
+};
 
 use super::{Node, PEER, WORKER};
 use crate::dispatcher::AttemptState;
@@ -61,6 +63,7 @@ fn record() -> StepAction {
         started_ms: 1,
         duration_ms: 2,
         attempt: 1,
+        history: StepHistory::default(),
     };
     StepAction::Record { step, event_bytes: 9 }
 }

@@ -14,7 +14,7 @@ use tidings_types::limits::GROUP_CANCELLATIONS_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::retention::Retention;
-use tidings_types::step::{Step, StepRecord, StepRefused, StepResult};
+use tidings_types::step::{Step, StepHistory, StepRecord, StepRefused, StepResult};
 
 use crate::naive_test::records;
 use crate::support_test::{
@@ -67,6 +67,7 @@ fn charge(offset: u64) -> StepRecord {
         started_ms: 1,
         duration_ms: 2,
         attempt: 1,
+        history: StepHistory::default(),
     };
     StepRecord { group: GROUP, event: at(offset), key_hash: 7, event_bytes: 9, step }
 }

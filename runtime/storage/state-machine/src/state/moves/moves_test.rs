@@ -39,7 +39,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::ownership::Role;
 use tidings_types::retention::TopicRetention;
-use tidings_types::step::{Step, StepRecord, StepResult};
+use tidings_types::step::{Step, StepHistory, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
 use tidings_types::version::ClusterVersion;
 
@@ -192,8 +192,15 @@ impl TestCell {
     fn record_step(&mut self, event: TopicOffset) {
         let result = StepResult::Value("1".into());
         let name = "pay".to_owned();
-        let step =
-            Step { name, input_hash: None, result, started_ms: 0, duration_ms: 0, attempt: 1 };
+        let step = Step {
+            name,
+            input_hash: None,
+            result,
+            started_ms: 0,
+            duration_ms: 0,
+            attempt: 1,
+            history: StepHistory::default(),
+        };
         let record = StepRecord { group: GROUP, event, key_hash: 0, event_bytes: 0, step };
         self.run(Command::RecordStep(record)).unwrap();
     }

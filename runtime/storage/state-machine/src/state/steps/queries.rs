@@ -106,10 +106,10 @@ impl<'a> StepQueries<'a> {
             event: published.as_ref().map_or(identity, event_identity),
             discarded_ms: found.dead_letters.steps_discarded_ms(event),
         };
-        Ok(OpenSteps { key_prefix: prefix.text(), steps })
+        Ok(OpenSteps { key_prefix: prefix.text(), steps, is_cancelling: false })
     }
 
-    /// Checks that a step can be recorded now. Returns the reply if its event has a step with this name already.
+    /// Checks that a step can be recorded now. Returns the reply if an earlier record with its name stands.
     ///
     /// # Errors
     /// If the event is settled, or the step exceeds a limit.
@@ -117,20 +117,25 @@ impl<'a> StepQueries<'a> {
         let &StepRecord { group, event, event_bytes, ref step, .. } = record;
         let found = self.unsettled_in(group, event)?;
         let steps = found.steps.of(event);
-        if let Some(first) = steps.iter().find(|it| it.name == step.name) {
+        let replaced = steps.iter().find(|it| it.name == step.name);
+        if let Some(first) = replaced
+            && !step.replaces(first)
+        {
             let earlier = (first != step).then(|| Box::new(first.clone()));
             return Ok(Some(CommandReply::StepRecorded { earlier }));
         }
         step.check()?;
-        if steps.len() >= EVENT_STEPS_MAX {
+        let n_steps = steps.len() + usize::from(replaced.is_none());
+        if n_steps > EVENT_STEPS_MAX {
             return Err(StepRefused::TooMany);
         }
         // The event may become a dead letter, which one command must be able to carry.
         let event_bytes = found.dead_letters.redriven_bytes_of(event).max(event_bytes as usize);
-        let other_bytes = event_bytes + (steps.len() + 1) * STEP_OVERHEAD_BYTES;
+        let other_bytes = event_bytes + n_steps * STEP_OVERHEAD_BYTES;
         let n_bytes_max =
             EVENT_STEPS_BYTES_MAX.min(EVENT_WITH_STEPS_BYTES_MAX.saturating_sub(other_bytes));
-        let n_bytes: usize = steps.iter().chain([step]).map(Step::content_bytes).sum();
+        let others = steps.iter().filter(|it| it.name != step.name);
+        let n_bytes: usize = others.chain([step]).map(Step::content_bytes).sum();
         if n_bytes > n_bytes_max {
             let n_bytes_max = n_bytes_max as u64;
             return Err(StepRefused::TooLarge { n_bytes: n_bytes as u64, n_bytes_max });

@@ -14,7 +14,7 @@ use tidings_types::limits::{
     DEAD_LETTER_BYTES_MAX, EVENT_BYTES_MAX, EVENT_STEPS_MAX, STEP_RESULT_BYTES_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
-use tidings_types::step::{OpenSteps, Step, StepRecord, StepRefused, StepResult};
+use tidings_types::step::{OpenSteps, Step, StepHistory, StepRecord, StepRefused, StepResult};
 
 use crate::state::subscriptions::queries::EventState;
 use crate::state::{StateMachine, steps};
@@ -39,6 +39,7 @@ fn step(name: &str, n_bytes: usize) -> Step {
         started_ms: 1,
         duration_ms: 2,
         attempt: 1,
+        history: StepHistory::default(),
     }
 }
 
@@ -266,4 +267,61 @@ fn a_lack_of_capacity_stops_new_events_first_and_never_all_events() {
 
     ack(&mut state, 0, offset as u32);
     assert!(open(&state, offset, b"1").is_ok());
+}
+
+/// The record of a step's `n_calls`th call.
+fn call(name: &str, n_calls: u32, result: StepResult) -> Step {
+    Step { result, history: StepHistory { n_calls, ..StepHistory::default() }, ..step(name, 0) }
+}
+
+#[test]
+fn an_unfinished_record_only_moves_forward() {
+    let mut state = with_events(1);
+    let running = StepResult::Running { is_after_failure: false };
+    let records = [
+        call("ship", 1, running.clone()),
+        call("ship", 1, StepResult::Retrying("503".to_owned())),
+        call("ship", 2, running),
+        call("ship", 2, StepResult::Failed("404".to_owned())),
+    ];
+    for (idx, latest) in records.iter().enumerate() {
+        assert_eq!(record(&mut state, 0, latest.clone()), NEW);
+        for delayed in &records[..idx] {
+            let earlier = Some(Box::new(latest.clone()));
+            let reply = record(&mut state, 0, delayed.clone());
+            assert_eq!(reply, Ok(CommandReply::StepRecorded { earlier }));
+        }
+        assert_eq!(state.steps().of_event(GROUP, at(0)).len(), 1);
+        assert_survives_a_checkpoint(&state);
+    }
+}
+
+#[test]
+fn retrying_a_paused_event_clears_only_failures_that_no_step_followed() {
+    let failed = StepResult::Failed("401".to_owned());
+    let retrying = StepResult::Retrying("401".to_owned());
+    for (next, refund) in [(NextAttempt::Paused, &retrying), (NextAttempt::At(1 << 50), &failed)] {
+        let mut state = with_events(1);
+        for step in [
+            call("ship", 1, failed.clone()),
+            call("refund", 1, StepResult::Running { is_after_failure: true }),
+            call("refund", 1, failed.clone()),
+        ] {
+            assert_eq!(record(&mut state, 0, step), NEW);
+        }
+        let attempt = FailedAttempt {
+            offset: Offset::ZERO,
+            epoch: GroupEpoch::FIRST,
+            class: FailureClass::Error,
+            is_counted: true,
+            next,
+            message: String::new(),
+        };
+        apply(&mut state, SectionKind::Acks, &acks(Vec::new(), vec![attempt]));
+        let retry = Command::RetryNow { group: GROUP, events: vec![at(0)] };
+        assert_eq!(command(&mut state, retry), Ok(CommandReply::Retried(1)));
+        let steps = state.steps().of_event(GROUP, at(0));
+        assert_eq!([&steps[0].result, &steps[1].result], [&failed, refund]);
+        assert_survives_a_checkpoint(&state);
+    }
 }

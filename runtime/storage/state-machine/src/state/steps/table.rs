@@ -16,7 +16,7 @@ use tidings_types::limits::{
     ALL_STEPS_BYTES_MAX, STEP_NAME_BYTES_MAX, STEP_OVERHEAD_BYTES, STEP_RESULT_BYTES_MAX,
 };
 use tidings_types::offset::TopicOffset;
-use tidings_types::step::{Step, steps_bytes};
+use tidings_types::step::{Step, StepResult, steps_bytes};
 
 use crate::state::groups::quota::Quota;
 
@@ -116,18 +116,52 @@ impl StepTable {
         self.by_size.last().is_none_or(|&(n_bytes, _)| n_bytes <= steps_bytes(self.of(event)))
     }
 
-    /// Adds a step.
+    /// Adds a step, or replaces the record with its name.
     ///
     /// # Panics
     /// If the memory of all groups has no capacity for it.
     pub(crate) fn add(&mut self, event: TopicOffset, key_hash: u64, step: Step, quota: &mut Quota) {
-        assert!(quota.reserve_steps(step.n_bytes()), "checked by the caller");
-        self.n_bytes += step.n_bytes();
-        let n_bytes_before = steps_bytes(self.of(event));
-        self.by_size.remove(&(n_bytes_before, event));
-        self.by_size.insert((n_bytes_before + step.n_bytes(), event));
-        let without_steps = || Arc::new(EventSteps { key_hash, steps: Vec::new() });
-        Arc::make_mut(self.events.entry(event).or_insert_with(without_steps)).steps.push(step);
+        let mut steps = self.take(event, quota);
+        match steps.iter_mut().find(|earlier| earlier.name == step.name) {
+            Some(earlier) => *earlier = step,
+            None => steps.push(step),
+        }
+        let n_bytes = steps_bytes(&steps);
+        assert!(quota.reserve_steps(n_bytes), "checked by the caller");
+        self.n_bytes += n_bytes;
+        self.by_size.insert((n_bytes, event));
+        self.events.insert(event, Arc::new(EventSteps { key_hash, steps }));
+    }
+
+    /// Makes an event's failures permanent, because a compensation may be starting.
+    pub(crate) fn mark_failures_handled(&mut self, event: TopicOffset) {
+        for step in self.of_mut(event) {
+            if matches!(step.result, StepResult::Failed(_) | StepResult::Cancelled) {
+                step.history.is_handled = true;
+            }
+        }
+    }
+
+    /// Applies [`Step::redrive`] to an event's steps. No attempt may be running.
+    pub(crate) fn redrive(&mut self, event: TopicOffset) {
+        for step in self.of_mut(event) {
+            step.redrive();
+        }
+    }
+
+    /// Lets an event's steps be called again without waiting for their backoff.
+    pub(crate) fn skip_backoff(&mut self, event: TopicOffset) {
+        for step in self.of_mut(event) {
+            step.history.retry_at_ms = None;
+        }
+    }
+
+    /// An event's steps, for changes that keep their size.
+    fn of_mut(&mut self, event: TopicOffset) -> &mut [Step] {
+        match self.events.get_mut(&event) {
+            Some(found) => &mut Arc::make_mut(found).steps,
+            None => &mut [],
+        }
     }
 
     /// Removes the steps of an event, and returns them.
