@@ -8,7 +8,7 @@ use tidings_types::id::{GroupId, TopicId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::entries::MapEntry;
 use tidings_types::offset::Offset;
-use tidings_types::step::StepAction;
+use tidings_types::step::{Step, StepAction, StepResult};
 
 /// A worker, by its group and number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,6 +74,19 @@ pub(crate) struct Job {
     pub(crate) n_confirmed: usize,
     /// The request that it sends next, or that has no reply yet.
     pub(crate) request: Option<StepAction>,
+    /// The failures that the handler has seen, and that no step has followed yet.
+    pub(crate) unhandled: Vec<Step>,
+    /// A call number above those of all earlier attempts.
+    pub(crate) n_calls: u32,
+}
+
+impl Job {
+    /// Shows a recorded step to the handler.
+    pub(crate) fn see(&mut self, step: &Step) {
+        if matches!(step.result, StepResult::Failed(_)) && !step.history.is_handled {
+            self.unhandled.push(step.clone());
+        }
+    }
 }
 
 /// One use of the maps of a key by a handler. A read has what the handler has found.

@@ -13,6 +13,7 @@ use tidings_actors::telemetry::handler_journal::HandlerJournal;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 
+use crate::active_steps::StopSignal;
 use crate::actor::ChildActor;
 use crate::publish::Publisher;
 use crate::step_probe::StepProbe;
@@ -34,6 +35,9 @@ pub struct ServiceContext {
     propagated: Arc<[&'static str]>,
     /// For each type of requests whose answers have a handler, the place of that handler in the plan.
     answer_handlers: Arc<BTreeMap<&'static str, usize>>,
+    /// Whether the plan lets callers cancel some of its events.
+    pub(crate) has_cancellable_handler: bool,
+    pub(crate) stop_signal: Arc<StopSignal>,
 }
 
 /// The means by which tests observe handlers.
@@ -58,6 +62,8 @@ impl ServiceContext {
             progress: context.progress.clone(),
             propagated: Arc::default(),
             answer_handlers: Arc::default(),
+            has_cancellable_handler: false,
+            stop_signal: Arc::default(),
         }
     }
 

@@ -256,8 +256,10 @@ impl DbCx {
     /// tidings commits the transaction if the handler returns `Ok(())`, and otherwise rolls it back. A statement
     /// `commit` fails. Any SQL error fails the attempt, even if the handler ignores it, unless the handler rolls back
     /// to a savepoint.
-    pub fn db(&self) -> &tokio_postgres::Client {
-        self.transaction.client()
+    ///
+    /// Using it inside a [step](crate::step) fails the attempt, because the step would commit without the transaction.
+    pub fn db(&self) -> &Transaction {
+        &self.transaction
     }
 }
 

@@ -78,11 +78,13 @@ pub struct Failure {
 pub(crate) enum FailureAction {
     Retry,
     RetryIn(Duration),
+    /// A step waits for its backoff, within the limits of its own policy.
+    RetryStep(Duration),
     /// A topic takes no more events for now. That is no fault of the event, so it waits without a limit.
     WaitForCapacity,
     Unavailable,
     Fatal,
-    /// tidings refuses the result of the handler. Unlike after `Fatal`, the plan may choose to pause the key.
+    /// tidings rejects the handler's result, or a step's failure was not handled. Unlike after `Fatal`, the key may pause.
     Unstorable,
     Skip,
 }
@@ -127,24 +129,23 @@ impl Failure {
         Self { action: FailureAction::Skip, ..reason.into_failure() }
     }
 
-    /// Whether the event becomes a dead letter at once.
+    /// Whether the event is not retried: it becomes a dead letter, or pauses its key.
     pub const fn is_fatal(&self) -> bool {
         matches!(self.action, FailureAction::Fatal | FailureAction::Unstorable)
     }
 
-    /// The recorded failure of a step, if this is one. A handler that goes on after it needs no other check: each other
-    /// failure of a step should end the attempt. See [the example](crate::step#failures).
+    /// The details of a step's recorded failure, if this is one. See [the example](crate::step#failures).
     pub fn step_failed(&self) -> Option<&StepFailed> {
         self.origin.step_failed.as_ref()
     }
 
-    /// The fatal failure for a recorded failure. It keeps the trace of `cause`, which only the first attempt has.
+    /// A step's recorded failure. It keeps the trace of `cause`, which only the first attempt has.
     pub(crate) fn of_step(failed: StepFailed, cause: Option<Self>) -> Self {
         let message = failed.to_string();
         let mut origin = cause.unwrap_or_else(|| message.as_str().into()).origin;
         origin.step_failed = Some(failed);
         Self {
-            action: FailureAction::Fatal,
+            action: FailureAction::Unstorable,
             message,
             #[cfg(feature = "postgres")]
             sql_state: None,
@@ -170,6 +171,10 @@ impl Failure {
 
     pub(crate) const fn action(&self) -> FailureAction {
         self.action
+    }
+
+    pub(crate) fn with_action(self, action: FailureAction) -> Self {
+        Self { action, ..self }
     }
 
     /// A copy for one event of a failed batch, with the same action, text and trace.
@@ -261,7 +266,9 @@ impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.action {
             FailureAction::Retry => write!(f, "retry: {self}"),
-            FailureAction::RetryIn(delay) => write!(f, "retry in {delay:?}: {self}"),
+            FailureAction::RetryIn(delay) | FailureAction::RetryStep(delay) => {
+                write!(f, "retry in {delay:?}: {self}")
+            }
             FailureAction::WaitForCapacity => write!(f, "wait for capacity: {self}"),
             FailureAction::Unavailable => write!(f, "unavailable: {self}"),
             FailureAction::Fatal => write!(f, "fatal: {self}"),

@@ -187,6 +187,7 @@ pub mod handler;
 
 mod given_cx;
 
+mod active_steps;
 mod erased;
 
 #[cfg(feature = "postgres")]

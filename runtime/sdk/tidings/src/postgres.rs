@@ -13,12 +13,13 @@ pub(crate) mod stored_replies;
 mod tls;
 pub(crate) mod transaction;
 
-#[doc(hidden)]
 pub use connector::Connector;
 pub use error::Error;
 #[doc(hidden)]
 pub use error::describe;
 pub use pool::{Isolation, Postgres};
+#[doc(hidden)]
+pub use transaction::Transaction;
 pub use {deadpool_postgres, tokio_postgres};
 
 /// A service that owns a database, and runs each handler and each reaction in a transaction. Their changes, their

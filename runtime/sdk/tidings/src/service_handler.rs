@@ -33,9 +33,10 @@ pub(crate) fn new_handler(
 ) -> NewHandler {
     let Lifecycle { start, stop } = lifecycle;
     Arc::new(move |env| {
-        let context = ServiceContext::new(env, probes.clone())
+        let mut context = ServiceContext::new(env, probes.clone())
             .for_worker(&plan.propagated)
             .with_answer_handlers(plan.answer_handlers());
+        context.has_cancellable_handler = plan.handlers.iter().any(|it| it.is_cancellable);
         let plan = Arc::clone(&plan);
         let starting = start(context.clone());
         Box::pin(async move {

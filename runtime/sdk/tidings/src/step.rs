@@ -21,7 +21,7 @@
 //! # }
 //! # struct Post;
 //! # impl Post {
-//! #     async fn print(&mut self, _: &Order, _: String) -> std::io::Result<u32> { Ok(7) }
+//! #     async fn print(&self, _: &Order, _: String) -> std::io::Result<u32> { Ok(7) }
 //! # }
 //! struct Shop { bank: Bank, post: Post }
 //!
@@ -61,9 +61,8 @@
 //! - **A call can still run twice,** if its process crashes before the commit. So it gets an idempotency key, which is the
 //!   same at each attempt. Pass it to the system that you call.
 //! - **Only the result is kept.** Let the call return its findings, and change the state or emit events after the step.
-//!   A later attempt would lack a change that the call has made itself. That also holds for statements in the
-//!   transaction of an inbox.
-//! - **A recorded step renews the attempts** of its event. The timeout of the handler covers all steps of one attempt.
+//!   Doing either inside a step does not compile, and a write to a map or the inbox transaction fails the attempt.
+//! - **A finished step renews the attempts** of its event. The timeout of the handler covers all steps of one attempt.
 //! - Steps end with the ack. To wait for hours or for a person, use [state and timers](crate::state).
 //! - Handlers of batches and reactions to dead letters have no steps.
 //!
@@ -102,8 +101,8 @@
 //!
 //! # Concurrent steps
 //!
-//! Steps are futures that share the context, so `join!` runs them together. Prefer it to `try_join!`, which cancels the
-//! other calls at the first error, so that they run again. A step can contain steps: wrap a race in a step, and each
+//! Steps are futures that share the context, so `join!` and `try_join!` run them together. A step returns its failure
+//! only once its siblings have finished. A step can contain steps: wrap a race in a step, and each
 //! attempt has the same winner.
 //!
 //! ```
@@ -140,81 +139,83 @@
 //!
 //! # Failures
 //!
-//! An error of the call records nothing, and the step returns it as a [`Failure`]. A [fatal](Failure::fatal) failure is
-//! final, and is recorded as its text. Each attempt then gets the same [`StepFailed`](crate::failure::StepFailed), which
-//! makes the event a dead letter unless the handler goes on:
+//! **The runtime retries a step, and the handler sees only its final outcome.** A failure is final if the error is
+//! [fatal](crate::failure::Failure::fatal), or if the step runs out of [attempts](Step::attempts) or
+//! [time](Step::retry_for). It is recorded first, so every later attempt takes the same branch. Compensate with a step:
 //!
 //! ```
 //! # use tidings::prelude::*;
-//! # #[derive(Event, Serialize, Deserialize)]
-//! # #[event(topic = "orders", type = "order.placed.v1", key = id)]
-//! # struct Order { id: u64, cents: u64 }
-//! # struct Api;
-//! # impl Api {
-//! #     async fn charge(&self, _: u64, _: String) -> Handled<u64> { Ok(1) }
-//! #     async fn reserve(&self, _: &Order, _: &str) -> std::io::Result<u32> { Ok(1) }
-//! #     async fn quote(&self, _: &Order) -> std::io::Result<u64> { Ok(1) }
-//! # }
-//! # #[derive(Event, Serialize, Deserialize)]
-//! # #[event(topic = "orders", type = "order.declined.v1", key = id)]
-//! # struct Declined { id: u64 }
-//! # struct Shop { bank: Api }
-//! # impl Shop {
-//! async fn placed(&mut self, order: Order, cx: &mut Cx) -> Handled {
-//!     let charged = cx.step("charge", |key| self.bank.charge(order.cents, key)).await;
-//!     match charged {
-//!         Ok(receipt) => println!("paid with {receipt}"),
-//!         Err(failure) if failure.step_failed().is_some() => cx.emit(Declined { id: order.id }),
-//!         Err(failure) => return Err(failure),
-//!     }
-//!     Ok(())
+//! # async fn call(_: &str, _: String) -> Handled { Ok(()) }
+//! # async fn placed(cx: &mut Cx) -> Handled {
+//! cx.step("charge", |key| call("/charges", key)).await?;
+//! let shipped = cx.step("ship", |key| call("/parcels", key)).retry_for(1.hours()).await;
+//! if let Err(failure) = shipped {
+//!     cx.step("refund", |key| call("/refunds", key)).await?;
+//!     return Err(failure);
 //! }
-//! # }
-//! # impl Service for Shop {
-//! #     const NAME: &'static str = "shop";
-//! #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
+//! # Ok(())
 //! # }
 //! ```
 //!
-//! The event becomes a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts), in these cases,
-//! even if the handler ignores the error:
+//! A failure that the handler returns without running another step pauses a stateful key, and dead-letters any other
+//! event. A redrive then calls that step again.
+//!
+//! For a retry, the handler's future is dropped at the step's `.await`, and the next attempt starts from the top. So
+//! destructors run at every retry and shutdown: never compensate in `Drop`, and acquire resources inside steps.
+//!
+//! A step cannot change the state, because a replay would skip that change:
+//!
+//! ```compile_fail,E0594
+//! # use tidings::prelude::*;
+//! # async fn paid(balance: &mut u64, cx: &mut Cx) -> Handled {
+//! cx.step("credit", |_| async { Handled::Ok(*balance += 950) }).await
+//! # }
+//! ```
+//!
+//! These mistakes end the attempt like an unhandled failure, and the handler never sees them:
 //!
 //! - A name does not have 1 to 128 bytes, or one attempt uses it twice.
 //! - The event would have more than 1,000 steps.
 //! - A step was recorded with another [input](Step::input), or its recorded result does not fit its type.
-//! - A result cannot be encoded as JSON or exceeds 256 KiB, or the results of the event exceed 1 MiB. The call has then
+//! - A result does not round-trip through JSON or exceeds 256 KiB, or the results of the event exceed 1 MiB. The call has then
 //!   had its effect, and the error says so.
 //!
 //! If the cluster cannot take a step now, the attempt fails without being counted.
 
 pub(crate) mod call;
+pub(crate) mod run;
 
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tidings_actors::cluster::BoxFuture;
+use tidings_types::backoff::Backoff;
 use tidings_types::step::input_hash;
 
 use crate::codec::to_json;
-use crate::failure::{Failure, Handled};
-use crate::step::call::PlannedStep;
+use crate::failure::Handled;
+use crate::step::run::{PlannedStep, StepFn, StepOptions};
 
 /// A step of a handler, from [`Cx::step`](crate::cx::Cx::step). Its output is the recorded result.
 ///
 /// It borrows the context, so it cannot outlive its handler. Dropping it cancels its call.
+///
+/// # Panics
+/// Setting an option panics once the step has been polled.
 #[must_use = "a step runs only if it is awaited"]
 pub struct Step<'a, T> {
     /// The step until its first poll.
-    planned: Option<PlannedStep<'a, T>>,
+    planned: Option<(PlannedStep<'a>, StepFn<'a>)>,
     running: Option<BoxFuture<'a, Handled<T>>>,
 }
 
 impl<'a, T> Step<'a, T> {
-    pub(crate) const fn new(planned: PlannedStep<'a, T>) -> Self {
-        Self { planned: Some(planned), running: None }
+    pub(crate) const fn new(planned: PlannedStep<'a>, call: StepFn<'a>) -> Self {
+        Self { planned: Some((planned, call)), running: None }
     }
 
     /// Ties the result to the arguments of the call, of which a hash is recorded.
@@ -235,15 +236,54 @@ impl<'a, T> Step<'a, T> {
     /// ```
     ///
     /// The input is compared as JSON, so the order of a `HashSet` would count.
+    pub fn input(mut self, input: &(impl Serialize + ?Sized)) -> Self {
+        self.options().input_hash = Some(to_json(&input).map(|json| input_hash(&json)));
+        self
+    }
+
+    /// Fails the step after this many failed calls, including timeouts and crashes. Errors that are
+    /// [`unavailable`](crate::failure::FailureExt::unavailable) or [`retry_in`](crate::failure::FailureExt::retry_in)
+    /// don't count.
     ///
     /// # Panics
-    /// If the step has been polled.
-    pub fn input(mut self, input: &(impl Serialize + ?Sized)) -> Self {
-        let planned = self.planned.as_mut().expect("a step gets its input before it starts");
-        let name = &planned.name;
-        let unfit = |error| Failure::unstorable(format!("the input of the step {name:?}: {error}"));
-        planned.input_hash = to_json(&input).map(|json| Some(input_hash(&json))).map_err(unfit);
+    /// If `attempts` is 0.
+    #[track_caller]
+    pub fn attempts(mut self, attempts: u32) -> Self {
+        assert!(attempts > 0, "a step needs at least one attempt");
+        self.options().policy.attempts = Some(attempts);
         self
+    }
+
+    /// Fails the step if it is still failing this long after its first error, of whatever kind.
+    pub fn retry_for(mut self, total: Duration) -> Self {
+        self.options().policy.retry_for = Some(total);
+        self
+    }
+
+    /// Sets the delay between calls, which doubles from `min` to `max`. Jitter shortens it by up to half.
+    ///
+    /// The default is 1 s to 60 s for a step with [`attempts`](Self::attempts) or [`retry_for`](Self::retry_for), and
+    /// otherwise the event's backoff.
+    ///
+    /// # Panics
+    /// If `min` exceeds `max`.
+    #[track_caller]
+    pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
+        assert!(min <= max, "a step's backoff starts at {min:?}, above its maximum of {max:?}");
+        self.options().policy.backoff = Some(Backoff::new(min, max));
+        self
+    }
+
+    /// Drops a call that takes longer. That is an ordinary error with an unknown outcome. The handler's timeout still
+    /// covers the whole attempt.
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.options().timeout = Some(limit);
+        self
+    }
+
+    fn options(&mut self) -> &mut StepOptions {
+        let (step, _) = self.planned.as_mut().expect("a step's options are set before it starts");
+        &mut step.options
     }
 }
 
@@ -253,7 +293,8 @@ impl<'a, T: Serialize + DeserializeOwned + Send + 'a> Future for Step<'a, T> {
     fn poll(self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<Handled<T>> {
         let Self { planned, running } = self.get_mut();
         let running = running.get_or_insert_with(|| {
-            Box::pin(planned.take().expect("a step is planned until it runs").run())
+            let (step, call) = planned.take().expect("a step is planned until it runs");
+            Box::pin(step.run(call))
         });
         running.as_mut().poll(ctx)
     }

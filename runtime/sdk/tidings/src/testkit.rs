@@ -19,7 +19,7 @@ mod node;
 #[cfg(feature = "validate")]
 mod schema;
 
-pub use crate::step_probe::TestStep;
+pub use crate::step_probe::{FailStep, TestStep};
 pub use builder::TestBuilder;
 #[cfg(feature = "server")]
 pub use node::{StoppedNode, TestCluster, TestCredential, TestInstance, TestNode, TestNodeBuilder};

@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::mem;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +24,7 @@ use tidings_types::stack_trace::StackTrace;
 use tokio::time::sleep;
 use tracing::{debug, error, info, warn};
 
+use crate::active_steps::StopSignal;
 use crate::codec::DecodeError;
 use crate::context::ServiceContext;
 use crate::cx::Cx;
@@ -107,7 +109,11 @@ impl WorkerContext {
         self.context.count_attempts(n_events);
         let call = || Call { context: Arc::clone(&self.context), first: first.clone(), n_events };
         let hook = self.hook.as_ref().map(|hook| (hook, Box::new(call())));
-        PreparedCall { spans: self.spans(&first.delivery, n_events), hook }
+        PreparedCall {
+            spans: self.spans(&first.delivery, n_events),
+            hook,
+            stop_signal: &self.context.stop_signal,
+        }
     }
 
     /// The spans of one call of a handler or of a reaction.
@@ -200,6 +206,7 @@ impl WorkerContext {
             FailureAction::Unstorable => events.unstorable(delivery, message),
             FailureAction::Retry => events.failed(delivery, FailureClass::Error, message),
             FailureAction::RetryIn(after) => events.retry_in(delivery, after, message),
+            FailureAction::RetryStep(after) => WorkerEvents::retry_step(after, message),
             FailureAction::WaitForCapacity => WorkerEvents::wait_for_capacity(delivery, message),
             FailureAction::Unavailable => WorkerEvents::unavailable(delivery, message),
             FailureAction::Skip => DeliveryResult::Skipped { reason: message },
@@ -405,6 +412,7 @@ pub(crate) struct PreparedCall<'a> {
     spans: CallSpans,
     /// The hook with its call. The call is in a box, so that a call without a hook has fewer bytes to move.
     hook: Option<(&'a HookFn, Box<Call>)>,
+    stop_signal: &'a StopSignal,
 }
 
 impl PreparedCall<'_> {
@@ -413,8 +421,19 @@ impl PreparedCall<'_> {
     /// It borrows `self`, because an async function would copy an owned argument twice.
     pub(crate) async fn run<R: Send>(
         &mut self,
-        handler: BoxFuture<'_, Handled<R>>,
+        mut handler: BoxFuture<'_, Handled<R>>,
     ) -> Handled<Option<R>> {
+        // A step that suspends the attempt never returns, so the handler ends here.
+        let stop_signal = self.stop_signal;
+        let handler = poll_fn(move |task| {
+            let polled = handler.as_mut().poll(task);
+            if polled.is_pending()
+                && let Some(reason) = stop_signal.lock().take()
+            {
+                return Poll::Ready(Err(reason));
+            }
+            polled
+        });
         let Some((hook, call)) = self.hook.take() else {
             return self.spans.around(handler).await.map(Some);
         };

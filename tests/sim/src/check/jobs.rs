@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_types::step::{OpenSteps, Step};
+use tidings_types::step::{OpenSteps, Step, StepResult};
 
 use crate::workers::GroupEvent;
 
@@ -40,8 +40,12 @@ impl Jobs {
         opened.steps.iter().try_for_each(|step| self.confirm(event, step))
     }
 
-    /// Takes a step that counts, as a leader has told a handler.
+    /// Takes a step that counts, as a leader has told a handler. Only values and handled failures are permanent.
     pub(crate) fn confirm(&mut self, event: GroupEvent, step: &Step) -> Result<(), String> {
+        // A delayed reply may show a record that has changed since. `call` catches a step that was wrongly cleared.
+        if !matches!(step.result, StepResult::Value(_)) && !step.history.is_handled {
+            return Ok(());
+        }
         let confirmed = &mut self.by_event.entry(event).or_default().confirmed;
         match confirmed.iter().find(|first| first.name == step.name) {
             Some(first) if first != step => {
@@ -49,6 +53,19 @@ impl Jobs {
             }
             Some(_) => {}
             None => confirmed.push(step.clone()),
+        }
+        Ok(())
+    }
+
+    /// Takes the failures after which a handler has recorded the start of another step. No redrive may clear them.
+    pub(crate) fn confirm_handled(
+        &mut self,
+        event: GroupEvent,
+        failures: Vec<Step>,
+    ) -> Result<(), String> {
+        for mut step in failures {
+            step.history.is_handled = true;
+            self.confirm(event, &step)?;
         }
         Ok(())
     }
@@ -81,7 +98,7 @@ impl Jobs {
 mod tests {
     use tidings_types::id::{GroupId, TopicId};
     use tidings_types::offset::Offset;
-    use tidings_types::step::{StepHistory, StepResult};
+    use tidings_types::step::StepHistory;
 
     use super::*;
 
@@ -109,5 +126,18 @@ mod tests {
         assert!(jobs.confirm(event, &charge("2")).is_err());
         assert_eq!(jobs.check_dead_letter(event, &[charge("1")]), Ok(()));
         assert!(jobs.check_dead_letter(event, &[]).is_err());
+    }
+
+    #[test]
+    fn a_failed_step_is_not_called_again_once_it_is_handled() {
+        let event =
+            GroupEvent { group: GroupId::new(1), topic: TopicId::new(1), offset: Offset::ZERO };
+        let failed = Step { result: StepResult::Failed("401".to_owned()), ..charge("1") };
+        let mut jobs = Jobs::default();
+        assert_eq!(jobs.confirm(event, &failed), Ok(()));
+        assert!(jobs.call(event, "charge", 1).is_ok(), "a redrive may clear it");
+        assert_eq!(jobs.confirm_handled(event, vec![failed]), Ok(()));
+        assert!(jobs.call(event, "charge", 1).is_err());
+        assert!(jobs.confirm(event, &charge("2")).is_err());
     }
 }

@@ -7,6 +7,8 @@
 //!                          └▶ failure between two steps
 //! ```
 
+use std::mem;
+
 use tidings_core::worker_batches::Delivery;
 use tidings_core::{CommandFailure, CommandResult, Input};
 use tidings_types::derived_id::event_identity;
@@ -49,6 +51,8 @@ impl Simulation {
             started_us: self.now_us,
             names: self.plan.workload.step_names(number, at, self.node(at).start),
             n_confirmed: self.jobs.confirmed(GroupEvent::of(key.group, delivery)).len(),
+            unhandled: Vec::new(),
+            n_calls: 1,
             request: Some(StepAction::Open { identity: event_identity(&delivery.event) }),
         };
         let now = self.mono(at);
@@ -79,6 +83,23 @@ impl Simulation {
             let reply = Caller::Handler { worker: key, run };
             return self.send_input(at, Input::Request { request: request.into(), reply });
         }
+        let history = StepHistory { n_calls: job.n_calls, ..StepHistory::default() };
+        let event_bytes = delivery.event.encoded_bytes() as u32;
+        if let Some(&name) = job.names.last()
+            && !job.unhandled.is_empty()
+        {
+            let step = Step {
+                name: name.to_owned(),
+                input_hash: None,
+                result: StepResult::Running { is_after_failure: true },
+                started_ms: 0,
+                duration_ms: 0,
+                attempt: delivery.attempt,
+                history,
+            };
+            job.request = Some(StepAction::Record { step, event_bytes });
+            return self.continue_job(at, key, run);
+        }
         let n_confirmed = job.n_confirmed;
         let Some(name) = job.names.pop() else {
             let (ending, takes_us) = self.handler_ending(at, key.group, &delivery);
@@ -103,9 +124,8 @@ impl Simulation {
             started_ms: self.now(at).wall_ms,
             duration_ms: takes_us / MS,
             attempt: delivery.attempt,
-            history: StepHistory::default(),
+            history,
         };
-        let event_bytes = delivery.event.encoded_bytes() as u32;
         let Some((job, _)) = self.job(at, key, run) else { return };
         job.request = Some(StepAction::Record { step, event_bytes });
         self.schedule(at, takes_us, ProcessEvent::Job { worker: key, run });
@@ -160,13 +180,28 @@ impl Simulation {
         let checked = match (job.request.take(), reply) {
             (Some(StepAction::Open { .. }), CommandReply::StepsOpened(opened)) => {
                 let n_names = job.names.len();
-                job.names.retain(|name| opened.steps.iter().all(|step| step.name != *name));
+                for step in &opened.steps {
+                    job.n_calls = job.n_calls.max(step.history.n_calls + 1);
+                    job.names.retain(|name| step.name != *name || !step.result.is_finished());
+                    job.see(step);
+                }
                 let n_replayed = n_names - job.names.len();
                 self.stats.replayed_steps += n_replayed as u64;
                 self.jobs.open(event, &opened)
             }
+            (Some(StepAction::Record { step, .. }), CommandReply::StepRecorded { earlier })
+                if !step.result.is_finished() =>
+            {
+                // A replaced attempt's record came first, so this one starts over.
+                if earlier.is_some() {
+                    return self.abandon_steps(at, key, delivery);
+                }
+                let failures = mem::take(&mut job.unhandled);
+                self.jobs.confirm_handled(event, failures)
+            }
             (Some(StepAction::Record { step, .. }), CommandReply::StepRecorded { earlier }) => {
                 let step = earlier.map_or(step, |earlier| *earlier);
+                job.see(&step);
                 if step.attempt == delivery.attempt
                     && let Some(worker) = self.worker(at, key)
                 {

@@ -44,8 +44,7 @@ impl Cx {
     /// Takes the result of the handler. It has no value if a hook has succeeded without the handler.
     pub(crate) fn conclude(&mut self, handled: Handled<Option<LazyReply>>) -> Handled {
         self.emitted.check_reads()?;
-        self.check_steps()?;
-        if let Some(reply) = handled? {
+        if let Some(reply) = self.check_steps(handled)? {
             self.note_unreached_steps();
             self.emitted.reply(reply, &self.metadata, &self.context);
         }

@@ -1,6 +1,7 @@
 //! The steps of a context, and their checks at the end of its call.
 
 use std::panic::Location;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -8,14 +9,16 @@ use serde::de::DeserializeOwned;
 use super::Cx;
 use crate::failure::{Failure, Handled};
 use crate::step::Step;
-use crate::step::call::{CallSteps, PlannedStep, StepFn};
+use crate::step::call::CallSteps;
+use crate::step::run::{PlannedStep, StepFn, StepOptions, encode};
 
 impl Cx {
     /// Runs a call and commits its result, unless an earlier attempt of this event has done so. Returns the recorded
     /// result, decoded from JSON. See [the rules and more examples](crate::step).
     ///
     /// `call` gets an idempotency key of 32 hex digits, which derives from the service, the event and `name`. It can
-    /// borrow from the handler, and can fail with any error that `?` takes.
+    /// borrow from the handler, and can fail with any error that `?` takes. It is an `Fn`, because a later attempt
+    /// would lack any change that it made to the state or to the handler's variables.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -33,43 +36,48 @@ impl Cx {
     /// ```
     ///
     /// # Errors
-    /// The failure of the call, or [a broken rule](crate::step#failures).
+    /// Only the step's [recorded, final failure](crate::step#failures). The runtime retries all other errors.
     #[track_caller]
     pub fn step<'a, T, E, F>(
         &'a self,
         name: impl Into<String>,
-        call: impl FnOnce(String) -> F + Send + 'a,
+        call: impl Fn(String) -> F + Send + 'a,
     ) -> Step<'a, T>
     where
         T: Serialize + DeserializeOwned + Send + 'a,
         E: Into<Failure> + 'a,
         F: Future<Output = Result<T, E>> + Send + 'a,
     {
-        let begin = || Box::new(CallSteps::new(self.step_log.clone(), self.progress_reporter()));
-        let steps: &CallSteps = self.steps.get_or_init(begin);
-        if self.emitted.is_for_dead_letter {
-            steps.refuse(Failure::unstorable(
-                "a reaction to a dead letter has no steps; let it emit an event that the service handles",
-            ));
-        }
-        let call: StepFn<'a, T> = Box::new(move |key| {
+        let call: StepFn<'a> = Box::new(move |key| {
             let called = call(key);
-            Box::pin(async move { called.await.map_err(Into::<Failure>::into) })
+            Box::pin(async move { Ok(encode(&called.await.map_err(Into::<Failure>::into)?)) })
         });
-        Step::new(PlannedStep {
+        Step::new(self.plan_step(name.into()), call)
+    }
+
+    #[track_caller]
+    fn plan_step(&self, name: String) -> PlannedStep<'_> {
+        let steps = self.steps.get_or_init(|| {
+            let stop = Arc::clone(&self.context.stop_signal);
+            Box::new(CallSteps::new(self.step_log.clone(), self.progress_reporter(), stop))
+        });
+        PlannedStep {
             steps,
             context: &self.context,
             event: &self.metadata,
-            name: name.into(),
+            is_in_reaction: self.emitted.is_for_dead_letter,
+            name,
             place: Location::caller(),
-            input_hash: Ok(None),
-            call,
-        })
+            options: StepOptions::default(),
+        }
     }
 
-    /// Fails if a step has broken a rule or was refused, whatever the handler has returned.
-    pub(super) fn check_steps(&self) -> Handled {
-        self.steps.get().map_or(Ok(()), |steps| steps.check_end())
+    /// Lets the steps overrule what the handler returned.
+    pub(super) fn check_steps<T>(&self, handled: Handled<T>) -> Handled<T> {
+        match self.steps.get() {
+            Some(steps) => steps.conclude(handled),
+            None => handled,
+        }
     }
 
     /// Reports the recorded steps that a successful handler has not reached.

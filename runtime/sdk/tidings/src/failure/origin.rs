@@ -20,8 +20,12 @@ const OWN_BACKTRACE: &str = "Stack backtrace:";
 pub struct StepFailed {
     /// The name of the step.
     pub name: String,
-    /// The text of the fatal failure of its call.
+    /// The error text of its last call.
     pub text: String,
+    /// Whether a call timed out or was interrupted. It may then have taken effect, so compensate this step too.
+    pub is_outcome_unknown: bool,
+    /// Whether it failed because its event was cancelled.
+    pub is_cancelled: bool,
 }
 
 /// The facts from which a stack trace is written. Most failures are retried, and never need that text.

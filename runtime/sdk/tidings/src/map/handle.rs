@@ -10,6 +10,7 @@ use tidings_core::worker_batches::entry_view::{EntryView, Lookup, NameRange, Sca
 use tidings_types::layout::entries::MapEntry;
 use tidings_types::name::GroupName;
 
+use crate::active_steps::forbid_in_step;
 use crate::context::ServiceContext;
 use crate::failure::Failure;
 use crate::map::call::CallEntries;
@@ -48,6 +49,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     /// - The name exceeds 1 KiB, or the key would have more than 16 maps.
     /// - The state, the written entries and the emitted events of the call exceed 1 MiB together.
     pub fn insert(&mut self, name: impl AsName<K>, value: &V) {
+        forbid_in_step("a map");
         let map = self.map.name;
         let name = name.to_name();
         let unknown = self.entries.with(|work| work.unknown.get(map)?.get(&name).cloned());
@@ -69,6 +71,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
 
     /// Removes the entry with this name, if there is one.
     pub fn remove(&mut self, name: impl AsName<K>) {
+        forbid_in_step("a map");
         let name = name.to_name();
         self.entries.with(|work| {
             if let Some(unknown) = work.unknown.get_mut(self.map.name) {
@@ -80,6 +83,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
 
     /// Removes all entries, however many they are.
     pub fn clear(&mut self) {
+        forbid_in_step("a map");
         self.entries.with(|work| {
             work.unknown.remove(self.map.name);
             work.view.writes().clear(self.map.name);

@@ -1,5 +1,6 @@
 //! The transaction of one handler call, which only tidings can commit and which never returns to its pool open.
 
+use std::ops::Deref;
 use std::time::Duration;
 
 use deadpool_postgres::{Object, PoolError};
@@ -8,6 +9,7 @@ use tokio_postgres::{Client, Error};
 
 use super::error::{describe, describe_own, is_unprepared};
 use super::pool::{Isolation, Postgres};
+use crate::active_steps::forbid_in_step;
 use crate::failure::{Failure, Handled};
 
 /// The statement that declares the guard, which is a cursor. A commit evaluates every open cursor `with hold`, and this
@@ -19,8 +21,9 @@ const DECLARE_GUARD: &str = "declare tidings_guard cursor with hold for \
 /// clean up, so the timeout of the worker comes first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
+/// A handler's transaction, from [`DbCx::db`](crate::cx::DbCx::db). It dereferences to a [`Client`].
 #[derive(Debug)]
-pub(crate) struct Transaction {
+pub struct Transaction {
     database: Postgres,
     /// The connection, which only `drop` takes.
     connection: Option<Object>,
@@ -42,7 +45,10 @@ impl Transaction {
         Ok(this)
     }
 
-    pub(crate) fn client(&self) -> &Client {
+    /// The connection, for functions that take a `GenericClient`.
+    #[expect(clippy::missing_panics_doc, reason = "a live transaction always has its connection")]
+    pub fn client(&self) -> &Client {
+        forbid_in_step("the inbox transaction");
         self.connection.as_ref().expect("only `drop` takes the connection")
     }
 
@@ -100,6 +106,14 @@ impl Transaction {
 
     pub(super) fn unavailable(&self, reason: &str) -> Failure {
         Failure::unavailable(format!("{}: {reason}", self.database.name()))
+    }
+}
+
+impl Deref for Transaction {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        self.client()
     }
 }
 

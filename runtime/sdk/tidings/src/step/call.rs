@@ -1,190 +1,107 @@
-//! The steps of one handler call: which names it has used, and how one step is replayed or run and recorded.
+//! One attempt's view of the step journal: the earlier records, the names in use, and what the handler has seen.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
-use std::panic::Location;
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tidings_actors::cluster::BoxFuture;
+use parking_lot::Mutex;
 use tidings_actors::delivery::progress::{ProgressReporter, StartedStep};
 use tidings_actors::service::steps::{StepLog, StepLogError};
-use tidings_types::layout::acks::cut_message;
-use tidings_types::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX};
-use tidings_types::step::{Step, StepResult, step_key};
+use tidings_types::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX};
+use tidings_types::step::{Step, StepResult};
 use tokio::sync::OnceCell;
 
-use crate::codec::{Json, to_json};
-use crate::context::ServiceContext;
-use crate::failure::{Failure, FailureAction, Handled, StepFailed};
-use crate::metadata::Metadata;
+use crate::active_steps::{ActiveStep, ActiveSteps, StopSignal};
+use crate::failure::{Failure, FailureAction, Handled};
 
 /// The part of a drain that is kept for the record of a step and for the report.
 const DRAIN_MARGIN: Duration = Duration::from_millis(250);
 
-tokio::task_local! {
-    /// Set while the call of a step runs.
-    static IN_STEP: ();
-}
-
-/// The call of a step, which takes the idempotency key.
-pub(crate) type StepFn<'a, T> = Box<dyn FnOnce(String) -> BoxFuture<'a, Handled<T>> + Send + 'a>;
-
-/// The steps of a call. Only its first step creates this.
+/// The steps of a handler call. Only its first step creates this.
 pub(crate) struct CallSteps {
     log: StepLog,
     reporter: ProgressReporter,
     earlier: OnceCell<EarlierSteps>,
+    pub(super) active: ActiveSteps,
     /// Concurrent steps share it. The lock is never held during a call.
     usage: Mutex<Usage>,
 }
 
-/// The steps that were recorded before this call.
-struct EarlierSteps {
-    key_prefix: String,
-    by_name: BTreeMap<String, Step>,
+/// The journal as this attempt found it.
+pub(super) struct EarlierSteps {
+    pub(super) key_prefix: String,
+    pub(super) by_name: BTreeMap<String, Step>,
+    pub(super) is_cancelling: bool,
 }
 
-/// What a call has done with its steps.
+/// What a handler call has done with its steps.
 #[derive(Default)]
 struct Usage {
     names: BTreeSet<String>,
     /// The steps whose calls run, the newest last.
     running: Vec<StartedStep>,
-    n_recorded: usize,
+    /// The started steps that had no earlier record.
+    n_new: usize,
+    has_recorded: bool,
     /// The duration of the longest step that this call has recorded.
     longest_ms: u64,
-    /// Whether a drain has kept a step from starting. The event is given back as soon as no step runs.
+    /// Whether a drain has suspended the attempt, which then returns its event without a failure.
     is_giving_back: bool,
-    /// The first broken rule, or refusal of the log. It fails the call, even if the handler has swallowed its error.
-    problem: Option<Failure>,
+    has_seen_failure: bool,
+    /// The failures that the handler has seen, and that no step has followed yet.
+    unhandled: BTreeSet<String>,
+    /// An outermost step that the handler dropped before its outcome was recorded.
+    dropped: Option<String>,
 }
 
-/// A step that has not started.
-pub(crate) struct PlannedStep<'a, T> {
-    pub(crate) steps: &'a CallSteps,
-    pub(crate) context: &'a ServiceContext,
-    pub(crate) event: &'a Metadata,
-    pub(crate) name: String,
-    /// The line of the handler that has the step.
-    pub(crate) place: &'static Location<'static>,
-    /// An error if the input cannot be encoded.
-    pub(crate) input_hash: Handled<Option<u64>>,
-    pub(crate) call: StepFn<'a, T>,
-}
-
-/// Lists a step as running until it is dropped.
-struct RunningStep<'a> {
+/// Lists a step's call as running until it is dropped.
+pub(super) struct RunningCall<'a> {
     steps: &'a CallSteps,
     name: &'a str,
-}
-
-impl<T: Serialize + DeserializeOwned + Send> PlannedStep<'_, T> {
-    /// Returns the recorded result, and runs the call first if there is none.
-    pub(crate) async fn run(self) -> Handled<T> {
-        let Self { steps, context, event, name, place, input_hash, call } = self;
-        let own = |failure: Failure| failure.in_step(&name, place);
-        let refuse = |problem: Failure| steps.refuse(own(problem));
-        let input_hash = input_hash.map_err(refuse)?;
-        steps.check()?;
-        steps.use_name(&name).map_err(refuse)?;
-        let earlier = steps.open().await.map_err(refuse)?;
-
-        let mut cause = None;
-        let record = match earlier.by_name.get(&name) {
-            Some(record) => record.clone(),
-            None => {
-                steps.check()?;
-                if steps.is_too_late(earlier) {
-                    steps.give_back().await;
-                }
-                let started_ms = context.publisher().wall_ms();
-                let running = steps.start(&name, started_ms, earlier).map_err(refuse)?;
-                let probe = context.step_probe();
-                if let Some(probe) = probe {
-                    probe.called(context.service(), event, &name);
-                }
-                let called = call(step_key(&earlier.key_prefix, &name));
-                let returned = IN_STEP.scope((), called).await;
-                // The call may have swallowed the problem of a step inside it, and then its result is a fallback.
-                steps.check()?;
-                let result = match returned {
-                    Ok(value) => encode(&name, &value).map_err(refuse)?,
-                    Err(failure) if failure.action() == FailureAction::Fatal => {
-                        let text = cut_message(&failure.to_string()).to_owned();
-                        cause = Some(failure);
-                        StepResult::Failed(text)
-                    }
-                    Err(failure) => return Err(own(failure)),
-                };
-                // The call may have caught the refusal of an inner step, and then its result is a makeshift.
-                steps.check()?;
-                let record = Step {
-                    name: name.clone(),
-                    input_hash,
-                    result,
-                    started_ms,
-                    duration_ms: context.publisher().wall_ms().saturating_sub(started_ms),
-                    attempt: event.attempt(),
-                };
-                let record = running.record(record).await.map_err(refuse)?;
-                if let Some(probe) = probe {
-                    probe.recorded(context.service(), event, &record);
-                }
-                record
-            }
-        };
-
-        check_input(&record, input_hash).map_err(refuse)?;
-        match record.result {
-            StepResult::Value(json) => Json::decode(&json).map_err(|error| {
-                refuse(Failure::unstorable(format!(
-                    "the recorded result of the step {name:?} does not fit its type: {}",
-                    error.reason
-                )))
-            }),
-            StepResult::Failed(text) => {
-                Err(own(Failure::of_step(StepFailed { name: name.clone(), text }, cause)))
-            }
-        }
-    }
+    /// An inner step may be dropped, because the outer step records what came of that.
+    may_be_dropped: bool,
 }
 
 impl CallSteps {
-    pub(crate) fn new(log: StepLog, reporter: ProgressReporter) -> Self {
-        Self { log, reporter, earlier: OnceCell::new(), usage: Mutex::default() }
+    pub(crate) fn new(log: StepLog, reporter: ProgressReporter, stop: Arc<StopSignal>) -> Self {
+        let active = ActiveSteps::new(stop);
+        Self { log, reporter, earlier: OnceCell::new(), active, usage: Mutex::default() }
     }
 
-    /// Fails if a step of this call has met a problem.
-    pub(crate) fn check(&self) -> Handled {
-        self.usage().problem.as_ref().map_or(Ok(()), |problem| Err(problem.copy_for_event()))
-    }
-
-    /// As [`Self::check`], for a handler that has returned. It may have ended a step that a drain has kept from starting,
-    /// for example with a timeout. Its result then does not count, and uses no attempt.
-    pub(crate) fn check_end(&self) -> Handled {
-        self.check()?;
-        if self.usage().is_giving_back {
-            return Err(Failure::unavailable(
-                "the process stops, and has no time for another step",
-            ));
+    /// The attempt's result, given what its handler returned.
+    pub(crate) fn conclude<T>(&self, handled: Handled<T>) -> Handled<T> {
+        if let Some(suspension) = self.active.suspension() {
+            return Err(suspension);
         }
-        Ok(())
+        let Err(failure) = handled else { return handled };
+        // A handler that compensates and then passes the failure on has decided on a dead letter.
+        if let Some(failed) = failure.step_failed()
+            && failure.is_fatal()
+            && (failed.is_cancelled || !self.usage.lock().unhandled.contains(&failed.name))
+        {
+            return Err(failure.with_action(FailureAction::Fatal));
+        }
+        Err(failure)
     }
 
-    /// Makes a problem the result of the call and of its later steps, unless it has one. Returns it for the handler.
-    pub(crate) fn refuse(&self, problem: Failure) -> Failure {
-        self.usage().problem.get_or_insert_with(|| problem.copy_for_event());
-        problem
+    /// Ends the attempt, once the other steps have recorded their outcomes.
+    pub(super) async fn suspend(&self, step: &ActiveStep<'_>, reason: Failure) -> Infallible {
+        self.active.suspend(reason);
+        step.wait_for_siblings().await;
+        if self.usage.lock().is_giving_back {
+            self.log.give_back();
+            return pending().await;
+        }
+        self.active.stop_handler().await
     }
 
     /// The recorded steps that this call has not reached; `None` if it has not opened its steps.
     pub(crate) fn unreached(&self) -> Option<Vec<String>> {
-        let names = &self.usage().names;
-        let earlier = self.earlier.get()?.by_name.values();
+        let names = &self.usage.lock().names;
+        let earlier = self.earlier.get()?.by_name.values().filter(|it| it.result.is_finished());
         let (replayed, others): (Vec<_>, Vec<_>) = earlier.partition(|it| names.contains(&it.name));
         // The steps inside a replayed step are not reached either.
         let unreached =
@@ -192,14 +109,14 @@ impl CallSteps {
         Some(unreached.map(|it| it.name.clone()).collect())
     }
 
-    fn use_name(&self, name: &str) -> Handled {
+    pub(super) fn use_name(&self, name: &str) -> Handled {
         if !(1..=STEP_NAME_BYTES_MAX).contains(&name.len()) {
             return Err(Failure::unstorable(format!(
                 "the name of a step has {} bytes; it needs 1 to {STEP_NAME_BYTES_MAX}",
                 name.len()
             )));
         }
-        if !self.usage().names.insert(name.to_owned()) {
+        if !self.usage.lock().names.insert(name.to_owned()) {
             return Err(Failure::unstorable(format!(
                 "the step {name:?} is used twice in one attempt; give each step its own name"
             )));
@@ -207,47 +124,55 @@ impl CallSteps {
         Ok(())
     }
 
-    async fn open(&self) -> Handled<&EarlierSteps> {
+    pub(super) async fn open(&self) -> Handled<&EarlierSteps> {
         let open = || async {
             let opened = self.log.open().await.map_err(|error| refusal(&error))?;
             let by_name = opened.steps.into_iter().map(|it| (it.name.clone(), it)).collect();
-            Ok::<_, Failure>(EarlierSteps { key_prefix: opened.key_prefix, by_name })
+            Ok::<_, Failure>(EarlierSteps {
+                key_prefix: opened.key_prefix,
+                by_name,
+                is_cancelling: opened.is_cancelling,
+            })
         };
         self.earlier.get_or_try_init(open).await
     }
 
-    /// Whether the end of a drain would probably interrupt a new outermost step.
-    fn is_too_late(&self, earlier: &EarlierSteps) -> bool {
-        let Some(time_left) = self.log.drain_time_left() else { return false };
-        let own_ms = self.usage().longest_ms;
-        let longest_ms = earlier.by_name.values().map(|it| it.duration_ms).fold(own_ms, u64::max);
-        let is_outermost = IN_STEP.try_with(|_| ()).is_err();
-        is_outermost && time_left < Duration::from_millis(longest_ms) * 2 + DRAIN_MARGIN
-    }
-
-    /// Interrupts the handler once the running steps have recorded their results. It never returns.
-    async fn give_back(&self) {
-        self.usage().is_giving_back = true;
-        self.give_back_if_due();
-        pending::<()>().await;
-    }
-
-    fn give_back_if_due(&self) {
-        let usage = self.usage();
-        if usage.is_giving_back && usage.running.is_empty() {
-            self.log.give_back();
+    /// Checks that a new outermost step may start. Inner steps always may, so that their parents can finish.
+    pub(super) fn admit(&self, earlier: &EarlierSteps) -> Handled {
+        if let Some(suspension) = self.active.suspension() {
+            return Err(suspension);
         }
+        let mut usage = self.usage.lock();
+        // A later attempt might see that step succeed, and so contradict this one.
+        if let Some(name) = &usage.dropped {
+            return Err(Failure::retryable(format!(
+                "the handler dropped the step {name:?} while it ran, and then started another step; use the step's \
+                 `timeout` option, or wrap the race in a step"
+            )));
+        }
+        let Some(time_left) = self.log.drain_time_left() else { return Ok(()) };
+        let durations_ms = earlier.by_name.values().map(|it| it.duration_ms);
+        let longest = Duration::from_millis(durations_ms.fold(usage.longest_ms, u64::max));
+        if time_left < longest * 2 + DRAIN_MARGIN {
+            usage.is_giving_back = true;
+            return Err(Failure::unavailable(
+                "the process is stopping, and has no time for another step",
+            ));
+        }
+        Ok(())
     }
 
     /// Takes one of the event's steps for a call that is about to run.
-    fn start<'a>(
+    pub(super) fn start<'a>(
         &'a self,
+        step: &ActiveStep<'_>,
         name: &'a str,
         started_ms: u64,
         earlier: &EarlierSteps,
-    ) -> Handled<RunningStep<'a>> {
-        let mut usage = self.usage();
-        if earlier.by_name.len() + usage.n_recorded + usage.running.len() >= EVENT_STEPS_MAX {
+    ) -> Handled<RunningCall<'a>> {
+        let mut usage = self.usage.lock();
+        usage.n_new += usize::from(!earlier.by_name.contains_key(name));
+        if earlier.by_name.len() + usage.n_new > EVENT_STEPS_MAX {
             return Err(Failure::unstorable(format!(
                 "the step {name:?} was not run, because an event can have only {EVENT_STEPS_MAX} steps; \
                  emit an event that continues the work"
@@ -255,18 +180,47 @@ impl CallSteps {
         }
         usage.running.push(StartedStep { name: name.to_owned(), started_ms });
         self.reporter.set_step(usage.running.last());
-        Ok(RunningStep { steps: self, name })
+        Ok(RunningCall { steps: self, name, may_be_dropped: !step.is_outermost() })
     }
 
-    fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.usage.lock()
+    /// Commits a record, and returns the record that counts.
+    pub(super) async fn record(&self, record: Step) -> Handled<Step> {
+        let name = record.name.clone();
+        let has_value = matches!(record.result, StepResult::Value(_));
+        let mut handled = BTreeSet::new();
+        if matches!(record.result, StepResult::Running { is_after_failure: true }) {
+            handled.clone_from(&self.usage.lock().unhandled);
+        }
+        let counting = self.log.record(record).await.map_err(|error| match error {
+            StepLogError::TooLarge(reason) if has_value => unrecordable(&name, &reason),
+            other => refusal(&other),
+        })?;
+        let mut usage = self.usage.lock();
+        usage.has_recorded = true;
+        usage.longest_ms = usage.longest_ms.max(counting.duration_ms);
+        usage.unhandled.retain(|name| !handled.contains(name));
+        Ok(counting)
     }
-}
 
-impl Usage {
-    fn note_recorded(&mut self, duration_ms: u64) {
-        self.n_recorded += 1;
-        self.longest_ms = self.longest_ms.max(duration_ms);
+    /// Notes that the handler is about to see this failed step.
+    pub(super) fn note_failure_seen(&self, record: &Step) {
+        let mut usage = self.usage.lock();
+        usage.has_seen_failure = true;
+        if !record.history.is_handled {
+            usage.unhandled.insert(record.name.clone());
+        }
+    }
+
+    pub(super) fn has_seen_failure(&self) -> bool {
+        self.usage.lock().has_seen_failure
+    }
+
+    pub(super) fn has_unhandled_failure(&self) -> bool {
+        !self.usage.lock().unhandled.is_empty()
+    }
+
+    pub(super) fn is_journal_empty(&self, earlier: &EarlierSteps) -> bool {
+        earlier.by_name.is_empty() && !self.usage.lock().has_recorded
     }
 }
 
@@ -276,50 +230,22 @@ impl fmt::Debug for CallSteps {
     }
 }
 
-impl RunningStep<'_> {
-    /// Commits the record, and returns the record that counts.
-    async fn record(self, record: Step) -> Handled<Step> {
-        let counting = self.steps.log.record(record).await.map_err(|error| match error {
-            StepLogError::TooLarge(reason) => unrecordable(self.name, &reason),
-            other => refusal(&other),
-        })?;
-        self.steps.usage().note_recorded(counting.duration_ms);
-        Ok(counting)
+impl RunningCall<'_> {
+    /// Ends a call that the handler has not cut short.
+    pub(super) fn finish(mut self) {
+        self.may_be_dropped = true;
     }
 }
 
-impl Drop for RunningStep<'_> {
+impl Drop for RunningCall<'_> {
     fn drop(&mut self) {
-        let mut usage = self.steps.usage();
+        let mut usage = self.steps.usage.lock();
         usage.running.retain(|step| step.name != self.name);
         self.steps.reporter.set_step(usage.running.last());
-        drop(usage);
-        self.steps.give_back_if_due();
+        if !self.may_be_dropped {
+            usage.dropped = Some(self.name.to_owned());
+        }
     }
-}
-
-/// Encodes a result, and checks that a later attempt can decode it.
-fn encode<T: Serialize + DeserializeOwned>(name: &str, value: &T) -> Handled<StepResult> {
-    let json = to_json(value).map_err(|error| unrecordable(name, &error.reason))?;
-    if json.len() > STEP_RESULT_BYTES_MAX {
-        let reason = format!("it has {} bytes; the limit is {STEP_RESULT_BYTES_MAX}", json.len());
-        return Err(unrecordable(name, &reason));
-    }
-    let undecodable =
-        |reason| unrecordable(name, &format!("its own type cannot decode it: {reason}"));
-    Json::decode::<T>(&json).map_err(|error| undecodable(error.reason))?;
-    Ok(StepResult::Value(json.into()))
-}
-
-/// A deploy may add or remove the input of a step, so only two hashes can differ.
-fn check_input(record: &Step, input_hash: Option<u64>) -> Handled {
-    if record.input_hash.zip(input_hash).is_some_and(|(recorded, given)| recorded != given) {
-        return Err(Failure::unstorable(format!(
-            "the step {:?} was recorded with another input, so its result does not belong to this call",
-            record.name
-        )));
-    }
-    Ok(())
 }
 
 /// Whether a step may be nested in another step, as far as their attempts and times tell.
@@ -334,7 +260,7 @@ fn ran_inside(inner: &Step, outer: &Step) -> bool {
         && end_ms(inner) <= end_ms(outer)
 }
 
-fn unrecordable(name: &str, reason: &str) -> Failure {
+pub(super) fn unrecordable(name: &str, reason: &str) -> Failure {
     Failure::unstorable(format!(
         "the step {name:?} has run and its effect has happened, but its result cannot be recorded: {reason}"
     ))

@@ -35,7 +35,7 @@ use crate::event::Event;
 use crate::publish::{Published, Publisher, Request};
 use crate::service::Service;
 use crate::state::Stateful;
-use crate::step_probe::{StepProbe, TestStep};
+use crate::step_probe::{FailStep, StepProbe, TestStep};
 use crate::testkit::builder::TestBuilder;
 use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, is_settled};
 
@@ -314,6 +314,12 @@ impl TestNode {
     /// The [steps](crate::step) whose calls have run, over all services and events, in the order of their first calls.
     pub fn steps(&self) -> Vec<TestStep> {
         self.steps.steps()
+    }
+
+    /// Makes a [step](crate::step) fail, as in `node.fail_step("ship").during(10.mins())`. This replaces an earlier
+    /// fault of that step.
+    pub fn fail_step(&self, name: &str) -> FailStep<'_> {
+        self.steps.fail_step(name)
     }
 
     /// How often the calls of the steps with this name have started, over all services and events.

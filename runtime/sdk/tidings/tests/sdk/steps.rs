@@ -1,9 +1,11 @@
 //! Steps, on whole nodes in memory.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
 
+mod failures;
 mod limits;
 mod peers;
 mod recovery;
+mod sagas;
 mod stateful;
 
 use std::pin::Pin;

@@ -25,20 +25,19 @@ async fn a_bad_name_is_refused_before_the_call() {
     assert_eq!(long.calls().len(), 1);
 }
 
-/// Otherwise each redrive would get its makeshift.
 #[tokio::test(start_paused = true)]
-async fn a_step_that_hides_the_refusal_of_an_inner_step_is_not_recorded() {
-    let settled = Settled::after(|_, _, cx| {
+async fn the_handler_never_sees_a_broken_rule() {
+    let settled = Settled::after(|world, _, cx| {
         Box::pin(async move {
-            let quote = cx.step("quote", |_| async move {
-                Handled::Ok(cx.step("", |_| gives(7_u8)).await.unwrap_or_default())
-            });
-            assert!(quote.await.is_err());
+            if cx.step("", |_| gives(7_u8)).await.is_err() {
+                world.note("refund");
+            }
             Ok(())
         })
     })
     .await;
     settled.assert_dead("the name of a step has 0 bytes", 1).await;
+    assert!(settled.world.notes().is_empty());
 }
 
 /// The steps of earlier attempts count too.
@@ -80,7 +79,7 @@ async fn results_that_are_too_large_together_make_a_dead_letter() {
         Box::pin(async move {
             for n in 1..=9 {
                 let part = "x".repeat(EVENT_STEPS_BYTES_MAX * 2 / 11);
-                cx.step(format!("part-{n}"), |_| gives(part)).await?;
+                cx.step(format!("part-{n}"), |_| gives(part.clone())).await?;
             }
             Ok(())
         })

@@ -214,8 +214,8 @@ async fn the_first_run_gets_the_decoded_result() {
 
     let settled = Settled::after(|world, order, cx| {
         Box::pin(async move {
-            let fresh = Receipt { cents: order.cents, is_fresh: true };
-            let receipt = cx.step("charge", |_| gives(fresh)).await?;
+            let fresh = || Receipt { cents: order.cents, is_fresh: true };
+            let receipt = cx.step("charge", |_| gives(fresh())).await?;
             world.note(format!("{} {}", receipt.cents, receipt.is_fresh));
             world.fail_once()
         })

@@ -29,7 +29,7 @@ async fn the_test_kit_crashes_a_handler_after_each_step() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ordinary_failure_records_nothing() {
+async fn an_ordinary_failure_repeats_only_its_step() {
     let settled = Settled::after(|world, _, cx| {
         Box::pin(async move {
             cx.step("charge", |_| gives(())).await?;
@@ -69,7 +69,7 @@ const HANGING: Script = |world, _, cx| {
     })
 };
 
-async fn until_charged(world: &World) {
+pub(super) async fn until_charged(world: &World) {
     for _ in 0..10_000 {
         if !world.notes().is_empty() {
             return;
@@ -123,7 +123,7 @@ async fn a_stop_starts_no_step_that_it_would_interrupt() {
     assert_eq!(world.notes(), pages);
 }
 
-async fn work(world: &World, name: &str, seconds: u64) -> Handled {
+pub(super) async fn work(world: &World, name: &str, seconds: u64) -> Handled {
     world.note(name);
     sleep(seconds.secs()).await;
     Ok(())
@@ -170,7 +170,7 @@ const GIVING_UP: Script = |world, order, cx| {
     })
 };
 
-async fn redrive(settled: &Settled) {
+pub(super) async fn redrive(settled: &Settled) {
     let group = GroupName::new("shop").unwrap();
     assert_eq!(
         settled.node.admin().dead_letters().redrive(&group, DeadLetterSelection::All).await,

@@ -42,7 +42,7 @@ impl Tab {
     }
 
     /// Notes the sum that the handler sees, and the sum that is committed.
-    async fn charge(&mut self, buyer: &str, account: &Account) -> Handled<String> {
+    async fn charge(&self, buyer: &str, account: &Account) -> Handled<String> {
         let committed = self.publisher.state::<Self>(buyer).await?.unwrap_or_default();
         self.world.note(format!("{} {}", account.cents, committed.cents));
         Ok(format!("{} cents", account.cents))

@@ -1,0 +1,208 @@
+//! What a handler sees of a failing step: only its final, recorded outcome.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use tidings::prelude::*;
+use tidings::testkit::TestNode;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::recovery::{redrive, until_charged, work};
+use super::{Script, Settled, World, gives, order, shop};
+
+/// Settles one order after `prepare` has set up its faults.
+async fn with_faults(script: Script, prepare: impl FnOnce(&TestNode)) -> Settled {
+    let world = Arc::default();
+    let node = shop(&world, script).start().await;
+    prepare(&node);
+    node.publish(order("ann", 950)).await;
+    node.wait_until_settled("shop").await;
+    Settled { node, world }
+}
+
+async fn refund_if_failed(world: &World, cx: &Cx, shipped: Handled) -> Handled {
+    if let Err(failure) = &shipped {
+        let is_unknown = failure.step_failed().unwrap().is_outcome_unknown;
+        let note = if is_unknown { "recall and refund" } else { "refund" };
+        cx.step("refund", |_| work(world, note, 0)).await?;
+    }
+    shipped
+}
+
+const SAGA: Script = |world, _, cx| {
+    Box::pin(async move {
+        cx.step("charge", |_| work(world, "charge", 0)).await?;
+        let shipped = cx.step("ship", |_| work(world, "ship", 0)).await;
+        refund_if_failed(world, cx, shipped).await
+    })
+};
+
+#[tokio::test(start_paused = true)]
+async fn a_transient_error_triggers_no_compensation() {
+    let settled = with_faults(SAGA, |node| node.fail_step("ship").times(1)).await;
+    settled.assert_done(&["charge", "ship"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_end_of_the_events_policy_triggers_no_compensation() {
+    let settled = with_faults(SAGA, |node| node.fail_step("ship").times(2)).await;
+    settled.assert_dead("the test fails the step", 2).await;
+    redrive(&settled).await;
+    settled.assert_done(&["charge", "ship"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_redrive_retries_a_failure_that_was_not_handled() {
+    let settled = with_faults(SAGA, |node| node.fail_step("charge").fatal().times(1)).await;
+    redrive(&settled).await;
+    settled.assert_done(&["charge", "ship"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_redrive_continues_a_compensation_and_never_reverses_it() {
+    let settled = with_faults(SAGA, |node| {
+        node.fail_step("ship").fatal().times(1);
+        node.fail_step("refund").fatal().times(1);
+    })
+    .await;
+    redrive(&settled).await;
+    redrive(&settled).await;
+    settled.assert_dead("the step \"ship\" has failed", 3).await;
+    assert_eq!(settled.world.notes(), ["charge", "refund"]);
+}
+
+/// The event's policy allows only two attempts.
+#[tokio::test(start_paused = true)]
+async fn a_steps_own_attempts_include_crashes() {
+    let script: Script = |world, _, cx| {
+        Box::pin(async move {
+            let ship = cx.step("ship", |_| async {
+                assert!(!world.is_first_run(), "the crash during the call");
+                Err(Failure::retryable("503"))
+            });
+            refund_if_failed(world, cx, ship.attempts(4).await).await
+        })
+    };
+    let settled = Settled::after(script).await;
+    assert_eq!(settled.calls(), ["refund 1", "ship 4"]);
+    assert_eq!(settled.world.notes(), ["recall and refund"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_total_time_ends_an_outage() {
+    let script: Script = |world, _, cx| {
+        Box::pin(async move {
+            let ship = cx.step("ship", |_| work(world, "ship", 0)).retry_for(30.secs());
+            refund_if_failed(world, cx, ship.await).await
+        })
+    };
+    for (outage, effect) in [(20.secs(), "ship"), (10.mins(), "refund")] {
+        let start = Instant::now();
+        let settled =
+            with_faults(script, |node| node.fail_step("ship").unavailable().during(outage)).await;
+        assert_eq!(settled.world.notes(), [effect]);
+        assert!((20.secs()..1.mins()).contains(&start.elapsed()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_leaves_the_outcome_unknown() {
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            let ship = cx.step("ship", |_| work(world, "ship", 9)).timeout(1.secs()).attempts(2);
+            refund_if_failed(world, cx, ship.await).await
+        })
+    })
+    .await;
+    assert_eq!(settled.world.notes(), ["ship", "ship", "recall and refund"]);
+}
+
+/// The call outlasts the minute that a test node has for its drain.
+#[tokio::test(start_paused = true)]
+async fn a_deploy_does_not_use_a_steps_only_attempt() {
+    let script: Script = |world, _, cx| {
+        Box::pin(async move {
+            let ship = cx.step("ship", |_| work(world, "ship", 90)).attempts(1);
+            refund_if_failed(world, cx, ship.await).await
+        })
+    };
+    let world = Arc::default();
+    let node = shop(&world, script).start().await;
+    node.publish(order("ann", 950)).await;
+    until_charged(&world).await;
+    let node = shop(&world, script).start_on(node.stop().await).await;
+    node.wait_until_settled("shop").await;
+    Settled { node, world }.assert_done(&["ship", "ship"]).await;
+}
+
+const WITH_SIBLING: Script = |world, _, cx| {
+    Box::pin(async move {
+        let mail = cx.step("mail", |_| async {
+            sleep(5.secs()).await;
+            work(world, "mail", 0).await
+        });
+        let both = tokio::try_join!(cx.step("ship", |_| work(world, "ship", 0)), mail);
+        refund_if_failed(world, cx, both.map(drop)).await
+    })
+};
+
+#[tokio::test(start_paused = true)]
+async fn siblings_finish_before_a_retry_or_a_compensation() {
+    let retried = with_faults(WITH_SIBLING, |node| node.fail_step("ship").times(1)).await;
+    retried.assert_done(&["mail", "ship"]).await;
+    assert_eq!(retried.calls(), ["mail 1", "ship 2"]);
+
+    let failed = with_faults(WITH_SIBLING, |node| {
+        node.fail_step("ship").fatal().times(1);
+        node.fail_step("mail").times(1);
+    })
+    .await;
+    assert_eq!(failed.world.notes(), ["mail", "refund"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_siblings_retry_does_not_shorten_a_backoff() {
+    let script: Script = |world, _, cx| {
+        Box::pin(async move {
+            let slow = cx.step("slow", |_| work(world, "slow", 0)).backoff(20.secs(), 20.secs());
+            let fast = cx.step("fast", |_| work(world, "fast", 0)).backoff(1.secs(), 1.secs());
+            tokio::try_join!(fast, slow).map(drop)
+        })
+    };
+    let settled = with_faults(script, |node| {
+        node.fail_step("slow").times(1);
+        node.fail_step("fast").times(3);
+    })
+    .await;
+    settled.assert_done(&["fast", "slow"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_does_not_wait_for_a_sibling_that_nobody_polls() {
+    let script: Script = |world, _, cx| {
+        Box::pin(async move {
+            let mut upload = pin!(cx.step("upload", |_| work(world, "upload", 5)));
+            assert!(timeout(1.secs(), &mut upload).await.is_err());
+            assert!(cx.step("notify", |_| gives(())).await.is_err());
+            upload.await
+        })
+    };
+    let settled = with_faults(script, |node| node.fail_step("notify").fatal().times(1)).await;
+    settled.assert_done(&["upload"]).await;
+}
+
+/// The next attempt could see the dropped step succeed.
+#[tokio::test(start_paused = true)]
+async fn the_handlers_own_timeout_cannot_start_a_compensation() {
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            let seconds = if world.is_first_run() { 9 } else { 0 };
+            match timeout(1.secs(), cx.step("ship", |_| work(world, "ship", seconds))).await {
+                Ok(shipped) => shipped,
+                Err(_) => cx.step("refund", |_| work(world, "refund", 0)).await,
+            }
+        })
+    })
+    .await;
+    settled.assert_done(&["ship", "ship"]).await;
+}
