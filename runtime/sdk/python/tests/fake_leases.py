@@ -37,6 +37,10 @@ class Leases:
         self.receipt: dict[str, object] = {}
         # The held events that are cancelled.
         self.cancelled: list[object] = []
+        # What the opening of steps reports.
+        self.now_ms = 10**12
+        self.is_cancelling = False
+        self._attempt: object = 1
         self._grants: asyncio.Queue[dict[str, object]] = asyncio.Queue()
         self._n_leases = 0
 
@@ -44,6 +48,7 @@ class Leases:
         """Leases one run, and returns the name of its lease."""
         self._n_leases += 1
         common = {"time": "", "attempt": 1, "fence": 1, "run": 0} | fields
+        self._attempt = common["attempt"]
         leased = [
             json.loads(msgspec.json.encode(encode(event, f"id-{n}", None)))
             | {"offset": n, "has_steps": bool(self.steps[n])}
@@ -70,6 +75,17 @@ class Leases:
         message = f"{json.dumps({'notice': notice})}\n{json.dumps(body)}"
         await self.node.sockets[-1].send_bytes(message.encode())
 
+    def _record(self, steps: dict[str, Any], step: dict[str, Any]) -> object:
+        assert "attempt" not in step and "handled" not in step
+        earlier = steps.get(step["name"])
+        if earlier and earlier.get("state") not in ("running", "retrying"):
+            return {"step": earlier}
+        if step.pop("after_failure", False):
+            for other in steps.values():
+                other["handled"] = other.get("state") in ("failed", "cancelled")
+        steps[step["name"]] = step | {"attempt": self._attempt}
+        return {}
+
     async def answer(self, call: Call) -> Reply:
         body = json.loads(call.body or b"{}")
         if call.path.endswith("/lease"):
@@ -90,12 +106,10 @@ class Leases:
                 return reply
         if path.endswith("/steps/open"):
             steps = list(self.steps[body["offset"]].values())
-            return 200, {"key_prefix": f"prefix-{body['offset']}", "steps": steps}
+            opened = {"steps": steps, "now_ms": self.now_ms, "cancelling": self.is_cancelling}
+            return 200, {"key_prefix": f"prefix-{body['offset']}"} | opened
         if path.endswith("/steps"):
-            assert "attempt" not in body["step"]
-            step = body["step"] | {"attempt": 1}
-            first = self.steps[body["offset"]].setdefault(step["name"], step)
-            return 200, {} if first is step else {"step": first}
+            return 200, self._record(self.steps[body["offset"]], body["step"])
         self.reports.append(body)
         self.outcomes += [outcome | {"lease": path} for outcome in body["outcomes"]]
         return 200, {"expires_in_ms": 10_000} | self.receipt

@@ -143,7 +143,7 @@ async def test_a_handler_cancels_its_own_key_after_the_earlier_events(is_blockin
     ("status", "retry", "kind"),
     [
         (409, "never", "release"),
-        (507, "same", "unavailable"),
+        (507, "same", "no_capacity"),
         (503, "same", "unavailable"),
         (413, "never", "unstorable"),
     ],
@@ -512,7 +512,7 @@ async def test_a_stopping_instance_starts_no_step_that_it_would_interrupt(
             cx.step("outer", outer)
             cx.step("slow", trail.append)
             cx.step("late", trail.append)
-        except tidings.Interrupted:
+        except tidings.Suspended:
             trail.append("cleaned up")
             raise
 
@@ -537,7 +537,7 @@ async def test_a_stopping_instance_starts_no_step_that_it_would_interrupt(
 
 @pytest.mark.parametrize("kind", ["threads", "timeout"])
 async def test_a_step_that_a_stop_holds_back_waits_for_the_step_beside_it(kind: str) -> None:
-    """The end of a step in another thread ends the wait, and so does the handler's own timeout."""
+    """The sibling is recorded even if the handler's own timeout ends that wait."""
     service, trail, is_stopping = Service("worker"), list[str](), threading.Event()
 
     def upload(key: str) -> None:
@@ -552,11 +552,9 @@ async def test_a_step_that_a_stop_holds_back_waits_for_the_step_beside_it(kind: 
             cx.step("mail", trail.append)
 
     async def with_timeout(job: Job, cx: Cx) -> None:
-        async def endless(key: str) -> None:
-            trail.append("upload")
-            await asyncio.Event().wait()
-
-        uploading = asyncio.ensure_future(cx.step("upload", endless))
+        uploading = asyncio.ensure_future(
+            cx.step("upload", lambda key: asyncio.to_thread(upload, key))
+        )
         await asyncio.to_thread(is_stopping.wait)
         await asyncio.wait_for(cx.step("mail", trail.append), 0.01)
         await uploading
@@ -575,7 +573,7 @@ async def test_a_step_that_a_stop_holds_back_waits_for_the_step_beside_it(kind: 
             asyncio.get_running_loop().call_later(0.1, is_stopping.set)
         assert await leases.kinds(1) == [("L1", 0, "release")] and time.monotonic() < began + 20
     assert trail == ["upload"]
-    assert ("upload" in leases.steps[0]) == (kind == "threads")
+    assert "upload" in leases.steps[0]
 
 
 async def test_a_stopping_instance_finishes_a_job_whose_steps_fit_into_the_drain() -> None:
@@ -656,7 +654,7 @@ async def test_a_test_context_has_steps_progress_and_cancellations() -> None:
 
 def test_too_many_steps_are_refused_before_the_call() -> None:
     cx: TestCx = TestCx(steps={str(n): n for n in range(1000)})
-    with pytest.raises(Fatal, match="only 1000 steps"):
+    with pytest.raises(tidings.Suspended, match="only 1000 steps"):
         cx.step("more", str)
     assert cx.step_calls("more") == 0
 

@@ -29,8 +29,9 @@ from databases import (
     services_of,
     serving,
 )
+from fake_leases import leasing_to
 from msgspec import Raw
-from sqlalchemy import JSON, event
+from sqlalchemy import JSON, event, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from support import ONCE, Done, Job, operate, until
@@ -489,6 +490,51 @@ async def test_within_publishes_at_the_commit_and_needs_a_transaction_but_no_nod
     assert await node.published(Done) == [Done(text=f"{service}\0%s:x") for service in sources]
     with pytest.raises(tidings.Refused, match="text"):
         await node.publish(tidings.RawEvent("results", "done.v1", {"text": 1}))
+
+
+async def test_within_schedules_at_the_commit(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    node = await tidings_node(outbox=server.url)
+    async with sources["asyncpg-session"]() as session:
+        for end in (session.rollback, session.commit):
+            await node.schedule(Done(text="async"), 600, within=session)
+            await end()
+    with tidings.Client() as client, sources["blocking-session"].begin() as session:
+        client.schedule(Done(text="blocking"), 600, within=session)
+    assert await node.published(Done) == []
+    await node.advance(minutes=11)
+    assert await emitters(node) == {"async": 1, "blocking": 1}
+
+
+async def test_a_step_cannot_use_the_transaction_and_its_retry_rolls_back(
+    server: Server, sources: Sources
+) -> None:
+    async def body(job: Job, cx: tidings.Cx) -> None:
+        db, sql = cx.db, "insert into effects values ('any', 'inside')"
+
+        def call(key: str) -> Any:
+            if job.action == "add" and hasattr(db, "add"):
+                return db.add(Purchase(service="any", note="inside"))
+            if job.action != "retry":
+                return db.execute(sql if hasattr(db, "pgconn") else text(sql))
+            if cx.attempt == 1:
+                raise ConnectionError
+
+        await note(cx, job.action)
+        step: Any = cx.step("invoice", call)
+        await finish(step and asyncio.gather(step))
+
+    for service in services_of(sources, body):
+        async with leasing_to(service) as leases:
+            for action in ("execute", "add"):
+                outcome = await leases.handle(Job(action=action))
+                assert outcome["outcome"] == "unstorable"
+                assert "'invoice' uses the inbox transaction" in outcome["error"]
+            for attempt, kind in enumerate(["retry", "ack"], 1):
+                outcome = await leases.handle(Job(action="retry"), attempt=attempt)
+                assert outcome["outcome"] == kind
+    assert server.effects() == {service: ["retry"] for service in sources}
 
 
 async def test_sqlalchemy_2_1_10_flushes_by_class_name_and_events_keep_the_order_of_commits(

@@ -177,7 +177,7 @@ async def test_an_outer_step_records_no_fallback_for_a_refusal() -> None:
         await cx.step("outer", outer)
 
     async with leasing_to(service) as leases:
-        assert (await leases.handle(Job()))["outcome"] == "unavailable"
+        assert (await leases.handle(Job()))["outcome"] == "no_capacity"
     assert not leases.steps[0]
 
 
@@ -219,10 +219,10 @@ async def test_the_first_run_gets_the_decoded_result(world: World) -> None:
         return Charge(cents=5)
 
     async def handle(job: Job, cx: Cx) -> None:
-        plain = await cx.step("plain", world.gives("plain", (1, date(2026, 1, 2))))
+        plain = await cx.step("plain", world.gives("plain", [1, "2026-01-02"]))
         annotated = assert_type(await cx.step("annotated", charge), Charge)
         named = await cx.step("named", world.gives("named", {"cents": 5}), returns=Charge)
-        assert_type(await cx.step("lambda", lambda key: charge(key)), Charge)
+        assert_type(await cx.step("lambda", lambda key: asyncio.sleep(0, "text")), str)
         assert await cx.step("not async", lambda key: Charge(cents=1), returns=Charge)
         nothing: object = await cx.step("nothing", lambda key: do_nothing())
         seen.append([plain, annotated, assert_type(named, Charge), nothing])

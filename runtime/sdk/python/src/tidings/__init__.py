@@ -18,7 +18,7 @@ from .ask import Ask
 from .blocking import Client
 from .cancellation import Cancelled
 from .client import AsyncClient, Published, Scheduled
-from .cx import Batch, Cx, DbCx, Item, add_event_fields
+from .cx import Batch, Cx, DbCx, Item, StepOptions, add_event_fields
 from .duration import Duration
 from .errors import (
     AskCancelled,
@@ -39,7 +39,16 @@ from .errors import (
     UnreadableState,
 )
 from .event import AnyEvent, Event, RawEvent, Request, Tick, Timer
-from .failure import Fatal, FinalError, Interrupted, RetryIn, Skip, StepFailed
+from .failure import (
+    Fatal,
+    FinalError,
+    Interrupted,
+    RetryIn,
+    Skip,
+    StepCancelled,
+    StepFailed,
+    Suspended,
+)
 from .instance import Instance, lifespan, run, serve
 from .key import Key, join_key, split_key
 from .maps import BlockingKeyMap, BlockingMapReader, KeyMap, Map, MapReader, StateWithEntries
@@ -103,7 +112,10 @@ __all__ = [
     "ServiceError",
     "Skip",
     "StateWithEntries",
+    "StepCancelled",
     "StepFailed",
+    "StepOptions",
+    "Suspended",
     "Tick",
     "Ticket",
     "TidingsError",

@@ -5,7 +5,7 @@ import logging
 import os
 import sys
 import threading
-from asyncio import CancelledError, wrap_future
+from asyncio import CancelledError, current_task, wrap_future
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
@@ -20,7 +20,7 @@ from . import _django, _tracing
 from ._answer_reader import AnswerReader, AnswersType
 from ._isolation import isolate
 from ._row import Row
-from ._steps import Fenced, Host, Steps
+from ._steps import Host, Steps
 from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._transport import warn_once
@@ -28,7 +28,18 @@ from ._wire import TIMER_TYPE, Delivery, EndedAsk, Outcome, OutcomeKind, Place
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
-from .failure import Fatal, RetryIn, Skip, Unstorable, describe, trace_of, unwrap
+from .failure import (
+    Fatal,
+    Fenced,
+    NoCapacity,
+    RetryIn,
+    Skip,
+    StepRetry,
+    Unstorable,
+    describe,
+    trace_of,
+    unwrap,
+)
 from .plan import Function, Handler, Next, Plan, Retry
 from .state import Loaded, StateType
 from .supervision import is_cancelling
@@ -44,7 +55,7 @@ _FORGOTTEN_TICKET = "the handler has taken a ticket, but its caller would get no
 
 # These outcomes use an attempt, and those end the event at once.
 _COUNTED = ("retry", "timeout")
-_FINAL = ("dead_letter", "unstorable", "undecodable")
+_FINAL = ("dead_letter", "step_failed", "unstorable", "undecodable")
 
 _Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
 
@@ -99,6 +110,9 @@ class Caller:
             return _undecodable(delivery, scope, error)
         cx: Cx = Cx(delivery, scope, host)
         cx._handler_timeout = handler.timeout
+        cx._is_cancellable = handler.options.get("cancellable", False)
+        if handler.function.is_async:
+            cx._task = current_task()
         try:
             if isinstance(event, EndedAsk) and isinstance(handler.model, AnswersType):
                 event = await AnswerReader(handler.model, event, cx).read()
@@ -109,6 +123,8 @@ class Caller:
             if state_type := self.plan.state_type:
                 before = _load_state(state_type, row, cx)
             reply = await self._isolate(self._start_in_hooks, handler.function, (event, cx))
+            if cx._steps and cx._steps.attempt.suspension is not None:
+                raise cx._steps.attempt.suspension
             if failure := _outcome_of_failed_read(cx):
                 return failure
             cx._set_reply(event, reply)
@@ -124,7 +140,7 @@ class Caller:
             return cx._ack
         except (Exception, CancelledError) as error:
             if cx._steps:
-                _renew_attempts(handler, delivery, cx._steps)
+                return await _fail_with_steps(error, handler, cx, cx._steps)
             if isinstance(error, CancelledError) and is_cancelling():
                 return outcome_of(error, delivery, scope)
             return _outcome_of_failed_read(cx) or outcome_of(error, delivery, scope)
@@ -311,10 +327,14 @@ def outcome_of(
             return failed(delivery, scope, "dead_letter", describe(error), error)
         case Skip() if is_final:
             return failed(delivery, scope, "skip", describe(error))
+        case NoCapacity():
+            return failed(delivery, scope, "no_capacity", describe(error))
         case Unavailable():
             return failed(delivery, scope, "unavailable", describe(error))
         case RetryIn():
-            outcome = failed(delivery, scope, "retry", describe(error), is_counted=False)
+            is_bounded = isinstance(error, StepRetry) and error.is_bounded
+            kind: OutcomeKind = "step_retry" if is_bounded else "retry"
+            outcome = failed(delivery, scope, kind, describe(error), is_counted=False)
             outcome.delay_ms = min(error.delay_ms, _RETRY_DELAY_MS_MAX)
             return outcome
         case _:
@@ -356,6 +376,25 @@ def _decode_batch(
     return decoded
 
 
+async def _fail_with_steps(error: BaseException, handler: Handler, cx: Cx, steps: Steps) -> Outcome:
+    """Waits for the running steps. A suspension takes precedence over the handler's error."""
+    attempt, delivery, scope = steps.attempt, cx._delivery, cx._scope
+    try:
+        await attempt.drain()
+    finally:
+        _renew_attempts(handler, delivery, steps)
+    if isinstance(error, CancelledError) and attempt.is_over and is_cancelling():
+        return outcome_of(error, delivery, scope)
+    if failure := _outcome_of_failed_read(cx):
+        return failure
+    error = unwrap(error) if attempt.suspension is None else attempt.suspension
+    if not steps.is_unhandled(error):
+        return outcome_of(error, delivery, scope)
+    if scope.on_error:
+        scope.on_error(error)
+    return failed(delivery, scope, "step_failed", describe(error), error)
+
+
 def _renew_attempts(handler: Handler, delivery: Delivery, steps: Steps) -> None:
     """After a new record, the node counts this attempt as the first."""
     if steps.has_recorded and handler.options.get("retry", Retry()).attempts > 1:
@@ -363,7 +402,7 @@ def _renew_attempts(handler: Handler, delivery: Delivery, steps: Steps) -> None:
 
 
 def _outcome_of_failed_read(cx: Cx) -> Outcome | None:
-    error = cx._failed_read or (cx._steps.problem if cx._steps else None)
+    error = cx._failed_read
     if isinstance(error, UnreadableState):
         return failed(cx._delivery, cx._scope, "unreadable_state", str(error))
     return outcome_of(error, cx._delivery, cx._scope) if error else None

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from ._journal import Journal
 from ._read_models import ReadModels
 from ._schemas import Schemas
-from ._steps import StepProbe
+from ._step_testing import StepProbe
 from ._transport import Transport
 from .blocking import Client
 from .client import AsyncClient

@@ -129,11 +129,6 @@ class Run:
         self._is_interrupted = self._is_cancelled = True
         return [(event.topic, event.offset) for event in self._running]
 
-    def give_back(self, place: Place) -> None:
-        """Interrupts the call of an event, which is released. An earlier interruption counts."""
-        if not self._is_interrupted:
-            self.cancel_event(place)
-
     def watch(self) -> None:
         """Sets the timer after the first step of the task. Most runs have ended by then."""
         if not self.task.done() and self._timer is None:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ._steps import Fenced, unrecordable
+from ._steps import unrecordable
 from ._transport import Body
 from ._wire import Delivery, OpenSteps, RecordedStep, Step
 from .errors import Refused, Unavailable
-from .failure import Unstorable
+from .failure import Fenced, NoCapacity, Unstorable
 
 if TYPE_CHECKING:
     from ._run import Run
@@ -36,8 +36,9 @@ class LeasedStepLog:
     def drain_deadline(self) -> float | None:
         return self._run.lease_of(self._delivery).process.drain_deadline
 
-    def give_back(self) -> None:
-        self._run.give_back((self._delivery.topic, self._delivery.offset))
+    def is_interrupted(self) -> bool:
+        event = self._delivery
+        return self._run.lease_of(event).caller.stragglers.is_handling(event.topic, event.offset)
 
     async def open(self) -> OpenSteps:
         """A step may rest on the earlier events of its run, so their outcomes go first."""
@@ -50,6 +51,8 @@ class LeasedStepLog:
         try:
             return (await self._request("steps", {"step": step}, RecordedStep)).step
         except Unstorable as error:
+            if step.state != "succeeded":
+                raise
             raise unrecordable(step.name) from error
 
     async def _request(self, route: str, fields: dict[str, object], expected: type[Body]) -> Body:
@@ -82,6 +85,8 @@ class LeasedStepLog:
             except Refused as refused:
                 if refused.status == 413 and refused.code:
                     raise Unstorable(str(refused)) from None
+                if refused.status == _NO_CAPACITY:
+                    raise NoCapacity(f"a step was refused: {refused}", False) from None
                 if refused.status not in (409, 410):
                     raise Unavailable(f"a step was refused: {refused}", False) from None
                 # The response to a report says what has become of the lease and of the event.

@@ -5,6 +5,7 @@ import json
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from decimal import Decimal
+from enum import Enum
 from functools import partial
 from hashlib import sha256
 from types import SimpleNamespace
@@ -82,18 +83,30 @@ def _return_annotation(call: Callable[..., object]) -> object:
 
 
 def encode_result(adapter: ResultType, value: object) -> bytes:
-    """Raises `ValueError`. JSON may change the value, because each attempt gets the same copy."""
+    """Raises `ValueError` unless the value round-trips through JSON."""
     if adapter is None:
         encoded = dump_untyped(value, "result")
+        try:
+            check_same(value, json.loads(encoded), "result")
+            _reject_enums(value)
+        except ValueError as error:
+            raise ValueError(f"{error}; pass the result's type to cx.step as `returns=`") from None
     else:
         value = adapter.validate_python(value)
-        encoded = dump_typed(adapter.serializer, value, "result")
-        if b"**********" in encoded:
-            # Pydantic writes a secret like this, which would be lost.
-            check_same(value, adapter.validate_json(encoded), "result")
+        encoded = dump_typed(adapter.serializer, value, "result", round_trip=True)
+        check_same(value, adapter.validate_json(encoded), "result")
     if len(encoded) > _RESULT_BYTES_MAX:
         raise ValueError(f"it has {len(encoded)} bytes; the limit is {_RESULT_BYTES_MAX}")
     return encoded
+
+
+def _reject_enums(value: object) -> None:
+    """A `StrEnum` or `IntEnum` member equals its JSON value, but `is` would tell them apart."""
+    if isinstance(value, Enum):
+        raise ValueError(f"a member of {type(value).__name__} would be read back as its value")
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            _reject_enums(item)
 
 
 def decode_result(adapter: ResultType, encoded: bytes) -> Any:

@@ -1,26 +1,31 @@
-"""The steps of one handler call: which names it has used, and how a step is replayed or recorded.
+"""Runs an attempt's steps. Each returns its recorded result or raises its recorded failure.
 
-One coroutine serves both kinds of handlers. In the thread of a `def` handler it never suspends, and
-blocks while the event loop talks to the node.
+Anything else suspends the attempt, so handler code never acts on an outcome that a retry forgets.
+
+One coroutine serves both kinds of handlers. In a `def` handler's thread it never yields, and blocks
+while the event loop talks to the node.
 """
 
 import asyncio
 import concurrent.futures
 import inspect
 import math
+import random
 import threading
-from collections import Counter
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
-from contextvars import ContextVar
-from dataclasses import dataclass, field, is_dataclass
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
 from time import monotonic
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from msgspec import Raw
-from pydantic import BaseModel
+from msgspec.structs import replace
 
 from ._blocking_io import complete
+from ._step_attempt import Attempt, Frame, current_task, running_loop, yield_to_siblings
+from ._step_guard import Guard
+from ._step_policy import StepPolicy, cancelled, remaining_backoff
+from ._step_testing import StepProbe
 from ._step_values import (
     ResultType,
     decode_result,
@@ -31,8 +36,8 @@ from ._step_values import (
 )
 from ._transport import warn_once
 from ._wire import Delivery, OpenSteps, Progress, StartedStep, Step
-from .errors import Unavailable
-from .failure import Fatal, Interrupted, StepFailed, Unstorable, describe, unwrap
+from .errors import ServiceError
+from .failure import Fenced, Interrupted, Skip, StepCancelled, StepFailed, Unstorable, unwrap
 
 _Result = TypeVar("_Result")
 
@@ -40,25 +45,6 @@ _NAME_BYTES_MAX = 128
 _STEPS_MAX = 1000
 # The seconds of a drain that are kept for the record of a step and for the report.
 _DRAIN_MARGIN = 0.25
-
-# The name of the step to whose call the running code belongs.
-_enclosing_step = ContextVar[str | None]("tidings_step", default=None)
-
-
-class Fenced(Unavailable):
-    """The attempt no longer counts, so its event is given back."""
-
-
-class Crash(BaseException):
-    """Ends a handler in a test as a crash would, past its `except Exception`."""
-
-
-@dataclass(slots=True)
-class StepProbe:
-    """The means by which a test counts the calls of steps, and crashes their handlers."""
-
-    must_crash: bool = False
-    calls: Counter[str] = field(default_factory=Counter)
 
 
 class StepLog(Protocol):
@@ -75,8 +61,8 @@ class StepLog(Protocol):
     def drain_deadline(self) -> float | None:
         """When the stop of the instance interrupts the call. It is `None` before a stop."""
 
-    def give_back(self) -> None:
-        """Interrupts the call, and releases its event without using an attempt."""
+    def is_interrupted(self) -> bool:
+        """Whether a timeout, shutdown, cancellation or lost lease has cancelled the handler."""
 
     async def open(self) -> OpenSteps: ...
 
@@ -94,309 +80,424 @@ class Host(Protocol):
     def step_log(self, delivery: Delivery) -> StepLog: ...
 
 
-@dataclass(slots=True)
-class MemoryHost:
-    """Keeps the steps of one event in a test without a node."""
+@dataclass(frozen=True, slots=True)
+class _Spec:
+    """The checked arguments of `cx.step`."""
 
-    key_prefix: str
-    probe: StepProbe = field(default_factory=StepProbe)
-    records: dict[str, Step] = field(default_factory=dict)
-    progress: Progress | None = None
-    step: StartedStep | None = None
-    loop: None = None
-    drain_deadline: None = None
-
-    def give_back(self) -> None:
-        raise AssertionError("a test without a node never drains")
-
-    def step_log(self, delivery: Delivery) -> StepLog:
-        return self
-
-    async def open(self) -> OpenSteps:
-        return OpenSteps(self.key_prefix, list(self.records.values()))
-
-    async def record(self, step: Step) -> Step | None:
-        counting = self.records.setdefault(step.name, step)
-        return None if counting is step else counting
+    name: str
+    call: Callable[[str], object]
+    adapter: ResultType
+    input_hash: str | None
+    policy: StepPolicy
 
 
 class Steps:
-    """Only the first step of a call creates this. Tasks and threads of the call share it."""
+    """Only the first step of a call creates this. Tasks and threads of the call share it.
 
-    def __init__(self, host: Host, delivery: Delivery, clock_offset: float) -> None:
-        # The first broken rule, or refusal of the log. It decides the outcome of the call.
-        self.problem: Exception | None = None
-        self.has_recorded = False
+    An `Exception` from a private method suspends the attempt.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        delivery: Delivery,
+        guard: Guard,
+        handler: asyncio.Task[Any] | None,
+        is_cancellable: bool,
+    ) -> None:
         self._host = host
         self._log = host.step_log(delivery)
-        self._clock_offset = clock_offset
-        self._opening = asyncio.Lock()
-        self._key_prefix: str | None = None
-        self._earlier: dict[str, Step] = {}
+        self.attempt = Attempt(handler, self._log.is_interrupted)
+        self.guard = guard
+        self.has_recorded = False
+        self._attempt_number = delivery.attempt
+        self._is_cancellable = is_cancellable
+        self._opening = threading.Lock()
+        self._opened: OpenSteps | None = None
+        self._clock_offset_ms = 0.0
         self._lock = threading.Lock()
+        self._records: dict[str, Step] = {}
         self._names: set[str] = set()
+        # The names that count towards the event's step limit.
+        self._counted: set[str] = set()
         # By name, the newest last.
         self._running: dict[str, StartedStep] = {}
-        # It exists once a step waits for the end of the running steps, in the loop of the log.
-        self._none_running: asyncio.Event | None = None
-        self._n_new = 0
+        # The failures that handler code has seen.
+        self._raised: list[Step] = []
+        # The original errors behind this attempt's recorded failures.
+        self._errors: dict[str, Exception] = {}
+        # An outermost step that handler code has cancelled before it had an outcome.
+        self._dropped: str | None = None
         self._longest_ms = 0
         self._unawaited: dict[str, Coroutine[Any, Any, Any]] = {}
         self._tasks: list[asyncio.Task[Any]] = []
-        self._has_ended = False
 
-    def run(self, name: str, call: Callable[[str], object], returns: object, input: object) -> Any:
+    def run(
+        self,
+        name: str,
+        call: Callable[[str], object],
+        returns: object,
+        input: object,
+        options: Mapping[str, Any],
+    ) -> Any:
         """Returns a coroutine in an event loop, and the result in any other thread."""
-        self._use_name(name)
+        step: Coroutine[Any, Any, Any]
         try:
-            adapter = result_type(call, returns)
-        except Exception as error:
-            reason = f"the step {name!r} needs `returns=` with a type that Pydantic knows"
-            raise self._refuse(Unstorable(reason)) from error
-        try:
-            hash = None if input is ... else input_hash(input)
-        except ValueError as error:
-            reason = f"the input of the step {name!r} cannot be encoded"
-            raise self._refuse(Unstorable(reason)) from error
-        if _running_loop() is None:
-            return complete(self._replay_or_call(name, call, adapter, hash))
-        step = self._unawaited[name] = self._run_in_task(name, call, adapter, hash)
-        return step
+            self._use_name(name)
+            step = self._unawaited[name] = self._run(_spec_of(name, call, returns, input, options))
+        except Unstorable as error:
+            self.attempt.suspend(error)
+            step = self._unwind(error)
+        return step if running_loop() else complete(step)
 
     async def wait_for_earlier_events(self) -> None:
         """Returns once the earlier events of the key are committed, which an opening ensures."""
-        await self._use_log(self._open())
+        try:
+            await self._open()
+        except Exception as error:
+            await self._unwind(error)
 
     def check_awaited(self) -> None:
         """An ack must not hide that the handler has forgotten an `await`."""
-        for name, step in self._unawaited.items():
+        for name, step in self._unawaited.copy().items():
             if inspect.getcoroutinestate(step) == inspect.CORO_CREATED:
                 raise Unstorable(f"the step {name!r} has not run; write `await cx.step(...)`")
+        if self.attempt.frames:
+            warn_once("a handler returned while a step was running; await it, or it is cancelled")
 
     def unreached(self) -> list[str]:
-        """The recorded steps that the call has not reached, unless a replayed step has them."""
-        others = [it for it in self._earlier.values() if it.name not in self._names]
-        replayed = [it for it in self._earlier.values() if it.name in self._names]
+        """The finished steps that the call has not reached, unless a replayed step has them."""
+        earlier = [it for it in self._opened.steps if it.is_finished] if self._opened else []
+        others = [it for it in earlier if it.name not in self._names]
+        replayed = [it for it in earlier if it.name in self._names]
         return [it.name for it in others if not any(_ran_inside(it, outer) for outer in replayed)]
+
+    def is_unhandled(self, error: BaseException) -> bool:
+        """Whether this is a step's final failure, and no compensation has started."""
+        record = self._records.get(error.name) if isinstance(error, StepFailed) else None
+        return record is not None and record.state == "failed" and not record.handled
 
     def end(self) -> None:
         """Cancels the steps that still run. None is recorded from now on."""
-        self._has_ended = True
+        self.attempt.end()
         self._unawaited.clear()
-        loop = _running_loop()
+        loop = running_loop()
         for task in set(self._tasks):
             if task.get_loop() is loop:
                 task.cancel()
 
-    async def _run_in_task(
-        self, name: str, call: Callable[[str], object], adapter: ResultType, hash: str | None
-    ) -> Any:
-        self._unawaited.pop(name, None)
-        return await self._until_end(self._replay_or_call(name, call, adapter, hash))
+    async def _run(self, spec: _Spec) -> Any:
+        self._unawaited.pop(spec.name, None)
+        with self._until_end(), self.attempt.enter(spec.name) as frame:
+            try:
+                record = await self._finished_record(frame, spec)
+                _check_input(spec, record)
+                if record.state == "succeeded":
+                    return _result_of(spec, record)
+            except asyncio.CancelledError:
+                if not frame.parents:
+                    self._dropped = spec.name
+                raise
+            except Exception as error:
+                await self.attempt.unwind(frame, error)
+            await self._raise_failure(frame, record)
 
-    async def _until_end(self, work: Coroutine[Any, Any, _Result]) -> _Result:
-        task = asyncio.current_task()
-        assert task
-        if self._has_ended:
-            work.close()
-            raise Interrupted
-        self._tasks.append(task)
-        try:
-            return await work
-        finally:
-            self._tasks.remove(task)
+    async def _unwind(self, error: Exception) -> NoReturn:
+        with self._until_end(), self.attempt.enter("") as frame:
+            await self.attempt.unwind(frame, error)
 
-    async def _replay_or_call(
-        self, name: str, call: Callable[[str], object], adapter: ResultType, hash: str | None
-    ) -> Any:
-        self._check()
-        if self._key_prefix is None:
-            await self._use_log(self._open())
-            self._check()
-        if record := self._earlier.get(name):
-            return self._replay(record, adapter, hash)
-        if self._is_too_late():
-            await self._use_log(self._give_back())
-        self._start(name)
-        enclosing = _enclosing_step.set(name)
+    async def _raise_failure(self, frame: Frame, record: Step) -> NoReturn:
+        await self.attempt.wait_to_fail(frame)
+        await self._stop_if_suspended(frame)
+        self._raised.append(record)
+        failure = failure_of(record)
+        # The trace shows the original, but all attempts get the same error without a cause.
+        failure.__context__ = self._errors.get(record.name)
+        raise failure
+
+    async def _finished_record(self, frame: Frame, spec: _Spec) -> Step:
+        # A running step may need its inner steps in order to finish.
+        if not frame.parents or frame.parents[-1].is_suspended:
+            await self._stop_if_suspended(frame)
+            if self.attempt.is_unwinding:
+                raise Interrupted
+        opened = self._opened or await self._open()
+        earlier = self._records.get(spec.name)
+        if earlier and earlier.is_finished:
+            return earlier
+        await self._admit(frame)
+        record = spec.policy.before_call(spec.name, earlier, self._attempt_number, self._now_ms())
+        record.input_hash = spec.input_hash
+        if opened.cancelling and not self._raised:
+            record = cancelled(record, earlier)
+        if record.is_finished:
+            return await self._record(record)
+        if earlier and (backoff := remaining_backoff(earlier, self._now_ms())):
+            await yield_to_siblings()
+            raise backoff
+        with self._showing(record):
+            finished = await self._record_start(spec, record)
+            return finished or await self._call_and_record(frame, spec, record)
+
+    async def _stop_if_suspended(self, frame: Frame) -> None:
+        if self.attempt.suspension is not None:
+            await self.attempt.unwind(frame, self.attempt.suspension)
+
+    async def _open(self) -> OpenSteps:
+        while not self._opening.acquire(blocking=False):
+            await self.attempt.wait_until(lambda: not self._opening.locked())
         try:
-            return await self._call(name, call, adapter, hash)
+            if self._opened is None:
+                if self.attempt.suspension is not None:
+                    raise self.attempt.suspension
+                opened = await self._use_log(self._log.open)
+                self._clock_offset_ms = opened.now_ms - monotonic() * 1000
+                self._records = {step.name: step for step in opened.steps}
+                self._counted = set(self._records)
+                self._longest_ms = max((step.duration_ms for step in opened.steps), default=0)
+                self._opened = opened
+            return self._opened
         finally:
-            self._finish(name)
-            # The garbage collector closes an abandoned coroutine in another context.
-            with suppress(ValueError):
-                _enclosing_step.reset(enclosing)
+            self._opening.release()
+            self.attempt.notify()
+
+    async def _admit(self, frame: Frame) -> None:
+        """Raises the reason why a step without a finished record must not start."""
+        if not frame.parents:
+            if self._running:
+                # The handler may just have cancelled one of them.
+                await yield_to_siblings()
+            if self._dropped is not None:
+                raise ServiceError(
+                    f"the handler cancelled the running step {self._dropped!r} and then started "
+                    f"{frame.name!r}, but a retry might take another branch; use the step's "
+                    "`timeout` option, or wrap the race in a step"
+                )
+            if self._is_too_late():
+                raise Fenced("the instance is stopping", False)
+        with self._lock:
+            if frame.name not in self._counted and len(self._counted) >= _STEPS_MAX:
+                raise Unstorable(
+                    f"the step {frame.name!r} was not run, because an event can have only "
+                    f"{_STEPS_MAX} steps; emit an event that continues the work"
+                )
+            self._counted.add(frame.name)
 
     def _is_too_late(self) -> bool:
-        """Whether the end of a drain would probably interrupt a new outermost step."""
+        """Whether the end of a drain would probably interrupt a new step."""
         deadline = self._log.drain_deadline
-        if deadline is None:
-            return False
-        time_left = deadline - monotonic()
-        is_short = time_left < 2 * self._longest_ms / 1000 + _DRAIN_MARGIN
-        return is_short and _enclosing_step.get() not in self._running
+        needed = 2 * self._longest_ms / 1000 + _DRAIN_MARGIN
+        return deadline is not None and deadline - monotonic() < needed
 
-    async def _give_back(self) -> NoReturn:
-        """Interrupts the handler once the running steps have recorded their results."""
-        with self._lock:
-            if self._running and not self._none_running:
-                self._none_running = asyncio.Event()
+    async def _record_start(self, spec: _Spec, running: Step) -> Step | None:
+        """Records `running` if anything depends on it. Returns a finished record that won."""
+        after_failure = not all(it.handled for it in self._raised)
+        is_first_cancellable = self._is_cancellable and not self._records
+        if not (spec.policy.is_bounded or after_failure or is_first_cancellable):
+            return None
+        finished = [it for it in self._records.copy().values() if after_failure and it.is_finished]
+        counting = await self._record(replace(running, after_failure=after_failure))
+        for record in finished:
+            record.handled = record.state != "succeeded"
+        return counting if counting.is_finished else None
+
+    async def _call_and_record(self, frame: Frame, spec: _Spec, running: Step) -> Step:
+        self._raise_if_over()
+        value, error = None, None
         try:
-            if self._none_running:
-                await self._none_running.wait()
-        finally:
-            # A timeout of the handler's own may end the wait, and must not fail the attempt.
-            if not self._has_ended:
-                self._has_ended = True
-                self._log.give_back()
-        # If this is the task of the handler, its cancellation arrives here and spares its clean-up.
-        await asyncio.sleep(0)
-        raise Interrupted
-
-    async def _open(self) -> None:
-        async with self._opening:
-            self._check()
-            if self._key_prefix is None:
-                opened = await self._log.open()
-                self._earlier = {step.name: step for step in opened.steps}
-                self._longest_ms = max((step.duration_ms for step in opened.steps), default=0)
-                self._key_prefix = opened.key_prefix
-
-    async def _call(
-        self, name: str, call: Callable[[str], object], adapter: ResultType, hash: str | None
-    ) -> Any:
-        assert self._key_prefix is not None
-        if probe := self._log.probe:
-            probe.calls[name] += 1
-        record, copy, cause = Step(name, math.floor(self._now_ms()), 0, hash), None, None
-        try:
-            value = call(step_key(self._key_prefix, name))
-            if inspect.isawaitable(value):
-                self._require_loop(name, value)
-                value = await value
-        except Exception as error:
-            cause = unwrap(error)
-            if not isinstance(cause, Fatal) or isinstance(cause, Unstorable):
-                raise
-            record.error = describe(cause)
-        else:
-            record.result, copy = self._encode(name, adapter, value)
-        record.duration_ms = math.ceil(self._now_ms()) - record.started_ms
-        # The call may have caught the problem of an inner step, and then its result is a fallback.
-        self._check()
-        earlier = await self._use_log(self._log.record(record))
-        with self._lock:
-            self._n_new += 1
-            self._longest_ms = max(self._longest_ms, record.duration_ms)
-        self.has_recorded = True
-        if probe and probe.must_crash:
-            self._refuse(Fenced(f"the test crashes the handler after the step {name!r}"))
-            raise Crash
-        if earlier:
-            return self._replay(earlier, adapter, hash)
-        if record.error is not None:
-            failure = StepFailed(name, record.error)
-            # The trace shows the original, but all attempts get the same error without a cause.
-            failure.__context__ = cause
-            raise failure
-        return copy
-
-    def _encode(self, name: str, adapter: ResultType, value: object) -> tuple[Raw, object]:
-        if adapter is None and (isinstance(value, BaseModel) or is_dataclass(value)):
-            kind = type(value).__name__
-            warn_once(f"a step gives back its {kind} as a dict; pass `returns={kind}` to cx.step")
-        try:
-            encoded = encode_result(adapter, value)
-            return Raw(encoded), decode_result(adapter, encoded)
-        except Exception as error:
-            raise self._refuse(unrecordable(name)) from error
-
-    def _replay(self, record: Step, adapter: ResultType, hash: str | None) -> Any:
-        # A deploy may add or remove the input of a step, so only two hashes can differ.
-        if hash and record.input_hash and hash != record.input_hash:
-            reason = (
-                f"the step {record.name!r} was recorded with another input, "
-                "so its result does not belong to this call"
+            value = await self._call(frame, spec)
+        except Exception as raised:
+            error = unwrap(raised)
+        # The call may have turned an interruption or a suspension into an error or a fallback.
+        self._raise_if_over()
+        self.guard.check_copy(frame)
+        if frame.is_suspended:
+            await self._stop_if_suspended(frame)
+        if isinstance(error, Unstorable | Skip):
+            raise error
+        running.duration_ms = self._now_ms() + 1 - running.started_ms
+        if monotonic() >= frame.deadline:
+            running.outcome_unknown = True
+            error = TimeoutError(
+                f"the step {spec.name!r} exceeded its timeout of {spec.policy.timeout_ms} ms"
             )
-            raise self._refuse(Unstorable(reason))
-        if record.error is not None:
-            raise StepFailed(record.name, record.error)
+        if error is not None:
+            return await self._record_error(spec, running, error)
+        self.attempt.abandon_inner_steps(frame)
         try:
-            return decode_result(adapter, bytes(record.result) or b"null")
-        except Exception as error:
-            reason = f"the recorded result of the step {record.name!r} does not fit its type"
-            raise self._refuse(Unstorable(reason)) from error
+            result = Raw(encode_result(spec.adapter, value))
+        except Exception as cause:
+            raise unrecordable(spec.name) from cause
+        return await self._record(replace(running, state="succeeded", result=result))
 
-    async def _use_log(self, request: Coroutine[Any, Any, _Result]) -> _Result:
-        loop, own_loop = self._log.loop, _running_loop()
+    async def _call(self, frame: Frame, spec: _Spec) -> object:
+        assert self._opened
+        if probe := self._log.probe:
+            probe.start_call(spec.name, self._now_ms())
+        if spec.policy.timeout_ms is not None:
+            frame.deadline = monotonic() + spec.policy.timeout_ms / 1000
+        task = current_task()
+        n_cancellations = task.cancelling() if task else 0
         try:
-            if loop is None or loop is own_loop:
-                return await request
-            running = asyncio.run_coroutine_threadsafe(self._until_end(request), loop)
+            value = self.guard.call(frame, spec.call, step_key(self._opened.key_prefix, spec.name))
+            return await self._await(frame, value) if inspect.isawaitable(value) else value
+        except asyncio.CancelledError as error:
+            is_task_cancelled = task is not None and task.cancelling() > n_cancellations
+            if is_task_cancelled or (frame.parents and frame.parents[-1].is_overdue):
+                raise
+            # The call has awaited a cancelled task, or `cx.progress` has noticed its timeout.
+            raise ServiceError(f"the step {spec.name!r} was interrupted") from error
+
+    async def _await(self, frame: Frame, awaitable: Awaitable[object]) -> object:
+        if running_loop() is None:
+            if inspect.iscoroutine(awaitable):
+                awaitable.close()
+            raise Unstorable(
+                f"the step {frame.name!r} is asynchronous, so its handler must be an `async def`"
+            )
+        if frame.deadline == math.inf:
+            return await self.guard.wait(frame, awaitable)
+        timeout = asyncio.timeout(frame.deadline - monotonic())
+        try:
+            async with timeout:
+                return await self.guard.wait(frame, awaitable)
+        finally:
+            # An event loop's timer can fire slightly early.
+            if timeout.expired():
+                frame.deadline = -math.inf
+
+    async def _record_error(self, spec: _Spec, running: Step, error: Exception) -> Step:
+        now_ms = self._now_ms()
+        record = spec.policy.after_error(running, error, now_ms, random.random())
+        if spec.policy.must_record(record, self._records.get(spec.name)):
+            counting = await self._record(record)
+            if counting.is_finished:
+                self._errors[spec.name] = error
+                return counting
+        # A step that always fails immediately must not starve the steps beside it.
+        await yield_to_siblings()
+        raise spec.policy.suspension(record, error, now_ms)
+
+    async def _record(self, record: Step) -> Step:
+        """Returns the record that counts."""
+        counting = await self._use_log(lambda: self._log.record(record)) or record
+        with self._lock:
+            self._records[record.name] = counting
+            self._longest_ms = max(self._longest_ms, record.duration_ms)
+        if record.is_finished:
+            self.has_recorded = True
+            if self._log.probe and self._log.probe.must_crash:
+                raise Fenced(f"the test crashes the handler after the step {record.name!r}")
+        return counting
+
+    async def _use_log(self, request: Callable[[], Awaitable[_Result]]) -> _Result:
+        loop, own_loop = self._log.loop, running_loop()
+        if loop is None or loop is own_loop:
+            return await request()
+
+        async def send() -> _Result:
+            with self._until_end():
+                return await request()
+
+        running = asyncio.run_coroutine_threadsafe(send(), loop)
+        try:
             return await asyncio.wrap_future(running) if own_loop else running.result()
         except concurrent.futures.CancelledError:
             raise Interrupted from None
-        except (Unavailable, Unstorable) as error:
-            self._refuse(error)
-            raise
 
     def _use_name(self, name: str) -> None:
-        self._check()
         try:
             is_valid = 1 <= len(name.encode()) <= _NAME_BYTES_MAX
         except (AttributeError, UnicodeError):
             is_valid = False
         if not is_valid:
-            reason = f"the name of a step must be a text of 1 to {_NAME_BYTES_MAX} bytes"
-            raise self._refuse(Unstorable(reason))
+            raise Unstorable(f"the name of a step must be a text of 1 to {_NAME_BYTES_MAX} bytes")
+        # A loop that catches `Suspended` and tries again must not turn a retry into a broken rule.
+        frame = self.attempt.frame
+        is_doomed = frame.is_suspended if frame else self.attempt.is_unwinding
         with self._lock:
-            if name in self._names:
-                reason = (
+            if name in self._names and not is_doomed:
+                raise Unstorable(
                     f"the step {name!r} is used twice in one attempt; give each step its own name"
                 )
-                raise self._refuse(Unstorable(reason))
             self._names.add(name)
 
-    def _start(self, name: str) -> None:
+    @contextmanager
+    def _until_end(self) -> Iterator[None]:
+        """Lets `end` cancel the current task."""
+        self._raise_if_over()
+        if task := current_task():
+            self._tasks.append(task)
+        try:
+            yield
+        finally:
+            if task:
+                self._tasks.remove(task)
+
+    @contextmanager
+    def _showing(self, record: Step) -> Iterator[None]:
+        """Names the step in heartbeats."""
         with self._lock:
-            if len(self._earlier) + self._n_new + len(self._running) >= _STEPS_MAX:
-                reason = (
-                    f"the step {name!r} was not run, because an event can have only {_STEPS_MAX} "
-                    "steps; emit an event that continues the work"
-                )
-                raise self._refuse(Unstorable(reason))
-            self._running[name] = StartedStep(name, math.floor(self._now_ms()))
-            self._host.step = self._running[name]
+            started = StartedStep(record.name, record.started_ms)
+            self._host.step = self._running[record.name] = started
+        try:
+            yield
+        finally:
+            with self._lock:
+                del self._running[record.name]
+                if not self.attempt.has_ended:
+                    self._host.step = next(reversed(self._running.values()), None)
 
-    def _finish(self, name: str) -> None:
-        with self._lock:
-            del self._running[name]
-            if not self._has_ended:
-                self._host.step = next(reversed(self._running.values()), None)
-            if self._none_running and not self._running and self._log.loop:
-                # The thread of a step can outlast the loop.
-                with suppress(RuntimeError):
-                    self._log.loop.call_soon_threadsafe(self._none_running.set)
-
-    def _require_loop(self, name: str, awaitable: object) -> None:
-        if _running_loop() is None:
-            if inspect.iscoroutine(awaitable):
-                awaitable.close()
-            reason = f"the step {name!r} is asynchronous, so its handler must be an `async def`"
-            raise self._refuse(Unstorable(reason))
-
-    def _check(self) -> None:
-        if self._has_ended:
+    def _raise_if_over(self) -> None:
+        if self.attempt.is_over:
             raise Interrupted
-        if self.problem:
-            raise self.problem
 
-    def _refuse(self, problem: Exception) -> Exception:
-        self.problem = self.problem or problem
-        return problem
+    def _now_ms(self) -> int:
+        return math.floor(monotonic() * 1000 + self._clock_offset_ms)
 
-    def _now_ms(self) -> float:
-        return (monotonic() + self._clock_offset) * 1000
+
+def failure_of(record: Step) -> StepFailed:
+    kind = StepCancelled if record.state == "cancelled" else StepFailed
+    return kind(record.name, record.error or "", record.outcome_unknown)
+
+
+def _spec_of(
+    name: str,
+    call: Callable[[str], object],
+    returns: object,
+    input: object,
+    options: Mapping[str, Any],
+) -> _Spec:
+    try:
+        adapter = result_type(call, returns)
+    except Exception as error:
+        reason = f"the step {name!r} needs `returns=` with a type that Pydantic knows"
+        raise Unstorable(reason) from error
+    try:
+        hash = None if input is ... else input_hash(input)
+    except ValueError as error:
+        raise Unstorable(f"the input of the step {name!r} cannot be encoded") from error
+    try:
+        return _Spec(name, call, adapter, hash, StepPolicy.of(**options))
+    except (ValueError, TypeError, OverflowError) as error:
+        raise Unstorable(f"the step {name!r} has an invalid option") from error
+
+
+def _check_input(spec: _Spec, record: Step) -> None:
+    # A deploy may add or remove the input of a step, so only two hashes can differ.
+    if spec.input_hash and record.input_hash and spec.input_hash != record.input_hash:
+        raise Unstorable(
+            f"the step {record.name!r} was recorded with another input, "
+            "so its result does not belong to this call"
+        )
+
+
+def _result_of(spec: _Spec, record: Step) -> Any:
+    try:
+        return decode_result(spec.adapter, bytes(record.result) or b"null")
+    except Exception as error:
+        reason = f"the recorded result of the step {record.name!r} does not fit its type"
+        raise Unstorable(reason) from error
 
 
 def unrecordable(name: str) -> Unstorable:
@@ -416,10 +517,3 @@ def _ran_inside(inner: Step, outer: Step) -> bool:
         and outer.started_ms <= inner.started_ms < end_ms
         and inner.started_ms + inner.duration_ms <= end_ms
     )
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None

@@ -13,6 +13,7 @@ from queue import SimpleQueue
 
 from ._isolation import aborted, end_if_forked
 from .errors import ServiceError
+from .failure import Suspended
 
 # Python cannot end a thread, so a call that has timed out keeps its thread until it returns.
 _ABANDONED_MAX = 256
@@ -63,11 +64,11 @@ class Job:
             self.result.set_result(value)
 
 
-def _portable(error: BaseException) -> Exception:
+def _portable(error: BaseException) -> BaseException:
     """Other exceptions have a meaning of their own for a future or a coroutine."""
     if isinstance(error, StopIteration):
         return RuntimeError("the handler has raised StopIteration")
-    return error if isinstance(error, Exception) else aborted(error)
+    return error if isinstance(error, Exception | Suspended) else aborted(error)
 
 
 class HandlerThreads:

@@ -32,6 +32,9 @@ OutcomeKind: TypeAlias = Literal[
     "ack",
     "skip",
     "retry",
+    "step_retry",
+    "step_failed",
+    "no_capacity",
     "unavailable",
     "timeout",
     "dead_letter",
@@ -309,13 +312,28 @@ class Step(Struct, omit_defaults=True, gc=False):
     input_hash: str | None = None
     result: Raw = ABSENT
     error: str | None = None
-    # Only the node sets it.
+    state: Literal["succeeded", "failed", "cancelled", "running", "retrying"] = "succeeded"
+    calls: int = 1
+    failures: int = 0
+    outcome_unknown: bool = False
+    retry_at_ms: int | None = None
+    failing_since_ms: int | None = None
+    # Asks the node to mark all recorded failures as handled.
+    after_failure: bool = False
+    # These two are never sent to the node.
     attempt: int = 0
+    handled: bool = False
+
+    @property
+    def is_finished(self) -> bool:
+        return self.state not in ("running", "retrying")
 
 
 class OpenSteps(Response):
     key_prefix: str
+    now_ms: int
     steps: list[Step] = []
+    cancelling: bool = False
 
 
 class RecordedStep(Response):

@@ -87,10 +87,7 @@ class Client:
     ) -> Published | str:
         """Publishes an event; see `AsyncClient.publish`."""
         if within is not ...:
-            publication = Publication(event, id, headers)
-            self._call(lambda client: client._schemas.offer(type(event)))
-            publication.write_blocking(within)
-            return publication.id
+            return self._write(Publication(event, id, headers), type(event), within)
         return self._call(lambda client: client.publish(event, id=id, headers=headers))
 
     def publish_all(
@@ -103,6 +100,7 @@ class Client:
         """Publishes all events or none; see `AsyncClient.publish_all`."""
         return self._call(lambda client: client.publish_all(events, ids=ids, headers=headers))
 
+    @overload
     def schedule(
         self,
         event: Event | RawEvent,
@@ -110,9 +108,37 @@ class Client:
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Scheduled:
+    ) -> Scheduled: ...
+
+    @overload
+    def schedule(
+        self,
+        event: Event | RawEvent,
+        when: datetime | Duration,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: BlockingTransaction,
+    ) -> str: ...
+
+    def schedule(
+        self,
+        event: Event | RawEvent,
+        when: datetime | Duration,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> Scheduled | str:
         """Stores an event that is published later; see `AsyncClient.schedule`."""
+        if within is not ...:
+            return self._write(Publication(event, id, headers, when), type(event), within)
         return self._call(lambda client: client.schedule(event, when, id=id, headers=headers))
+
+    def _write(self, publication: Publication, model: type, within: object) -> str:
+        self._call(lambda client: client._schemas.offer(model))
+        publication.write_blocking(within)
+        return publication.id
 
     def cancel(self, id: str, *, topic: str | None = None) -> Cancelled:
         """Deletes a scheduled event; see `AsyncClient.cancel`."""

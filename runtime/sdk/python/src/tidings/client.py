@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import lru_cache, partial
 from typing import Any, Protocol, Self, Unpack, overload
 from urllib.parse import quote, urlencode
@@ -19,7 +19,7 @@ from ._postgres.outbox import Publication
 from ._schemas import AsyncSchemas, Schemas
 from ._transport import Body, Slots, Transport
 from .cancellation import Cancelled, EventRef
-from .duration import Duration, millis, seconds
+from .duration import Duration, due_time, millis, seconds
 from .errors import (
     AskCancelled,
     AskedByHandler,
@@ -173,10 +173,7 @@ class AsyncClient:
         repeats the id and the content of a recent event.
         """
         if within is not ...:
-            publication = Publication(event, id, headers)
-            await self._schemas.offer(type(event))
-            await publication.write(within)
-            return publication.id
+            return await self._write(Publication(event, id, headers), type(event), within)
         id = id or new_id()
         new = encode(event, id, headers)
         deadline = time.monotonic() + self._timeout
@@ -211,6 +208,7 @@ class AsyncClient:
             for id, position in zip(ids, positions, strict=True)
         ]
 
+    @overload
     async def schedule(
         self,
         event: Event | RawEvent,
@@ -218,20 +216,50 @@ class AsyncClient:
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Scheduled:
-        """Stores an event that is published later: after a delay, or at a time with a zone."""
+    ) -> Scheduled: ...
+
+    @overload
+    async def schedule(
+        self,
+        event: Event | RawEvent,
+        when: datetime | Duration,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: AsyncTransaction,
+    ) -> str: ...
+
+    async def schedule(
+        self,
+        event: Event | RawEvent,
+        when: datetime | Duration,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> Scheduled | str:
+        """Stores an event that is published later: after a delay, or at a time with a zone.
+
+        With `within`, the event is scheduled only if that transaction commits, and the result is
+        its id; see `publish`. A delay then counts from this call, on this machine's clock.
+        """
+        if within is not ...:
+            return await self._write(Publication(event, id, headers, when), type(event), within)
         id = id or new_id()
         new = encode(event, id, headers)
-        if not isinstance(when, datetime):
-            new.deliver_at = f"{millis(when)}ms"
-        elif when.tzinfo:
-            new.deliver_at = when.astimezone(UTC).isoformat()
+        if isinstance(when, datetime):
+            new.deliver_at = due_time(when).isoformat()
         else:
-            raise ValueError(f"the time {when} needs a time zone")
+            new.deliver_at = f"{millis(when)}ms"
         deadline = time.monotonic() + self._timeout
         with await self._admit([event], self._requests, deadline):
             stored = await self._post(new, _wire.Schedule, deadline)
         return Scheduled(id, new.topic, datetime.fromisoformat(stored.deliver_at), stored.duplicate)
+
+    async def _write(self, publication: Publication, model: type, within: object) -> str:
+        await self._schemas.offer(model)
+        await publication.write(within)
+        return publication.id
 
     async def cancel(self, id: str, *, topic: str | None = None) -> Cancelled:
         """Deletes a scheduled event, so that it is never published.

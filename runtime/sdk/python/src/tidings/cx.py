@@ -1,5 +1,6 @@
 """The context of a handler call: the event's metadata, and the effects that commit with its ack."""
 
+import asyncio
 import logging
 import re
 import threading
@@ -8,7 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypedDict, Unpack, overload
 
 import msgspec
 from pydantic import BaseModel
@@ -18,7 +19,9 @@ from . import _tracing, cancellation
 from ._blocking_io import complete
 from ._entries import Entries, Fetch
 from ._row import MapDraft, Row
-from ._steps import Host, MemoryHost, Steps
+from ._step_guard import CHANGES_STATE, USES_TRANSACTION, Guard, Snapshot, reject, snapshot_of
+from ._step_testing import MemoryHost
+from ._steps import Host, Steps
 from ._values import dump_as
 from ._wire import (
     REPLY_BYTES_MAX,
@@ -100,6 +103,29 @@ class Scope:
         return datetime.fromtimestamp(monotonic() + self.clock_offset, UTC)
 
 
+class StepOptions(TypedDict, total=False):
+    """A step's retry policy and timeout. Durations are seconds or a `timedelta`.
+
+    Without `attempts` or `retry_for`, only `Fatal` leads to `StepFailed`.
+
+    Attributes:
+        attempts: Raises `StepFailed` after this many failed calls. Crashes and timeouts count.
+            Deploys, `Unavailable` and `RetryIn` do not.
+        retry_for: Raises `StepFailed` if the step still fails this long after its first failure.
+        backoff: The first and the longest delay, `(1, 60)` by default. The delay doubles after each
+            failure, and jitter shortens it by up to half. A step with none of these three options
+            uses its handler's retry policy.
+        timeout: Cancels a call after this time, as a failure with an unknown outcome. Python
+            cannot stop a thread, so give blocking I/O its own timeout too. A blocking call fails
+            when it returns, or at its next `cx.progress` or `cx.raise_if_cancelled`.
+    """
+
+    attempts: int | None
+    retry_for: Duration | None
+    backoff: tuple[Duration, Duration] | None
+    timeout: Duration | None
+
+
 class Cx(Generic[State, Db]):
     """The context of one delivery. In a stateful service, annotate it as `Cx[YourState]`.
 
@@ -117,10 +143,13 @@ class Cx(Generic[State, Db]):
         "_handler_timeout",
         "_has_ended",
         "_host",
+        "_is_cancellable",
         "_row",
         "_scope",
         "_state",
         "_steps",
+        "_task",
+        "_threads",
         "_tickets",
     )
 
@@ -135,6 +164,11 @@ class Cx(Generic[State, Db]):
         self._ack = Outcome(delivery.topic, delivery.offset, "ack")
         self._has_ended = False
         self._handler_timeout = 0.0
+        self._is_cancellable = False
+        # The task of an `async def` handler.
+        self._task: asyncio.Task[Any] | None = None
+        # The threads that hold a reference to the state or to the transaction.
+        self._threads: set[int] = set()
         self._tickets: dict[str, ReplyLater] = {}
         self._drafts: dict[str, MapDraft] = {}
         # It decides the outcome, whatever the handler has made of it.
@@ -217,17 +251,23 @@ class Cx(Generic[State, Db]):
         """
         if self._scope.db is None:
             raise ServiceError("only the handlers of a Service with `database=` have cx.db")
+        self._check_outside_step(USES_TRANSACTION)
+        self._threads.add(threading.get_ident())
         db: Db = self._scope.db
         return db
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the call is over. A thread cannot be interrupted, so `def` handlers ask this."""
-        return self._has_ended
+        """Whether the call is over, or the enclosing step has timed out.
+
+        A thread cannot be interrupted, so `def` handlers poll this.
+        """
+        frame = self._steps.attempt.frame if self._steps else None
+        return self._has_ended or (frame is not None and frame.is_overdue)
 
     def raise_if_cancelled(self) -> None:
-        """Raises `Interrupted` if the call is over, as `step` and `progress` do."""
-        if self._has_ended:
+        """Raises `Interrupted` if `is_cancelled` is true, as `step` and `progress` do."""
+        if self.is_cancelled:
             raise Interrupted(f"the call for {self.topic}@{self.offset} is over")
 
     def progress(self, done: float, total: float | None = None, message: str | None = None) -> None:
@@ -254,6 +294,7 @@ class Cx(Generic[State, Db]):
         *,
         returns: type[_Result],
         input: object = ...,
+        **options: Unpack[StepOptions],
     ) -> Coroutine[Any, Any, _Result]: ...
 
     @overload
@@ -264,6 +305,7 @@ class Cx(Generic[State, Db]):
         *,
         returns: object = ...,
         input: object = ...,
+        **options: Unpack[StepOptions],
     ) -> Coroutine[Any, Any, _Result]: ...
 
     # A plain function suits both kinds of handlers, and only an `async def` awaits its step.
@@ -275,6 +317,7 @@ class Cx(Generic[State, Db]):
         *,
         returns: object = ...,
         input: object = ...,
+        **options: Unpack[StepOptions],
     ) -> Any: ...
 
     @overload
@@ -285,6 +328,7 @@ class Cx(Generic[State, Db]):
         *,
         returns: object = ...,
         input: object = ...,
+        **options: Unpack[StepOptions],
     ) -> _Result: ...
 
     def step(
@@ -294,6 +338,7 @@ class Cx(Generic[State, Db]):
         *,
         returns: object = ...,
         input: object = ...,
+        **options: Unpack[StepOptions],
     ) -> Any:
         """Runs a call and commits its result, which later attempts of the event get without a call.
 
@@ -304,13 +349,26 @@ class Cx(Generic[State, Db]):
         `asyncio.to_thread`. Steps can run concurrently, and can contain steps. To a type checker,
         the result of a plain function is `Any`, so annotate its variable.
 
-        Only the result is kept, so change the state and emit events after the step. An exception
-        records nothing, except for `Fatal`: then this attempt and all later ones get `StepFailed`.
-        A recorded step renews the attempts of its event. The timeout of the handler covers all
-        steps of one attempt. Batches and reactions to dead letters have no steps.
+        A step returns its recorded result or raises its recorded `StepFailed`. A failure is final
+        when the call raises `Fatal` or exhausts the step's retry policy:
 
-        A bad or repeated name, another input, more than 1,000 steps, and a result that cannot be
-        recorded make the event a dead letter, even if the handler catches the error.
+            try:
+                await cx.step("ship", ship, attempts=5)
+            except tidings.StepFailed:
+                await cx.step("refund", refund)
+                raise
+
+        The handler never sees any other error. Running sibling steps finish, the attempt ends (see
+        `Suspended`), and the next attempt replays the finished steps and repeats the call. Acquire
+        resources such as locks inside the step, because `finally` and `with` run in every attempt.
+
+        A finished step renews its event's attempts. The handler's timeout covers all steps of one
+        attempt. Batches and reactions to dead letters have no steps.
+
+        Only the result is replayed. So a call can read the state and maps, but cannot change them,
+        set timers, emit, ask, reply, or use the inbox transaction. Breaking this rule dead-letters
+        the event or pauses its key. So do an invalid or repeated name, a changed input, more than
+        1,000 steps, and a result that does not round-trip through JSON.
 
         Args:
             name: Finds the result, so a deploy can add, remove and reorder steps. It has 1 to 128
@@ -318,14 +376,15 @@ class Cx(Generic[State, Db]):
             call: Gets an idempotency key, which is the same at each attempt. Pass it on, because a
                 crash before the commit repeats the call.
             returns: The type of the result, which can be any type that Pydantic knows. The default
-                is the annotation of `call`, or else plain JSON, as for a lambda. Even the first
-                attempt gets the copy that was read from JSON. A result can have 256 KiB, and all
-                results of an event 1 MiB.
+                is the annotation of `call`, or else plain JSON, as for a lambda. A model, tuple,
+                `Decimal` or date needs its type. A result can have 256 KiB, and all results of an
+                event 1 MiB.
             input: What the result depends on. Its hash is recorded, so that a later attempt with
                 another input never gets this result.
+            options: `attempts`, `retry_for`, `backoff` and `timeout`; see `StepOptions`.
         """
         self.raise_if_cancelled()
-        return (self._steps or self._begin_steps()).run(name, call, returns, input)
+        return (self._steps or self._begin_steps()).run(name, call, returns, input, options)
 
     async def cancel_event(
         self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
@@ -378,7 +437,7 @@ class Cx(Generic[State, Db]):
         If the events are too large, or JSON would change a value, the handled event becomes a dead
         letter at once, or pauses its key as `on_max_attempts` says.
         """
-        ack = self._open_ack()
+        ack = self._writable_ack("emits an event")
         try:
             new = encode(event, id, {**_tracing.headers_of_span(), **(headers or {})})
             if delay is not None:
@@ -422,7 +481,7 @@ class Cx(Generic[State, Db]):
         `within` the time after it was published, and after 90 days at the latest. Each attempt gets
         an equal ticket. If nobody has asked, or in a reaction, answers to the ticket do nothing.
         """
-        self._open_ack()
+        self._writable_ack("takes a ticket")
         delivery, within_ms = self._delivery, millis(within)
         text = f"{delivery.ticket}.{delivery.asked_ms + within_ms}" if delivery.ticket else VOID
         # All tickets of a call name one request, so they share the list of their services.
@@ -437,7 +496,7 @@ class Cx(Generic[State, Db]):
         Returns `False`, and sends nothing, if the ticket has expired. The other effects of the call
         commit all the same.
         """
-        ack = self._open_ack()
+        ack = self._writable_ack("replies to a ticket")
         if not isinstance(ticket, Ticket):
             raise Unstorable(f"reply_to takes a tidings.Ticket, but not a {type(ticket).__name__}")
         if (deadline := ticket.deadline) and deadline <= self.now():
@@ -490,7 +549,7 @@ class Cx(Generic[State, Db]):
         `context` returns with the answers, and has at most 64 KiB of JSON. The requests count
         towards the 1 MiB that a call can emit.
         """
-        ack, answered = self._stateful_ack(), self._scope.answered_types
+        ack, answered = self._stateful_ack("sends an ask"), self._scope.answered_types
         types = None if answered is None else types_of_handler(self.service, answered, request_type)
         new = NewAsk(millis(timeout), len(ack.emit or ()), [], min(types) if types else None)
         new.context = encode_context(context)
@@ -504,11 +563,16 @@ class Cx(Generic[State, Db]):
     def state(self) -> State:
         """The state of the event's key, at most 256 KiB as JSON. Change it, or assign a new one."""
         self._check_stateful()
+        if self._steps and (frame := self._steps.attempt.frame):
+            copy: State = self._steps.guard.copy_of_state(frame, self._state)
+            return copy
+        self._threads.add(threading.get_ident())
         return self._state
 
     @state.setter
     def state(self, state: State) -> None:
-        self._stateful_ack()
+        self._stateful_ack(CHANGES_STATE)
+        self._threads.add(threading.get_ident())
         self._state = state
 
     def map(self, map: Map[Name, Value]) -> KeyMap[Name, Value]:
@@ -524,7 +588,7 @@ class Cx(Generic[State, Db]):
 
         The answers to open asks still come.
         """
-        ack = self._stateful_ack()
+        ack = self._stateful_ack(CHANGES_STATE)
         ack.delete_state = True
         ack.timers = ack.cancel_timers = ack.expire_in_ms = None
         ack.cancel_expiry = False
@@ -540,13 +604,13 @@ class Cx(Generic[State, Db]):
 
     def expire_in(self, delay: Duration) -> None:
         """Deletes the state, entries and timers of this key after `delay`, without a handler."""
-        ack = self._stateful_ack()
+        ack = self._stateful_ack("changes a timer")
         ack.expire_in_ms = millis(delay)
         ack.cancel_expiry = False
 
     def cancel_expiry(self) -> None:
         """Undoes `expire_in`."""
-        ack = self._stateful_ack()
+        ack = self._stateful_ack("changes a timer")
         ack.expire_in_ms = None
         ack.cancel_expiry = True
 
@@ -558,7 +622,10 @@ class Cx(Generic[State, Db]):
         with _first_step_lock:
             if self._steps is None:
                 host = self._host or MemoryHost(self.event_id)
-                self._steps = Steps(host, self._delivery, self._scope.clock_offset)
+                guard = Guard(self._snapshot)
+                self._steps = Steps(host, self._delivery, guard, self._task, self._is_cancellable)
+        if self._failed_read:
+            self._steps.attempt.suspend(self._failed_read)
         # The call may have ended in another thread, which has not seen these steps.
         self.raise_if_cancelled()
         return self._steps
@@ -582,7 +649,7 @@ class Cx(Generic[State, Db]):
         return self.blocking_client._cancel(service, request)
 
     def _edit_timer(self, name: str, delay_ms: int | None) -> None:
-        ack = self._stateful_ack()
+        ack = self._stateful_ack("changes a timer")
         if not 1 <= len(name.encode()) <= _TIMER_NAME_BYTES_MAX:
             raise Unstorable(f"the name of a timer must have 1 to {_TIMER_NAME_BYTES_MAX} bytes")
         if delay_ms is not None and not self._scope.handles_timer(name):
@@ -621,7 +688,7 @@ class Cx(Generic[State, Db]):
         return bool(self._tickets) and self._delivery.wants_reply and not has_reply
 
     def _note_requests(self, ask: Ask, service: str, requests: list[Request[Any]]) -> None:
-        self._open_ack()
+        self._writable_ack("sends an ask")
         self._scope.emitted_types.update(map(type, requests))
 
     def _open_map(self, map: Map[Name, Value], is_blocking: bool) -> KeyMap[Name, Value]:
@@ -653,11 +720,17 @@ class Cx(Generic[State, Db]):
         try:
             yield
         except Refused as refused:
-            self._failed_read = Unavailable(f"a read was refused: {refused}", False)
-            raise self._failed_read from None
+            raise self._fail_read(Unavailable(f"a read was refused: {refused}", False)) from None
         except (Unavailable, UnreadableState, UnlistedRequest, Unstorable) as error:
-            self._failed_read = error
+            self._fail_read(error)
             raise
+
+    def _fail_read(self, error: Exception) -> Exception:
+        """No step may act on a failure that the next attempt will not see."""
+        self._failed_read = error
+        if self._steps:
+            self._steps.attempt.suspend(error)
+        return error
 
     def _clients(self) -> tuple[AsyncClient, Client]:
         if self._scope.clients is None:
@@ -670,8 +743,22 @@ class Cx(Generic[State, Db]):
                 "only the handlers of a Service with `state=` have state, maps, timers and asks"
             )
 
-    def _stateful_ack(self) -> Outcome:
+    def _check_outside_step(self, action: str) -> None:
+        if self._steps and (frame := self._steps.attempt.frame):
+            raise reject(frame, action)
+
+    def _snapshot(self) -> Snapshot:
+        if self._threads != {threading.get_ident()}:
+            return {}
+        return snapshot_of(getattr(self, "_state", None), self._scope.db)
+
+    def _stateful_ack(self, action: str) -> Outcome:
         self._check_stateful()
+        return self._writable_ack(action)
+
+    def _writable_ack(self, action: str) -> Outcome:
+        if self._steps:
+            self._check_outside_step(action)
         return self._open_ack()
 
     def _open_ack(self) -> Outcome:

@@ -7,11 +7,14 @@ import traceback
 from asyncio import CancelledError
 from dataclasses import dataclass
 from types import TracebackType
+from typing import TypeVar
 
 from pydantic import ValidationError
 
 from .duration import Duration, millis
 from .errors import Unavailable
+
+_Error = TypeVar("_Error", bound=BaseException)
 
 _MESSAGE_CHARS_MAX = 2000
 _CAUSES_MAX = 5
@@ -31,22 +34,51 @@ class Unstorable(Fatal):
 
 
 class StepFailed(Fatal):
-    """The call of a step has raised `Fatal`, in this attempt or in an earlier one.
+    """A step has failed for good: its call raised `Fatal`, or its retry policy is exhausted.
 
-    Catch it to go on, for example to undo earlier steps. Otherwise the event becomes a dead letter.
+    The failure is recorded, so every later attempt sees it too. Catch it to compensate, and run
+    each compensation as a step. Re-raising it afterwards dead-letters the event.
+
+    By default, an uncaught failure pauses a stateful key and dead-letters a stateless job. A
+    redrive then retries the failed step.
 
     Attributes:
-        name: The name of the step.
-        text: The recorded text of the failure.
+        name: The step's name.
+        text: The recorded error text.
+        outcome_unknown: A call timed out or was interrupted, so its effect may have happened.
     """
 
-    def __init__(self, name: str, text: str) -> None:
+    def __init__(self, name: str, text: str, outcome_unknown: bool = False) -> None:
         super().__init__(name, text)
         self.name = name
         self.text = text
+        self.outcome_unknown = outcome_unknown
 
     def __str__(self) -> str:
         return f"the step {self.name!r} has failed: {self.text}"
+
+
+class StepCancelled(StepFailed):
+    """The event was cancelled before this step finished. Compensate with steps, and re-raise it."""
+
+
+class Suspended(BaseException):
+    """Ends an attempt whose step has no recorded outcome, for example because it will be retried.
+
+    It passes `except Exception`, but `finally` and `with` blocks run, so never compensate there.
+    Catching it changes nothing: no further step starts, and the handler's result is ignored. If
+    the step runs in another task, as with `gather`, the handler's task is cancelled instead.
+
+    A test with a `TestCx` sees this exception, with the step's error as its `__cause__`.
+    """
+
+
+class Fenced(Unavailable):
+    """The attempt no longer counts, so its event is given back."""
+
+
+class NoCapacity(Unavailable):
+    """The node has no capacity for further step records."""
 
 
 class Interrupted(CancelledError):
@@ -77,6 +109,15 @@ class RetryIn(Exception):
     def __init__(self, delay: Duration, reason: str = "the handler has asked to wait") -> None:
         super().__init__(reason)
         self.delay_ms = millis(delay)
+
+
+class StepRetry(RetryIn):
+    """A step's backoff. If the step's policy bounds the retries, `wait_limit` does not apply."""
+
+    def __init__(self, name: str, delay_ms: int, is_bounded: bool, text: str | None = None) -> None:
+        reason = f"the step {name!r} will be retried"
+        super().__init__(delay_ms / 1000, f"{reason}: {text}" if text else reason)
+        self.is_bounded = is_bounded
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,10 +158,10 @@ def _from_handler(frames: TracebackType | None) -> TracebackType | None:
     return first or frames
 
 
-def unwrap(error: BaseException) -> BaseException:
+def unwrap(error: _Error) -> _Error | Exception:
     """The only exception of an exception group. A `TaskGroup` wraps the exception of its task."""
-    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
+    if isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+        return unwrap(error.exceptions[0])
     return error
 
 

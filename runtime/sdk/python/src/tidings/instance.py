@@ -25,7 +25,7 @@ from ._heartbeats import Heartbeats
 from ._isolation import is_exiting_abruptly
 from ._journal import Journal
 from ._process import Process
-from ._steps import StepProbe
+from ._step_testing import StepProbe
 from ._stop import on_stop, register_hooks
 from ._threads import require_real_threads
 from ._wire import LeaseNotice, Response

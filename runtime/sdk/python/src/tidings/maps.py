@@ -220,6 +220,8 @@ class MapReader(Generic[Name, Value]):
 class Call(Protocol):
     """A `Cx`, as far as a map needs it."""
 
+    def _check_outside_step(self, action: str) -> None: ...
+
     def _draft_of(self, map: str) -> MapDraft: ...
 
     def _entries_of(self, map: str, fetch: Fetch) -> Entries: ...
@@ -268,6 +270,7 @@ class KeyMap(MapReader[Name, Value]):
         draft.is_cleared, draft.writes, draft.unknown = True, {}, {}
 
     def _draft(self) -> MapDraft:
+        self._cx._check_outside_step("changes a map")
         return self._cx._draft_of(self._map.name)
 
     def _text_to_write(self, name: Name) -> str:
@@ -292,7 +295,7 @@ class KeyMap(MapReader[Name, Value]):
     def _load(self, entry: Entry) -> Loaded[Value]:
         loaded = super()._load(entry)
         if loaded.unknown:
-            self._draft().unknown[entry.name] = loaded.unknown
+            self._cx._draft_of(self._map.name).unknown[entry.name] = loaded.unknown
             for warning in loaded.warnings(f"an entry of the map {self._map.name}"):
                 warn_once(warning)
         return loaded

@@ -19,10 +19,12 @@ import aiohttp
 import msgspec
 
 from ._row import Row
-from ._step_values import decode_result, encode_result
-from ._steps import MemoryHost, StepProbe
+from ._step_testing import MemoryHost, StepProbe
+from ._step_values import decode_result
+from ._steps import failure_of
 from ._threads import background_loop
 from ._transport import Body
+from ._values import dump_untyped
 from ._wire import Cancellation, Delivery, Response, Step, StoredEvent, StoredState
 from .ask import Ask
 from .cancellation import Cancelled
@@ -31,7 +33,7 @@ from .cx import Cx, Db, Scope
 from .duration import Duration, millis
 from .errors import AskTimeout, Refused, ServiceError, TidingsError
 from .event import AnyEvent, Event, RawEvent, Request, declaration_of, reply_type_of
-from .failure import Fatal, StepFailed, describe
+from .failure import Fatal, StepCancelled, StepFailed, describe
 from .instance import Instance, Runnable
 from .maps import Map, Name, Value
 from .state import State
@@ -261,6 +263,27 @@ class TestNode(AsyncClient):
             for dead in page.dead_letters
         ]
 
+    def fail_step(
+        self,
+        name: str,
+        *,
+        times: int | None = None,
+        during: Duration | None = None,
+        error: Exception | None = None,
+    ) -> None:
+        """Fails the steps with this name, either a number of `times` or `during` a period.
+
+        Example:
+            node.fail_step("ship", during=timedelta(minutes=10))
+            await node.publish(Ordered(order_id="7"))
+            await node.advance(minutes=15)
+
+        The real call does not run, but `step_calls` counts it. The period starts at the first
+        failed call, in the node's virtual time. `error` defaults to a `ConnectionError`; pass a
+        `Fatal` or an `Unavailable` to test those paths.
+        """
+        self._step_probe.fail(name, times, during, error)
+
     def step_calls(self, name: str) -> int:
         """How often the calls of the steps with this name have started. A replay does not count."""
         return self._step_probe.calls[name]
@@ -354,6 +377,10 @@ class TestCx(Cx[State, Db]):
     failed. So `TestCx(steps=cx.steps)` makes the context of the attempt after that of `cx`. Call a
     `def` handler with steps from a `def` test, because in an event loop a step must be awaited.
 
+    If a step needs a retry or breaks a rule, the handler raises `tidings.Suspended`, whose
+    `__cause__` is the error. The next attempt skips the backoff. With `cancelling`, the first
+    unfinished step raises `StepCancelled`.
+
     Attributes:
         cancellations: The cancellations that the handler has made. Each has succeeded.
         asks: The asks that the handler has made.
@@ -378,6 +405,7 @@ class TestCx(Cx[State, Db]):
         headers: Mapping[str, str] | None = None,
         now: datetime | None = None,
         steps: Mapping[str, object] | None = None,
+        cancelling: bool = False,
     ) -> None:
         self._now = now or datetime.now(UTC)
         delivery = Delivery(
@@ -396,7 +424,9 @@ class TestCx(Cx[State, Db]):
             asked_ms=_ms_of(self._now),
         )
         records = {name: _record_of(name, result) for name, result in (steps or {}).items()}
-        self._memory = MemoryHost(delivery.id, records=records)
+        if isinstance(steps, _StepResults):
+            records = steps.unfinished | records
+        self._memory = MemoryHost(delivery.id, records=records, is_cancelling=cancelling)
         scope = Scope("test", None, 0, lambda _name: True, None, set(), db)
         super().__init__(delivery, scope, self._memory)
         self.cancellations: list[RecordedCancellation] = []
@@ -475,8 +505,15 @@ class TestCx(Cx[State, Db]):
 
     @property
     def steps(self) -> dict[str, Any]:
-        """The result of each recorded step as plain JSON, or its `StepFailed`."""
-        return {name: _result_of(step) for name, step in self._memory.records.items()}
+        """Each finished step's result as plain JSON, or its `StepFailed`."""
+        records = self._memory.records.values()
+        results = _StepResults({it.name: _result_of(it) for it in records if it.is_finished})
+        results.unfinished = {it.name: it for it in records if not it.is_finished}
+        return results
+
+    def fail_step(self, name: str, *, error: Exception | None = None) -> None:
+        """Replaces this step's call by an error, by default a `ConnectionError`."""
+        self._memory.probe.fail(name, 1, None, error)
 
     def step_calls(self, name: str) -> int:
         """1 if the call of this step has started, and 0 if it was replayed or not reached."""
@@ -505,21 +542,31 @@ class TestCx(Cx[State, Db]):
         return Cancelled("cancelled", 1)
 
     def _note_requests(self, ask: Ask, service: str, requests: list[Request[Any]]) -> None:
+        super()._note_requests(ask, service, requests)
         recorded = self._asks.setdefault(ask, RecordedAsk())
         recorded.requests += requests
         recorded.services += [service] * len(requests)
 
 
+class _StepResults(dict[str, Any]):
+    """Also carries the failure counts of unfinished steps to the next attempt's `TestCx`."""
+
+    unfinished: dict[str, Step]
+
+
 def _record_of(name: str, result: object) -> Step:
+    if isinstance(result, StepFailed):
+        record = Step(name, 0, 0, error=result.text, outcome_unknown=result.outcome_unknown)
+        record.state = "cancelled" if isinstance(result, StepCancelled) else "failed"
+        return record
     if isinstance(result, Fatal):
-        text = result.text if isinstance(result, StepFailed) else describe(result)
-        return Step(name, 0, 0, error=text)
-    return Step(name, 0, 0, result=msgspec.Raw(encode_result(None, result)))
+        return Step(name, 0, 0, error=describe(result), state="failed")
+    return Step(name, 0, 0, result=msgspec.Raw(dump_untyped(result, "result")))
 
 
 def _result_of(step: Step) -> Any:
-    if step.error is not None:
-        return StepFailed(step.name, step.error)
+    if step.state != "succeeded":
+        return failure_of(step)
     return decode_result(None, bytes(step.result))
 
 

@@ -209,6 +209,8 @@ class Inbox(TransactionTestCase):
                     with suppress(DatabaseError):
                         sql("select pg_terminate_backend(pg_backend_pid())")
                     raise tidings.Fatal("this handler blames the event for everything")
+                case "step":
+                    cx.step("invoice", lambda _: Note.objects.create(text="in a step").pk)
                 case "skip":
                     raise tidings.Skip
 
@@ -221,10 +223,12 @@ class Inbox(TransactionTestCase):
             "close": "must not close",
             "own loop": "async_to_sync",
             "deferred": "once_n_key",
+            "step": "'invoice' uses the inbox transaction",
         }
         kept = ["async_to_sync", "conflict", "lost", "savepoint"]
+        bad = list(errors)
         # The successes in the middle keep the circuit breaker closed.
-        actions = [*list(errors)[:4], *kept, *list(errors)[4:], "skip"]
+        actions = [*bad[:4], *kept[:2], *bad[4:8], *kept[2:], *bad[8:], "skip"]
         with live_node(service_of(handler)) as node:
             client.publish_all(Job(action=action) for action in actions)
             node.advance(minutes=1)
@@ -325,7 +329,10 @@ class Captured(TestCase):
             with self.assertRaisesRegex(tidings.TransactionError, "needs a transaction"):
                 client.publish(Done(), within=connection)
             duplicates = [client.publish(Job(), id="7").is_duplicate for _ in range(2)]
-            client.schedule(Done(text="later"), 60)
+            for is_rolled_back in (True, False):
+                with transaction.atomic():
+                    client.schedule(Done(text="later"), 60, within=connection)
+                    transaction.set_rollback(is_rolled_back)
             self.assertEqual(client.cancel(client.schedule(Done(), 60).id).count, 1)
         self.assertEqual(sorted(texts(events.published(Done))), expected)
         self.assertEqual((duplicates, texts(events.scheduled(Done))), ([False, True], ["later"]))
@@ -344,6 +351,40 @@ class Captured(TestCase):
                 events.deliver()
         self.assertEqual(Account.objects.get().cents, 5)
         self.assertEqual(Note.objects.get(kind="receipt").text, "7")
+
+    def test_a_step_cannot_use_the_transaction(self) -> None:
+        def blocking(job: Job, cx: tidings.Cx) -> None:
+            cx.step("notify", lambda _: publish_on_commit(Done()))
+
+        async def asynchronous(add: Add, cx: tidings.Cx) -> None:
+            await cx.step("invoice", lambda _: Note.objects.acreate(text="in a step"))
+
+        for event in (Job(), Add()):
+            rejected = self.assertRaisesRegex(tidings.Fatal, "uses the inbox transaction")
+            with capture_events() as events, rejected:
+                events.handle(service_of(blocking, asynchronous), event)
+        self.assertEqual(notes(), [])
+
+    def test_a_failed_step_is_retried_and_a_cancelled_event_compensates(self) -> None:
+        service, refunds = service_of(), list[str]()
+
+        @service.on(cancellable=True)
+        def order(job: Job, cx: tidings.Cx) -> None:
+            try:
+                cx.step("ship", str, attempts=3)
+            except Exception:
+                cx.step("refund", refunds.append)
+                raise
+
+        with capture_events() as events:
+            events.fail_step("ship", times=2)
+            published = client.publish(Job())
+            for _ in range(2):
+                self.assertRaises(ConnectionError, events.deliver, service)
+            self.assertEqual(refunds, [])
+            self.assertTrue(client.cancel_event(service, published))
+            events.deliver(service)
+        self.assertEqual((len(refunds), events.step_calls("ship")), (1, 2))
 
     def test_handlers_keep_their_hooks_and_their_states(self) -> None:
         counter, seen = tidings.Service("counter", state=int), []

@@ -3,12 +3,14 @@
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Any, TypeAlias
 
 import msgspec
 
 from .. import _tracing
 from .._wire import EVENTS_BYTES_MAX, NewEvent
+from ..duration import Duration, due_time
 from ..errors import TransactionError
 from ..event import Event, RawEvent, encode, new_id
 from . import sqlstate
@@ -37,13 +39,20 @@ class Publication:
     """An event for a transaction of the caller."""
 
     def __init__(
-        self, event: Event | RawEvent, id: str | None, headers: Mapping[str, str] | None
+        self,
+        event: Event | RawEvent,
+        id: str | None,
+        headers: Mapping[str, str] | None,
+        when: datetime | Duration | None = None,
     ) -> None:
         self.id = id or new_id()
         own = headers or {}
         has_trace = any(name.lower() == "traceparent" for name in own)
         trace = {} if has_trace else _tracing.headers_of_request()
-        self._rows = to_json(to_rows([encode(event, self.id, {**trace, **own})]))
+        new = encode(event, self.id, {**trace, **own})
+        if when is not None:
+            new.deliver_at = due_time(when).isoformat()
+        self._rows = to_json(to_rows([new]))
 
     async def write(self, within: object) -> None:
         with _explaining():

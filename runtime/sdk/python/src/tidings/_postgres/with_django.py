@@ -7,9 +7,9 @@ inbox borrows one thread, which runs its own statements and all blocking code of
 import asyncio
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -19,6 +19,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionProxy
 
 from .._django import CallThread, PinnedThread
+from .._step_guard import check_transaction_use
 from .._threads import HandlerThreads
 from ..errors import TransactionError
 from ..supervision import is_cancelling
@@ -83,6 +84,24 @@ async def connect(alias: str, threads: HandlerThreads) -> Connection:
     return connection
 
 
+@contextmanager
+def closed_to_steps(db: Any) -> Iterator[None]:
+    """Rejects statements and `on_commit` hooks that come from inside a step."""
+
+    def checked(function: Callable[..., object], *arguments: object, **options: object) -> object:
+        check_transaction_use()
+        return function(*arguments, **options)
+
+    on_commit, db.on_commit = db.on_commit, partial(checked, db.on_commit)
+    db.execute_wrappers.insert(0, checked)
+    try:
+        yield
+    finally:
+        db.on_commit = on_commit
+        with suppress(ValueError):
+            db.execute_wrappers.remove(checked)
+
+
 def _query(db: Any, sql: str, parameter: str | None) -> Rows:
     with db.cursor() as cursor:
         if parameter is None:
@@ -124,6 +143,7 @@ class _Connection:
         self._is_cut = False
         self._has_begun = False
         self._has_committed = False
+        self._step_guard = ExitStack()
 
     async def open(self) -> None:
         self._thread.make_current()
@@ -199,6 +219,7 @@ class _Connection:
         transaction.atomic(self._alias, savepoint=False).__enter__()
         db.execute_wrappers.insert(0, self._execute_if_open)
         db.close = _refuse_to_close
+        self._step_guard.enter_context(closed_to_steps(db))
 
     def _execute_if_open(self, execute: Callable[..., object], *arguments: object) -> object:
         """After a `rollback` in raw SQL, the driver would begin another transaction."""
@@ -210,6 +231,7 @@ class _Connection:
     def _leave_atomic(self, error: type[Exception] | None) -> None:
         db = self._db
         vars(db).pop("close", None)
+        self._step_guard.close()
         with suppress(ValueError):
             db.execute_wrappers.remove(self._execute_if_open)
         while db.in_atomic_block:

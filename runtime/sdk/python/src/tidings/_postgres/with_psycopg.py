@@ -7,6 +7,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
+from .._step_guard import check_transaction_use
 from ..errors import TransactionError
 from .connection import ENDED, Call, Connection, Rows, Socket
 
@@ -60,6 +61,7 @@ class _Connection:
         """The copy shares the socket and the lock. It and its cursors do all I/O through `wait`."""
 
         def wait(*arguments: object, **options: object) -> object:
+            check_transaction_use()
             if not (self._is_lent and self.is_in_transaction):
                 raise TransactionError(ENDED)
             return self._connection.wait(*arguments, **options)

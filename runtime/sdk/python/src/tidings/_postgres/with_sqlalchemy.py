@@ -8,6 +8,7 @@ from typing import Any
 from sqlalchemy import event, text
 from sqlalchemy.orm import Session, SessionTransaction
 
+from .._step_guard import check_transaction_use
 from ..errors import TransactionError
 from .connection import ENDED, Call, Connection, Rows, Socket
 
@@ -134,6 +135,7 @@ class _Connection:
         return False
 
     def _check_open(self, *_: object) -> None:
+        check_transaction_use()
         if self._has_ended or not self.is_in_transaction:
             raise TransactionError(ENDED)
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from time import monotonic, time
 from typing import Any, TypeVar, overload
 
@@ -21,15 +21,15 @@ from .._postgres import with_django
 from .._postgres.emitted import Emitter
 from .._postgres.outbox import to_rows
 from .._row import Row
-from .._steps import MemoryHost, StepProbe
+from .._step_testing import MemoryHost, StepProbe
 from .._wire import Cancellation, Delivery, NewEvent, Outcome, StoredState, TopicOffset
 from ..cancellation import Cancelled, EventRef
 from ..client import Published, Scheduled, ServiceRef, name_of_service
 from ..cx import Scope
-from ..duration import Duration, seconds
+from ..duration import Duration, due_time
 from ..errors import Refused, ServiceError
 from ..event import Event, RawEvent, Request, declaration_of, decode_reply, encode, new_id
-from ..failure import Skip
+from ..failure import Skip, StepCancelled, StepRetry
 from ..key import Key
 from ..service import Service
 from ..ticket import made_up_text
@@ -93,6 +93,10 @@ class CapturedEvents:
         """How often the calls of the steps with this name have started. A replay does not count."""
         return self._step_probe.calls[name]
 
+    def fail_step(self, name: str, *, times: int, error: Exception | None = None) -> None:
+        """Fails a step's next calls; see `TestNode.fail_step`. Each `deliver` is one attempt."""
+        self._step_probe.fail(name, times, None, error)
+
     def deliver(self, *services: Service[Any]) -> None:
         """Calls the handlers of the published events, and then those of the events that they emit.
 
@@ -113,7 +117,10 @@ class CapturedEvents:
                     n_calls += 1
                     if n_calls > _CALLS_MAX:
                         raise ServiceError(f"the handlers still emit after {_CALLS_MAX} calls")
-                    self._call(service, record)
+                    try:
+                        self._call(service, record)
+                    except StepCancelled:
+                        record.cancelled_for.add(service.name)
 
     @overload
     def handle(self, service: Service[Any], event: Request[_Reply]) -> _Reply: ...
@@ -170,6 +177,10 @@ class CapturedEvents:
                 continue
             if not handler.options.get("cancellable"):
                 n_refused += 1
+            elif (host := record.hosts.get(service.name)) and host.records:
+                # The next `deliver` lets the handler compensate.
+                n_cancelled += is_single or not host.is_cancelling
+                host.is_cancelling = True
             elif is_single or service.name not in record.cancelled_for:
                 record.cancelled_for.add(service.name)
                 n_cancelled += 1
@@ -193,6 +204,7 @@ class CapturedEvents:
         with (
             TestCase.captureOnCommitCallbacks(using=using, execute=True),
             transaction.atomic(using) if database else nullcontext(),
+            with_django.closed_to_steps(connections[using]) if database else nullcontext(),
         ):
             db = connections[using] if database else None
             outcome = async_to_sync(self._call_handler)(service, delivery, db, host)
@@ -284,10 +296,13 @@ class _Client:
         id = id or new_id()
         if within is ...:
             return self.publish_all([event], ids=[id], headers=headers)[0]
+        self._record_within(encode(event, id, headers), within)
+        return id
+
+    def _record_within(self, event: NewEvent, within: object) -> None:
         alias = with_django.alias_of(within)
         with_django.require_transaction(connections[alias])
-        self.record_on_commit(encode(event, id, headers), alias)
-        return id
+        self.record_on_commit(event, alias)
 
     def publish_all(
         self,
@@ -311,14 +326,15 @@ class _Client:
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Scheduled:
-        if not isinstance(when, datetime):
-            when = datetime.now(UTC) + timedelta(seconds=seconds(when))
-        elif not when.tzinfo:
-            raise ValueError(f"the time {when} needs a time zone")
+        within: Any = ...,
+    ) -> Scheduled | str:
+        when = due_time(when)
         id = id or new_id()
         new = encode(event, id, headers)
         new.deliver_at = when.isoformat()
+        if within is not ...:
+            self._record_within(new, within)
+            return id
         if not (earlier := self._events._find(new)):
             self._events._add(new)
         return Scheduled(id, new.topic, when, earlier is not None)
@@ -416,5 +432,7 @@ def _delivery_of(event: NewEvent, offset: int) -> Delivery:
 
 
 def _reraise(error: BaseException) -> None:
+    if isinstance(error, StepRetry) and error.__cause__:
+        raise error.__cause__
     if not isinstance(error, Skip):
         raise error

@@ -27,6 +27,9 @@ class Database(Postgres):
     handler, that covers methods such as `acreate`, and `sync_to_async`. It does not cover other
     databases, or threads that the handler starts. `cx.db` is the connection.
 
+    A step cannot query this database, because its result would outlive a rollback. Load what the
+    step needs before it, and save its result afterwards.
+
     Hooks of `transaction.on_commit` run after the commit, at most once. Their errors are logged,
     and do not repeat the event. While the database is down, events wait, and use no attempts.
     """

@@ -60,6 +60,17 @@ class LiveNode:
         self.wait_until_settled()
         return _wait(self._node.dead_letters(service), self._loop)
 
+    def fail_step(
+        self,
+        name: str,
+        *,
+        times: int | None = None,
+        during: Duration | None = None,
+        error: Exception | None = None,
+    ) -> None:
+        """Fails a step a number of times or for a period; see `TestNode.fail_step`."""
+        self._node.fail_step(name, times=times, during=during, error=error)
+
     def step_calls(self, name: str) -> int:
         """How often the calls of the steps with this name have started, once all is settled."""
         self.wait_until_settled()

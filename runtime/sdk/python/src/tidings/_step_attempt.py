@@ -1,0 +1,255 @@
+"""Coordinates an attempt's concurrent steps, across tasks, threads and event loops.
+
+A failure reaches handler code only when no sibling step runs. Otherwise a `TaskGroup` would cancel
+the siblings, and a compensation could overlap them.
+"""
+
+import asyncio
+import math
+import threading
+from bisect import insort
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic
+from typing import Any, NoReturn
+
+from . import _tracing
+from ._step_policy import most_urgent
+from .failure import Interrupted, Suspended, describe
+
+# Enough turns of the event loop to start or cancel a few levels of nested tasks.
+_YIELD_TURNS = 8
+
+
+@dataclass(slots=True, eq=False)
+class Frame:
+    """One `cx.step`, from its start until it returns or raises."""
+
+    attempt: "Attempt"
+    name: str
+    # The enclosing steps, outermost first.
+    parents: "tuple[Frame, ...]"
+    # False in a plain thread, which inherits no context variables and cannot know its parents.
+    has_context: bool
+    deadline: float = math.inf
+    # How many steps wait for their siblings, among this step and its inner steps.
+    n_waiting: int = 0
+    # The call may have caught a suspension and returned a fallback, which must not be recorded.
+    is_suspended: bool = False
+
+    @property
+    def lineage(self) -> "tuple[Frame, ...]":
+        return (*self.parents, self)
+
+    @property
+    def is_overdue(self) -> bool:
+        return any(monotonic() >= it.deadline for it in self.lineage)
+
+    def can_wait_for(self, other: "Frame") -> bool:
+        """A step in a plain thread may be nested in the other step, so a wait could deadlock."""
+        return self.has_context or not other.has_context
+
+
+current_frame = ContextVar[Frame | None]("tidings_step", default=None)
+
+
+class Attempt:
+    """`handler` is the task of an `async def` handler, which a suspension may have to cancel."""
+
+    def __init__(
+        self, handler: asyncio.Task[Any] | None, is_interrupted: Callable[[], bool]
+    ) -> None:
+        self.suspension: Exception | None = None
+        self.has_ended = False
+        # The handler has ended or is about to, so no outermost step may start.
+        self.is_unwinding = False
+        self._handler = handler
+        self._has_cancelled_handler = False
+        self._is_interrupted = is_interrupted
+        self._lock = threading.RLock()
+        self._frames: set[Frame] = set()
+        self._busy: set[Frame] = set()
+        # The steps that wait to raise `StepFailed`, in the order in which they will.
+        self._failing: list[Frame] = []
+        # Maps the function that wakes a waiter to its condition.
+        self._waiters: dict[Callable[[], object], Callable[[], bool]] = {}
+
+    @property
+    def is_over(self) -> bool:
+        return self.has_ended or self._is_interrupted()
+
+    @property
+    def frame(self) -> Frame | None:
+        """The step whose call contains the running code."""
+        frame = current_frame.get()
+        return frame if frame and frame.attempt is self else None
+
+    @property
+    def frames(self) -> list[Frame]:
+        with self._lock:
+            return list(self._frames)
+
+    @contextmanager
+    def enter(self, name: str) -> Iterator[Frame]:
+        parent = self.frame
+        if parent:
+            frame = Frame(self, name, parent.lineage, parent.has_context)
+        else:
+            is_main = threading.current_thread() is threading.main_thread()
+            frame = Frame(self, name, (), is_main or _tracing.handled.get() is not None)
+        with self._lock:
+            self._frames.add(frame)
+            self._busy.add(frame)
+        token = current_frame.set(frame)
+        try:
+            yield frame
+        finally:
+            self._forget([frame])
+            # The garbage collector closes an abandoned coroutine in another context.
+            with suppress(ValueError):
+                current_frame.reset(token)
+
+    def abandon_inner_steps(self, outer: Frame) -> None:
+        """Nothing waits for the losers of a race once the enclosing step has its result."""
+        if losers := [it for it in self.frames if outer in it.parents]:
+            self._forget(losers)
+
+    def suspend(self, failure: Exception) -> None:
+        """Decides the attempt's outcome. The steps around the running code will not finish."""
+        with self._lock:
+            earlier = self.suspension
+            self.suspension = failure if earlier is None else most_urgent([earlier, failure])
+        for frame in self.frame.lineage if self.frame else ():
+            frame.is_suspended = True
+        self.notify()
+
+    async def unwind(self, frame: Frame, failure: Exception) -> NoReturn:
+        """Suspends the attempt, lets the sibling steps finish, and then ends the handler."""
+        self.suspend(failure)
+        with self._waiting(frame):
+            await self.wait_until(partial(self._is_alone, frame))
+        handler = self._handler
+        if handler is None or handler is current_task():
+            self.is_unwinding = True
+        elif handler.get_loop() is running_loop():
+            # `gather(return_exceptions=True)` would pass any exception on to handler code.
+            self._cancel_handler()
+            await asyncio.sleep(0)
+            raise Interrupted
+        elif frame.has_context:
+            handler.get_loop().call_soon_threadsafe(self._cancel_handler)
+        raise Suspended(describe(failure)) from failure
+
+    async def wait_to_fail(self, frame: Frame) -> None:
+        """Orders failures by depth and name, so that every attempt sees the same one first."""
+
+        def is_next() -> bool:
+            with self._lock:
+                waiting = filter(frame.can_wait_for, self._failing)
+                return self._is_alone(frame) and next(waiting) is frame
+
+        with self._lock:
+            insort(self._failing, frame, key=lambda it: (-len(it.parents), it.name))
+        try:
+            with self._waiting(frame):
+                while True:
+                    await self.wait_until(is_next)
+                    await yield_to_siblings()
+                    if is_next():
+                        return
+        finally:
+            with self._lock:
+                self._failing.remove(frame)
+
+    async def drain(self) -> None:
+        """Lets the running steps finish after the handler has failed. Runs in its task."""
+        self.is_unwinding = True
+        if self._handler and self._has_cancelled_handler:
+            self._has_cancelled_handler = False
+            self._handler.uncancel()
+        with suppress(Interrupted):
+            await self.wait_until(lambda: not self._busy)
+
+    def end(self) -> None:
+        self.has_ended = self.is_unwinding = True
+        self.notify()
+
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Blocks outside an event loop. Raises `Interrupted` once the attempt is over."""
+        loop = running_loop()
+        while True:
+            event = asyncio.Event() if loop else threading.Event()
+            wake = partial(loop.call_soon_threadsafe, event.set) if loop else event.set
+            with self._lock:
+                if self.is_over:
+                    raise Interrupted
+                if condition():
+                    return
+                self._waiters[wake] = condition
+            try:
+                if isinstance(event, asyncio.Event):
+                    await event.wait()
+                else:
+                    event.wait()
+            finally:
+                with self._lock:
+                    self._waiters.pop(wake, None)
+
+    def notify(self) -> None:
+        with self._lock:
+            for wake, condition in list(self._waiters.items()):
+                if self.has_ended or condition():
+                    del self._waiters[wake]
+                    # A step's thread can outlast the waiter's event loop.
+                    with suppress(RuntimeError):
+                        wake()
+
+    def _is_alone(self, frame: Frame) -> bool:
+        return not any(map(frame.can_wait_for, self._busy))
+
+    def _forget(self, frames: list[Frame]) -> None:
+        with self._lock:
+            self._frames.difference_update(frames)
+            self._busy.difference_update(frames)
+        self.notify()
+
+    @contextmanager
+    def _waiting(self, frame: Frame) -> Iterator[None]:
+        with self._lock:
+            for it in frame.lineage:
+                it.n_waiting += 1
+                self._busy.discard(it)
+        self.notify()
+        try:
+            yield
+        finally:
+            with self._lock:
+                for it in frame.lineage:
+                    it.n_waiting -= 1
+                    if not it.n_waiting and it in self._frames:
+                        self._busy.add(it)
+
+    def _cancel_handler(self) -> None:
+        if self._handler and not self.is_unwinding:
+            self.is_unwinding = self._has_cancelled_handler = True
+            self._handler.cancel()
+
+
+async def yield_to_siblings() -> None:
+    if running_loop():
+        for _ in range(_YIELD_TURNS):
+            await asyncio.sleep(0)
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def current_task() -> asyncio.Task[Any] | None:
+    return asyncio.current_task() if running_loop() else None

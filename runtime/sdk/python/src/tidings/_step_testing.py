@@ -1,0 +1,82 @@
+"""The test kits' side of steps: injected failures, call counts, and an in-memory journal."""
+
+import threading
+from collections import Counter
+from dataclasses import dataclass, field
+from time import time
+from typing import Self
+
+from ._wire import Delivery, OpenSteps, Progress, StartedStep, Step
+from .duration import Duration, millis
+
+
+@dataclass(slots=True)
+class _Outage:
+    error: Exception
+    calls_left: int
+    duration_ms: int
+    end_ms: int | None = None
+
+
+class StepProbe:
+    """Lets a test count and fail step calls, and crash their handlers."""
+
+    def __init__(self, must_crash: bool = False) -> None:
+        self.must_crash = must_crash
+        self.calls = Counter[str]()
+        self._lock = threading.Lock()
+        self._outages: dict[str, _Outage] = {}
+
+    def fail(
+        self, name: str, times: int | None, during: Duration | None, error: Exception | None
+    ) -> None:
+        if (times is None) == (during is None):
+            raise TypeError("fail_step needs either `times` or `during`")
+        if error is None:
+            error = ConnectionError(f"the test fails the step {name!r}")
+        self._outages[name] = _Outage(error, times or 0, millis(during or 0))
+
+    def start_call(self, name: str, now_ms: int) -> None:
+        """Counts a call, and raises the error that replaces it, if any."""
+        with self._lock:
+            self.calls[name] += 1
+            outage = self._outages.get(name)
+            if outage is None:
+                return
+            if outage.end_ms is None:
+                outage.end_ms = now_ms + outage.duration_ms if outage.duration_ms else 0
+            if outage.calls_left > 0 or now_ms < outage.end_ms:
+                outage.calls_left -= 1
+                raise outage.error.with_traceback(None)
+
+
+@dataclass(slots=True)
+class MemoryHost:
+    """Keeps one event's steps in a test without a node."""
+
+    key_prefix: str
+    probe: StepProbe = field(default_factory=StepProbe)
+    records: dict[str, Step] = field(default_factory=dict)
+    is_cancelling: bool = False
+    progress: Progress | None = None
+    step: StartedStep | None = None
+    loop: None = None
+    drain_deadline: None = None
+
+    def is_interrupted(self) -> bool:
+        return False
+
+    def step_log(self, delivery: Delivery) -> Self:
+        return self
+
+    async def open(self) -> OpenSteps:
+        """The clock skips all backoffs."""
+        steps = list(self.records.values())
+        now_ms = max([round(time() * 1000), *(it.retry_at_ms or it.started_ms for it in steps)])
+        return OpenSteps(self.key_prefix, now_ms, steps, self.is_cancelling)
+
+    async def record(self, step: Step) -> Step | None:
+        if (earlier := self.records.get(step.name)) and earlier.is_finished:
+            return earlier
+        self.records[step.name] = step
+        return None
