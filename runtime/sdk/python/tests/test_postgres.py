@@ -528,13 +528,13 @@ async def test_a_step_cannot_use_the_transaction_and_its_retry_rolls_back(
     for service in services_of(sources, body):
         async with leasing_to(service) as leases:
             for action in ("execute", "add"):
-                outcome = await leases.handle(Job(action=action))
+                outcome = await leases.handle(Job(action=action), id=service.name)
                 assert outcome["outcome"] == "unstorable"
                 assert "'invoice' uses the inbox transaction" in outcome["error"]
             for attempt, kind in enumerate(["retry", "ack"], 1):
-                outcome = await leases.handle(Job(action="retry"), attempt=attempt)
+                outcome = await leases.handle(Job(action="retry"), id=service.name, attempt=attempt)
                 assert outcome["outcome"] == kind
-    assert server.effects() == {service: ["retry"] for service in sources}
+    assert server.effects() == {"worker": ["retry"] * len(sources)}
 
 
 async def test_sqlalchemy_2_1_10_flushes_by_class_name_and_events_keep_the_order_of_commits(

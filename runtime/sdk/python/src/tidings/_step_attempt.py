@@ -10,11 +10,11 @@ import threading
 from bisect import insort
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
-from dataclasses import dataclass
+from contextvars import ContextVar, Token
+from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 from . import _tracing
 from ._step_policy import most_urgent
@@ -39,6 +39,23 @@ class Frame:
     n_waiting: int = 0
     # The call may have caught a suspension and returned a fallback, which must not be recorded.
     is_suspended: bool = False
+    task: asyncio.Task[Any] | None = None
+    _token: "Token[Frame | None]" = field(init=False)
+
+    def __enter__(self) -> Self:
+        self._token = current_frame.set(self)
+        self.task = current_task()
+        if self.task:
+            self.attempt.tasks.append(self.task)
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.attempt.forget([self])
+        if self.task:
+            self.attempt.tasks.remove(self.task)
+        # The garbage collector closes an abandoned coroutine in another context.
+        if kind is not GeneratorExit:
+            current_frame.reset(self._token)
 
     @property
     def lineage(self) -> "tuple[Frame, ...]":
@@ -66,6 +83,8 @@ class Attempt:
         self.has_ended = False
         # The handler has ended or is about to, so no outermost step may start.
         self.is_unwinding = False
+        # The tasks that `end` cancels.
+        self.tasks: list[asyncio.Task[Any]] = []
         self._handler = handler
         self._has_cancelled_handler = False
         self._is_interrupted = is_interrupted
@@ -92,30 +111,28 @@ class Attempt:
         with self._lock:
             return list(self._frames)
 
-    @contextmanager
-    def enter(self, name: str) -> Iterator[Frame]:
+    def enter(self, name: str) -> Frame:
+        """Use the frame in a `with` block. Raises `Interrupted` once the attempt is over."""
+        if self.is_over:
+            raise Interrupted
         parent = self.frame
         if parent:
             frame = Frame(self, name, parent.lineage, parent.has_context)
         else:
-            is_main = threading.current_thread() is threading.main_thread()
-            frame = Frame(self, name, (), is_main or _tracing.handled.get() is not None)
+            has_context = (
+                _tracing.handled.get() is not None
+                or threading.current_thread() is threading.main_thread()
+            )
+            frame = Frame(self, name, (), has_context)
         with self._lock:
             self._frames.add(frame)
             self._busy.add(frame)
-        token = current_frame.set(frame)
-        try:
-            yield frame
-        finally:
-            self._forget([frame])
-            # The garbage collector closes an abandoned coroutine in another context.
-            with suppress(ValueError):
-                current_frame.reset(token)
+        return frame
 
     def abandon_inner_steps(self, outer: Frame) -> None:
         """Nothing waits for the losers of a race once the enclosing step has its result."""
-        if losers := [it for it in self.frames if outer in it.parents]:
-            self._forget(losers)
+        if len(self._frames) > 1:
+            self.forget([it for it in self.frames if outer in it.parents])
 
     def suspend(self, failure: Exception) -> None:
         """Decides the attempt's outcome. The steps around the running code will not finish."""
@@ -176,6 +193,9 @@ class Attempt:
     def end(self) -> None:
         self.has_ended = self.is_unwinding = True
         self.notify()
+        for task in set(self.tasks):
+            if task.get_loop() is running_loop():
+                task.cancel()
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Blocks outside an event loop. Raises `Interrupted` once the attempt is over."""
@@ -210,11 +230,12 @@ class Attempt:
     def _is_alone(self, frame: Frame) -> bool:
         return not any(map(frame.can_wait_for, self._busy))
 
-    def _forget(self, frames: list[Frame]) -> None:
+    def forget(self, frames: list[Frame]) -> None:
         with self._lock:
             self._frames.difference_update(frames)
             self._busy.difference_update(frames)
-        self.notify()
+            if self._waiters:
+                self.notify()
 
     @contextmanager
     def _waiting(self, frame: Frame) -> Iterator[None]:

@@ -53,11 +53,18 @@ def snapshot_of(state: object, db: object) -> Snapshot:
 
 
 class Guard:
-    """`snapshot` covers the objects that only the current thread can have changed."""
+    """`snapshot` covers the objects that only the current thread can have changed.
 
-    def __init__(self, snapshot: Callable[[], Snapshot]) -> None:
+    It is `None` for a handler with neither state nor a transaction.
+    """
+
+    def __init__(self, snapshot: Callable[[], Snapshot] | None) -> None:
         self._snapshot = snapshot
         self._copies: dict[Frame, tuple[object, bytes | None]] = {}
+
+    def close(self) -> None:
+        """Breaks the reference cycle with the context, so that payloads are freed immediately."""
+        self._snapshot = None
 
     def copy_of_state(self, frame: Frame, state: object) -> Any:
         if frame not in self._copies:
@@ -72,16 +79,21 @@ class Guard:
                 reject(frame, CHANGES_STATE)
 
     def call(self, frame: Frame, function: Callable[[Any], object], argument: object) -> object:
-        before = self._snapshot()
+        if (snapshot := self._snapshot) is None:
+            return function(argument)
+        before = snapshot()
         try:
             return function(argument)
         finally:
-            for action, value in self._snapshot().items():
+            for action, value in snapshot().items():
                 if before.get(action, value) != value:
                     reject(frame, action)
 
+    def wait(self, frame: Frame, awaitable: Awaitable[object]) -> Awaitable[object]:
+        return self._watch(frame, awaitable) if self._snapshot else awaitable
+
     @types.coroutine
-    def wait(self, frame: Frame, awaitable: Awaitable[object]) -> Generator[Any, Any, object]:
+    def _watch(self, frame: Frame, awaitable: Awaitable[object]) -> Generator[Any, Any, object]:
         coroutine = _await(awaitable)
         thrown: BaseException | None = None
         while True:

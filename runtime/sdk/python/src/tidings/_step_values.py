@@ -8,7 +8,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import partial
 from hashlib import sha256
-from types import SimpleNamespace
+from types import NoneType, SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
 from pydantic import TypeAdapter
@@ -84,7 +84,9 @@ def _return_annotation(call: Callable[..., object]) -> object:
 
 def encode_result(adapter: ResultType, value: object) -> bytes:
     """Raises `ValueError` unless the value round-trips through JSON."""
-    if adapter is None:
+    if adapter is None and type(value) in (str, int, bool, NoneType):
+        encoded = dump_untyped(value, "result")
+    elif adapter is None:
         encoded = dump_untyped(value, "result")
         try:
             check_same(value, json.loads(encoded), "result")

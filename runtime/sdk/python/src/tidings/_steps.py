@@ -12,8 +12,7 @@ import inspect
 import math
 import random
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any, NoReturn, Protocol, TypeVar
@@ -22,7 +21,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ._blocking_io import complete
-from ._step_attempt import Attempt, Frame, current_task, running_loop, yield_to_siblings
+from ._step_attempt import Attempt, Frame, running_loop, yield_to_siblings
 from ._step_guard import Guard
 from ._step_policy import StepPolicy, cancelled, remaining_backoff
 from ._step_testing import StepProbe
@@ -45,6 +44,7 @@ _NAME_BYTES_MAX = 128
 _STEPS_MAX = 1000
 # The seconds of a drain that are kept for the record of a step and for the report.
 _DRAIN_MARGIN = 0.25
+_NO_POLICY = StepPolicy.of()
 
 
 class StepLog(Protocol):
@@ -80,7 +80,7 @@ class Host(Protocol):
     def step_log(self, delivery: Delivery) -> StepLog: ...
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Spec:
     """The checked arguments of `cx.step`."""
 
@@ -130,7 +130,6 @@ class Steps:
         self._dropped: str | None = None
         self._longest_ms = 0
         self._unawaited: dict[str, Coroutine[Any, Any, Any]] = {}
-        self._tasks: list[asyncio.Task[Any]] = []
 
     def run(
         self,
@@ -181,14 +180,11 @@ class Steps:
         """Cancels the steps that still run. None is recorded from now on."""
         self.attempt.end()
         self._unawaited.clear()
-        loop = running_loop()
-        for task in set(self._tasks):
-            if task.get_loop() is loop:
-                task.cancel()
+        self.guard.close()
 
     async def _run(self, spec: _Spec) -> Any:
         self._unawaited.pop(spec.name, None)
-        with self._until_end(), self.attempt.enter(spec.name) as frame:
+        with self.attempt.enter(spec.name) as frame:
             try:
                 record = await self._finished_record(frame, spec)
                 _check_input(spec, record)
@@ -203,7 +199,7 @@ class Steps:
             await self._raise_failure(frame, record)
 
     async def _unwind(self, error: Exception) -> NoReturn:
-        with self._until_end(), self.attempt.enter("") as frame:
+        with self.attempt.enter("") as frame:
             await self.attempt.unwind(frame, error)
 
     async def _raise_failure(self, frame: Frame, record: Step) -> NoReturn:
@@ -235,9 +231,12 @@ class Steps:
         if earlier and (backoff := remaining_backoff(earlier, self._now_ms())):
             await yield_to_siblings()
             raise backoff
-        with self._showing(record):
+        self._show_in_heartbeats(StartedStep(spec.name, record.started_ms))
+        try:
             finished = await self._record_start(spec, record)
             return finished or await self._call_and_record(frame, spec, record)
+        finally:
+            self._hide_from_heartbeats(spec.name)
 
     async def _stop_if_suspended(self, frame: Frame) -> None:
         if self.attempt.suspension is not None:
@@ -336,7 +335,7 @@ class Steps:
             probe.start_call(spec.name, self._now_ms())
         if spec.policy.timeout_ms is not None:
             frame.deadline = monotonic() + spec.policy.timeout_ms / 1000
-        task = current_task()
+        task = frame.task
         n_cancellations = task.cancelling() if task else 0
         try:
             value = self.guard.call(frame, spec.call, step_key(self._opened.key_prefix, spec.name))
@@ -396,8 +395,14 @@ class Steps:
             return await request()
 
         async def send() -> _Result:
-            with self._until_end():
+            self._raise_if_over()
+            task = asyncio.current_task()
+            assert task
+            self.attempt.tasks.append(task)
+            try:
                 return await request()
+            finally:
+                self.attempt.tasks.remove(task)
 
         running = asyncio.run_coroutine_threadsafe(send(), loop)
         try:
@@ -422,31 +427,15 @@ class Steps:
                 )
             self._names.add(name)
 
-    @contextmanager
-    def _until_end(self) -> Iterator[None]:
-        """Lets `end` cancel the current task."""
-        self._raise_if_over()
-        if task := current_task():
-            self._tasks.append(task)
-        try:
-            yield
-        finally:
-            if task:
-                self._tasks.remove(task)
-
-    @contextmanager
-    def _showing(self, record: Step) -> Iterator[None]:
-        """Names the step in heartbeats."""
+    def _show_in_heartbeats(self, step: StartedStep) -> None:
         with self._lock:
-            started = StartedStep(record.name, record.started_ms)
-            self._host.step = self._running[record.name] = started
-        try:
-            yield
-        finally:
-            with self._lock:
-                del self._running[record.name]
-                if not self.attempt.has_ended:
-                    self._host.step = next(reversed(self._running.values()), None)
+            self._host.step = self._running[step.name] = step
+
+    def _hide_from_heartbeats(self, name: str) -> None:
+        with self._lock:
+            del self._running[name]
+            if not self.attempt.has_ended:
+                self._host.step = next(reversed(self._running.values()), None)
 
     def _raise_if_over(self) -> None:
         if self.attempt.is_over:
@@ -478,7 +467,7 @@ def _spec_of(
     except ValueError as error:
         raise Unstorable(f"the input of the step {name!r} cannot be encoded") from error
     try:
-        return _Spec(name, call, adapter, hash, StepPolicy.of(**options))
+        return _Spec(name, call, adapter, hash, StepPolicy.of(**options) if options else _NO_POLICY)
     except (ValueError, TypeError, OverflowError) as error:
         raise Unstorable(f"the step {name!r} has an invalid option") from error
 

@@ -55,6 +55,8 @@ class Stragglers:
             self._holds = [*active, _Hold(work, keys, events, monotonic() + _HOLD_MAX)]
 
     def is_handling(self, topic: str, offset: int) -> bool:
+        if not self._holds:
+            return False
         return any((topic, offset) in hold.events and hold.is_active for hold in self._holds)
 
     def postpone(self, delivery: Delivery) -> Outcome | None:

@@ -622,7 +622,8 @@ class Cx(Generic[State, Db]):
         with _first_step_lock:
             if self._steps is None:
                 host = self._host or MemoryHost(self.event_id)
-                guard = Guard(self._snapshot)
+                is_guarded = hasattr(self, "_state") or self._scope.db is not None
+                guard = Guard(self._snapshot if is_guarded else None)
                 self._steps = Steps(host, self._delivery, guard, self._task, self._is_cancellable)
         if self._failed_read:
             self._steps.attempt.suspend(self._failed_read)
