@@ -10,6 +10,7 @@ import type { Activity, EndedAsk, LeasedEvent, Outcome } from "./protocol.js";
 import type { Handover, Row } from "./row.js";
 import type { Schema } from "./schema.js";
 import type { Loaded } from "./state.js";
+import type { Suspension } from "./step-policy.js";
 import type { StepLog } from "./steps.js";
 import type { Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
@@ -18,7 +19,14 @@ import { inSpan, isTracing } from "./tracing.js";
 export const RELEASE: Outcome = { outcome: "release" };
 
 /** The outcomes that give an event up at once. */
-const FATAL: readonly Outcome["outcome"][] = ["dead_letter", "undecodable", "unstorable"];
+const FATAL: readonly Outcome["outcome"][] = [
+  "dead_letter",
+  "undecodable",
+  "unstorable",
+  "step_failed",
+];
+/** The outcomes that use no attempt. */
+const WAITING: readonly Outcome["outcome"][] = ["unavailable", "no_capacity"];
 
 export interface CallHost extends Host {
   readonly plan: Plan;
@@ -53,6 +61,9 @@ export class Call implements CallView {
   #result: Promise<Outcome[]> | undefined;
   /** The calls of `next` by hooks that have not ended yet. */
   #inner: Set<Promise<unknown>> | undefined;
+  /** Rejects the promises with which this call, its hooks and its span wait for the handler. */
+  #waiters: ((error: unknown) => void)[] | undefined;
+  #isAbandoned = false;
 
   constructor(
     private readonly host: CallHost,
@@ -79,6 +90,10 @@ export class Call implements CallView {
     return this.handler.isBatch ?? false;
   }
 
+  get isCancellable(): boolean {
+    return this.handler.policy.cancellable ?? this.host.plan.options.cancellable ?? false;
+  }
+
   get activity(): Activity | undefined {
     return this.#deliveries[0]?.activity;
   }
@@ -100,17 +115,19 @@ export class Call implements CallView {
     this.#decodeAll(row);
     const first = this.#deliveries[0];
     if (!first) return this.#finish();
-    let pending;
+    let pending: unknown;
     try {
       const invoke = () => asHandler(() => this.#invoke(first, 0));
       pending = inOwnContext(() =>
-        isTracing() ? inSpan(this.host.service, first.event, invoke) : invoke(),
+        isTracing()
+          ? inSpan(this.host.service, first.event, () => this.#untilAbandoned(invoke))
+          : invoke(),
       );
     } catch (error) {
       return this.#finishAfterSteps({ error });
     }
     if (!isPromiseLike(pending)) return this.#finishAfterSteps();
-    this.#result = Promise.resolve(pending).then(
+    this.#result = this.#untilAbandoned(() => pending).then(
       () => this.#finishAfterSteps(),
       (error: unknown) => this.#finishAfterSteps({ error }),
     );
@@ -127,10 +144,22 @@ export class Call implements CallView {
     );
   }
 
+  abandon(error: unknown): void {
+    this.#isAbandoned = true;
+    const reason = new DOMException("the attempt is suspended", "AbortError");
+    (this.#controller ??= new AbortController()).abort(reason);
+    for (const reject of this.#waiters?.splice(0).reverse() ?? []) reject(error);
+  }
+
+  /** Throws if the running code belongs to a step of this call. */
+  forbidInStep(action: string): void {
+    this.#deliveries[0]?.usedSteps?.forbid(action);
+  }
+
   /** Cancels the handler, and gives the outcomes in its place. */
   timeOut(): Outcome[] {
     const steps = this.#deliveries[0]?.usedSteps;
-    const place = steps?.current === undefined ? "" : ` in the step "${steps.current}"`;
+    const place = steps?.current === undefined ? "" : ` in the step "${steps.current.name}"`;
     const outcome = steps?.isStalled ? "unavailable" : "timeout";
     const error = steps?.isStalled
       ? `the cluster has taken no step within the handler's timeout of ${this.timeoutMs} ms`
@@ -172,7 +201,7 @@ export class Call implements CallView {
       this.#stateBefore = row.takeState(codec);
       warnOfKeptFields(this.host, "a state", this.#stateBefore.unknown);
       delivery.row = row;
-      delivery.state = this.#stateBefore.state;
+      delivery.rawState = this.#stateBefore.state;
       return delivery;
     } catch (error) {
       return failed(this.host, event, "unreadable_state", describe(error));
@@ -211,11 +240,19 @@ export class Call implements CallView {
   }
 
   #next(cx: Delivery, hookIndex: number): Promise<void> {
+    if (this.#isAbandoned) return Promise.reject(this.signal.reason);
     const inner = (this.#inner ??= new Set());
-    const invoke = async () => void (await this.#invoke(cx, hookIndex));
+    const invoke = async () => void (await this.#untilAbandoned(() => this.#invoke(cx, hookIndex)));
     const running: Promise<void> = invoke().finally(() => inner.delete(running));
     inner.add(running);
     return running;
+  }
+
+  #untilAbandoned(work: () => unknown): Promise<unknown> {
+    return new Promise((resolve, reject) => {
+      (this.#waiters ??= []).push(reject);
+      Promise.resolve(work()).then(resolve, reject);
+    });
   }
 
   /** No step may be recorded after the outcome, and no retry may run beside its call. */
@@ -228,7 +265,7 @@ export class Call implements CallView {
 
   #finish(thrown?: { error: unknown }): Outcome[] {
     if (this.cancellation) return [];
-    if (this.#inner?.size) {
+    if (this.#inner?.size && !this.#isAbandoned) {
       const reason = "a hook has ended before its handler; it must await next()";
       this.cancel(new DOMException(reason, "AbortError"));
       thrown ??= { error: reason };
@@ -238,8 +275,9 @@ export class Call implements CallView {
     return this.#parts.map((part) => {
       if (!(part instanceof Delivery)) return part;
       const forced = part.forcedFailure;
-      if (forced?.outcome === "release") return RELEASE;
-      if (forced) return failed(this.host, part.event, forced.outcome, forced.error);
+      if (forced) return suspended(this.host, part.event, forced);
+      if (thrown && part.usedSteps?.isUnhandledFailure(thrown.error))
+        return failed(this.host, part.event, "step_failed", thrown.error);
       if (part.failure) return this.#outcomeOf(part.event, part.failure.error, true);
       return thrown
         ? this.#outcomeOf(part.event, thrown.error, this.nEvents === 1)
@@ -247,19 +285,19 @@ export class Call implements CallView {
     });
   }
 
-  /** After a new record, the node counts this attempt as the first. */
+  /** After a finished step, the node counts this attempt as the first. */
   #renewAttempts(): void {
     const first = this.#deliveries[0];
-    if (!first?.usedSteps?.hasRecorded) return;
+    if (!first?.usedSteps?.hasProgressed) return;
     const { attempts } = { ...this.host.plan.options.retry, ...this.handler.policy.retry };
     first.event.is_last_attempt = attempts === 1;
   }
 
-  #ack({ event, effects, state, writes, usedSteps }: Delivery): Outcome {
+  #ack({ event, effects, rawState, writes, usedSteps }: Delivery): Outcome {
     const outcome: Outcome = { outcome: "ack", ...effects };
     if (event.has_steps && !event.given_up) {
       const unreached = usedSteps?.unreached;
-      if (unreached) outcome.unreached_steps = unreached;
+      if (unreached?.length) outcome.unreached_steps = unreached;
       if (!usedSteps) outcome.steps_unopened = true;
     }
     if (!this.#stateBefore) return outcome;
@@ -268,7 +306,7 @@ export class Call implements CallView {
     try {
       const change = effects.delete_state
         ? undefined
-        : this.host.plan.state?.encodeChange(state, this.#stateBefore);
+        : this.host.plan.state?.encodeChange(rawState, this.#stateBefore);
       if (change?.json !== undefined) outcome.state = change.json;
       this.handover = { state: change?.next, writes };
       return outcome;
@@ -298,6 +336,21 @@ export function outcomeOf(
   return failed(host, event, error instanceof Fatal && isToBlame ? "dead_letter" : "retry", error);
 }
 
+function suspended(host: Host, event: LeasedEvent, suspension: Suspension): Outcome {
+  const { outcome, error: thrown, delayMs } = suspension;
+  if (outcome === "release") return RELEASE;
+  const error = describe(thrown);
+  if (outcome === "skip") return { outcome, error };
+  if (delayMs === undefined) return failed(host, event, outcome, thrown);
+  if (thrown instanceof Error && !(thrown instanceof RetryIn))
+    logOf(host, event).warn("a step has failed and will be retried", {
+      error,
+      delayMs,
+      err: thrown,
+    });
+  return { outcome, error, delay_ms: delayMs };
+}
+
 /** Logs a failure, and returns its outcome. Only a failure that no retry follows is an error, and has a trace. */
 export function failed(
   host: Host,
@@ -308,7 +361,7 @@ export function failed(
   const error = describe(thrown);
   const err = thrown instanceof Error ? thrown : undefined;
   const log = logOf(host, event);
-  const isLast = FATAL.includes(outcome) || (event.is_last_attempt && outcome !== "unavailable");
+  const isLast = FATAL.includes(outcome) || (event.is_last_attempt && !WAITING.includes(outcome));
   if (!isLast) {
     log.warn("the attempt has failed", { outcome, error, err });
     return { outcome, error };

@@ -70,6 +70,9 @@ export interface WithinOptions extends EventFields {
   within: object;
 }
 
+/** When a scheduled event is published. */
+export type ScheduleTime = { at: Date; delay?: never } | { delay: Duration; at?: never };
+
 /** A stored event. */
 export interface Published {
   id: string;
@@ -194,16 +197,9 @@ export class Client {
     options: PublishOptions | WithinOptions = {},
   ): Promise<Published | string> {
     const event = encodeEvent(type, data, options);
-    if (!("within" in options)) {
-      const publication = this.#prepare(type, [event], options);
-      return publishedOf(publication, await this.#store(publication));
-    }
-    event.id ??= newEventId();
-    injectTrace(event);
-    await outbox.write(options.within, outbox.toRows([event]));
-    this.#registry.offerUntilAnswered(type);
-    await this.#registry.waitBriefly();
-    return event.id;
+    if ("within" in options) return this.#writeToOutbox(type, event, options.within);
+    const publication = this.#prepare(type, [event], options);
+    return publishedOf(publication, await this.#store(publication));
   }
 
   /** Publishes any JSON or bytes to any topic. Only the node checks it. */
@@ -233,13 +229,35 @@ export class Client {
     });
   }
 
-  /** Stores an event that is published `at` a time or after a `delay`. Restarts neither lose nor repeat it. */
-  async schedule<Data extends Schema>(
+  /**
+   * Writes a scheduled event into the outbox, and returns its id. It is scheduled if the transaction commits. A `delay`
+   * counts from this call, by this machine's clock.
+   *
+   * @throws {TransactionError} if `within` is in no transaction, or its database has no outbox.
+   */
+  schedule<Data extends Schema>(
     type: EventType<Data>,
     data: Input<Data>,
-    options: PublishOptions & ({ at: Date; delay?: never } | { delay: Duration; at?: never }),
-  ): Promise<Scheduled> {
+    options: WithinOptions & ScheduleTime,
+  ): Promise<string>;
+  /** Stores an event that is published `at` a time or after a `delay`. Restarts neither lose nor repeat it. */
+  schedule<Data extends Schema>(
+    type: EventType<Data>,
+    data: Input<Data>,
+    options: PublishOptions & ScheduleTime,
+  ): Promise<Scheduled>;
+  async schedule(
+    type: EventType,
+    data: unknown,
+    options: (PublishOptions | WithinOptions) & ScheduleTime,
+  ): Promise<Scheduled | string> {
     const event = encodeEvent(type, data, options);
+    if ("within" in options) {
+      event.deliver_at = (
+        options.at ?? new Date(this.nowMs() + millis(options.delay))
+      ).toISOString();
+      return this.#writeToOutbox(type, event, options.within);
+    }
     event.deliver_at = options.at ? options.at.toISOString() : `${millis(options.delay)}ms`;
     const publication = this.#prepare(type, [event], options);
     const { deliver_at, duplicate = false } = await this.#store(publication);
@@ -508,6 +526,20 @@ export class Client {
   /** Runs before states or entries are read. */
   protected async beforeRead(): Promise<void> {}
 
+  /** The time from which a delay in the outbox counts. */
+  protected nowMs(): number {
+    return Date.now();
+  }
+
+  async #writeToOutbox(type: EventType, event: NewEvent, within: object): Promise<string> {
+    event.id ??= newEventId();
+    injectTrace(event);
+    await outbox.write(within, outbox.toRows([event]));
+    this.#registry.offerUntilAnswered(type);
+    await this.#registry.waitBriefly();
+    return event.id;
+  }
+
   #deadline({ timeout }: CallOptions): number {
     return monotonicMs() + (optionalMillis(timeout) ?? this.transport.settings.timeoutMs);
   }
@@ -529,7 +561,8 @@ export class Client {
   }
 
   #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {
-    if ("within" in options) throw new TypeError("only publish takes the option within");
+    if ("within" in options)
+      throw new TypeError("only publish and schedule take the option within");
     const ids: string[] = [];
     let body = "";
     for (const event of events) {

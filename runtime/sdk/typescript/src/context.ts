@@ -6,7 +6,6 @@ import { builtin } from "#platform";
 /** They are set on first use, because a program that only publishes may have no such module. */
 let hooks: typeof import("node:async_hooks") | undefined;
 let inHandler: AsyncLocalStorage<true> | undefined;
-let inStep: AsyncLocalStorage<string> | undefined;
 
 /** Otherwise `enterWith` of an `AsyncLocalStorage` would change the context in which the library calls later handlers. */
 export function inOwnContext<T>(work: () => T): T {
@@ -23,15 +22,4 @@ export function asHandler<T>(call: () => T): T {
 /** Whether the running code belongs to a handler, whichever client that code uses. */
 export function isInHandler(): boolean {
   return inHandler?.getStore() === true;
-}
-
-/** Runs the call of a step. Everything that it starts belongs to it. */
-export function asStep<T>(name: string, call: () => T): T {
-  inStep ??= new (builtin("node:async_hooks").AsyncLocalStorage)();
-  return inStep.run(name, call);
-}
-
-/** The name of the step to whose call the running code belongs. */
-export function enclosingStep(): string | undefined {
-  return inStep?.getStore();
 }

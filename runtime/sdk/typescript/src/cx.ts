@@ -22,7 +22,8 @@ export interface ServiceCx<Resources = {}> {
   readonly client: Client;
   /**
    * Aborted when the work should end: in a handler at its timeout (a `TimeoutError`), or when its event is
-   * cancelled or lost (an `AbortError`), and in a task when the service stops.
+   * cancelled or lost or a step suspends its attempt (an `AbortError`), and in a task when the service stops. If you read
+   * it inside a step's call, it is also aborted at that step's `timeout`.
    * JavaScript cannot stop a function, so pass it to `fetch` and to queries.
    */
   readonly signal: AbortSignal;
@@ -105,7 +106,7 @@ export interface ReactionCx<Resources = {}> extends ServiceCx<Resources>, Metada
 export interface HasDb<Db> {
   /**
    * The transaction of this call, which commits with the emitted events if the call succeeds. A handler that
-   * begins, commits or rolls back, or catches an SQL error outside a savepoint, has failed.
+   * begins, commits or rolls back, or catches an SQL error outside a savepoint, has failed. A step cannot use it.
    */
   readonly db: Db;
 }
@@ -115,7 +116,7 @@ export interface DbCx<Db, Resources = {}> extends Cx<Resources>, HasDb<Db> {}
 
 /** The context of a handler of a stateful service. All its changes are committed with the ack, or not at all. */
 export interface StateCx<State, Resources = {}> extends Cx<Resources> {
-  /** The state of this key. Change it in place, or assign a new value. */
+  /** The state of this key. Change it in place, or assign a new value. A step may read it, but not change it. */
   state: State;
   /** A map of this key. */
   map<Name, Value>(type: MapType<Name, Value>): KeyMap<Name, Value>;

@@ -26,6 +26,7 @@ import {
 import { CallReader, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
 import type { Schema } from "./schema.js";
+import type { Suspension } from "./step-policy.js";
 import { type AnyStepOptions, type StepHost, type SteppingCall, Steps } from "./steps.js";
 import {
   type ServiceRef,
@@ -74,7 +75,6 @@ export interface Host extends ReadHost, StepHost {
 
 /** The handler call, as its deliveries see it. */
 export interface CallView extends SteppingCall {
-  readonly signal: AbortSignal;
   readonly timeoutMs: number;
   readonly db: unknown;
   readonly nEvents: number;
@@ -83,7 +83,9 @@ export interface CallView extends SteppingCall {
 
 export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown> {
   data: unknown;
-  state: unknown;
+  /** The state, for the library's own use. Handler code goes through `state`. */
+  rawState: unknown;
+  isStateShared = false;
   failure: { error: unknown } | undefined;
   /** Set if the handler gets the state of its key. */
   row: Row | undefined;
@@ -119,7 +121,16 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     return this.#host.client;
   }
   get signal() {
-    return this.#call.signal;
+    return this.#steps?.enclosing?.signal ?? this.#call.signal;
+  }
+  get state() {
+    this.#noteStateUse();
+    return this.rawState;
+  }
+  set state(state: unknown) {
+    this.#steps?.forbid("change the state");
+    this.#noteStateUse();
+    this.rawState = state;
   }
   get db() {
     return this.#call.db;
@@ -160,19 +171,19 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   get log() {
     return logOf(this.#host, this.event);
   }
-  get reader() {
-    return (this.#reader ??= new CallReader(this.#host, this.#call));
+  get reader(): CallReader {
+    return (this.#reader ??= new CallReader(this.#host, this.#call, this));
   }
   /** The failure of a read or a step that decides the outcome, whatever the handler has made of it. */
-  get forcedFailure() {
-    return this.#steps?.failure ?? this.#reader?.failure;
+  get forcedFailure(): Suspension | undefined {
+    return this.#steps?.suspension ?? this.#reader?.failure;
   }
   /** Set once the handler has used a step. */
   get usedSteps() {
     return this.#steps;
   }
   get activity(): Activity {
-    const { name: step, started_ms: step_started_ms } = this.#steps?.current ?? {};
+    const { name: step, startedMs: step_started_ms } = this.#steps?.current ?? {};
     if (!this.#progress) return { progress: undefined, step, step_started_ms };
     const { done, total, message } = this.#progress;
     const text = message === undefined ? undefined : String(message).slice(0, PROGRESS_CHARS_MAX);
@@ -192,8 +203,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   step(name: string, call: (key: string) => unknown, options?: AnyStepOptions): Promise<never> {
-    this.#steps ??= new Steps(this.#host, this.#call, this);
-    return this.#steps.run(name, call, options) as Promise<never>;
+    return this.#useSteps().run(name, call, options) as Promise<never>;
   }
 
   progress(done: number, total?: number, message?: string): void {
@@ -215,8 +225,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     // A cancellation of its own key must not reach the events that ran before this call.
     const isOwn = nameOf(service) === this.service && keyText(key) === this.key;
     if (isOwn && !this.#call.isBatch && !this.event.given_up) {
-      this.#steps ??= new Steps(this.#host, this.#call, this);
-      await this.#steps.whenEarlierCommitted();
+      await this.#useSteps().whenEarlierCommitted();
     }
     return this.client.cancelKey(service, key, { topic: options?.topic, except: this.event });
   }
@@ -241,7 +250,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
         "the handler has taken a ticket, but its caller would get no reply; return the ticket, or a reply",
       );
     }
-    const effects = this.#openEffects();
+    const effects = this.#openEffects("reply");
     const deferral = typeof value === "string" && this.deferrals?.get(value);
     if (deferral) {
       effects.reply_later = deferral;
@@ -260,6 +269,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   ticket<Reply>(within: Duration, { services = [] }: TicketOptions = {}): Ticket<Reply> {
+    this.#steps?.forbid("take a ticket");
     const within_ms = millis(within);
     const { ticket, asked_ms = 0 } = this.event;
     const text = ticket ? `${ticket}.${asked_ms + within_ms}` : VOID_TICKET;
@@ -292,7 +302,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     } catch (cause) {
       throw new Unstorable("cannot encode the reply to a ticket", { cause });
     }
-    (this.#openEffects().ticket_replies ??= []).push({ ticket, reply });
+    (this.#openEffects("reply to a ticket").ticket_replies ??= []).push({ ticket, reply });
     return "sent";
   }
 
@@ -309,7 +319,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
       requests: [],
     };
     const builder = new AskBuilder(ask, {
-      isOpen: () => this.#isOpen(),
+      isOpen: () => this.#isOpen("ask"),
       admit: (further, first) => this.#admit(further, first),
     }).andAll(service, type, data);
     if (!this.#call.hasReturned) (this.effects.asks ??= []).push(ask);
@@ -339,21 +349,38 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   expireIn(delay: Duration): void {
-    this.#openEffects().expire_in_ms = millis(delay);
+    this.#openEffects("change the expiry").expire_in_ms = millis(delay);
   }
 
   cancelExpiry(): void {
-    this.#openEffects().expire_in_ms = null;
+    this.#openEffects("change the expiry").expire_in_ms = null;
   }
 
   deleteState(): void {
-    const effects = this.#openEffects();
+    const effects = this.#openEffects("delete the state");
     effects.delete_state = true;
     delete effects.timers;
     delete effects.expire_in_ms;
     if (this.#call.hasReturned) return;
     this.#openWrites().clearAll();
     this.#maps?.forEach((map) => map.forgetReads());
+  }
+
+  #useSteps(): Steps {
+    if (this.#steps) return this.#steps;
+    this.#steps = new Steps(this.#host, this.#call, this);
+    if (this.#reader?.failure) this.#steps.fail(this.#reader.failure);
+    return this.#steps;
+  }
+
+  #noteStateUse(): void {
+    const step = this.#steps?.enclosing;
+    if (step) {
+      step.hasReadState = true;
+    } else {
+      this.isStateShared = true;
+      this.#steps?.noteHandlerCode();
+    }
   }
 
   #needState(action: string): Row {
@@ -395,7 +422,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     if (delay !== undefined) event.deliver_at = `${millis(delay)}ms`;
     // The span of a batch belongs to its first event. The node continues the trace of each event.
     if (this.nEvents === 1) injectTrace(event);
-    (this.#openEffects().emit ??= []).push(event);
+    (this.#openEffects("emit an event").emit ??= []).push(event);
   }
 
   #editTimer(name: string, delayMs: number | null): void {
@@ -405,21 +432,23 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
         `the name of a timer has ${nBytes} bytes; it must have 1 to ${TIMER_NAME_BYTES_MAX}`,
       );
     }
-    const effects = this.#openEffects();
+    const effects = this.#openEffects("change a timer");
     effects.timers = { ...effects.timers, [name]: delayMs };
   }
 
-  #openEffects(): Effects {
-    return this.#isOpen() ? this.effects : {};
+  #openEffects(action: string): Effects {
+    return this.#isOpen(action) ? this.effects : {};
   }
 
   #openWrites(): Writes {
-    return this.#isOpen() ? (this.writes ??= new Writes()) : new Writes();
+    return this.#isOpen("change a map") ? (this.writes ??= new Writes()) : new Writes();
   }
 
   /** A late change is logged and not thrown, because nobody would catch it, and the process would end. */
-  #isOpen(): boolean {
+  #isOpen(action: string): boolean {
+    this.#steps?.forbid(action);
     if (!this.#call.hasReturned) return true;
+    if (this.#steps?.suspension) return false;
     this.log.error(
       "cx was used after its handler had returned, which has no effect; is an await missing?",
     );

@@ -9,19 +9,35 @@ export class Fatal extends Error {
 }
 
 /**
- * The call of a step has thrown `Fatal`. Each attempt gets this same error from that step, so a handler can catch it and
- * take another branch. Otherwise the event becomes a dead letter.
+ * A step has failed for good: its call threw `Fatal`, or its retry policy is exhausted. The failure is recorded and every
+ * attempt sees it, so a handler can catch it and compensate in further steps.
+ *
+ * If it ends the handler before another step has started, a stateful key pauses by default, a stateless event becomes a
+ * dead letter, and a redrive retries the step. If it is rethrown after a compensation, the event becomes a dead letter.
  */
 export class StepFailed extends Fatal {
-  override readonly name = "StepFailed";
+  override readonly name: string = "StepFailed";
+  /** A call timed out or was interrupted, so its effect may have happened. */
+  readonly outcomeUnknown: boolean;
 
   constructor(
     /** The name of the step. */
     readonly step: string,
     /** The recorded text of the failure. */
     readonly text: string,
+    options: { outcomeUnknown?: boolean } = {},
   ) {
     super(`the step "${step}" has failed: ${text}`);
+    this.outcomeUnknown = options.outcomeUnknown ?? false;
+  }
+}
+
+/** The event was cancelled before this step finished. Compensate in further steps, and then rethrow this error. */
+export class StepCancelled extends StepFailed {
+  override readonly name = "StepCancelled";
+
+  constructor(step: string) {
+    super(step, "the event was cancelled", { outcomeUnknown: true });
   }
 }
 

@@ -43,8 +43,11 @@ function writeInteger(this: Record<string, unknown>, name: string, value: unknow
   return typeof this[name] === "bigint" ? rawJSON(String(this[name])) : value;
 }
 
+/** Replaces or rejects each object before it is converted. */
+type Prepare = (value: object, path: string) => object;
+
 /** A copy of a value as its reader will get it. `path` names the value in a {@link DataError}. */
-export function toJson(value: unknown, path: string, depth = 0): Json {
+export function toJson(value: unknown, path: string, prepare?: Prepare, depth = 0): Json {
   switch (typeof value) {
     case "boolean":
       return value;
@@ -56,7 +59,7 @@ export function toJson(value: unknown, path: string, depth = 0): Json {
     case "number":
       return checkedNumber(value, path);
     case "object":
-      return value === null ? null : objectToJson(value, path, depth + 1);
+      return value === null ? null : objectToJson(value, path, prepare, depth + 1);
     default:
       throw new DataError(`${path}: JSON has no ${typeof value}`);
   }
@@ -70,12 +73,17 @@ function checkedNumber(value: number, path: string): number {
   return value;
 }
 
-function objectToJson(value: object, path: string, depth: number): Json {
+function objectToJson(
+  value: object,
+  path: string,
+  prepare: Prepare | undefined,
+  depth: number,
+): Json {
   if (depth > DEPTH_MAX) {
     throw new DataError(`${path}: the value has a cycle, or more than ${DEPTH_MAX} levels`);
   }
   if (Array.isArray(value)) {
-    return Array.from(value, (item, index) => toJson(item, `${path}.${index}`, depth));
+    return Array.from(value, (item, index) => toJson(item, `${path}.${index}`, prepare, depth));
   }
   if (value instanceof Date && Number.isNaN(value.getTime())) {
     throw new DataError(`${path}: the date is invalid`);
@@ -83,15 +91,16 @@ function objectToJson(value: object, path: string, depth: number): Json {
   if (ArrayBuffer.isView(value)) {
     throw new DataError(`${path}: JSON has no bytes; encode them, or publish them as a raw event`);
   }
+  if (prepare) value = prepare(value, path);
   if ("toJSON" in value && typeof value.toJSON === "function") {
-    return toJson(value.toJSON(), path, depth);
+    return toJson(value.toJSON(), path, prepare, depth);
   }
   if (!isRecord(value)) throw new DataError(`${path}: JSON has no ${value.constructor.name}`);
   // Spreading keeps a field with the name `__proto__` an ordinary field.
   const fields = { ...value };
   for (const name of Object.keys(fields)) {
     if (fields[name] === undefined) delete fields[name];
-    else fields[name] = toJson(fields[name], `${path}.${name}`, depth);
+    else fields[name] = toJson(fields[name], `${path}.${name}`, prepare, depth);
   }
   return fields as Json;
 }

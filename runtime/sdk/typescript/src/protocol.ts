@@ -145,23 +145,46 @@ export interface LeaseResponse {
   origin?: { readonly isDraining: boolean };
 }
 
-/** A step has either a `result` or an `error`. */
-export interface NewStep {
+export type StepState = "succeeded" | "failed" | "cancelled" | "running" | "retrying";
+
+/** What a step's record remembers about all its calls. */
+export interface StepHistory {
+  calls: number;
+  /** The failed calls that count against the step's policy. */
+  failures: number;
+  outcome_unknown: boolean;
+  failing_since_ms: number | undefined;
+}
+
+interface StepFields extends Partial<StepHistory> {
   name: string;
   input_hash?: string | undefined;
   result?: Json;
   error?: string;
   started_ms: number;
   duration_ms: number;
+  retry_at_ms?: number | undefined;
 }
 
-export interface StoredStep extends NewStep {
+export interface NewStep extends StepFields {
+  /** Absent for a success. */
+  state?: StepState;
+  /** Marks all recorded failures as `handled`. */
+  after_failure?: boolean;
+}
+
+export interface StoredStep extends StepFields {
+  state: StepState;
   attempt: number;
+  /** A step has started after handler code saw this failure. */
+  handled?: boolean;
 }
 
 export interface OpenedSteps {
   key_prefix: string;
   steps: StoredStep[];
+  now_ms: number;
+  cancelling?: boolean;
 }
 
 /** How far a handler has come. */
@@ -235,6 +258,9 @@ export interface Outcome extends Effects {
     | "ack"
     | "skip"
     | "retry"
+    | "step_retry"
+    | "step_failed"
+    | "no_capacity"
     | "unavailable"
     | "timeout"
     | "dead_letter"

@@ -3,6 +3,7 @@
 import { RequestError } from "./errors.js";
 import type { Outcome } from "./protocol.js";
 import type { Request } from "./link.js";
+import type { Steps } from "./steps.js";
 
 /** A read gets half the timeout of its handler, so that an outage uses no attempt, but at least this time. */
 const READ_MS_MIN = 1_000;
@@ -24,6 +25,7 @@ export class CallReader {
   constructor(
     private readonly host: ReadHost,
     private readonly call: ReadingCall,
+    private readonly cx?: { readonly usedSteps: Steps | undefined },
   ) {}
 
   get service(): string {
@@ -35,10 +37,15 @@ export class CallReader {
     try {
       return await this.host.read<T>({ ...request, signal }, Math.max(timeoutMs / 2, READ_MS_MIN));
     } catch (cause) {
+      // A handler with steps might compensate for an error that its retry does not see.
+      const steps = this.cx?.usedSteps;
+      if (steps && signal.aborted) return steps.abandonCaller();
       if (!(cause instanceof RequestError)) throw cause;
       // An ask that is gone does not come back, so its key must not wait for it.
       const outcome = cause.code === ASK_GONE ? "unstorable" : "unavailable";
-      throw this.fail(outcome, "cannot read from the store", cause);
+      const error = this.fail(outcome, "cannot read from the store", cause);
+      if (steps) return steps.abandonCaller();
+      throw error;
     }
   }
 
@@ -46,6 +53,7 @@ export class CallReader {
   fail(outcome: Outcome["outcome"], message: string, cause?: unknown): Error {
     const error = new Error(message, { cause });
     this.failure ??= { outcome, error };
+    this.cx?.usedSteps?.fail(this.failure);
     return error;
   }
 }

@@ -168,13 +168,6 @@ export class Run implements StepLog {
     return this.owner.sendStep(event, "/steps", `{${placeFields(event)},"step":${step}}`);
   }
 
-  giveBack(event: LeasedEvent): void {
-    const reason = "the process stops, and has no time for another step";
-    logOf(this.host, event).info("the event is given back", { reason });
-    this.#interrupt(reason);
-    this.releaseRest();
-  }
-
   /** Ends the run without any further report. */
   cancel(reason: string): void {
     this.#interrupt(reason);

@@ -232,6 +232,8 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   /**
    * Runs a hook around each handler call, for metrics and error reporting. It must await `next()`, and its
    * own result counts: if it catches the handler's error, the event is acknowledged. The first hook is outermost.
+   *
+   * If a step suspends the attempt, `next()` rejects so that the hook can clean up, and the hook's result is ignored.
    */
   around(
     hook: (cx: WithDb<HookCx<Resources>, Db>, next: () => Promise<void>) => PromiseLike<unknown>,

@@ -2,17 +2,22 @@
 
 import type { Json } from "./json.js";
 import type { Input, Output, Schema } from "./schema.js";
+import type { Duration } from "./time.js";
 
 type Method = (...args: never[]) => unknown;
 
-/** The values that do not consist of their fields, such as a `Map`, bytes or a promise. */
+/** The values that do not consist of their fields, such as a `Date`, a `Map`, bytes or a promise. */
 type Opaque =
   | { readonly [Symbol.toStringTag]: string }
   | ReadonlyMap<unknown, unknown>
   | ReadonlySet<unknown>
+  | { toJSON(): unknown }
   | RegExp
   | Response
   | symbol;
+
+/** Some drivers return their rows as an array with further fields, such as `count`. */
+type HasOnlyItems<T> = keyof T extends keyof unknown[] | `${number}` ? true : false;
 
 type FieldName<T, Name extends keyof T> = Name extends symbol
   ? never
@@ -25,9 +30,8 @@ type FieldName<T, Name extends keyof T> = Name extends symbol
       : Name;
 
 /**
- * A value after its way through JSON. A `Date` is a string, a small `bigint` is a number, an object has lost its
- * methods, and a result of `undefined` is `null`. A type does not show which fields are getters of a class, and those
- * are lost too.
+ * A step result after its round trip through JSON. Objects lose their methods, arrays keep only their items, a small
+ * `bigint` is a number, and a result of `undefined` is `null`.
  */
 export type AsJson<T> = 0 extends 1 & T
   ? T
@@ -49,11 +53,11 @@ type ConvertedEach<T> = T extends string | number | boolean | null | undefined
   ? T
   : T extends bigint
     ? number | bigint
-    : T extends { toJSON(): infer Written }
-      ? Converted<Written>
-      : T extends readonly unknown[]
+    : T extends readonly unknown[]
+      ? HasOnlyItems<T> extends true
         ? { -readonly [Index in keyof T]: Exclude<Converted<T[Index]>, undefined> }
-        : { -readonly [Name in keyof T as FieldName<T, Name>]: Converted<T[Name]> };
+        : Converted<T[number]>[]
+      : { -readonly [Name in keyof T as FieldName<T, Name>]: Converted<T[Name]> };
 
 /** The same type, with `never` in each place that JSON cannot hold. */
 type Encodable<T> = unknown extends T
@@ -62,22 +66,37 @@ type Encodable<T> = unknown extends T
     ? T
     : T extends Opaque
       ? never
-      : T extends { toJSON(): unknown } | Method
+      : T extends Method
         ? T
         : T extends readonly unknown[]
-          ? { [Index in keyof T]: Exclude<Encodable<T[Index]>, undefined> }
+          ? readonly Exclude<Encodable<T[number]>, undefined>[]
           : { [Name in keyof T]: Encodable<T[Name]> };
 
 type IfEncodable<T> = [T] extends [Exclude<Encodable<T>, Method>]
   ? unknown
-  : "JSON cannot hold the result of this step; return plain data";
+  : "JSON cannot hold the result of this step; return plain data, or add a result schema";
 
+/** Without `attempts` or `retryFor`, only `Fatal` fails a step for good, and the event's policy limits its retries. */
 export interface StepOptions {
   /**
    * The arguments of the call, of which a hash is recorded. If a later attempt has another input, for example after a
    * deploy, the event becomes a dead letter instead of getting a result that belongs to other arguments.
    */
   input?: unknown;
+  /** Throws `StepFailed` after this many failed calls. Crashes count; deploys, `Unavailable` and `RetryIn` do not. */
+  attempts?: number;
+  /** Throws `StepFailed` if a call still fails this long after the first failure, even with `Unavailable`. */
+  retryFor?: Duration;
+  /**
+   * The delay between calls doubles from `first` to `last`, less a jitter of up to 50%. Default: 1 s to 60 s with
+   * `attempts` or `retryFor`, and otherwise the event's backoff.
+   */
+  backoff?: { first?: Duration; last?: Duration };
+  /**
+   * Fails a call that takes longer, with an unknown outcome. Read `cx.signal` inside the call and pass it on, because
+   * neither a retry nor a compensation starts before the call has ended.
+   */
+  timeout?: Duration;
 }
 
 /** The part of a context that handlers of batches and reactions to dead letters lack. */
@@ -94,23 +113,28 @@ export interface HasSteps {
    *   each turn its own name. Steps may be nested: wrap a race in a step, and each attempt has the same winner.
    * - The call runs again if its process crashes before the commit. So it gets an idempotency `key` of 32 hex digits,
    *   which is the same at each attempt.
-   * - Only the result is kept. Change the state and emit events after the step, and not inside it.
-   * - An error of the call records nothing, and rejects the step. Only `Fatal` is recorded, as its text.
-   * - A recorded step renews the attempts of its event. The timeout of the handler covers all steps of one attempt,
-   *   and the attempt ends only when its running steps have ended.
+   * - Only the result is kept, so do not assign outer variables in the call. It cannot change the state, maps or timers,
+   *   emit, ask, reply, take a ticket, or use `cx.db`.
+   * - The handler sees only recorded outcomes. After a retryable error, a deploy or the handler's timeout, **the promise
+   *   never settles**, and the next attempt starts the handler again. So `catch`, `finally` and `using` around the step
+   *   do not run. Acquire locks and connections inside the call, or release them when `cx.signal` is aborted.
+   * - Running sibling steps finish before the attempt ends, and before `StepFailed` is thrown.
+   * - Do not race a step against your own timer, because a retry may see another winner. Use the `timeout` option.
+   * - A finished step renews its event's attempts. The handler's timeout covers all steps of one attempt.
    *
-   * The event becomes a dead letter, even if the handler catches the error, if a name does not have 1 to 128 bytes or is
+   * The event fails without a retry if a call makes a forbidden change, if a name does not have 1 to 128 bytes or is
    * used twice, if the `input` has changed, or if a result does not fit JSON or its schema. The same holds beyond the
    * limits: 256 KiB for a result, and 1,000 steps with 1 MiB for an event.
    *
-   * @throws {StepFailed} if the call has thrown `Fatal`, in this attempt or an earlier one.
+   * @throws {StepFailed} if the call threw `Fatal` or exhausted its retry policy, in this attempt or an earlier one.
+   * @throws {StepCancelled} if the event was cancelled. It is a `StepFailed`.
    */
   step<Result extends Schema>(
     name: string,
     call: (key: string) => NoInfer<Input<Result> | PromiseLike<Input<Result>>>,
     options: StepOptions & { result: Result },
   ): Promise<Output<Result>>;
-  /** A step without a schema. Its result is {@link AsJson | what JSON makes of the value}. */
+  /** A step without a schema. It must return {@link AsJson | plain data}: a `Date` or a class with getters is rejected. */
   step<Returned>(
     name: string,
     call: ((key: string) => Returned) & NoInfer<IfEncodable<Awaited<Returned>>>,

@@ -1,46 +1,59 @@
-// The steps of one handler call: it finds their recorded results, runs the other calls, and records those.
+// The steps of one attempt: it replays recorded outcomes, runs the other calls, and records those.
 //
-// A step costs one request and one hash, or two with an input. It has no timer and no listener of its own.
+// A step resolves with its recorded value or rejects with its recorded failure. Anything else suspends the attempt: the
+// step's promise never settles, no new outermost step starts, and the handler is abandoned once the running steps end.
 
-import { builtin, utf8Length } from "#platform";
-import { asStep, enclosingStep } from "./context.js";
+import { setImmediate, utf8Length } from "#platform";
+import { ActiveStep, type CallEnding, StepPromise } from "./active-step.js";
 import {
-  Fatal,
   RequestError,
+  Skip,
+  StepCancelled,
   StepFailed,
-  Unavailable,
   Unstorable,
   describe,
   traceOf,
 } from "./errors.js";
-import { type Json, isSameJson, parse, stringify, toJson } from "./json.js";
+import { type Json, parse } from "./json.js";
 import { compareUtf8 } from "./key.js";
 import type { Log } from "./log.js";
-import type { LeasedEvent, NewStep, OpenedSteps, Outcome, StoredStep } from "./protocol.js";
-import { type Schema, decode, encodeOutput } from "./schema.js";
-import { backoffMs, monotonicMs, sleep } from "./time.js";
+import type { LeasedEvent, NewStep, OpenedSteps, StepHistory, StoredStep } from "./protocol.js";
+import type { Schema } from "./schema.js";
+import { Snapshot } from "./snapshot.js";
+import {
+  type StepPolicy,
+  type Suspension,
+  afterFailure,
+  policyOf,
+  prevailing,
+  resume,
+} from "./step-policy.js";
+import { STEPS_MAX, StepRecords, isFailure, isFinished } from "./step-records.js";
+import type { StepOptions } from "./step-types.js";
+import { decodeResult, encodeResult, hashInput, idempotencyKey } from "./step-values.js";
+import { backoffMs, endsWithin, monotonicMs, sleep } from "./time.js";
 
 const NAME_BYTES_MAX = 128;
-const RESULT_BYTES_MAX = 256 << 10;
-const STEPS_MAX = 1_000;
 const BACKOFF_MS_MAX = 500;
 /** The part of a drain that is kept for the record of a step and for the report. */
 const DRAIN_MARGIN_MS = 250;
+const INTERRUPTED = "the call was interrupted by a crash or by the handler's timeout";
+/** Thrown within this module to leave a step's promise unsettled. */
+const ABANDON = Symbol("abandon");
 
 /** The place where steps are recorded. Each request makes one try, and rejects with a `RequestError`. */
 export interface StepLog {
   openSteps(event: LeasedEvent): Promise<OpenedSteps>;
   /** `step` is the JSON of a {@link NewStep}. The response has a step if another record of its name counts. */
   recordStep(event: LeasedEvent, step: string): Promise<{ step?: StoredStep }>;
-  /** Cancels the running call, and releases its event without using an attempt. */
-  giveBack?(event: LeasedEvent): void;
 }
 
-/** The means by which a test watches steps. */
+/** Lets a test watch steps and inject failures. */
 export interface StepProbe {
   readonly mustCrash: boolean;
-  called(service: string, event: LeasedEvent, name: string): void;
-  recorded(service: string, event: LeasedEvent, step: NewStep): void;
+  /** Runs before each call. If it throws, the call fails with that error. */
+  called(service: string, event: LeasedEvent, name: string, nowMs: number): void;
+  finished(service: string, event: LeasedEvent, step: StoredStep): void;
 }
 
 export interface StepHost {
@@ -48,65 +61,83 @@ export interface StepHost {
   readonly probe?: StepProbe | undefined;
   /** When the stop of the instance interrupts the running handlers. */
   readonly drainDeadline?: number;
-  now(): Date;
 }
 
 /** The handler call, as its steps see it. */
 export interface SteppingCall {
   readonly stepLog: StepLog;
+  readonly signal: AbortSignal;
   readonly isBatch: boolean;
+  readonly isCancellable: boolean;
   readonly hasReturned: boolean;
   /** Set once the result of the call no longer counts. */
   readonly cancellation: Error | undefined;
+  /** Stops waiting for the handler, which awaits a promise that never settles. No step is running. */
+  abandon(error: unknown): void;
 }
 
-export interface AnyStepOptions {
-  input?: unknown;
+/** The handler's context, as its steps see it. */
+interface SteppingCx {
+  readonly event: LeasedEvent;
+  readonly log: Log;
+  readonly rawState: unknown;
+  /** Whether handler code outside the steps may hold a reference to the state. */
+  readonly isStateShared: boolean;
+}
+
+export interface AnyStepOptions extends StepOptions {
   result?: Schema | undefined;
 }
 
 type StepCall = (key: string) => unknown;
 
-type StartedStep = Pick<NewStep, "name" | "started_ms">;
+/** A step with its validated arguments. */
+interface Task {
+  readonly step: ActiveStep;
+  readonly call: StepCall;
+  readonly policy: StepPolicy;
+  readonly inputHash: string | undefined;
+  readonly schema: Schema | undefined;
+  /** What its call threw in this attempt. */
+  thrown?: unknown;
+}
 
 export class Steps {
-  /** The first broken rule or refusal. It decides the outcome, even if the handler catches its error. */
-  failure: { outcome: Outcome["outcome"]; error: Error } | undefined;
+  /** Decides the attempt's outcome, whatever the handler does. */
+  suspension: Suspension | undefined;
   readonly #names = new Set<string>();
-  /** The steps whose calls run or whose records are under way, the newest last. */
-  readonly #running: StartedStep[] = [];
-  /** With it, the times of the steps agree with each other, whatever happens to the clock of the nodes. */
-  readonly #clockOffsetMs: number;
+  /** The steps that are neither settled nor abandoned, the newest last. */
+  readonly #active = new Set<ActiveStep>();
+  /** The failures that this attempt has thrown. */
+  readonly #raised: StoredStep[] = [];
   #opening: Promise<void> | undefined;
-  #keyPrefix = "";
-  /** The steps of earlier attempts in the order of their records, once they are opened. */
-  #earlier: Map<string, StoredStep> | undefined;
-  #nRecorded = 0;
-  #longestMs = 0;
-  /** The steps whose promises are not settled. */
-  #nPending = 0;
+  #records: StepRecords | undefined;
   /** The requests that have failed, and are being repeated. */
   #nStalled = 0;
+  #nWaitingFailures = 0;
+  #isHandlerStuck = false;
+  #isReviewDue = false;
   #idle: PromiseWithResolvers<void> | undefined;
-  /** Resolves when the last running step has ended. */
-  #noneRunning: PromiseWithResolvers<void> | undefined;
 
   constructor(
     private readonly host: StepHost,
     private readonly call: SteppingCall,
-    private readonly cx: { readonly event: LeasedEvent; readonly log: Log },
-  ) {
-    this.#clockOffsetMs = host.now().getTime() - monotonicMs();
-  }
+    private readonly cx: SteppingCx,
+  ) {}
 
   /** The newest running step. */
-  get current(): StartedStep | undefined {
-    return this.#running.at(-1);
+  get current(): ActiveStep | undefined {
+    return [...this.#active].findLast((step) => step.startedMs !== undefined && !step.wake);
   }
 
-  /** Whether this call has recorded a step. */
-  get hasRecorded(): boolean {
-    return this.#nRecorded > 0;
+  /** The step whose call runs this code. */
+  get enclosing(): ActiveStep | undefined {
+    return ActiveStep.enclosing(this);
+  }
+
+  /** Whether this attempt has finished a step. */
+  get hasProgressed(): boolean {
+    return this.#records?.hasProgressed ?? false;
   }
 
   /** Whether a step waits for the cluster, and not for its call. */
@@ -114,62 +145,122 @@ export class Steps {
     return this.#nStalled > 0;
   }
 
-  /** Resolves when no step is pending. It is `undefined` if none is pending now. */
+  /** Resolves when no step is active. It is `undefined` if none is active now. */
   get ending(): Promise<void> | undefined {
-    return this.#nPending > 0 ? (this.#idle ??= Promise.withResolvers()).promise : undefined;
+    return this.#active.size > 0 ? (this.#idle ??= Promise.withResolvers()).promise : undefined;
   }
 
-  /** The recorded steps that this call has not reached, if there are any. */
-  get unreached(): string[] | undefined {
-    if (!this.#earlier?.size) return undefined;
-    const earlier = [...this.#earlier.values()];
-    const isReached = ({ name }: StoredStep) => this.#names.has(name);
-    // A replayed step skips the steps inside it, which were recorded before it.
-    const isSkipped = (inner: StoredStep, index: number) =>
-      earlier.slice(index + 1).some((outer) => isReached(outer) && ranInside(inner, outer));
-    const unreached = earlier.filter((step, index) => !isReached(step) && !isSkipped(step, index));
-    return unreached.length > 0 ? unreached.map(({ name }) => name) : undefined;
+  get unreached(): string[] {
+    return this.#records?.unreached(this.#names) ?? [];
   }
 
-  run(name: string, call: StepCall, options: AnyStepOptions | undefined): Promise<unknown> {
-    const result = this.#run(name, call, options);
+  /** Whether an error is a step's final failure that the handler has not started to compensate. */
+  isUnhandledFailure(error: unknown): boolean {
+    const record = error instanceof StepFailed ? this.#records?.get(error.step) : undefined;
+    return record?.state === "failed" && !record.handled;
+  }
+
+  run(name: string, call: StepCall, options: AnyStepOptions = {}): Promise<unknown> {
+    if (this.call.hasReturned && this.#active.size === 0 && !this.#isOver) {
+      this.cx.log.warn(
+        `the step "${name}" was not run, because its handler had ended; is an await missing?`,
+      );
+      return new Promise(ignore);
+    }
+    const step = new ActiveStep(this, name, this.enclosing);
+    step.hasCompany = [...this.#active].some((other) => other.hasCompany);
+    this.#active.add(step);
+    const promise = new StepPromise(async (resolve, reject) => {
+      try {
+        resolve(await this.#run(step, call, options));
+      } catch (error) {
+        if (error instanceof StepFailed) return reject(error);
+        if (error !== ABANDON) this.#suspend({ outcome: "retry", error });
+        step.abandon();
+        this.#isHandlerStuck ||= this.#isOver;
+      } finally {
+        this.#active.delete(step);
+        if (!step.parent) this.noteHandlerCode();
+        this.#reviewSoon();
+      }
+    });
     // The handler may still await another step, and an unhandled rejection would end the process.
-    result.catch(ignore);
-    return result;
+    promise.catch(ignore);
+    promise.onAwait = () => {
+      const { enclosing } = this;
+      if (enclosing) step.addDependent(enclosing);
+      this.#reviewSoon();
+    };
+    return promise;
   }
 
   /** Resolves once the earlier events of the key are committed, which an opening ensures. */
   whenEarlierCommitted(): Promise<void> {
-    return (this.#opening ??= this.#open());
+    return this.#open().catch(() => this.abandonCaller());
   }
 
-  async #run(name: string, call: StepCall, options: AnyStepOptions | undefined): Promise<unknown> {
-    if (this.call.hasReturned && this.#nPending === 0) {
-      const text = `the step "${name}" was not run, because its handler had ended; is an await missing?`;
-      this.cx.log.warn(text);
-      throw new Error(text);
-    }
-    this.#nPending += 1;
-    try {
-      this.#check();
-      this.#useName(name);
-      const inputHash = this.#hashInput(name, options?.input);
-      if (!this.#earlier) await (this.#opening ??= this.#open());
-      const step =
-        this.#earlier!.get(name) ?? (await this.#perform(name, call, inputHash, options?.result));
-      return this.#resultOf(step, inputHash, options?.result);
-    } catch (error) {
-      if (this.call.hasReturned && !this.failure && !this.call.cancellation) {
-        const fields = { step: name, error: describe(error) };
-        this.cx.log.warn("a step has failed after its handler had ended", fields);
-      }
-      throw error;
-    } finally {
-      if (--this.#nPending === 0) {
-        this.#idle?.resolve();
-        this.#idle = undefined;
-      }
-    }
+  /** Handler code runs beside the active steps, so they are not to blame if the state changes. */
+  noteHandlerCode(): void {
+    for (const step of this.#active) step.hasCompany = true;
+  }
+
+  /** Throws inside a step, because a replay would skip this action. */
+  forbid(action: string): void {
+    const step = this.enclosing;
+    if (step) throw this.#blame(step, action);
+  }
+
+  /** Suspends the attempt for a failure that the running code has met, and that a retry may not meet. */
+  fail(suspension: Suspension): void {
+    const step = this.enclosing;
+    if (step) step.isTainted = true;
+    this.#suspend(suspension);
+  }
+
+  /** A promise that never settles, for code whose attempt is suspended or interrupted. */
+  abandonCaller(): Promise<never> {
+    this.enclosing?.markStuck();
+    this.#isHandlerStuck = true;
+    this.#reviewSoon();
+    return new Promise(ignore);
+  }
+
+  get #isOver(): boolean {
+    return this.suspension !== undefined || this.call.cancellation !== undefined;
+  }
+
+  /** In a suspended attempt, only inner steps continue, so that the step around them can finish. */
+  #check({ parent }: ActiveStep): void {
+    if (this.call.cancellation || (parent ? parent.isFutile : this.suspension)) throw ABANDON;
+  }
+
+  async #run(step: ActiveStep, call: StepCall, options: AnyStepOptions): Promise<unknown> {
+    const { name } = step;
+    this.#check(step);
+    this.#useName(name);
+    const policy = this.#orRefuse(`the step "${name}" has an invalid option`, () =>
+      policyOf(options),
+    );
+    const inputHash = this.#orRefuse(`cannot encode the input of the step "${name}"`, () =>
+      hashInput(options.input),
+    );
+    const schema = options.result;
+    const task: Task = { step, call, policy, inputHash, schema };
+    await this.#open();
+    this.#check(step);
+    const earlier = this.#records!.get(name);
+    const record = earlier && isFinished(earlier) ? earlier : await this.#resume(task, earlier);
+    this.#check(step);
+    // A deploy may add or remove the input of a step, so only two hashes can differ.
+    if (record.input_hash && inputHash && record.input_hash !== inputHash)
+      throw this.#refuse(
+        `the step "${name}" was recorded with another input, so its result does not belong to this call`,
+      );
+    if (isFailure(record)) return this.#raise(task, record);
+    const { result = null } = record;
+    if (!schema) return result;
+    const misfit = `the recorded result of the step "${name}" does not fit its schema`;
+    return this.#orRefuse(misfit, () => decodeResult(schema, result));
   }
 
   #useName(name: string): void {
@@ -192,235 +283,304 @@ export class Steps {
     this.#names.add(name);
   }
 
-  #hashInput(name: string, input: unknown): string | undefined {
-    if (input === undefined) return undefined;
+  #open(): Promise<void> {
+    return (this.#opening ??= this.#send(
+      () => this.call.stepLog.openSteps(this.cx.event),
+      "cannot open the steps",
+    ).then((opened) => void (this.#records = new StepRecords(opened))));
+  }
+
+  /** Decides whether to call an unfinished step now. Returns its finished record. */
+  async #resume(task: Task, earlier: StoredStep | undefined): Promise<StoredStep> {
+    const { step, policy } = task;
+    const records = this.#records!;
+    if (!records.reserve(step.name)) {
+      throw this.#refuse(
+        `the step "${step.name}" was not run, because an event can have only ${STEPS_MAX} steps; emit an event that continues the work`,
+      );
+    }
+    const { history, isExhausted, waitMs } = resume(
+      policy,
+      earlier,
+      this.cx.event.attempt,
+      records.nowMs(),
+    );
+    // After a failure, steps may be compensations, which are never cancelled.
+    if (records.isCancelling && this.#raised.length === 0) {
+      const cancelled = { ...history, calls: history.calls || 1, outcome_unknown: true };
+      return this.#record(task, {
+        ...cancelled,
+        state: "cancelled",
+        error: "the event was cancelled",
+      });
+    }
+    if (isExhausted) return this.#record(task, { ...history, state: "failed", error: INTERRUPTED });
+    if (waitMs > 0) {
+      // Sibling steps that are due start first.
+      await new Promise((resolve) => setImmediate(resolve));
+      throw this.#suspend({ outcome: "step_retry", error: earlier?.error, delayMs: waitMs });
+    }
+    const drainLeftMs = (this.host.drainDeadline ?? Infinity) - monotonicMs();
+    if (!step.parent && drainLeftMs < 2 * records.longestMs + DRAIN_MARGIN_MS) {
+      const reason = "the process stops, and has no time for another step";
+      this.cx.log.info("the event is given back", { reason });
+      throw this.#suspend({ outcome: "release", error: new DOMException(reason, "AbortError") });
+    }
+    return this.#perform(task, { ...history, calls: history.calls + 1 });
+  }
+
+  /** Runs one call within its timeout. Returns the step's finished record. */
+  async #perform(task: Task, history: StepHistory): Promise<StoredStep> {
+    const { step, policy } = task;
+    const records = this.#records!;
+    step.startedMs = records.nowMs();
+    const after_failure = this.#raised.some(({ handled }) => !handled);
+    if (policy.isBounded || after_failure || (records.isEmpty && this.call.isCancellable)) {
+      const record = await this.#record(task, { ...history, state: "running", after_failure });
+      if (isFinished(record)) return record;
+      if (this.call.cancellation) throw ABANDON;
+    }
+    if (policy.timeoutMs === Infinity)
+      return this.#conclude(task, history, await this.#invoke(task));
+
+    const timeout = new AbortController();
+    step.signal = AbortSignal.any([timeout.signal, step.signal ?? this.call.signal]);
+    const ending = this.#invoke(task);
+    if (await endsWithin(policy.timeoutMs, ending))
+      return this.#conclude(task, history, await ending);
+    const message = `the step "${step.name}" has exceeded its timeout of ${policy.timeoutMs} ms`;
+    const error = new DOMException(message, "TimeoutError");
+    timeout.abort(error);
     try {
-      return sha256(canonical(toJson(input, "input"))).slice(0, 16);
-    } catch (cause) {
-      throw this.#refuse(`cannot encode the input of the step "${name}"`, cause);
+      return await this.#conclude(
+        task,
+        { ...history, outcome_unknown: true },
+        { kind: "threw", error },
+      );
+    } finally {
+      // Neither a retry nor a compensation may overlap the call.
+      await ending;
     }
   }
 
-  async #open(): Promise<void> {
-    const { key_prefix, steps } = await this.#send(() =>
-      this.call.stepLog.openSteps(this.cx.event),
-    );
-    this.#keyPrefix = key_prefix;
-    this.#earlier = new Map(steps.map((step) => [step.name, step]));
-    this.#longestMs = Math.max(0, ...steps.map((step) => step.duration_ms));
+  /** Runs the call, and checks that it leaves the state unchanged. */
+  async #invoke({ step, call }: Task): Promise<CallEnding> {
+    // Handler code that is ready to run may still store an earlier step's result.
+    if (this.cx.isStateShared) await new Promise((resolve) => process.nextTick(resolve));
+    const { rawState, event } = this.cx;
+    const state = typeof rawState === "object" && rawState ? new Snapshot(rawState) : undefined;
+    const running = step.call(() => {
+      this.host.probe?.called(this.host.service, event, step.name, step.startedMs!);
+      return call(idempotencyKey(this.#records!.keyPrefix, step.name));
+    });
+    // Until the call's first `await`, no other code can have run.
+    if (state?.hasChanged) this.#blame(step, "change the state");
+    const ending = await running;
+    const isExcused = step.hasCompany && this.cx.isStateShared;
+    if (step.isTainted || isExcused || !state?.hasChanged) return ending;
+    if (step.hasReadState) this.#blame(step, "change the state");
+    else if (!this.#isOver) {
+      const text =
+        "the state changed while a step ran; if the step changed it, a retry will lose that change";
+      this.cx.log.warn(text, { step: step.name });
+    }
+    return ending;
   }
 
-  /** Whether the end of a drain would probably interrupt a new outermost step. */
-  get #isTooLate(): boolean {
-    const leftMs = (this.host.drainDeadline ?? Infinity) - monotonicMs();
-    if (leftMs >= 2 * this.#longestMs + DRAIN_MARGIN_MS) return false;
-    const enclosing = enclosingStep();
-    return !this.#running.some(({ name }) => name === enclosing);
+  /** Records how a call ended. Returns the step's finished record, or suspends the attempt. */
+  async #conclude(task: Task, history: StepHistory, ending: CallEnding): Promise<StoredStep> {
+    const { step, schema } = task;
+    if (this.call.cancellation || step.isTainted) throw ABANDON;
+    if (ending.kind === "returned") {
+      const text = this.#orRefuse(unrecordable(step.name), () =>
+        encodeResult(ending.value, schema),
+      );
+      return this.#record(task, history.calls > 1 ? history : {}, text);
+    }
+    if (ending.kind === "threw" && !step.parent?.signal?.aborted)
+      return this.#recordFailure(task, history, ending.error);
+    // Another step is at fault. The next attempt would mistake a `running` record for a crash.
+    if (ending.kind === "stuck" && this.#records!.get(step.name)?.state === "running")
+      await this.#record(task, {
+        ...history,
+        state: "retrying",
+        error: "the call waits for another step",
+      });
+    throw ABANDON;
   }
 
-  /** Cancels the handler once the running steps have recorded their results, and rejects with that cancellation. */
-  async #giveBack(): Promise<void> {
-    if (this.#running.length > 0) await (this.#noneRunning ??= Promise.withResolvers()).promise;
-    this.#check();
-    this.call.stepLog.giveBack?.(this.cx.event);
-    this.#check();
+  async #recordFailure(task: Task, before: StepHistory, thrown: unknown): Promise<StoredStep> {
+    if (thrown instanceof Skip) throw this.#suspend({ outcome: "skip", error: thrown });
+    if (thrown instanceof Unstorable) throw this.#suspend({ outcome: "unstorable", error: thrown });
+    task.thrown = thrown;
+    const nowMs = this.#records!.nowMs();
+    const { history, retry } = afterFailure(task.policy, before, thrown, nowMs, Math.random());
+    if (thrown instanceof StepFailed) history.outcome_unknown ||= thrown.outcomeUnknown;
+    const error = describe(thrown);
+    if (!retry) return this.#record(task, { ...history, state: "failed", error });
+    this.#suspend(retry);
+    const { state, outcome_unknown = false } = this.#records!.get(task.step.name) ?? {};
+    // Without a policy, nothing reads the counters, so a long outage costs only one write.
+    if (
+      task.policy.backoff ||
+      state !== "retrying" ||
+      outcome_unknown !== history.outcome_unknown
+    ) {
+      const retry_at_ms = retry.delayMs === undefined ? undefined : nowMs + retry.delayMs;
+      await this.#record(task, { ...history, state: "retrying", error, retry_at_ms });
+    }
+    throw ABANDON;
   }
 
-  /** Runs the call of a step, and returns the record that counts. */
-  async #perform(
-    name: string,
-    call: StepCall,
-    input_hash: string | undefined,
-    schema: Schema | undefined,
-  ): Promise<Performed> {
+  /** Commits a record, and returns the one that counts. `result` is JSON. */
+  async #record(
+    { step, inputHash }: Task,
+    fields: Partial<NewStep>,
+    result?: string,
+  ): Promise<StoredStep> {
     const { service, probe } = this.host;
     const { event } = this.cx;
-    this.#check();
-    if (this.#isTooLate) await this.#giveBack();
-    if (this.#earlier!.size + this.#nRecorded + this.#running.length >= STEPS_MAX) {
-      throw this.#refuse(
-        `the step "${name}" was not run, because an event can have only ${STEPS_MAX} steps; emit an event that continues the work`,
-      );
-    }
-    const started_ms = this.#nowMs();
-    const started = { name, started_ms };
-    this.#running.push(started);
-    try {
-      probe?.called(service, event, name);
-      let value: unknown;
-      let fatal: Fatal | undefined;
-      try {
-        const key = sha256(`${this.#keyPrefix}\n${name}`).slice(0, 32);
-        value = await asStep(name, () => call(key));
-      } catch (error) {
-        if (!(error instanceof Fatal) || error instanceof Unstorable) throw error;
-        fatal = error;
-      }
-      // The call may have caught the refusal of a step inside it, and then its result is a makeshift.
-      this.#check();
-      const own: NewStep = {
-        name,
-        input_hash,
-        started_ms,
-        duration_ms: this.#nowMs() - started_ms,
-      };
-      const text = fatal ? JSON.stringify(describe(fatal)) : this.#encode(name, value, schema);
-      const field = fatal ? "error" : "result";
-      const json = `${JSON.stringify(own).slice(0, -1)},"${field}":${text}}`;
-      const { step } = await this.#send(() => this.call.stepLog.recordStep(event, json), name);
-      this.#nRecorded += 1;
-      this.#longestMs = Math.max(this.#longestMs, own.duration_ms);
-      const counting = step ?? Object.assign(own, { [field]: parse(text), fatal });
-      probe?.recorded(service, event, counting);
-      if (!probe?.mustCrash) return counting;
-      throw this.#fail("release", `the test crashes the handler after the step "${name}"`);
-    } finally {
-      this.#running.splice(this.#running.indexOf(started), 1);
-      if (this.#running.length === 0) this.#noneRunning?.resolve();
-    }
+    const nowMs = this.#records!.nowMs();
+    const { name, startedMs: started_ms = nowMs } = step;
+    const own = {
+      name,
+      input_hash: inputHash,
+      started_ms,
+      duration_ms: nowMs - started_ms,
+      ...fields,
+    };
+    const head = JSON.stringify(own);
+    const json = result ? `${head.slice(0, -1)},"result":${result}}` : head;
+    const refusal = result ? unrecordable(name) : `cannot record the step "${name}"`;
+    const response = await this.#send(() => this.call.stepLog.recordStep(event, json), refusal);
+    const record = response.step ?? {
+      state: "succeeded",
+      ...own,
+      result: parse(result ?? "null") as Json,
+      attempt: event.attempt,
+    };
+    this.#records!.apply(record, fields.after_failure ?? false);
+    if (!probe || !isFinished(record)) return record;
+    probe.finished(service, event, record);
+    if (!probe.mustCrash) return record;
+    const error = new Error(`the test crashes the handler after the step "${name}"`);
+    throw this.#suspend({ outcome: "release", error });
   }
 
-  #encode(name: string, value: unknown, schema: Schema | undefined): string {
-    let text;
-    try {
-      const json = toJson(value ?? null, "result");
-      text = stringify(schema ? withoutUnknownFields(schema, json) : json);
-    } catch (cause) {
-      throw this.#refuse(unrecordable(name), cause);
-    }
-    const nBytes = utf8Length(text);
-    if (nBytes <= RESULT_BYTES_MAX) return text;
-    throw this.#refuse(
-      `${unrecordable(name)}: it has ${nBytes} bytes; the limit is ${RESULT_BYTES_MAX}`,
-    );
+  /** Throws a recorded failure once no sibling step runs, so that no compensation overlaps one. */
+  async #raise({ step, thrown }: Task, record: StoredStep): Promise<never> {
+    this.#nWaitingFailures += 1;
+    this.#reviewSoon();
+    await new Promise<void>((resolve) => (step.wake = resolve));
+    this.#nWaitingFailures -= 1;
+    if (this.#isOver) throw ABANDON;
+    this.#raised.push(record);
+    if (this.call.hasReturned)
+      this.cx.log.warn("a step has failed after its handler had ended", {
+        step: step.name,
+        error: record.error,
+      });
+    const failure = failureOf(record);
+    // As a `cause`, it would invite the handler to take a branch that no later attempt takes.
+    if (thrown instanceof Error) failure.stack += `\nCaused by: ${traceOf(thrown)}`;
+    throw failure;
   }
 
-  #resultOf(step: Performed, inputHash: string | undefined, schema: Schema | undefined): unknown {
-    const { name, input_hash, result = null, error, fatal } = step;
-    // A deploy may add or remove the input of a step, so only two hashes can differ.
-    if (input_hash && inputHash && input_hash !== inputHash) {
-      throw this.#refuse(
-        `the step "${name}" was recorded with another input, so its result does not belong to this call`,
-      );
-    }
-    if (error !== undefined) {
-      const failed = new StepFailed(name, error);
-      // As a `cause`, it would invite the handler to take a branch that no later attempt takes.
-      if (fatal) failed.stack += `\nCaused by: ${traceOf(fatal)}`;
-      throw failed;
-    }
-    try {
-      return schema ? decodeResult(schema, result) : result;
-    } catch (cause) {
-      throw this.#refuse(
-        `the recorded result of the step "${name}" does not fit its schema`,
-        cause,
-      );
-    }
+  /** Schedules a review for when the handler has had its turn to start further steps. */
+  #reviewSoon(): void {
+    const isNeeded = this.#nWaitingFailures > 0 || this.#isHandlerStuck || this.#idle;
+    if (this.#isReviewDue || !isNeeded) return;
+    this.#isReviewDue = true;
+    setImmediate(() => this.#review());
   }
 
-  /** Repeats a request until it is answered or the call has ended. `name` is that of the step to record. */
-  async #send<T>(request: () => Promise<T>, name?: string): Promise<T> {
+  /** Once no call can make progress, raises one waiting failure or ends the attempt. */
+  #review(): void {
+    this.#isReviewDue = false;
+    if (this.#active.size === 0) {
+      if (this.#isHandlerStuck) this.call.abandon(this.call.cancellation ?? this.suspension?.error);
+      this.#idle?.resolve();
+      this.#idle = undefined;
+      return;
+    }
+    const active = [...this.#active];
+    const failed = active.filter((step) => step.wake);
+    const blocked = new Set(failed.flatMap((step) => [...step.blocked]));
+    if (!active.every((step) => blocked.has(step))) return;
+    // Inner failures go first. The order must not depend on timing, or `Promise.all` would replay another error.
+    failed.sort((a, b) => b.blocked.size - a.blocked.size || compareUtf8(a.name, b.name));
+    failed[0]!.wake!();
+  }
+
+  /** Repeats a request until it is answered or the attempt is interrupted. `refusal` explains a 413. */
+  async #send<T>(request: () => Promise<T>, refusal: string): Promise<T> {
     let nFailures = 0;
     try {
-      for (;;) {
+      while (!this.call.cancellation) {
         try {
           return await request();
         } catch (cause) {
-          if (!(cause instanceof RequestError)) throw cause;
-          if (!cause.isTransient || cause.status === 507) throw this.#refusalOf(cause, name);
+          if (!(cause instanceof RequestError))
+            throw this.#suspend({ outcome: "retry", error: cause });
+          if (cause.status === 413) throw this.#refuse(refusal, cause);
+          if (!cause.isTransient || cause.status === 507) throw this.#suspend(suspensionOf(cause));
           if (++nFailures === 1) this.#nStalled += 1;
           await sleep(Math.max(cause.retryAfterMs, backoffMs(nFailures - 1, BACKOFF_MS_MAX)));
-          this.#check();
         }
       }
+      throw ABANDON;
     } finally {
       if (nFailures > 0) this.#nStalled -= 1;
     }
   }
 
-  #refusalOf(cause: RequestError, name: string | undefined): Error {
-    if (cause.status === 413)
-      return this.#refuse(name ? unrecordable(name) : "cannot open the steps", cause);
-    const outcome = cause.status === 409 ? "release" : "unavailable";
-    return this.#fail(outcome, "the cluster takes no step of this attempt", cause);
-  }
-
-  #check(): void {
-    const error = this.call.cancellation ?? this.failure?.error;
-    if (error) throw error;
-  }
-
-  #refuse(message: string, cause?: unknown): Error {
-    return this.#fail("unstorable", message, cause);
-  }
-
-  /** Sets the outcome of the call, and returns the error for its handler. */
-  #fail(outcome: Outcome["outcome"], message: string, cause?: unknown): Error {
-    const Class = outcome === "unstorable" ? Unstorable : Unavailable;
-    const error = new Class(message, cause === undefined ? undefined : { cause });
-    this.failure ??= { outcome, error };
+  #blame(step: ActiveStep, action: string): Error {
+    const error = new Unstorable(
+      `cannot ${action} inside the step "${step.name}", because a retry replays only the step's result; do it after the step`,
+    );
+    step.isTainted = true;
+    this.#suspend({ outcome: "unstorable", error });
     return error;
   }
 
-  #nowMs(): number {
-    return Math.floor(monotonicMs() + this.#clockOffsetMs);
+  #orRefuse<T>(message: string, work: () => T): T {
+    try {
+      return work();
+    } catch (cause) {
+      throw this.#refuse(message, cause);
+    }
+  }
+
+  #refuse(message: string, cause?: unknown): typeof ABANDON {
+    const error = new Unstorable(message, cause === undefined ? undefined : { cause });
+    return this.#suspend({ outcome: "unstorable", error });
+  }
+
+  #suspend(suspension: Suspension): typeof ABANDON {
+    this.suspension = prevailing(this.suspension, suspension);
+    return ABANDON;
   }
 }
 
-/** A record, with the error of its call if that has failed in this attempt. */
-type Performed = NewStep & { fatal?: Fatal | undefined };
+/** The error that a failed or cancelled record stands for. */
+export function failureOf({
+  name,
+  state,
+  error = "",
+  outcome_unknown = false,
+}: StoredStep): StepFailed {
+  if (state === "cancelled") return new StepCancelled(name);
+  return new StepFailed(name, error, { outcomeUnknown: outcome_unknown });
+}
+
+function suspensionOf(cause: RequestError): Suspension {
+  const error = new Error("the cluster takes no step of this attempt", { cause });
+  if (cause.status === 507) return { outcome: "no_capacity", error };
+  return { outcome: cause.status === 409 ? "release" : "unavailable", error };
+}
 
 function ignore(): void {}
 
 function unrecordable(name: string): string {
   return `the step "${name}" has run and its effect has happened, but its result cannot be recorded`;
-}
-
-function ranInside(inner: StoredStep, outer: StoredStep): boolean {
-  // The call of the outer step may have failed after the inner step, which a later attempt has then replayed.
-  if (inner.attempt < outer.attempt) return true;
-  return (
-    inner.attempt === outer.attempt &&
-    inner.started_ms >= outer.started_ms &&
-    inner.started_ms + inner.duration_ms <= outer.started_ms + outer.duration_ms
-  );
-}
-
-/** The response of another system often has more fields than the handler needs, and some may be secret. */
-function withoutUnknownFields(schema: Schema, json: Json): Json {
-  const output = decodeResult(schema, json);
-  if (isSameJson(output, json)) return json;
-  try {
-    return encodeOutput(schema, output, "result");
-  } catch {
-    // A transform has no way back, so only the input gives a later attempt the same value.
-    return json;
-  }
-}
-
-/** A result of `undefined` is recorded as `null`, which an optional schema does not take. */
-function decodeResult(schema: Schema, json: Json): unknown {
-  try {
-    return decode(schema, json, "result");
-  } catch (error) {
-    if (json !== null) throw error;
-    return decode(schema, undefined as never, "result");
-  }
-}
-
-/** The text that all languages hash: without white space, and with keys in the order of their code points. */
-function canonical(json: Json): string {
-  if (typeof json === "bigint") return String(json);
-  if (typeof json !== "object" || json === null) return JSON.stringify(json);
-  if (Array.isArray(json)) return `[${json.map(canonical).join(",")}]`;
-  const names = Object.keys(json).sort(compareUtf8);
-  return `{${names.map((name) => `${JSON.stringify(name)}:${canonical(json[name]!)}`).join(",")}}`;
-}
-
-/** It is set on first use, because a program that only publishes may have no such module. */
-let hash: typeof import("node:crypto").hash | undefined;
-
-function sha256(text: string): string {
-  return (hash ??= builtin("node:crypto").hash)("sha256", text, "hex");
 }

@@ -6,4 +6,4 @@ export { testCx } from "./testing/cx.js";
 export type { TestAsk, TestCx, TestCxOptions } from "./testing/cx.js";
 export { testNode } from "./testing/node.js";
 export type { DeadLetter, TestNode, TestNodeOptions } from "./testing/node.js";
-export type { TestStep } from "./testing/steps.js";
+export type { FailStepOptions, TestStep } from "./testing/steps.js";

@@ -57,7 +57,7 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
 /** Waits for some work, but no longer than `ms`. Returns whether the work has ended. */
 export async function endsWithin(ms: number, work: Promise<unknown>): Promise<boolean> {
   const { promise: late, resolve } = Promise.withResolvers<boolean>();
-  const timer = setTimeout(resolve, Math.max(ms, 0), false);
+  const timer = setTimeout(resolve, Math.min(Math.max(ms, 0), TIMER_MS_MAX), false);
   try {
     return await Promise.race([work.then(() => true), late]);
   } finally {

@@ -2,6 +2,8 @@
 
 import assert from "node:assert/strict";
 import { type TestContext, after, test } from "node:test";
+import { drizzle } from "drizzle-orm/node-postgres";
+import { pgTable, text } from "drizzle-orm/pg-core";
 import {
   type Client,
   type DbCx,
@@ -11,7 +13,7 @@ import {
   postgres,
   service,
 } from "tidings";
-import { type TestNode, type TestNodeOptions, testNode } from "tidings/testing";
+import { type TestNode, type TestNodeOptions, testCx, testNode } from "tidings/testing";
 import { z } from "zod";
 import { serve } from "./databases.mts";
 import { type Driver, drivers } from "./drivers.mts";
@@ -365,6 +367,51 @@ test("within takes each open transaction as it is, and nothing else", async (t) 
       .finally(() => server.run("alter table tidings.missing rename to outbox"));
   }
   await assertCommitted(node, "handler", "committed");
+});
+
+test("an event scheduled within a transaction is published on time, if that commits", async (t) => {
+  const { node, subjects } = await start(t, (subject) => subject.service().on(Job, () => {}));
+  await node.advance("2m");
+  for (const { driver, name } of subjects) {
+    const remind = (text: string) => async (within: object) => {
+      await node.schedule(Noted, `${name} ${text}`, { within, delay: "1m" });
+      if (text === "undone") throw new Error("undo");
+    };
+    await driver.transaction(remind("committed"));
+    await assert.rejects(async () => driver.transaction(remind("undone")), /undo/);
+  }
+  assert.deepEqual(await node.published(Noted), []);
+  await node.advance("1m");
+  assert.deepEqual((await node.published(Noted)).sort(), ofAll("committed"));
+});
+
+test("a suspended attempt rolls back and frees its connection, and no step can use it", async (t) => {
+  const { node } = await start(t, (subject) =>
+    subject.service().on(Job, async (text, cx) => {
+      const { db } = cx;
+      const { name, driver } = subject;
+      if (text === "inside") await cx.step("invoice", (): unknown => driver.note(db, "lost"));
+      await subject.noteAndEmit(text, cx);
+      const ship = async () => void (await cx.step(name, () => 1, { attempts: 2 }));
+      await (driver.savepoint ? driver.savepoint(db, ship) : ship());
+    }),
+  );
+  for (const name of names) node.failStep(name, { times: 1 });
+  await node.publishAll(Job, ["retried", "inside"]);
+  await node.advance("5s");
+  await assertCommitted(node, "retried");
+  for (const name of names) {
+    assert.equal(node.stepCalls(name), 2);
+    const [dead] = await node.deadLetters(name);
+    assert.match(dead!.message, /cannot use the inbox transaction inside the step "invoice"/);
+  }
+});
+
+test("a step can return the result of a Drizzle insert", async () => {
+  const parts = pgTable("parts", { note_text: text() });
+  const db = drizzle(server.pool);
+  const saved = await testCx().step("save", () => db.insert(parts).values({ note_text: "a" }));
+  assert.equal(saved.rowCount, 1);
 });
 
 test("an adapter that bypasses its transaction claims no event", async (t) => {

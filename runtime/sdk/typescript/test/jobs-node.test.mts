@@ -6,7 +6,16 @@ import { once } from "node:events";
 import { type AddressInfo, createServer } from "node:net";
 import { type TestContext, after, suite, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Cx, Fatal, type Policy, StepFailed, service, start } from "tidings";
+import {
+  type Cx,
+  Fatal,
+  type Policy,
+  StepFailed,
+  type StepOptions,
+  Unavailable,
+  service,
+  start,
+} from "tidings";
 import { type TestNode, testNode } from "tidings/testing";
 import { Add, COUNT, folder, recordingLogger, until } from "./support.mts";
 
@@ -109,9 +118,10 @@ suite("steps", () => {
 
   test("the first run gets the decoded copy too, as in Restate 1.8.1", async () => {
     const seen: unknown[] = [];
-    const stamp = async (cx: Cx) => seen.push(await cx.step("stamp", () => ({ at: new Date(0) })));
+    const stamp = async (cx: Cx) =>
+      seen.push(await cx.step("stamp", () => ({ n: 1, no: undefined })));
     await handleOne(node, "copy", deployed(stamp, stamp));
-    assert.deepEqual(seen, Array(2).fill({ at: "1970-01-01T00:00:00.000Z" }));
+    assert.deepEqual(seen, Array(2).fill({ n: 1 }));
   });
 
   test("a failed step throws one class in both runs, where DBOS 3.9.0 replays a TypeError", async () => {
@@ -151,6 +161,41 @@ suite("steps", () => {
       crashing.steps().map(({ name, nCalls, result }) => `${name} ${nCalls} ${result}`),
       ["x 1 1", "y 1 1", "z 1 1", "x 1 10", "y 1 10", "z 1 10"],
     );
+  });
+});
+
+suite("outages", () => {
+  async function shop(name: string, options: StepOptions) {
+    const effects: string[] = [];
+    const Own = Add.in(name).withoutReply();
+    const saga = service(name).on(Own, async (_, cx) => {
+      await cx.step("take", () => effects.push("charge"));
+      try {
+        await cx.step(name, () => effects.push("ship"), options);
+      } catch (error) {
+        await cx.step("refund", () => effects.push("refund"));
+        throw error;
+      }
+    });
+    await node.start(saga);
+    await node.publish(Own, { key: "a", by: 1 });
+    await node.advance("15m");
+    return effects.join(", ");
+  }
+
+  test("with default options, a saga waits out ten minutes", async () => {
+    node.failStep("patient", { during: "10m" });
+    assert.equal(await shop("patient", {}), "charge, ship");
+    assert.ok(node.stepCalls("patient") > 10);
+  });
+
+  test("a saga compensates only once its step's policy is exhausted", async () => {
+    node.failStep("lucky", { times: 2 });
+    assert.equal(await shop("lucky", { attempts: 3 }), "charge, ship");
+    node.failStep("unlucky", { times: 3 });
+    assert.equal(await shop("unlucky", { attempts: 3 }), "charge, refund");
+    node.failStep("hurried", { during: "10m", error: new Unavailable("503") });
+    assert.equal(await shop("hurried", { retryFor: "1m" }), "charge, refund");
   });
 });
 

@@ -103,10 +103,6 @@ suite("long jobs", () => {
       await until(() => node.overdue.includes(0));
       assert.equal(cx.signal.reason.message, "the event was cancelled");
       assert.equal(node.outcomes[0], undefined);
-      await assert.rejects(
-        cx.step("late", () => assert.fail()),
-        { name: "AbortError" },
-      );
       finish();
       assert.deepEqual(await node.settled(), ["release", "release"]);
       assert.equal(calls.length, 1);

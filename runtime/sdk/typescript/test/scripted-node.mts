@@ -30,6 +30,9 @@ export function add(key: string, by: unknown, fields: object = {}): object {
 
 export class ScriptedNode {
   url = "";
+  /** How far the clock of the steps is ahead. */
+  aheadMs = 0;
+  isCancelling = false;
   leaseMs = 60_000;
   readonly logger = recordingLogger();
   readonly requests: Request[] = [];
@@ -153,6 +156,17 @@ export class ScriptedNode {
     return this.intercept(request) || [200, await this.#answer(request)];
   }
 
+  #record(offset: number, { after_failure, ...step }: any): object {
+    const steps = this.steps[offset] ?? [];
+    const earlier = steps.find(({ name }) => name === step.name);
+    if (earlier && !["running", "retrying"].includes(earlier.state)) return { step: earlier };
+    for (const other of steps)
+      if (after_failure && ["failed", "cancelled"].includes(other.state)) other.handled = true;
+    const record = { state: "succeeded", ...step, attempt: 1 };
+    this.steps[offset] = [...steps.filter((other) => other !== earlier), record];
+    return {};
+  }
+
   async #answer({ path, body }: Request): Promise<object> {
     for (const outcome of body.outcomes ?? []) {
       if (outcome.outcome === "overdue") this.overdue.push(outcome.offset);
@@ -160,13 +174,13 @@ export class ScriptedNode {
     }
     this.#isDraining ||= body.state === "draining";
     if (path.endsWith("/steps/open"))
-      return { key_prefix: `p${body.offset}`, steps: this.steps[body.offset] ?? [] };
-    if (path.endsWith("/steps")) {
-      const steps = (this.steps[body.offset] ??= []);
-      const step = steps.find(({ name }) => name === body.step.name);
-      if (!step) steps.push({ ...body.step, attempt: 1 });
-      return { step };
-    }
+      return {
+        key_prefix: `p${body.offset}`,
+        steps: this.steps[body.offset] ?? [],
+        now_ms: Date.now() + this.aheadMs,
+        cancelling: this.isCancelling,
+      };
+    if (path.endsWith("/steps")) return this.#record(body.offset, body.step);
     if (!path.endsWith("/lease")) return { offset: 0 };
     const end = Date.now() + Math.min(body.wait_ms, 50);
     await until(() => this.#leases.length > 0 || this.#isDraining || Date.now() >= end);

@@ -14,8 +14,22 @@ const sha256 = (text: string) => createHash("sha256").update(text).digest("hex")
 const never = () => assert.fail("the call has run");
 const swallow = () => {};
 
+class Price {
+  get cents() {
+    return 19;
+  }
+}
+
 function recorded(name: string, fields: object = {}) {
-  return { name, result: 1, started_ms: 0, duration_ms: 0, attempt: 1, ...fields };
+  return {
+    name,
+    state: "succeeded",
+    result: 1,
+    started_ms: 0,
+    duration_ms: 0,
+    attempt: 1,
+    ...fields,
+  };
 }
 
 async function running(t: TestContext, handle: (cx: Cx) => unknown, policy: Policy = {}) {
@@ -66,7 +80,7 @@ suite("steps", () => {
     const node = await running(t, async (cx) => {
       const call = <T,>(value: T) => (cx.attempt === 1 ? value : never());
       seen.push([
-        await cx.step("plain", () => call({ at: new Date(0), no: undefined, big: 2n ** 60n })),
+        await cx.step("plain", () => call({ format() {}, no: undefined, big: 2n ** 60n })),
         await cx.step("typed", () => call({ at: new Date(0), secret: "x" }), { result }),
         await cx.step("void", () => call(undefined)),
         await cx.step("none", () => call(undefined), { result: z.string().optional() }),
@@ -76,7 +90,7 @@ suite("steps", () => {
     assert.deepEqual(node.steps[0]![1].result, { at: "1970-01-01T00:00:00.000Z" });
     node.grantAgain(0, add("a", 1, { attempt: 2, has_steps: true }));
     assert.deepEqual(await node.settled(), ["ack"]);
-    const plain = { at: "1970-01-01T00:00:00.000Z", big: 2n ** 60n };
+    const plain = { big: 2n ** 60n };
     assert.deepEqual(seen[0], [plain, { at: new Date(0) }, null, undefined]);
     // The scripted node rounds large integers.
     assert.deepEqual((seen[1] as unknown[]).slice(1), (seen[0] as unknown[]).slice(1));
@@ -112,6 +126,9 @@ suite("steps", () => {
     [/another input/, (cx) => cx.step("old", never, { input: 2 })],
     [/encode the input/, (cx) => cx.step("a", never, { input: NaN })],
     [/does not fit its schema/, (cx) => cx.step("old", never, { result: z.string() })],
+    [/invalid option: attempts is 0/, (cx) => cx.step("a", never, { attempts: 0 })],
+    [/result.at: .*type of this Date/, (cx) => cx.step("a", (): any => ({ at: new Date() }))],
+    [/result.cents would be lost/, (cx) => cx.step("a", () => new Price())],
     [/effect has happened.*NaN/, (cx) => cx.step("a", () => NaN)],
     [/effect has happened.*262146 bytes/, (cx) => cx.step("a", () => "x".repeat(256 << 10))],
   ];
@@ -139,7 +156,7 @@ suite("steps", () => {
 
   for (const [status, outcome] of [
     [409, "release"],
-    [507, "unavailable"],
+    [507, "no_capacity"],
     [413, "unstorable"],
   ] as const) {
     test(`a refusal with ${status} is ${outcome}, and no outer step records a makeshift`, async (t) => {
@@ -167,7 +184,7 @@ suite("steps", () => {
     assert.equal((await outcomeOf(node)).outcome, "unavailable");
   });
 
-  test("only a fatal failure is recorded, and its trace has the line of the call", async (t) => {
+  test("only a fatal failure is final, and its trace has the line of the call", async (t) => {
     const node = await running(t, (cx) =>
       cx.step("a", function declineCard() {
         throw cx.offset === 0 ? new Error("busy") : new Fatal("declined");
@@ -175,16 +192,16 @@ suite("steps", () => {
     );
     assert.equal((await outcomeOf(node)).outcome, "retry");
     const { outcome, error, trace } = await outcomeOf(node);
-    assert.deepEqual([outcome, error], ["dead_letter", 'the step "a" has failed: declined']);
+    assert.deepEqual([outcome, error], ["step_failed", 'the step "a" has failed: declined']);
     assert.match(trace, /Caused by: Fatal: declined\n.*declineCard/);
-    assert.deepEqual([node.steps[0], node.steps[1]![0].error], [undefined, "declined"]);
+    assert.deepEqual([node.steps[0]![0].state, node.steps[1]![0].error], ["retrying", "declined"]);
   });
 
   test("an attempt ends after its running steps, and starts no later one", async (t) => {
     const node = await running(t, (cx) =>
       Promise.all([
         cx.step("slow", () => sleep(50, 1)).then(() => cx.step("late", never)),
-        cx.step("bad", () => Promise.reject(new Error("busy"))),
+        sleep(1).then(() => Promise.reject(new Error("busy"))),
       ]),
     );
     assert.equal((await outcomeOf(node)).error, "busy");

@@ -226,7 +226,7 @@ declare class Money {
   format(): string;
 }
 interface Tree {
-  at: Date;
+  at: string;
   children: Tree[];
   tag?: "a" | "b";
 }
@@ -234,14 +234,18 @@ interface Tree {
 typeOf(await cx.step("a", async (key) => key.length)).is<number>();
 typeOf(await cx.step("a", async () => {})).is<null>();
 typeOf(await cx.step("a", () => [1].find(Boolean), { input: 1 })).is<number | null>();
-typeOf(await cx.step("a", () => [new Date(), true] as const)).is<[string, true]>();
+typeOf(await cx.step("a", () => ["a", true] as const)).is<["a", true]>();
 typeOf(await cx.step("a", () => new Money())).is<{ cents: number | bigint; note: string | null }>();
 typeOf((await cx.step("a", () => ({}) as Tree)).children[0]!.at).is<string>();
 typeOf((await cx.step("a", () => ({}) as Tree)).tag).is<"a" | "b" | undefined>();
 typeOf(await cx.step("a", (): unknown => 1)).is<Json>();
 typeOf(await cx.step("a", (): Json => 1)).is<Json>();
 typeOf(await cx.step("a", () => ({ none: null }))).is<{ none: null }>();
-typeOf(await cx.step("a", () => cx.step("b", () => new Date()))).is<string>();
+typeOf(await cx.step("a", () => cx.step("b", (key) => key))).is<string>();
+const rows = await cx.step("a", () => Object.assign([{ n: 1 }], { count: 1 }));
+typeOf(rows).is<{ n: number }[]>();
+// @ts-expect-error: a date would come back as a string.
+await cx.step("a", () => [{ at: new Date() }]);
 typeOf(await cx.step("a", async () => new Date(), { result: z.coerce.date() })).is<Date>();
 typeOf((await cx.step("a", () => ({ id: "a", n: "1" }), { result: data })).n).is<number>();
 // @ts-expect-error: the call does not return what the schema takes.

@@ -38,6 +38,7 @@ export interface Loan {
    * Call this before each statement of `cx.db`, but not before those of the library.
    *
    * @throws {TransactionError} if the transaction has ended for the handler, or the statement would end it.
+   * @throws {Fatal} inside a step.
    */
   check(sql: string): void;
   /** Aborts at a timeout or a lost lease. `work` then rejects, and an adapter may close the connection at once. */

@@ -133,7 +133,8 @@ export class InboxCall implements Work {
   }
 
   async #useConnection(): Promise<Outcomes> {
-    const transaction = (this.#transaction = new Transaction(this.database.adapter));
+    const guard = () => this.#call?.forbidInStep("use the inbox transaction");
+    const transaction = (this.#transaction = new Transaction(this.database.adapter, guard));
     try {
       const timeoutMs = this.handler.timeoutMs + SERVER_MARGIN_MS;
       return await transaction.run(timeoutMs, () => this.#transact(transaction));

@@ -14,11 +14,15 @@ export class HandlerLoan implements Loan {
   readonly #controller = new AbortController();
   #hasEnded = false;
 
+  /** `guard` throws if the running code may not use the transaction. */
+  constructor(private readonly guard: () => void) {}
+
   get signal(): AbortSignal {
     return this.#controller.signal;
   }
 
   check(sql: string): void {
+    this.guard();
     // After such a statement, each further statement would commit by itself.
     if (TRANSACTION_CONTROL.test(sql.replace(QUOTED_OR_COMMENT, " "))) this.end();
     if (this.#hasEnded) throw new TransactionError(ENDED);

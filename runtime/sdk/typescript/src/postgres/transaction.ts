@@ -63,12 +63,17 @@ export class Lost extends Unavailable {
 export class Transaction {
   /** The value of `cx.db`. */
   db: unknown;
-  readonly #loan = new HandlerLoan();
+  readonly #loan: HandlerLoan;
   /** Set while the adapter holds the connection. Afterwards, that may belong to another transaction. */
   #own: Session | undefined;
   #shouldCommit = false;
 
-  constructor(private readonly adapter: Adapter<unknown>) {}
+  constructor(
+    private readonly adapter: Adapter<unknown>,
+    guard: () => void,
+  ) {
+    this.#loan = new HandlerLoan(guard);
+  }
 
   get isConnected(): boolean {
     return this.#own !== undefined;

@@ -52,6 +52,16 @@ export interface TestAsk {
  */
 export interface TestCx<State, Resources, Db = unknown>
   extends StateCx<State, Resources>, HasDb<Db> {
+  /**
+   * Calls a handler whose steps may suspend the attempt, after which the handler's own promise never settles. This
+   * promise then rejects with the call's retryable error, or with the broken rule. Without `run`, that error is an
+   * unhandled rejection, which fails the test.
+   *
+   * ```ts
+   * await assert.rejects(cx.run(() => placed(order, cx)), /503/);
+   * ```
+   */
+  run<Result>(handler: () => Result | PromiseLike<Result>): Promise<Result>;
   /** The emitted events of a type, as their handlers would get them. */
   emitted<E extends EventType>(type: E): DataOf<E>[];
   /** The requests of a type in all asks, as their handlers would get them. */
@@ -67,7 +77,7 @@ export interface TestCx<State, Resources, Db = unknown>
   /** The delay of the expiry, `null` if it was cancelled, and `undefined` if it is unchanged. */
   readonly expiresInMs: number | null | undefined;
   readonly isStateDeleted: boolean;
-  /** The result or the failure of each recorded step. Give them to another `testCx` to test a retry. */
+  /** The result or the failure of each finished step. Give them to another `testCx` to test a retry. */
   readonly steps: Record<string, Json | StepFailed>;
   /** The latest values of `progress`. */
   readonly lastProgress: Progress | undefined;
@@ -75,6 +85,20 @@ export interface TestCx<State, Resources, Db = unknown>
 
 class TestDelivery extends Delivery implements TestCx<unknown, {}> {
   stepLog!: MemoryStepLog;
+  onAbandoned = (cause: unknown): void => {
+    const message =
+      "a step has suspended the attempt, so its handler never returns; to expect that, call the handler in cx.run()";
+    void Promise.reject(new Error(message, { cause }));
+  };
+
+  async run<Result>(handler: () => Result | PromiseLike<Result>): Promise<Result> {
+    const abandoned = new Promise<never>((_, reject) => (this.onAbandoned = reject));
+    const result = Promise.race([(async () => handler())(), abandoned]);
+    await Promise.allSettled([result]);
+    await this.usedSteps?.ending;
+    if (this.forcedFailure) throw this.forcedFailure.error;
+    return result;
+  }
 
   emitted<E extends EventType>(type: E): DataOf<E>[] {
     return dataOfType(this.effects.emit ?? [], type);
@@ -161,13 +185,19 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     read: NO_STORE.read,
     warn: (text) => host.logger.warn({}, text),
   };
+  const suspension = new AbortController();
   const call = {
-    stepLog: new MemoryStepLog(host.service, options.steps ?? {}),
+    stepLog: new MemoryStepLog(host.service, now, options.steps ?? {}),
     isBatch: false,
+    isCancellable: false,
+    abandon(error: unknown): void {
+      cx.onAbandoned(error);
+      suspension.abort();
+    },
     get cancellation() {
       return signal.aborted ? signal.reason : undefined;
     },
-    signal,
+    signal: AbortSignal.any([signal, suspension.signal]),
     timeoutMs: 0,
     db: options.db,
     nEvents: 1,
@@ -191,6 +221,6 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
   });
   cx.stepLog = call.stepLog;
   cx.row = new Row(undefined);
-  cx.state = options.state;
+  cx.rawState = options.state;
   return cx as unknown as TestCx<State, Resources, Db>;
 }

@@ -8,14 +8,14 @@ import { Instance, type ServicesAnd, splitArguments } from "../instance.js";
 import { type Json, stringify } from "../json.js";
 import { type Logger, defaultLogger } from "../log.js";
 import { dataOf, isTombstone } from "../payload.js";
-import { type StoredEvent, route } from "../protocol.js";
+import { type StepState, type StoredEvent, route } from "../protocol.js";
 import type { Input, Output, Schema } from "../schema.js";
 import type { AnyService } from "../service.js";
 import type { ClientOptions } from "../settings.js";
 import type { ServiceRef } from "../ticket.js";
 import { type Duration, endsWithin, millis, sleep } from "../time.js";
 import { START_MS, type TestServer, startServer } from "./server.js";
-import { TestProbe, type TestStep } from "./steps.js";
+import { type FailStepOptions, TestProbe, type TestStep } from "./steps.js";
 
 const REQUEST_MS = 120_000;
 const POLL_MS = 5;
@@ -27,7 +27,7 @@ export interface TestNodeOptions {
    */
   repeatEveryEvent?: boolean;
   /**
-   * Ends the attempt after each recorded step, as a crash would: the step rejects, no further step runs, and the event
+   * Ends the attempt after each recorded step, as a crash would: the step never returns, no further step runs, and the event
    * comes again at once. A handler that has effects outside its steps then fails its test.
    */
   crashAfterEachStep?: boolean;
@@ -55,7 +55,7 @@ export interface DeadLetter {
   /** The stack trace of the last attempt, with its causes. */
   trace?: string;
   /** The recorded steps, the oldest first. */
-  steps?: { name: string; result?: Json; error?: string }[];
+  steps?: { name: string; state: StepState; result?: Json; error?: string }[];
 }
 
 /** A node and a client of it. Reads of states and dead letters first wait until all due events are settled. */
@@ -70,6 +70,8 @@ export class TestNode extends Client implements AsyncDisposable {
   readonly #instances: Instance[] = [];
   /** The running calls of `ask`, with the ids of their requests. */
   readonly #asks = new Set<{ id: string }>();
+  /** How far the node's clock is ahead of the real one. */
+  #aheadMs = 0;
 
   constructor(
     server: TestServer,
@@ -136,6 +138,7 @@ export class TestNode extends Client implements AsyncDisposable {
     const body = stringify({ ms: millis(duration) });
     const request = { method: "POST", path: "/v1/test/advance", body } as const;
     const { now_ms } = await this.transport.sendOnce<{ now_ms: number }>(request, REQUEST_MS);
+    this.#aheadMs = now_ms - Date.now();
     return new Date(now_ms);
   }
 
@@ -174,6 +177,20 @@ export class TestNode extends Client implements AsyncDisposable {
     return dead_letters;
   }
 
+  /**
+   * Simulates an outage: the steps with this name fail without running their calls, in all services and for all events.
+   * It replaces an earlier outage of that name.
+   *
+   * ```ts
+   * node.failStep("ship", { during: "10m" });
+   * await node.publish(Placed, { orderId: "7" });
+   * await node.advance("15m");
+   * ```
+   */
+  failStep(name: string, options: FailStepOptions): void {
+    this.#probe.fail(name, options);
+  }
+
   /** The steps whose calls have started so far, in that order. Call {@link settle} first to wait for the handlers. */
   steps(): TestStep[] {
     return this.#probe.steps;
@@ -193,6 +210,10 @@ export class TestNode extends Client implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.stop();
+  }
+
+  protected override nowMs(): number {
+    return Date.now() + this.#aheadMs;
   }
 
   protected override beforeRead(): Promise<void> {

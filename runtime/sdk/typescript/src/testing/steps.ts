@@ -1,9 +1,11 @@
 // Watches the steps of a test, and keeps those of a test context in memory.
 
-import { StepFailed } from "../errors.js";
+import { StepCancelled, StepFailed } from "../errors.js";
 import { type Json, copy, parse, toJson } from "../json.js";
 import type { LeasedEvent, NewStep, OpenedSteps, StoredStep } from "../protocol.js";
-import type { StepLog, StepProbe } from "../steps.js";
+import { isFailure, isFinished } from "../step-records.js";
+import { type StepLog, type StepProbe, failureOf } from "../steps.js";
+import { type Duration, optionalMillis } from "../time.js";
 
 /** A step of one event whose call has run in a test. */
 export interface TestStep {
@@ -11,7 +13,7 @@ export interface TestStep {
   readonly topic: string;
   readonly eventId: string;
   readonly name: string;
-  /** How often its call has started. An attempt that gets the recorded result does not count. */
+  /** How often its call has started, including injected failures. A replay does not count. */
   nCalls: number;
   /** The recorded result, if there is one. */
   result?: Json;
@@ -19,7 +21,23 @@ export interface TestStep {
   error?: string;
 }
 
+/** Fails the next `times` calls, or all calls `during` a period of virtual time that starts at the first of them. */
+export type FailStepOptions = (
+  { times: number; during?: never } | { during: Duration; times?: never }
+) & {
+  /** What the calls throw, such as a `Fatal` or an `Unavailable`. Default: an ordinary error. */
+  error?: Error;
+};
+
+interface Outage {
+  readonly error: Error;
+  readonly lengthMs: number;
+  nCallsLeft: number;
+  startedMs?: number;
+}
+
 export class TestProbe implements StepProbe {
+  readonly #outages = new Map<string, Outage>();
   readonly #steps = new Map<string, TestStep>();
 
   constructor(readonly mustCrash: boolean) {}
@@ -28,13 +46,29 @@ export class TestProbe implements StepProbe {
     return Array.from(this.#steps.values(), (step) => ({ ...step }));
   }
 
-  called(service: string, event: LeasedEvent, name: string): void {
-    this.#stepOf(service, event, name).nCalls += 1;
+  fail(name: string, { times, during, error }: FailStepOptions): void {
+    if ((times === undefined) === (during === undefined))
+      throw new TypeError("failStep needs either `times` or `during`");
+    this.#outages.set(name, {
+      error: error ?? new Error(`the test fails the step "${name}"`),
+      lengthMs: optionalMillis(during) ?? Infinity,
+      nCallsLeft: times ?? Infinity,
+    });
   }
 
-  recorded(service: string, event: LeasedEvent, { name, result = null, error }: NewStep): void {
-    const ending = error === undefined ? { result: copy(result) } : { error };
-    Object.assign(this.#stepOf(service, event, name), ending);
+  called(service: string, event: LeasedEvent, name: string, nowMs: number): void {
+    this.#stepOf(service, event, name).nCalls += 1;
+    const outage = this.#outages.get(name);
+    if (!outage) return;
+    outage.startedMs ??= nowMs;
+    if (outage.nCallsLeft-- > 0 && nowMs - outage.startedMs < outage.lengthMs) throw outage.error;
+  }
+
+  finished(service: string, event: LeasedEvent, { name, result = null, error }: StoredStep): void {
+    const step = this.#stepOf(service, event, name);
+    // A redrive can turn a failure into a success.
+    delete step.error;
+    Object.assign(step, error === undefined ? { result: copy(result) } : { error });
   }
 
   #stepOf(service: string, { topic, id: eventId }: LeasedEvent, name: string): TestStep {
@@ -51,13 +85,18 @@ export class MemoryStepLog implements StepLog {
   /** `earlier` has the result of each recorded step, or its `StepFailed`. */
   constructor(
     private readonly service: string,
+    private readonly now: Date,
     earlier: Readonly<Record<string, unknown>>,
   ) {
     this.#steps = Object.entries(earlier).map(([name, value]) => ({
       name,
       ...(value instanceof StepFailed
-        ? { error: value.text }
-        : { result: toJson(value ?? null, `steps.${name}`) }),
+        ? {
+            state: value instanceof StepCancelled ? "cancelled" : "failed",
+            error: value.text,
+            outcome_unknown: value.outcomeUnknown,
+          }
+        : { state: "succeeded", result: toJson(value ?? null, `steps.${name}`) }),
       started_ms: 0,
       duration_ms: 0,
       attempt: 1,
@@ -66,19 +105,24 @@ export class MemoryStepLog implements StepLog {
 
   get results(): Record<string, Json | StepFailed> {
     return Object.fromEntries(
-      this.#steps.map(({ name, result = null, error }) => [
-        name,
-        error === undefined ? result : new StepFailed(name, error),
+      this.#steps.map((step) => [
+        step.name,
+        isFailure(step) ? failureOf(step) : (step.result ?? null),
       ]),
     );
   }
 
   async openSteps({ topic, id }: LeasedEvent): Promise<OpenedSteps> {
-    return { key_prefix: `${this.service} ${topic} ${id}`, steps: structuredClone(this.#steps) };
+    return {
+      key_prefix: `${this.service} ${topic} ${id}`,
+      steps: structuredClone(this.#steps),
+      now_ms: this.now.getTime(),
+    };
   }
 
   async recordStep({ attempt }: LeasedEvent, step: string): Promise<{}> {
-    this.#steps.push({ ...(parse(step) as NewStep), attempt });
+    const record: StoredStep = { state: "succeeded", ...(parse(step) as NewStep), attempt };
+    if (isFinished(record)) this.#steps.push(record);
     return {};
   }
 }

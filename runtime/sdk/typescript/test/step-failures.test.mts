@@ -1,0 +1,310 @@
+// Handler code sees only recorded step outcomes, and a step cannot change what commits with the ack.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { type TestContext, suite, test } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import {
+  type Cx,
+  Fatal,
+  type Policy,
+  RetryIn,
+  Skip,
+  type StateCx,
+  StepCancelled,
+  StepFailed,
+  type StepOptions,
+  Unavailable,
+  map,
+  service,
+} from "tidings";
+import { testCx } from "tidings/testing";
+import { z } from "zod";
+import { afterFailure, policyOf, prevailing, resume } from "../dist/step-policy.js";
+import { ScriptedNode, add, problem } from "./scripted-node.mts";
+import { Add, COUNT, Noted, until } from "./support.mts";
+
+const Open = map("open", { value: z.int() });
+const BUSY = new Error("503");
+const busy = () => Promise.reject(BUSY);
+const declined = () => Promise.reject(new Fatal("declined"));
+const hang = async (cx: Cx) => void (await once(cx.signal, "abort"), cx.signal.throwIfAborted());
+
+/** Charges, runs `ship`, and refunds after any error. */
+async function saga(
+  t: TestContext,
+  ship: (cx: StateCx<number>) => Promise<unknown>,
+  policy: Policy = {},
+) {
+  const node = await ScriptedNode.listen(t);
+  const caught: unknown[] = [];
+  const shop = service("counter", { ...COUNT, ...policy }).on(Add.withoutReply(), async (_, cx) => {
+    await cx.step("charge", () => 1);
+    try {
+      await ship(cx);
+    } catch (error) {
+      caught.push(error);
+      await cx.step("refund", () => 1);
+      throw error;
+    }
+  });
+  const instance = node.start(shop, { drainTimeout: 0 });
+  async function attempt(fields: object = {}) {
+    node.grantAgain(0, add("a", 1, fields));
+    await until(() => node.outcomes[0]);
+    return node.outcomes[0];
+  }
+  const journal = () =>
+    (node.steps[0] ?? [])
+      .map(({ name, state }) => `${name} ${state}`)
+      .slice(1)
+      .join(", ");
+  return { node, instance, caught, attempt, journal };
+}
+
+suite("the retry policy of a step", () => {
+  const retryOf = (options: StepOptions, error: Error, failures = 0, nowMs = 0, random = 1) => {
+    const history = { calls: 9, failures, outcome_unknown: false, failing_since_ms: 0 };
+    const { retry } = afterFailure(policyOf(options), history, error, nowMs, random);
+    return retry ? `${retry.outcome} ${retry.delayMs ?? "-"}` : "final";
+  };
+
+  test("the error and the limits decide the retry", () => {
+    assert.equal(retryOf({}, BUSY, 999), "retry -");
+    assert.equal(retryOf({}, new Fatal()), "final");
+    assert.equal(retryOf({ backoff: { first: "2s" } }, BUSY, 1), "retry 4000");
+    assert.equal(retryOf({ attempts: 3 }, BUSY, 1, 0, 0), "step_retry 1000");
+    assert.equal(retryOf({ attempts: 3 }, BUSY, 2), "final");
+    assert.equal(retryOf({ attempts: 1 }, new Unavailable()), "unavailable -");
+    assert.equal(retryOf({ attempts: 1 }, new RetryIn("5s")), "retry 5000");
+    assert.equal(retryOf({ retryFor: "1h" }, BUSY, 5_000), "step_retry 60000");
+    assert.equal(retryOf({ retryFor: "3s" }, new RetryIn("5s"), 0, 1_000), "step_retry 2000");
+    assert.equal(retryOf({ retryFor: "3s" }, new Unavailable(), 0, 3_000), "final");
+  });
+
+  test("a crash counts as a failure, and a deploy does not", () => {
+    const record = {
+      name: "a",
+      state: "running",
+      attempt: 1,
+      started_ms: 0,
+      duration_ms: 0,
+    } as const;
+    for (const attempt of [1, 2]) {
+      const { history, isExhausted } = resume(policyOf({ attempts: 1 }), record, attempt, 0);
+      assert.deepEqual([isExhausted, history.outcome_unknown], [attempt === 2, true]);
+    }
+  });
+
+  test("a broken rule wins, then a failure without a delay, then the shortest delay", () => {
+    const ranked = [
+      { outcome: "unstorable", error: "" },
+      { outcome: "unavailable", error: "" },
+      { outcome: "retry", error: "", delayMs: 0 },
+      { outcome: "step_retry", error: "", delayMs: 9 },
+    ] as const;
+    ranked.slice(1).forEach((loser, index) => {
+      const winner = ranked[index]!;
+      assert.deepEqual([prevailing(winner, loser), prevailing(loser, winner)], [winner, winner]);
+    });
+  });
+});
+
+suite("sagas", () => {
+  for (const [error, outcome] of [
+    [BUSY, "retry"],
+    [new Unavailable("down"), "unavailable"],
+    [new RetryIn(0), "retry"],
+    [new Skip("old"), "skip"],
+  ] as const) {
+    test(`a call's ${error.name} never enters catch`, async (t) => {
+      const { caught, attempt, journal } = await saga(t, (cx) =>
+        cx.step("ship", () => cx.attempt > 1 || Promise.reject(error)),
+      );
+      assert.equal((await attempt()).outcome, outcome);
+      assert.equal((await attempt({ attempt: 2 })).outcome, "ack");
+      assert.deepEqual([caught, journal()], [[], "ship succeeded"]);
+    });
+  }
+
+  test("a step waits out its backoff, and every attempt sees its final failure", async (t) => {
+    const call = t.mock.fn(busy);
+    const { node, caught, attempt, journal } = await saga(t, (cx) =>
+      cx.step("ship", call, { attempts: 2, backoff: { first: "1h" } }),
+    );
+    for (const { outcome, error, delay_ms } of [await attempt(), await attempt()])
+      assert.deepEqual([outcome, error, delay_ms > 1e6], ["step_retry", "503", true]);
+    node.aheadMs = 3_600_000;
+    for (const { outcome } of [await attempt(), await attempt()])
+      assert.equal(outcome, "dead_letter");
+    assert.deepEqual(caught, Array(2).fill(new StepFailed("ship", "503")));
+    assert.deepEqual([call.mock.callCount(), journal()], [2, "ship failed, refund succeeded"]);
+  });
+
+  test("a deploy that interrupts a call never enters catch", async (t) => {
+    let signal: AbortSignal | undefined;
+    const { node, instance, caught } = await saga(t, (cx) =>
+      cx.step("ship", () => ((signal = cx.signal), hang(cx))),
+    );
+    node.grant(add("a", 1));
+    await until(() => signal);
+    await instance.stop();
+    await nextTurn();
+    assert.deepEqual([signal!.aborted, caught], [true, []]);
+  });
+
+  test("the handler's timeout names the step, and counts against its attempts", async (t) => {
+    const ship = (cx: Cx) => cx.step("ship", () => hang(cx), { attempts: 1 });
+    const { caught, attempt } = await saga(t, ship, { timeout: "1s" });
+    assert.match((await attempt()).error, /timeout of 1000 ms in the step "ship"$/);
+    assert.equal(caught.length, 0);
+    assert.equal((await attempt({ attempt: 2 })).outcome, "dead_letter");
+    assert.equal((caught[0] as StepFailed).outcomeUnknown, true);
+  });
+
+  test("a step's timeout aborts its signal, and the compensation waits for the call", async (t) => {
+    const ending = Promise.withResolvers<void>();
+    const { node, caught, attempt, journal } = await saga(t, (cx) =>
+      cx.step("ship", () => hang(cx).finally(() => ending.promise), { timeout: 1, attempts: 1 }),
+    );
+    const outcome = attempt();
+    await until(
+      () => node.requests.some(({ body }) => body.running) && journal().includes("failed"),
+    );
+    assert.equal(caught.length, 0);
+    ending.resolve();
+    assert.match((await outcome).error, /"ship" has exceeded its timeout of 1 ms/);
+    assert.equal((caught[0] as StepFailed).outcomeUnknown, true);
+  });
+
+  test("a cancellation is thrown by the next attempt, whose compensation runs", async (t) => {
+    let isShipping = false;
+    const ship = (cx: Cx) => cx.step("ship", () => ((isShipping = true), hang(cx)));
+    const { node, caught, attempt, journal } = await saga(t, ship, { cancellable: true });
+    const first = attempt();
+    await until(() => isShipping);
+    assert.equal(node.requests.find(({ body }) => body.step)!.body.step.state, "running");
+    node.notify("cancel", { lease: node.leaseOf[0], topic: "counts", offset: 0 });
+    assert.deepEqual([(await first).outcome, caught], ["release", []]);
+    node.isCancelling = true;
+    assert.equal((await attempt()).outcome, "dead_letter");
+    assert.deepEqual(
+      [caught, journal()],
+      [[new StepCancelled("ship")], "ship cancelled, refund succeeded"],
+    );
+  });
+
+  for (const [call, expected] of [
+    [busy, "ship retrying, inner succeeded, mail succeeded"],
+    [declined, "ship failed, inner succeeded, mail succeeded, next succeeded, refund succeeded"],
+  ] as const) {
+    test(`siblings finish first if a step is ${call.name}`, async (t) => {
+      const { attempt, journal } = await saga(t, async (cx): Promise<unknown> => {
+        const mail = cx.step("mail", async () => {
+          await until(journal);
+          await cx.step("inner", () => 1);
+        });
+        return Promise.all([cx.step("ship", call), mail.then(() => cx.step("next", () => 1))]);
+      });
+      await attempt();
+      assert.equal(journal(), expected);
+    });
+
+    test(`steps that enclose or await a ${call.name} step do not hang`, async (t) => {
+      const { attempt, journal } = await saga(t, (cx) => {
+        const outer = cx.step("outer", () => cx.step("ship", call), { attempts: 1 });
+        return cx.step("mail", async () => void (await outer));
+      });
+      await attempt();
+      const failed = "ship failed, outer failed, mail failed, refund succeeded";
+      assert.equal(journal(), call === busy ? "ship retrying, outer retrying" : failed);
+    });
+  }
+
+  test("a final failure is not thrown while a sibling awaits its retry", async (t) => {
+    const { caught, attempt } = await saga(t, (cx) =>
+      Promise.all([cx.step("a", declined), cx.step("b", busy)]),
+    );
+    assert.deepEqual([(await attempt()).outcome, caught], ["retry", []]);
+  });
+
+  test("of two failures, every attempt catches the same one", async (t) => {
+    const { caught, attempt, journal } = await saga(t, (cx): Promise<unknown> =>
+      Promise.all([cx.step("a", () => until(journal).then(declined)), cx.step("b", declined)]),
+    );
+    await attempt();
+    await attempt();
+    assert.deepEqual(caught, Array(2).fill(new StepFailed("a", "declined")));
+  });
+
+  test("a failed map read never enters catch", async (t) => {
+    const { node, caught, attempt, journal } = await saga(t, (cx) => {
+      const read = () => cx.map(Open).get("a");
+      return cx.attempt === 1 ? read() : cx.step("ship", () => read().catch(() => 0));
+    });
+    node.intercept = ({ path }) => path.endsWith("/entries") && problem(409, "changed");
+    const state = { version: 1, revision: "r", maps: { open: 1 } };
+    for (const n of [1, 2])
+      assert.equal((await attempt({ state, attempt: n })).outcome, "unavailable");
+    assert.deepEqual([caught, journal()], [[], ""]);
+  });
+
+  test("a hook can clean up after a suspension, but cannot acknowledge the event", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const seen: unknown[] = [];
+    const shop = service("counter").on(Add.withoutReply(), (_, cx) => cx.step("ship", busy));
+    node.start(
+      shop.around((cx, next) => next().catch((error) => seen.push(error, cx.signal.aborted))),
+    );
+    node.grant(add("a", 1));
+    assert.deepEqual([await node.settled(), seen], [["retry"], [BUSY, true]]);
+  });
+});
+
+suite("inside a step", () => {
+  type State = { items: number[] };
+  const changes: Record<string, (cx: StateCx<State>, alias: State) => unknown> = {
+    assignment: (cx) => (cx.state = { items: [] }),
+    "late mutation": async (cx) => cx.state.items.push(await nextTurn(1)),
+    "mutation through an alias": (_, alias) => alias.items.push(1),
+    deletion: (cx) => cx.deleteState(),
+    "map write": (cx) => cx.map(Open).set("a", 1),
+    "map removal": (cx) => cx.map(Open).delete("a"),
+    timer: (cx) => cx.setTimer("remind", "1h"),
+    expiry: (cx) => cx.expireIn("1h"),
+    emit: (cx) => nextTurn().then(() => cx.emit(Noted, "a")),
+    ask: (cx) => cx.ask("counter", Add, { key: "a", by: 1 }, "1h"),
+  };
+  for (const [name, change] of Object.entries(changes)) {
+    test(`any ${name} is an error, even if the call swallows it`, async () => {
+      const cx = testCx<State>({ state: { items: [] } });
+      const { state } = cx;
+      const call = async () => void (await change(cx, state));
+      const handler = () => cx.step("pay", () => call().catch(() => {}));
+      await assert.rejects(cx.run(handler), /cannot .* inside the step "pay"/);
+      assert.deepEqual(cx.steps, {});
+    });
+  }
+
+  test("concurrent steps cannot change the state either", async () => {
+    const cx = testCx<State>({ state: { items: [1, 2] } });
+    const pay = (n: number) =>
+      cx.step(`pay-${n}`, async () => cx.state.items.push(await nextTurn(n)));
+    await assert.rejects(
+      cx.run(() => Promise.all(cx.state.items.map(pay))),
+      /cannot change the state/,
+    );
+  });
+
+  test("a call can read the state while concurrent handler code changes it", async () => {
+    const cx = testCx<State>({ state: { items: [] }, steps: { 0: 0 } });
+    const wait = (n: number) =>
+      cx.step(String(n), () => until(() => cx.state.items.length === n).then(() => n));
+    await cx.run(async () => {
+      const { items } = cx.state;
+      await Promise.all([0, 1, 2].map(async (n) => items.push(await wait(n))));
+      await Promise.all([wait(4), nextTurn().then(() => cx.state.items.push(3))]);
+    });
+    assert.deepEqual(cx.state.items, [0, 1, 2, 3]);
+  });
+});
