@@ -1,13 +1,13 @@
 // The fields of a stored state or entry that its schema does not read, and that the next change would lose.
 //
-// Such a field has either been renamed, or a later release has added it. If a field of the schema has got its default,
-// that may be the new name, and no handler must see the default in place of the value. Otherwise the field is written
-// back as it was, which lets an older release run beside a newer one, or after it. An absent optional field is no sign
-// of a rename, so the caller logs a warning. In a new event, an unknown field is refused.
+// Such a field has either been renamed, or a later release has added it. If a field has got its default, or an optional
+// field in the same object is absent, that may be the new name, and no handler may see it without the stored value.
+// Otherwise the field is written back as it was, which lets an older release run beside a newer one, or after it. In a
+// new event, an unknown field is rejected.
 
 import { DataError } from "./errors.js";
 import { type Json, type Path, at, copy, isRecord, put, stringify } from "./json.js";
-import { type Schema, decode, encodeOutput } from "./schema.js";
+import { type Schema, decode, encodeOutput, tryValidate } from "./schema.js";
 
 export interface UnknownField {
   readonly path: Path;
@@ -48,8 +48,10 @@ export function findKeepable(
   const textOf = (path: Path) => [subject, ...path].join(".");
   const unknown = findUnknown(schema, stored, known);
   if (unknown.length === 0) return unknown;
-  const [missing] = fieldsNotIn(known, stored, []);
+  const [defaulted] = fieldsNotIn(known, stored, []);
   return unknown.filter(({ path, value }) => {
+    const missing =
+      defaulted ?? (value === null ? undefined : absentField(schema, stored, path.slice(0, -1)));
     if (missing) {
       throw new DataError(
         `${textOf(path)} would be lost, and ${textOf(missing)} is missing; to rename a field, raise \`version\` and convert it in \`upgrade\`; after a rollback, deploy the later release again`,
@@ -85,6 +87,29 @@ function* fieldsNotIn(own: unknown, other: unknown, path: Path): Generator<Path>
       else yield [...path, name];
     }
   }
+}
+
+/** An optional field that the object at `parent` lacks. Standard Schema lists no fields, so this watches the lookups. */
+function absentField(schema: Schema, stored: Json, parent: Path): Path | undefined {
+  const probing = copy(stored);
+  const object = at(probing, parent) as Record<string, Json>;
+  const names = new Set<string>();
+  const watching =
+    <T>(lookUp: (target: object, name: PropertyKey) => T) =>
+    (target: object, name: PropertyKey) => {
+      if (typeof name === "string" && !(name in target)) names.add(name);
+      return lookUp(target, name);
+    };
+  const spy = new Proxy<typeof object>(object, {
+    get: watching(Reflect.get),
+    has: watching(Reflect.has),
+    getOwnPropertyDescriptor: watching(Reflect.getOwnPropertyDescriptor),
+  });
+  tryValidate(schema, put(probing, parent, spy));
+  // A union also looks up the fields of its other variants.
+  return Array.from(names, (name) => [...parent, name]).find((path) =>
+    areRead(schema, stored, [path]),
+  );
 }
 
 /** Whether the schema reads fields that it does not write. It then refuses or repeats a strange value in them. */

@@ -168,13 +168,17 @@ const OPTIONAL_NOTES: Record<string, Schema> = {
 };
 
 for (const [library, state] of Object.entries(OPTIONAL_NOTES)) {
-  test(`${library} keeps a field of a later release, also beside an absent optional field`, () => {
+  test(`${library} keeps a field of a later release, unless it may be a renamed optional field`, () => {
     const codec = new StateCodec({ state, initial: () => ({ n: 0 }) });
     const loaded = codec.load({ version: 1, value: { n: 1, note: "", tier: 2n ** 60n } });
     assert.equal(codec.encodeChange(loaded.state, loaded).json, undefined);
     assert.deepEqual(codec.encodeChange({ n: 2 }, loaded).json, { n: 2, tier: 2n ** 60n });
-    const sparse = codec.load({ version: 1, value: { n: 1, tier: "gold" } });
-    assert.deepEqual(codec.encodeChange({ n: 2 }, sparse).json, { n: 2, tier: "gold" });
+    const sparse = codec.load({ version: 1, value: { n: 1, tier: null } });
+    assert.deepEqual(codec.encodeChange({ n: 2 }, sparse).json, { n: 2, tier: null });
+    assert.throws(
+      () => codec.load({ version: 1, value: { n: 1, remark: "gold" } }),
+      /state\.remark would be lost, and state\.note is missing/,
+    );
   });
 }
 
@@ -185,6 +189,16 @@ test("an unknown field makes its key wait if another field has got its default",
     () => codec.load({ version: 1, value: { total: 500 } }),
     /state\.total would be lost, and state\.cents is missing/,
   );
+});
+
+test("only an optional field of the same object and variant looks like a new name", () => {
+  const card = z.object({ kind: z.literal("card"), creditCents: z.int().optional() });
+  const pay = z.union([card, z.object({ kind: z.literal("cash") })]);
+  const state = z.object({ pay, note: z.string().optional() });
+  const codec = new StateCodec({ state, initial: () => ({}) });
+  const load = (kind: string) => codec.load({ version: 1, value: { pay: { kind, credit: 500 } } });
+  assert.deepEqual(load("cash").unknown, [{ path: ["pay", "credit"], value: 500 }]);
+  assert.throws(() => load("card"), /state\.pay\.creditCents is missing/);
 });
 
 test("an unknown field in a list makes its key wait, unless it is null", () => {
