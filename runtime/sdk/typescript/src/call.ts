@@ -27,6 +27,8 @@ const FATAL: readonly Outcome["outcome"][] = [
 ];
 /** The outcomes that use no attempt. */
 const WAITING: readonly Outcome["outcome"][] = ["unavailable", "no_capacity"];
+/** The longest delay that a node accepts. The next attempt waits for the rest of a step's backoff. */
+const DELAY_MS_MAX = 86_400_000;
 
 export interface CallHost extends Host {
   readonly plan: Plan;
@@ -348,7 +350,7 @@ function suspended(host: Host, event: LeasedEvent, suspension: Suspension): Outc
       delayMs,
       err: thrown,
     });
-  return { outcome, error, delay_ms: delayMs };
+  return { outcome, error, delay_ms: Math.min(delayMs, DELAY_MS_MAX) };
 }
 
 /** Logs a failure, and returns its outcome. Only a failure that no retry follows is an error, and has a trace. */

@@ -60,9 +60,14 @@ export class StepRecords {
   /** The steps that earlier attempts finished, and that this attempt has not reached. */
   unreached(reached: ReadonlySet<string>): string[] {
     const earlier = this.#finishedEarlier;
-    // A replayed step skips the steps inside it, which finished before it.
+    // A replayed step skips the steps inside it. It is listed before them only if it had an unfinished record.
     const isSkipped = (inner: StoredStep, index: number) =>
-      earlier.slice(index + 1).some((outer) => reached.has(outer.name) && ranInside(inner, outer));
+      earlier.some(
+        (outer, outerIndex) =>
+          reached.has(outer.name) &&
+          ranInside(inner, outer) &&
+          (index < outerIndex || inner.started_ms < outer.started_ms + outer.duration_ms),
+      );
     return earlier
       .filter((step, index) => !reached.has(step.name) && !isSkipped(step, index))
       .map(({ name }) => name);

@@ -257,6 +257,11 @@ export class Steps {
         `the step "${name}" was recorded with another input, so its result does not belong to this call`,
       );
     if (isFailure(record)) return this.#raise(task, record);
+    if (this.call.hasReturned && !step.parent) {
+      const text =
+        "a step succeeded after its handler had ended; await it, and use its timeout option instead of a race";
+      this.cx.log.warn(text, { step: name });
+    }
     const { result = null } = record;
     if (!schema) return result;
     const misfit = `the recorded result of the step "${name}" does not fit its schema`;

@@ -163,7 +163,7 @@ export class ScriptedNode {
     for (const other of steps)
       if (after_failure && ["failed", "cancelled"].includes(other.state)) other.handled = true;
     const record = { state: "succeeded", ...step, attempt: 1 };
-    this.steps[offset] = [...steps.filter((other) => other !== earlier), record];
+    this.steps[offset] = earlier ? steps.with(steps.indexOf(earlier), record) : [...steps, record];
     return {};
   }
 

@@ -130,11 +130,11 @@ suite("sagas", () => {
   test("a step waits out its backoff, and every attempt sees its final failure", async (t) => {
     const call = t.mock.fn(busy);
     const { node, caught, attempt, journal } = await saga(t, (cx) =>
-      cx.step("ship", call, { attempts: 2, backoff: { first: "1h" } }),
+      cx.step("ship", call, { attempts: 2, backoff: { first: "3d" } }),
     );
     for (const { outcome, error, delay_ms } of [await attempt(), await attempt()])
-      assert.deepEqual([outcome, error, delay_ms > 1e6], ["step_retry", "503", true]);
-    node.aheadMs = 3_600_000;
+      assert.deepEqual([outcome, error, delay_ms], ["step_retry", "503", 86_400_000]);
+    node.aheadMs = 3 * 86_400_000;
     for (const { outcome } of [await attempt(), await attempt()])
       assert.equal(outcome, "dead_letter");
     assert.deepEqual(caught, Array(2).fill(new StepFailed("ship", "503")));
@@ -216,8 +216,8 @@ suite("sagas", () => {
         return cx.step("mail", async () => void (await outer));
       });
       await attempt();
-      const failed = "ship failed, outer failed, mail failed, refund succeeded";
-      assert.equal(journal(), call === busy ? "ship retrying, outer retrying" : failed);
+      const failed = "outer failed, ship failed, mail failed, refund succeeded";
+      assert.equal(journal(), call === busy ? "outer retrying, ship retrying" : failed);
     });
   }
 

@@ -210,6 +210,7 @@ suite("steps", () => {
       ["slow"],
     );
     assert.match(node.logger.text, /"late" was not run/);
+    assert.match(node.logger.text, /succeeded after its handler had ended.*slow/);
   });
 
   test("an ack names the unreached steps, but not those inside a replayed step", async (t) => {
@@ -218,6 +219,7 @@ suite("steps", () => {
       recorded("inner of an earlier attempt", { started_ms: -9 }),
       recorded("inner", { started_ms: 1, attempt: 2 }),
       recorded("outer", { duration_ms: 5, attempt: 2 }),
+      recorded("inner of a step that recorded its start", { started_ms: 2, attempt: 2 }),
       recorded("renamed", { started_ms: 5, attempt: 2 }),
     ];
     assert.deepEqual((await outcomeOf(node, { has_steps: true })).unreached_steps, ["renamed"]);
