@@ -525,10 +525,17 @@ const mails = service("mails", { workers: 1 })
 
 const chores = service("chores", { state: z.int(), initial: () => 0, workers: 1 })
   .on(Chore, ({ key }, cx) => {
-    if (key === "chore-0") cx.setTimer("alarm", "200ms");
+    if (key === "chore-0" || key === "endless") cx.setTimer("alarm", "200ms");
     return toil(cx.eventId);
   })
-  .onTimer("alarm", () => toil("chore-alarm"));
+  .onTimer(
+    "alarm",
+    (cx) => {
+      if (cx.key !== "endless") return toil("chore-alarm");
+      throw cx.attempt <= 21 ? new Error("down") : new RetryIn("1s", "not yet");
+    },
+    { retry: { first: "1ms", last: "1ms" }, waitLimit: "1ms" },
+  );
 
 const metered = service("metered", { limit: { perMinute: 40 } }).onAny("metered", work);
 

@@ -649,13 +649,15 @@ chores = Service("chores", state=int, workers=1)
 
 @chores.on
 async def do_chore(chore: Chore, cx: Cx[int]) -> None:
-    if chore.key == "chore-0":
+    if chore.key in ("chore-0", "endless"):
         cx.set_timer("alarm", 0.2)
     await toil(cx.event_id)
 
 
-@chores.timer("alarm")
+@chores.timer("alarm", retry=Retry(first=0.001, last=0.001), wait_limit=0.001)
 async def alarm(cx: Cx[int]) -> None:
+    if cx.key == "endless":
+        raise OSError("down") if cx.attempt <= 21 else tidings.RetryIn(1, "not yet")
     await toil("chore-alarm")
 
 

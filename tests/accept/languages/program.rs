@@ -1002,7 +1002,8 @@ impl Service for Chores {
     const NAME: &'static str = "chores";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on(Self::chore).on(Self::alarm)
+        let retry = Retry::exponential(1.millis()..=1.millis());
+        plan.workers(1).on(Self::chore).on(Self::alarm.retry(retry).wait_limit(1.millis()))
     }
 }
 
@@ -1012,14 +1013,20 @@ impl Stateful for Chores {
 
 impl Chores {
     async fn chore(&mut self, _: &mut u32, chore: Chore, cx: &mut StateCx) -> Handled {
-        if chore.key == "chore-0" {
+        if chore.key == "chore-0" || chore.key == "endless" {
             cx.set_timer("alarm", 200.millis());
         }
         toil(cx.event_id()).await
     }
 
-    async fn alarm(&mut self, _: &mut u32, _: Timer, _: &mut Cx) -> Handled {
-        toil("chore-alarm").await
+    async fn alarm(&mut self, _: &mut u32, _: Timer, cx: &mut Cx) -> Handled {
+        if cx.key() != b"endless" {
+            toil("chore-alarm").await
+        } else if cx.attempt() <= 21 {
+            Err(Failure::retryable("down"))
+        } else {
+            Err(Failure::retryable_in(1.secs(), "not yet"))
+        }
     }
 }
 

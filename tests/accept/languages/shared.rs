@@ -85,6 +85,7 @@ const LONG_WORK: &[Case] = cases![
     cancellations::a_cancelled_handler_ends_and_its_key_goes_on,
     cancellations::a_handler_cancels_the_other_events_of_its_key,
     cancellations::a_publisher_cancels_only_what_is_cancellable,
+    state::a_timer_outlasts_twenty_attempts_and_then_pauses_its_key,
     priorities::an_urgent_event_overtakes_a_backlog,
     priorities::a_due_timer_overtakes_a_backlog,
     priorities::a_rate_can_be_given_for_a_minute,

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::deployment::{Deployment, PATIENCE, deposit, items};
+use super::deployment::{Deployment, PATIENCE, deposit, event, items};
 use crate::harness::*;
 
 fn change(key: &str, action: &str) -> Value {
@@ -94,4 +94,13 @@ pub(super) fn a_caller_tells_replies_timeouts_and_dead_letters_apart(it: &Deploy
     let expected = ["balance 5", "balance 5", "dead letter", "timeout", "balance 7"];
     assert_eq!(it.steps("caller"), expected);
     caller.terminate();
+}
+
+/// The timer's plan sets neither attempts nor a last resort. It fails 21 times, and then exceeds its wait limit.
+pub(super) fn a_timer_outlasts_twenty_attempts_and_then_pauses_its_key(it: &Deployment) {
+    it.publish("chores", [event("chore.v1", "endless", "endless")]);
+    becomes(PATIENCE, json!(1), || it.get("/v1/services/chores")["paused_events"].take());
+    assert_contains(&it.get("/v1/services/chores")["last_error"].to_string(), "not yet");
+    assert_contains(&it.cluster.command("state get chores endless").text(), "(overdue)");
+    it.cluster.run("event cancel --key endless --service chores");
 }

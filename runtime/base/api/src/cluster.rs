@@ -278,6 +278,7 @@ open_enum! {
         NotRunning = "not_running",
         EventsLost = "events_lost",
         Retrying = "retrying",
+        StuckWork = "stuck_work",
         PausedKeys = "paused_keys",
         DeadLetters = "dead_letters",
     }

@@ -58,7 +58,8 @@ pub struct HandlerRequest {
     pub retry: Option<RetryPolicyRequest>,
     /// How long after its first failure an event may be kept waiting with `delay_ms`.
     pub wait_limit_ms: Option<u64>,
-    /// The action after the last attempt, `dead_letter` by default.
+    /// The action after the last attempt. The default is `dead_letter`, but `pause_key` for a stateful service's timers,
+    /// answers, and events that have started a step.
     pub on_max_attempts: Option<LastResort>,
     /// Whether an event comes once more, with `given_up`, before it becomes a dead letter.
     #[serde(default, deserialize_with = "null_as_default")]
@@ -102,7 +103,8 @@ pub struct HandlerScheduleRequest {
 pub struct RetryPolicyRequest {
     pub first_ms: Option<u64>,
     pub last_ms: Option<u64>,
-    /// The most attempts, including the first attempt.
+    /// The most attempts, including the first attempt. The default is 20, and a day of retries for timers, answers,
+    /// and events that have started a step.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
     pub attempts: Option<NonZeroU32>,
 }

@@ -9,6 +9,7 @@ use tidings_types::layout::row::{Row, RowTimer};
 use crate::asks::AskInfo;
 use crate::entries::MapInfo;
 use crate::fields::{is_false, null_as_default};
+use crate::open_enum::open_enum;
 use crate::text::time_text;
 
 /// The keyed state of a stateful service, in total.
@@ -103,6 +104,19 @@ pub struct TimerInfo {
     pub name: Option<String>,
     /// When it fires or has fired, RFC 3339.
     pub due_at: String,
+    /// Why a key still has this timer after its time. Only set for a single key that is read with `with_asks`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<TimerState>,
+}
+
+open_enum! {
+    /// The state of a timer whose time has passed.
+    pub enum TimerState {
+        /// Its handler has not succeeded: its event is waiting, retrying or paused, or was discarded.
+        Overdue = "overdue",
+        /// Its event is a dead letter, so it fires again only after a redrive.
+        Dead = "dead",
+    }
 }
 
 /// A page of the keys of a service, in the order of their bytes.
@@ -281,6 +295,7 @@ impl TimerInfo {
             key: String::from_utf8_lossy(key).into_owned(),
             name: (name != RowTimer::EXPIRY).then_some(name),
             due_at: time_text(due_ms),
+            state: None,
         }
     }
 }

@@ -410,6 +410,8 @@ pub const ROW_READ_ENTRIES_MAX: usize = 4_096;
 pub const ROW_READ_BYTES: usize = 4 * MIB;
 /// Attempts before an event becomes a dead letter, unless the service configures another number.
 pub const ATTEMPTS_DEFAULT: u32 = 20;
+/// How long work in progress is retried after its first failure, unless the service configures a number of attempts.
+pub const IN_PROGRESS_RETRY_TIME: Duration = Duration::from_secs(24 * 3_600);
 /// First delay of the default back-off.
 pub const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Longest delay of the default back-off.
@@ -425,6 +427,8 @@ pub const WORKER_START_TIMEOUT: Duration = Duration::from_secs(30);
 pub const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of different events that must fail since the last success to open a circuit breaker.
 pub const BREAKER_EVENTS: usize = 5;
+/// The most unfinished events of a service that a circuit breaker treats as a batch's tail instead of a backlog.
+pub const BREAKER_TAIL_EVENTS_MAX: u64 = 32;
 /// Pause between two probes of an open circuit breaker.
 pub const BREAKER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a handler that blocks its thread is reported.

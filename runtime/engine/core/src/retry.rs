@@ -17,13 +17,20 @@ pub struct RetryPolicy {
     pub min: Duration,
     /// Limit of all delays.
     pub max: Duration,
-    /// Maximum number of attempts. After the last attempt the event becomes a dead letter.
-    pub attempts: u32,
+    /// Maximum number of attempts; `None` if the service has not set one.
+    pub attempts: Option<u32>,
+}
+
+impl RetryPolicy {
+    /// Whether this many attempts use up the policy.
+    pub fn is_exhausted_by(&self, n_attempts: u32) -> bool {
+        n_attempts >= self.attempts.unwrap_or(ATTEMPTS_DEFAULT)
+    }
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        Self { min: RETRY_DELAY_MIN, max: RETRY_DELAY_MAX, attempts: ATTEMPTS_DEFAULT }
+        Self { min: RETRY_DELAY_MIN, max: RETRY_DELAY_MAX, attempts: None }
     }
 }
 
@@ -41,7 +48,7 @@ pub enum RetryDecision {
 
 /// Decides after a failed attempt. `attempts_so_far` includes it.
 pub fn decide(policy: &RetryPolicy, attempts_so_far: u32, rng: &mut impl Rng) -> RetryDecision {
-    if policy.attempts <= attempts_so_far {
+    if policy.is_exhausted_by(attempts_so_far) {
         return RetryDecision::Dead;
     }
     let bound = Backoff::new(policy.min, policy.max).delay_after(attempts_so_far.saturating_sub(1));
@@ -68,7 +75,7 @@ mod tests {
     #[test]
     fn delays_double_up_to_the_limit() {
         let [min, max] = [100, 500].map(Duration::from_millis);
-        let policy = RetryPolicy { min, max, attempts: 6 };
+        let policy = RetryPolicy { min, max, attempts: Some(6) };
         let decisions = (1..=6).map(|n_failed| decide(&policy, n_failed, &mut Highest));
         let delays = [100, 200, 400, 500, 500].map(Duration::from_millis);
         let mut expected = delays.map(|after| RetryDecision::Again { after }).to_vec();
@@ -110,9 +117,10 @@ mod tests {
     /// No policy may cause an overflow.
     #[test]
     fn extreme_policies_do_not_overflow() {
-        let policy = RetryPolicy { min: Duration::MAX, max: Duration::MAX, attempts: u32::MAX };
+        let policy =
+            RetryPolicy { min: Duration::MAX, max: Duration::MAX, attempts: Some(u32::MAX) };
         assert!(matches!(decide(&policy, u32::MAX - 1, &mut Highest), RetryDecision::Again { .. }));
-        let none = RetryPolicy { attempts: 0, ..policy };
+        let none = RetryPolicy { attempts: Some(0), ..policy };
         assert_eq!(decide(&none, 0, &mut Highest), RetryDecision::Dead);
     }
 }

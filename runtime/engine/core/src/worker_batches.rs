@@ -214,10 +214,21 @@ impl WorkerBatches {
 
     /// Calls [`Delivery::renew_attempts`] for an event that has no outcome yet.
     pub fn renew_attempts(&mut self, event: TopicOffset) {
-        let running = self.running.iter_mut().map(|running| &mut running.delivery);
-        if let Some(delivery) = running.chain(&mut self.rest).find(|it| it.address() == event) {
+        if let Some(delivery) = self.unfinished_mut(event) {
             delivery.renew_attempts();
         }
+    }
+
+    /// Marks an event as [work in progress](Delivery::is_work_in_progress), because its handler has opened its steps.
+    pub fn note_steps(&mut self, event: TopicOffset) {
+        if let Some(delivery) = self.unfinished_mut(event) {
+            delivery.has_steps = true;
+        }
+    }
+
+    fn unfinished_mut(&mut self, event: TopicOffset) -> Option<&mut Delivery> {
+        let running = self.running.iter_mut().map(|running| &mut running.delivery);
+        running.chain(&mut self.rest).find(|it| it.address() == event)
     }
 
     /// Reports the finished events and returns the unstarted events, so that the running events are alone in the batch.

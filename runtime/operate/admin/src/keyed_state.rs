@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{AskInfo, AuditRecord, KeyStateInfo, StateEditInfo, TimerInfo, json, time_text};
+use tidings_api::{
+    AskInfo, AuditRecord, KeyStateInfo, StateEditInfo, TimerInfo, TimerState, json, time_text,
+};
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::cell_calls::CellCall;
@@ -18,11 +20,13 @@ use tidings_state_machine::{EventState, GroupView, OpenAsk, OpenAsks, StateMachi
 use tidings_store::Page;
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
+use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::{Row, RowTimer, row_bytes};
 use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table, successor};
+use tidings_types::timer::FiredTimer;
 
 use crate::admin::{Admin, unreadable};
 use crate::error::{FindError, StateError};
@@ -36,6 +40,8 @@ const PAGE_BYTES: usize = 1 << 20;
 const ASK_BYTES: usize = 256;
 /// Timers that one page searches for a prefix.
 const SEARCHED_TIMERS_MAX: usize = 10_000;
+/// Chunks of dead letters that are searched for a key's overdue timers.
+const SEARCHED_CHUNKS_MAX: usize = 10;
 
 /// Selects a page of keys or timers.
 #[derive(Clone, Debug)]
@@ -74,7 +80,7 @@ impl Admin {
 
 impl KeyedStates<'_> {
     /// The state, the timers and the maps of a key. With `after`, it first waits until the group has settled that event.
-    /// Its asks come only on request, because their search holds up the node's other work.
+    /// Its asks and its timers' states come only on request, because their search holds up the node's other work.
     ///
     /// # Errors
     /// If the group is not stateful, the key has none of these, the group does not read the event or has
@@ -127,7 +133,49 @@ impl KeyedStates<'_> {
         if row.is_none() && asks.is_empty() {
             return Err(no_state(name, key));
         }
-        Ok(key_info(key.as_bytes(), row.unwrap_or_default(), asks))
+        let mut info = key_info(key.as_bytes(), row.unwrap_or_default(), asks);
+        if with_asks {
+            self.add_timer_states(id, name, &mut info.timers).await?;
+        }
+        Ok(info)
+    }
+
+    /// Marks the timers whose time has passed. A timer stays in its row until its handler succeeds.
+    async fn add_timer_states(
+        self,
+        group: GroupId,
+        name: &GroupName,
+        timers: &mut [TimerInfo],
+    ) -> Result<(), FindError> {
+        // These texts sort like their times.
+        let now = time_text(self.node.wall_ms());
+        let mut overdue: Vec<_> = timers.iter_mut().filter(|timer| timer.due_at < now).collect();
+        if overdue.is_empty() {
+            return Ok(());
+        }
+        let dead_letters = self.admin.dead_letters();
+        let scope = dead_letters.scope_of(group, name.timer_topic().ok()).await?;
+        let mut after = None;
+        for _ in 0..SEARCHED_CHUNKS_MAX {
+            let chunk = dead_letters.read_chunk(group, &scope, after).await?;
+            for event in chunk.rows.into_iter().filter_map(|row| only_event(row.records)) {
+                let Ok(fired) = serde_json::from_slice::<FiredTimer>(event.payload()) else {
+                    continue;
+                };
+                let dead = TimerInfo::new(event.key(), fired.into());
+                for timer in overdue.extract_if(.., |timer| **timer == dead) {
+                    timer.state = Some(TimerState::Dead);
+                }
+            }
+            after = chunk.next;
+            if after.is_none() || overdue.is_empty() {
+                break;
+            }
+        }
+        for timer in overdue {
+            timer.state = Some(TimerState::Overdue);
+        }
+        Ok(())
     }
 
     /// Runs a search of all open asks on a thread for blocking work, so that it does not hold up the replica.

@@ -123,7 +123,7 @@ pub(crate) fn service_with<H: Handler + 'static>(
     workers: usize,
     new_handler: impl Fn() -> H + Send + Sync + 'static,
 ) -> ServiceSpec {
-    let retry = RetryPolicy { attempts: 4, ..RetryPolicy::default() };
+    let retry = RetryPolicy { attempts: Some(4), ..RetryPolicy::default() };
     ServiceSpec {
         tasks: Vec::new(),
         actors: Vec::new(),
@@ -144,7 +144,7 @@ pub(crate) fn service_with<H: Handler + 'static>(
             retry,
             timeout: Duration::from_secs(2),
             wait_limit: Duration::MAX,
-            on_max_attempts: OnMaxAttempts::DeadLetter,
+            on_max_attempts: Some(OnMaxAttempts::DeadLetter),
             reacts: false,
         }),
     }

@@ -298,7 +298,7 @@ fn of_service(
     let n_paused = sum(|it| it.paused_events);
     let n_retrying = sum(|it| it.retrying);
     let group = groups.iter().max_by_key(|group| group.retrying);
-    let Some(group) = group.filter(|group| group.retrying > 0 && is_handled) else {
+    let Some(group) = group.filter(|group| group.retrying > 0) else {
         return problems;
     };
     let base = ProblemInfo {
@@ -316,12 +316,13 @@ fn of_service(
                 "{service}: {} for an operator",
                 count(n_paused, "event waits", "events wait")
             ),
-            detail: "No further attempt is planned. Later events with the same key wait too."
+            detail: "No further attempt is planned. Later events with the same key wait too. \
+                     Fix the cause, then see `tidings service retry --help`."
                 .to_owned(),
             ..base.clone()
         });
     }
-    if n_paused < n_retrying {
+    if is_handled && n_paused < n_retrying {
         let n_events = count(n_retrying - n_paused, "event", "events");
         problems.push(ProblemInfo {
             severity: Severity::Notice,

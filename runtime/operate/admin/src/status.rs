@@ -32,7 +32,7 @@ use crate::metrics::Metrics;
 use crate::problems::cell::{divided_states, of_cell, unlisted_topics};
 use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
-use crate::problems::failed_events::with_own_errors;
+use crate::problems::failed_events::{may_be_stuck, stuck_work, with_own_errors};
 use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::replay::emits_repeated;
 use crate::problems::requests::{missed_tickets, requests_full};
@@ -192,8 +192,14 @@ impl Health<'_> {
         let groups = self.admin.groups().infos(groups, &view).await?;
         let bridges = merge_bridges(view.bridges(), &groups);
         let instances = view.instances();
-        let found = problems(&nodes, &instances, &groups, &bridges);
-        let mut problems = self.node.read_state(move |state| with_own_errors(state, found)).await?;
+        let mut found = problems(&nodes, &instances, &groups, &bridges);
+        let retrying = may_be_stuck(&groups);
+        let now_ms = self.node.cluster_ms();
+        let add_failed_events = move |state: &StateMachine| {
+            found.extend(retrying.iter().filter_map(|group| stuck_work(state, group, now_ms)));
+            with_own_errors(state, found)
+        };
+        let mut problems = self.node.read_state(add_failed_events).await?;
         if let Some(stall) = self.node.stall() {
             stall::explain(&mut problems, &nodes, &stall);
         }

@@ -263,10 +263,10 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
     let policy = HandlerPolicy {
         retry: retry(body.retry.as_ref(), default.retry)?,
         wait_limit: body.wait_limit_ms.map_or(default.wait_limit, Duration::from_millis),
-        on_max_attempts: match body.on_max_attempts {
-            Some(LastResort::PauseKey) => OnMaxAttempts::PauseKey,
-            Some(LastResort::DeadLetter) | None => OnMaxAttempts::DeadLetter,
-        },
+        on_max_attempts: body.on_max_attempts.as_ref().map(|last_resort| match last_resort {
+            LastResort::PauseKey => OnMaxAttempts::PauseKey,
+            LastResort::DeadLetter => OnMaxAttempts::DeadLetter,
+        }),
         reacts: body.on_dead_letter,
         ..default
     };
@@ -305,7 +305,7 @@ fn retry(body: Option<&RetryPolicyRequest>, default: RetryPolicy) -> Result<Retr
             last_ms,
             first_ms..=*BACK_OFF_MS.end(),
         )?),
-        attempts: attempts.map_or(default.attempts, u32::from),
+        attempts: attempts.map(u32::from).or(default.attempts),
     })
 }
 

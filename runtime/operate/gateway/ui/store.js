@@ -375,6 +375,7 @@ const STATES = {
   instance_lost: 'lost an instance',
   restarting: 'restarting',
   cannot_start: 'cannot start',
+  stuck_work: 'has stuck work',
   paused_keys: 'needs an operator',
   not_running: 'not running',
   blocking: 'blocks a thread',

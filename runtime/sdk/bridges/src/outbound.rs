@@ -46,10 +46,10 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     let policy = HandlerPolicy {
         // If the target does not accept an event now, that is not the event's fault. Later events
         // of its key wait.
-        retry: RetryPolicy { attempts: u32::MAX, ..RetryPolicy::default() },
+        retry: RetryPolicy { attempts: Some(u32::MAX), ..RetryPolicy::default() },
         timeout: TIMEOUT,
         wait_limit: Duration::MAX,
-        on_max_attempts: OnMaxAttempts::DeadLetter,
+        on_max_attempts: Some(OnMaxAttempts::DeadLetter),
         reacts: false,
     };
     let group = bridge.group();

@@ -153,6 +153,6 @@ fn retry_policy(retry_for: Option<Duration>) -> RetryPolicy {
         attempts += 1;
     }
     attempts += left.as_secs().div_ceil(RETRY_DELAY_MAX.as_secs() / 2);
-    let attempts = attempts.try_into().unwrap_or(u32::MAX);
+    let attempts = Some(attempts.try_into().unwrap_or(u32::MAX));
     RetryPolicy { min: RETRY_DELAY_MIN, max: RETRY_DELAY_MAX, attempts }
 }

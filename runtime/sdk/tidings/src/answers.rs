@@ -48,8 +48,8 @@ use crate::publish::Request;
 /// ```
 ///
 /// One handler must take all types of an ask, and each type can have one such handler in a service.
-/// It is an ordinary event of its key in the topic `tidings.timers.SERVICE`, which is retried and becomes a dead letter as
-/// the plan says. A [reaction](crate::plan::Plan::on_dead_letter) can read the answers too.
+/// It is an ordinary event of its key in the topic `tidings.timers.SERVICE`. By default it is retried for a day, and then
+/// pauses its key. A [reaction](crate::plan::Plan::on_dead_letter) can read the answers too.
 ///
 /// An answer that comes after the timeout is delivered once more to this handler, in an event that [is late](Self::is_late).
 ///

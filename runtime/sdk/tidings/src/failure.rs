@@ -15,6 +15,7 @@
 //! last success, and any success closes it. While it is open, new events still get their first
 //! attempt, but retries take turns, one per second, and failures use no attempt. So an outage does not
 //! turn the backlog into dead letters. Only errors with `?` or `.unavailable()?`, panics and timeouts can open it.
+//! A few bad events at the end of a successful batch don't.
 //!
 //! The last attempt of an event is logged as an error, and its dead letter keeps a trace: the causes of the error, and
 //! the line of the `?`. With `RUST_BACKTRACE=1` the trace also has a backtrace. That of a panic always has one.

@@ -113,6 +113,9 @@ pub trait HandlerExt<A>: Sized {
     /// use no attempt while the circuit breaker of the type is open, and neither does
     /// [`retry_in`](crate::failure::FailureExt::retry_in). A retry goes to another process, and an event is given up
     /// only after it has failed in three processes, or in all that work.
+    ///
+    /// *Work in progress* is retried for a day instead, unless you set [`Retry::attempts`]. That covers a timer, an
+    /// ask's answers, and an event that has started a step.
     fn retry(self, retry: Retry) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::Retry(retry) }
     }
@@ -129,7 +132,8 @@ pub trait HandlerExt<A>: Sized {
     }
 
     /// The fate of an event after the last attempt of the handler, and after its
-    /// [`wait_limit`](Self::wait_limit). Default: it becomes a dead letter.
+    /// [`wait_limit`](Self::wait_limit). Default: it becomes a dead letter, except that a stateful service's
+    /// [work in progress](Self::retry) pauses its key.
     ///
     /// The same fate comes at once for an event that cannot be decoded, and for an event whose handler leaves a
     /// state, an emitted event or a reply that cannot be stored.

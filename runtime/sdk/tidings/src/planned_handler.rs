@@ -73,7 +73,7 @@ impl PlannedHandler {
             HandlerOption::Timeout(timeout) => self.policy.timeout = timeout,
             HandlerOption::Retry(retry) => self.policy.retry = retry.policy,
             HandlerOption::WaitLimit(limit) => self.policy.wait_limit = limit,
-            HandlerOption::OnMaxAttempts(fate) => self.policy.on_max_attempts = fate,
+            HandlerOption::OnMaxAttempts(fate) => self.policy.on_max_attempts = Some(fate),
             HandlerOption::Priority(priority) => self.priority = priority,
             HandlerOption::Cancellable => self.is_cancellable = true,
         }

@@ -4,7 +4,6 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tidings_core::retry::RetryPolicy;
-use tidings_types::limits::ATTEMPTS_DEFAULT;
 
 /// Retry with exponential back-off, for [`HandlerExt::retry`](crate::handler::HandlerExt::retry).
 ///
@@ -32,17 +31,18 @@ impl Retry {
     pub fn exponential(delays: RangeInclusive<Duration>) -> Self {
         let (min, max) = delays.into_inner();
         assert!(min <= max, "the first delay {min:?} exceeds the last one {max:?}");
-        Self { policy: RetryPolicy { min, max, attempts: ATTEMPTS_DEFAULT } }
+        Self { policy: RetryPolicy { min, max, attempts: None } }
     }
 
-    /// Maximum number of attempts, including the first one. Default: 20.
+    /// Maximum number of attempts, including the first one. Default: 20, and a day of retries for
+    /// [work in progress](crate::handler::HandlerExt::retry).
     ///
     /// # Panics
     /// If `n_attempts` is 0.
     #[must_use]
     pub const fn attempts(mut self, n_attempts: u32) -> Self {
         assert!(n_attempts > 0, "an event has at least one attempt");
-        self.policy.attempts = n_attempts;
+        self.policy.attempts = Some(n_attempts);
         self
     }
 }

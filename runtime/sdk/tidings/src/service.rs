@@ -543,7 +543,7 @@ fn topics_of(plan: &ErasedPlan) -> Result<Vec<TopicName>, PlanError> {
 }
 
 fn pausing_topics(plan: &ErasedPlan, service: &GroupName) -> Vec<TopicName> {
-    let pauses = |policy: &HandlerPolicy| policy.on_max_attempts == OnMaxAttempts::PauseKey;
+    let pauses = |policy: &HandlerPolicy| policy.on_max_attempts == Some(OnMaxAttempts::PauseKey);
     let pausing = plan.handlers.iter().filter(|planned| pauses(&planned.policy));
     let topic = |(topic, _): (&str, &str)| match topic {
         TIMER_TOPIC_PREFIX => service.timer_topic(),

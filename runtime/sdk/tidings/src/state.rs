@@ -147,7 +147,7 @@ pub(crate) fn format_of<S: Stateful>() -> Format<S::State> {
 /// ```
 ///
 /// It is an ordinary event of its key in the topic `tidings.timers.SERVICE`: it follows the events that were stored
-/// before it fired, and is retried and becomes a dead letter as the plan says.
+/// before it fired. By default it is retried for a day, and then pauses its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timer(pub(crate) FiredTimer);
 

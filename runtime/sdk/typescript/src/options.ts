@@ -8,7 +8,10 @@ export interface Retry {
   first?: Duration;
   /** Default: 30 s. */
   last?: Duration;
-  /** Including the first attempt. Default: 20. */
+  /**
+   * Including the first attempt. Default: 20, but work in progress is retried for a day: a timer, an ask's answers,
+   * or an event that has started a step.
+   */
   attempts?: number;
 }
 
@@ -31,7 +34,7 @@ export interface Policy {
   waitLimit?: Duration;
   /**
    * The fate of an event after its last attempt, and of an event that is undecodable or whose result cannot be
-   * stored. Default: `dead_letter`.
+   * stored. Default: `dead_letter`, but `pause_key` for a stateful service's work in progress; see `Retry.attempts`.
    */
   onMaxAttempts?: "dead_letter" | "pause_key";
   /** Default: `normal`. */

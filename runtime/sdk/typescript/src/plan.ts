@@ -266,7 +266,7 @@ function firstMatch(
 }
 
 /** A default delay gives way to a chosen one, so that `first` never exceeds `last` by default. */
-function retryJson({ first, last, attempts = 20 }: Retry) {
+function retryJson({ first, last, attempts }: Retry) {
   const first_ms = optionalMillis(first) ?? Math.min(100, optionalMillis(last) ?? Infinity);
   return { first_ms, last_ms: optionalMillis(last) ?? Math.max(first_ms, 30_000), attempts };
 }

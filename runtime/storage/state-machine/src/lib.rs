@@ -75,5 +75,7 @@ pub use state::retention::queries::{Expired, HeldBack, RetentionQueries};
 pub use state::scheduled::table::{Schedule, ScheduledTotals};
 pub use state::sources::table::{Source, Sources};
 pub use state::steps::queries::{StepLoad, StepQueries};
-pub use state::subscriptions::queries::{EventState, RetryingEventView, SubscriptionQueries};
+pub use state::subscriptions::queries::{
+    EventState, RetryingEventView, StuckWork, SubscriptionQueries,
+};
 pub use state::topics::queries::{TopicQueries, TopicView};

@@ -49,6 +49,7 @@ pub(crate) struct Unsettled {
     pub(crate) key: u64,
     pub(crate) event_type: EventType,
     pub(crate) n_bytes: usize,
+    pub(crate) stored_us: u64,
     pub(crate) stage: Stage,
     /// The ends of its failed attempts, oldest first.
     pub(crate) failures: Vec<Failure>,
@@ -135,8 +136,10 @@ pub(crate) struct Results {
     pub(crate) successes_us: Vec<u64>,
     /// Time and event of each error.
     pub(crate) errors: Vec<(u64, u64)>,
-    /// For each event that has used up its attempts, the time of its first failure.
-    pub(crate) exhausted_us: Vec<u64>,
+    /// The events that have used up their attempts.
+    pub(crate) exhausted: Vec<Unsettled>,
+    /// When each failed event was stored.
+    pub(crate) stored_us: BTreeMap<u64, u64>,
     /// At one member: when an event failed there, and when it succeeded elsewhere.
     pub(crate) refuted_us: Vec<(u64, u64)>,
     /// At one member: the start of its last attempt.
@@ -287,7 +290,10 @@ impl GroupModel {
             Ending::Void => due(0),
             Ending::Fatal => Stage::GivenUp,
             Ending::Error { after_us } => {
-                results.into_iter().for_each(|it| it.errors.push((now_us, event.event)));
+                for results in results {
+                    results.errors.push((now_us, event.event));
+                    results.stored_us.entry(event.event).or_insert(event.stored_us);
+                }
                 event.failures.push(failure(false));
                 after_us.map_or(Stage::GivenUp, due)
             }

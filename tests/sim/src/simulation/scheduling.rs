@@ -172,6 +172,7 @@ impl Simulation {
                 key,
                 event_type: EventType::of(stored.kind()),
                 n_bytes: stored.payload().len(),
+                stored_us: self.now_us,
                 stage: Stage::Due { at_us: self.now_us },
                 failures: Vec::new(),
                 has_committed_failure: false,
@@ -212,12 +213,11 @@ impl Simulation {
             self.scheduling.failures.get(&(group, place)).copied().unwrap_or_default();
         let is_exhausted =
             n_failed - n_uncounted >= self.plan.attempts_max && event.has_known_breaker();
-        let (Some(from_us), Some(first), true) = (from_us, event.failures.first(), is_exhausted)
-        else {
+        let Some(from_us) = from_us.filter(|_| is_exhausted) else {
             return;
         };
         let results = model.results.entry(event.breaker()).or_default();
-        results.exhausted_us.push(first.at_us);
+        results.exhausted.push(event);
         self.stats.exhaustion_checks += 1;
         let result = check_exhausted(results, from_us);
         self.report_violation(group, result);
@@ -340,9 +340,7 @@ impl Simulation {
         let Some(from_us) = self.quiet_from_us() else { return };
         let Some(model) = self.scheduling.groups.get(&group) else { return };
         let Some(event) = model.get(place) else { return };
-        let results = model.results.get(&event.breaker());
-        let Some(must_count) = results.and_then(|it| must_count(it, event, attempt, from_us))
-        else {
+        let Some(must_count) = must_count(model, event, attempt, from_us) else {
             return;
         };
         // The leader may put a failure down to its member, unless it is the first one and its member is healthy.

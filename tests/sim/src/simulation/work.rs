@@ -267,7 +267,7 @@ impl Simulation {
         let policy = RetryPolicy {
             min: Duration::from_millis(self.plan.retry_min_ms),
             max: Duration::from_secs(1),
-            attempts: self.plan.attempts_max,
+            attempts: Some(self.plan.attempts_max),
         };
         let message = "it failed".to_owned();
         match decide(&policy, delivery.attempt - delivery.n_uncounted, &mut self.rng.generator()) {

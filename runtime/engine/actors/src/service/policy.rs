@@ -1,10 +1,16 @@
 //! The policy for an event of a given type when its handler fails.
+//!
+//! Rust workers and HTTP consumers both decide here. Unset options have safer defaults for
+//! [work in progress](Delivery::is_work_in_progress): it is retried for a day, and then pauses a stateful key.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_core::retry::RetryPolicy;
-use tidings_types::limits::{HANDLER_TIMEOUT_DEFAULT, WAIT_LIMIT_DEFAULT};
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::command::DeadReason;
+use tidings_types::limits::{HANDLER_TIMEOUT_DEFAULT, IN_PROGRESS_RETRY_TIME, WAIT_LIMIT_DEFAULT};
 
 /// Retry, timeout and last resort for events of one type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,8 +21,8 @@ pub struct HandlerPolicy {
     pub timeout: Duration,
     /// How long after its first failure the handler may keep an event waiting without using attempts.
     pub wait_limit: Duration,
-    /// The action after the last attempt, and after the wait limit.
-    pub on_max_attempts: OnMaxAttempts,
+    /// The action after the last attempt, and after the wait limit; `None` if the service has not set one.
+    pub on_max_attempts: Option<OnMaxAttempts>,
     /// Whether the handler takes events that are given up, to react before they become dead letters.
     pub reacts: bool,
 }
@@ -27,9 +33,58 @@ impl Default for HandlerPolicy {
             retry: RetryPolicy::default(),
             timeout: HANDLER_TIMEOUT_DEFAULT,
             wait_limit: WAIT_LIMIT_DEFAULT,
-            on_max_attempts: OnMaxAttempts::DeadLetter,
+            on_max_attempts: None,
             reacts: false,
         }
+    }
+}
+
+impl HandlerPolicy {
+    /// The retry policy that applies if this delivery fails.
+    pub(crate) fn retry_of(&self, delivery: &Delivery) -> RetryPolicy {
+        let is_unlimited = self.retry.attempts.is_none()
+            && delivery.is_work_in_progress()
+            && delivery.failing_for < IN_PROGRESS_RETRY_TIME;
+        if is_unlimited {
+            RetryPolicy { attempts: Some(u32::MAX), ..self.retry }
+        } else {
+            self.retry
+        }
+    }
+
+    /// Whether an ordinary failure of this delivery would end its retries.
+    pub fn is_last_attempt(&self, delivery: &Delivery) -> bool {
+        // The first check is cheaper, and decides for every healthy event.
+        self.retry.is_exhausted_by(delivery.n_counted())
+            && self.retry_of(delivery).is_exhausted_by(delivery.n_counted())
+    }
+
+    /// What happens to this delivery's event once it is no longer retried.
+    pub(crate) fn last_resort(&self, delivery: &Delivery) -> OnMaxAttempts {
+        match self.on_max_attempts {
+            Some(chosen) => chosen,
+            None if delivery.row.is_some() && delivery.is_work_in_progress() => {
+                OnMaxAttempts::PauseKey
+            }
+            None => OnMaxAttempts::DeadLetter,
+        }
+    }
+
+    /// The result of a given-up event that its service must not react to; `None` if the service gets the event.
+    pub fn result_without_reaction(&self, delivery: &Delivery) -> Option<DeliveryResult> {
+        let error = delivery.given_up.as_ref()?;
+        // The leader counts crashes without knowing the policy.
+        if error.reason == DeadReason::ProcessCrashed
+            && self.last_resort(delivery) == OnMaxAttempts::PauseKey
+        {
+            return Some(DeliveryResult::Retry {
+                after: Duration::MAX,
+                class: FailureClass::ProcessCrashed,
+                message: error.message.clone(),
+            });
+        }
+        let reacts = self.reacts && error.reason != DeadReason::Undecodable;
+        (!reacts).then(|| DeliveryResult::Reacted(Vec::new()))
     }
 }
 
@@ -45,7 +100,8 @@ pub enum OnMaxAttempts {
     /// operator retries it. Choose this if order matters more than progress.
     ///
     /// That also happens at once if the event cannot be decoded, or if the state, an emitted event or the reply of its
-    /// handler cannot be stored. Only a fatal error of the handler itself makes a dead letter.
+    /// handler cannot be stored, and after the event has crashed three processes. Only a fatal error of the handler
+    /// itself makes a dead letter.
     ///
     /// Other keys are not affected until 1,000,000 events of the group wait; then the group reads no
     /// further events.

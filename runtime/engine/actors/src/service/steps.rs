@@ -88,6 +88,7 @@ impl StepLog {
         let WorkerParts { inbox, reports, worker, clock, .. } = &*self.parts;
         // The report is sent under the lock, like every report, so that reports keep their order.
         inbox.with_batches(|batches| {
+            batches.note_steps(self.event);
             if let Some(report) = batches.report_others(clock.now()) {
                 reports.send(*worker, report);
             }

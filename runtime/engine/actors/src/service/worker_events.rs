@@ -106,8 +106,7 @@ impl WorkerParts {
         }
         let policy = self.policy_of(delivery);
         let mut rng = self.rng.lock();
-        let n_counted = delivery.attempt.saturating_sub(delivery.n_uncounted);
-        match decide(&policy.retry, n_counted, &mut *rng) {
+        match decide(&policy.retry_of(delivery), delivery.n_counted(), &mut *rng) {
             RetryDecision::Again { after } => DeliveryResult::Retry { after, class, message },
             RetryDecision::Dead => {
                 self.stop_retrying(delivery, DeadReason::AttemptsExhausted, class, message)
@@ -123,7 +122,7 @@ impl WorkerParts {
         class: FailureClass,
         message: String,
     ) -> DeliveryResult {
-        match self.policy_of(delivery).on_max_attempts {
+        match self.policy_of(delivery).last_resort(delivery) {
             OnMaxAttempts::DeadLetter => self.give_up(delivery, reason, class, message),
             // Only an operator can retry it.
             OnMaxAttempts::PauseKey => {
@@ -253,13 +252,15 @@ impl WorkerEvents {
                     },
                 };
                 inbox.with_batches(|batches| batches.finish(settled, now));
-            } else if self.is_taken(&next) {
+            } else if next.given_up.is_some()
+                && let Some(result) = self.parts.policy_of(&next).result_without_reaction(&next)
+            {
+                last = Some(result);
+            } else {
                 if spans::is_enabled() {
                     self.start_span(&mut next);
                 }
                 return Some(next);
-            } else {
-                last = Some(DeliveryResult::Reacted(Vec::new()));
             }
         }
         None
@@ -278,14 +279,6 @@ impl WorkerEvents {
         self.spans.start(names, delivery);
     }
 
-    /// Whether the handler gets the event. An event that was given up only goes to a service that
-    /// reacts to it, and only if it could be decoded.
-    fn is_taken(&self, next: &Delivery) -> bool {
-        next.given_up.as_ref().is_none_or(|error| {
-            error.reason != DeadReason::Undecodable && self.parts.policy_of(next).reacts
-        })
-    }
-
     /// Sets the encoded row that the running event of a stateful group leaves, and its writes to the entries of its
     /// key. Both count only if its result is a success.
     pub fn change_row(&self, row: Bytes, entries: EntryWrites) {
@@ -297,7 +290,7 @@ impl WorkerEvents {
         Arc::clone(self.shared_parts.get_or_init(|| Arc::new(self.parts.clone())))
     }
 
-    /// A delivery as the retry policy must see it: a step that its handler has recorded has renewed its attempts.
+    /// A delivery as the retry policy must see it: its handler may have opened its steps, or renewed its attempts.
     fn renewed(&self, delivery: &Delivery) -> Delivery {
         self.parts.inbox.with_batches(|batches| {
             let running = batches.running().map(|running| &running.delivery);
@@ -353,7 +346,8 @@ impl WorkerEvents {
         message: String,
     ) -> DeliveryResult {
         let class = FailureClass::RetryIn;
-        if self.renewed(delivery).failing_for >= self.parts.policy_of(delivery).wait_limit {
+        let delivery = &self.renewed(delivery);
+        if delivery.failing_for >= self.parts.policy_of(delivery).wait_limit {
             return self.parts.stop_retrying(delivery, DeadReason::WaitedTooLong, class, message);
         }
         DeliveryResult::Retry { after: after.clamp(RETRY_IN_MIN, RETRY_IN_MAX), class, message }
@@ -379,7 +373,12 @@ impl WorkerEvents {
     /// Result of a handler whose state, emitted events or reply cannot be stored. A retry would not help, and the
     /// author has not chosen a dead letter, so the policy decides between a dead letter and a paused key.
     pub fn unstorable(&self, delivery: &Delivery, message: String) -> DeliveryResult {
-        self.parts.stop_retrying(delivery, DeadReason::Fatal, FailureClass::Error, message)
+        self.parts.stop_retrying(
+            &self.renewed(delivery),
+            DeadReason::Fatal,
+            FailureClass::Error,
+            message,
+        )
     }
 
     /// Result of an event that does not fit the type of its handler: a dead letter or a paused key, as the policy
@@ -389,7 +388,7 @@ impl WorkerEvents {
             let reason = "the event is a tombstone, and its handler takes none".to_owned();
             return DeliveryResult::Skipped { reason };
         }
-        match self.parts.policy_of(delivery).on_max_attempts {
+        match self.parts.policy_of(delivery).last_resort(delivery) {
             OnMaxAttempts::DeadLetter => {
                 DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, trace: None }
             }

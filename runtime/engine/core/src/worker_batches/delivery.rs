@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tidings_types::ask::is_answers_type;
 use tidings_types::disk_quota::Emission;
+use tidings_types::event::TIMER_TYPE;
 use tidings_types::hand_over::Resumption;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
@@ -37,12 +39,13 @@ pub struct Delivery {
     pub n_crashes: u32,
     /// The final error, if the event is given up. It is not to be handled again, but the service can react. The result
     /// must be [`DeliveryResult::Reacted`], or [`FailureClass::Unavailable`] to repeat the reaction at once.
+    /// After crashes, it can also be a pause with [`FailureClass::ProcessCrashed`].
     pub given_up: Option<Arc<FinalError>>,
     pub event: Event,
     /// In a stateful group, the encoded [row](tidings_types::layout::row) of the event's key. The leader sets
     /// it for the first event of each key in a batch, and the worker for the other events when they start.
     pub row: Option<Arc<Bytes>>,
-    /// Whether earlier attempts have recorded steps.
+    /// Whether earlier attempts have recorded steps. The worker's own copy also has it once this attempt opens them.
     pub has_steps: bool,
 }
 
@@ -62,6 +65,17 @@ impl Delivery {
     /// Whether earlier attempts have recorded steps.
     pub const fn has_steps(&self) -> bool {
         self.has_steps
+    }
+
+    /// Whether dropping the event would leave a business process half done: it has started a step, is a timer, or
+    /// carries an ask's answers.
+    pub fn is_work_in_progress(&self) -> bool {
+        self.has_steps || self.event.is_kind(TIMER_TYPE) || is_answers_type(self.event.kind())
+    }
+
+    /// The attempts that count against the retry policy, including this one.
+    pub const fn n_counted(&self) -> u32 {
+        self.attempt.saturating_sub(self.n_uncounted)
     }
 
     /// Makes this attempt the first one for the retry policy, because it has recorded a step.

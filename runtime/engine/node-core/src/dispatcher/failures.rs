@@ -13,3 +13,4 @@ pub(super) mod member_health;
 mod poison_events;
 pub(super) mod poison_turns;
 pub(super) mod reservations;
+pub(super) mod tail;

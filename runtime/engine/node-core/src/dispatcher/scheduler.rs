@@ -45,6 +45,7 @@ use crate::dispatcher::failures::breaker::CircuitBreakers;
 use crate::dispatcher::failures::breaker_names::BreakerNames;
 use crate::dispatcher::failures::event_history::EventHistory;
 use crate::dispatcher::failures::member_health::MemberHealth;
+use crate::dispatcher::failures::tail::Successes;
 use crate::dispatcher::fairness::budget::Budget;
 use crate::dispatcher::fairness::priority_classes::{ClassTurns, Priorities, PriorityClass};
 use crate::dispatcher::fairness::tenants::{Rounds, Tenants};
@@ -69,6 +70,7 @@ pub(super) struct Scheduler {
     hand_overs: hand_overs::HandOvers,
     breakers: CircuitBreakers,
     breaker_names: BreakerNames,
+    successes: Successes,
     health: MemberHealth,
     candidates: Vec<Candidate>,
     tenants: Tenants,

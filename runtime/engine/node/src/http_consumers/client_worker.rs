@@ -248,6 +248,13 @@ impl ClientWorker {
         self.run.as_mut().expect("a run lasts while an event is leased").set(event.position, step);
     }
 
+    /// Tells the retry policy that a leased event's handler uses steps.
+    pub(super) fn note_steps(&mut self, event: &LeasedEvent) {
+        if let Some(run) = &mut self.run {
+            run.note_steps(event.delivery.address());
+        }
+    }
+
     /// Makes the attempt of a leased event the first one for the retry policy.
     pub(super) fn renew_attempts(&mut self, event: &LeasedEvent) {
         self.run.iter_mut().for_each(|run| run.renew_attempts(event.delivery.address()));

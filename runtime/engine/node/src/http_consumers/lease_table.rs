@@ -220,6 +220,7 @@ impl<'a> LeaseTable<'a> {
         let found =
             events.find(|(_, it)| it.delivery.offset == offset && it.topic == topic.as_str());
         let (_, event) = found.filter(|&(idx, _)| is_open(idx)).ok_or(StepLogError::Fenced)?;
+        self.worker(event.worker).note_steps(event);
         let mut released = Vec::new();
         match purpose {
             StepPurpose::Open => {

@@ -11,7 +11,6 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::ask::is_answers_type;
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::acks::FailureClass;
-use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{STATE_BYTES_MAX, TRANSACTION_BYTES_MAX};
@@ -40,13 +39,11 @@ impl Rules<'_> {
         let topic = self.parts.publisher.topic_name(delivery.topic);
         let topic = topic.expect("the name of a topic comes with its first event");
         let handler = plan.handler(&topic, event.kind());
-        if let Some(error) = &delivery.given_up {
-            let reacts =
-                error.reason != DeadReason::Undecodable && handler.is_ok_and(|it| it.policy.reacts);
-            return if reacts {
-                Ok(topic)
-            } else {
-                Err(Ending::new(DeliveryResult::Reacted(Vec::new())))
+        if delivery.given_up.is_some() {
+            let policy = handler.map(|handler| handler.policy).unwrap_or_default();
+            return match policy.result_without_reaction(delivery) {
+                Some(result) => Err(Ending::new(result)),
+                None => Ok(topic),
             };
         }
         // No handler can cancel answers, so they need no row and can follow other events of their key.
@@ -67,9 +64,8 @@ impl Rules<'_> {
 
     /// Whether an ordinary failure of this admitted event would use its last attempt.
     pub(super) fn is_last_attempt(self, delivery: &Delivery, topic: &TopicName) -> bool {
-        let n_counted = delivery.attempt.saturating_sub(delivery.n_uncounted);
         let handler = self.consumer.plan.handler(topic, delivery.event.kind());
-        delivery.given_up.is_none() && handler.is_ok_and(|it| n_counted >= it.policy.retry.attempts)
+        delivery.given_up.is_none() && handler.is_ok_and(|it| it.policy.is_last_attempt(delivery))
     }
 
     fn check_state(self, delivery: &Delivery, row: Option<&Row>) -> Result<(), DeliveryResult> {

@@ -76,6 +76,11 @@ impl<O> Run<O> {
         *current = step;
     }
 
+    /// See [`WorkerBatches::note_steps`].
+    pub(super) fn note_steps(&mut self, event: TopicOffset) {
+        self.batches.note_steps(event);
+    }
+
     /// See [`WorkerBatches::renew_attempts`].
     pub(super) fn renew_attempts(&mut self, event: TopicOffset) {
         self.batches.renew_attempts(event);

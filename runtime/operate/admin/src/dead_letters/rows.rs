@@ -48,7 +48,7 @@ pub(crate) struct Chunk {
 
 impl DeadLetters<'_> {
     /// All rows of a group, or its rows of one topic.
-    pub(super) async fn scope_of(
+    pub(crate) async fn scope_of(
         self,
         group: GroupId,
         topic: Option<TopicName>,

@@ -1,12 +1,52 @@
-//! The errors in the problems of paused keys and of retrying events, which a group can have at once.
+//! The problems that depend on single failed events: stuck work, and the errors of paused and retrying events.
 
-use tidings_api::{ProblemInfo, ProblemKind};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity};
 use tidings_state_machine::StateMachine;
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::name::GroupName;
 
+use crate::problems::text::count;
+
 /// The failed events of a group that are searched for an error. The search holds up the PubSub actor.
 const SEARCHED_EVENTS_MAX: usize = 10_000;
+/// How long work in progress may fail before it is a problem. Other events are dead letters by about then.
+const STUCK_MINUTES: u64 = 3;
+
+/// The groups that may have stuck work, and no problem that already says so.
+pub(crate) fn may_be_stuck(groups: &[ServiceInfo]) -> Vec<ServiceInfo> {
+    let is_retrying = |it: &&ServiceInfo| {
+        it.retrying > it.paused_events && !it.is_failing && it.paused_by.is_none()
+    };
+    groups.iter().filter(is_retrying).cloned().collect()
+}
+
+/// The problem of a group whose work in progress keeps failing at the cluster time `now_ms`.
+pub(crate) fn stuck_work(
+    state: &StateMachine,
+    group: &ServiceInfo,
+    now_ms: u64,
+) -> Option<ProblemInfo> {
+    let ServiceInfo { name, base_service, last_error, .. } = group;
+    let id = state.group(&GroupName::new(name).ok()?)?.id;
+    let since_ms = now_ms.checked_sub(STUCK_MINUTES * 60_000)?;
+    let stuck = state.subscriptions().stuck_work(id, since_ms, SEARCHED_EVENTS_MAX)?;
+    Some(ProblemInfo {
+        severity: Severity::Warning,
+        kind: ProblemKind::StuckWork,
+        title: format!("{name} cannot finish work in progress"),
+        detail: format!(
+            "{} been failing for over {STUCK_MINUTES} minutes. Timers, answers and events with steps are retried \
+             for a day by default, and block their keys meanwhile. They resume once you fix the cause.",
+            count(stuck.n_events, "event has", "events have")
+        ),
+        // A node that may have missed an erasure shows no error.
+        error: last_error.is_some().then_some(stuck.message),
+        base_service: Some(base_service.clone()),
+        service: Some(name.clone()),
+        command: format!("tidings service retrying {name}"),
+        ..ProblemInfo::default()
+    })
+}
 
 /// Gives each of these problems the error of one of its own events, in place of the first error of its group.
 pub(crate) fn with_own_errors(

@@ -330,7 +330,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
             retry,
             timeout: Duration::from_secs(30),
             wait_limit: Duration::MAX,
-            on_max_attempts: OnMaxAttempts::DeadLetter,
+            on_max_attempts: Some(OnMaxAttempts::DeadLetter),
             reacts: false,
         }),
     }

@@ -401,7 +401,7 @@ async fn an_event_that_the_receiver_rejects_is_retried_rarely() {
 #[test]
 fn attempts_last_as_long_as_the_setting_says() {
     let times = [Some(Duration::ZERO), config().retry_for, None];
-    assert_eq!(times.map(|time| retry_policy(time).attempts), [1, 8_646, u32::MAX]);
+    assert_eq!(times.map(|time| retry_policy(time).attempts), [1, 8_646, u32::MAX].map(Some));
 }
 
 mod slow {

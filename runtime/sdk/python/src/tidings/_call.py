@@ -397,7 +397,7 @@ async def _fail_with_steps(error: BaseException, handler: Handler, cx: Cx, steps
 
 def _renew_attempts(handler: Handler, delivery: Delivery, steps: Steps) -> None:
     """After a new record, the node counts this attempt as the first."""
-    if steps.has_recorded and handler.options.get("retry", Retry()).attempts > 1:
+    if steps.has_recorded and handler.options.get("retry", Retry()).attempts != 1:
         delivery.is_last_attempt = False
 
 

@@ -29,11 +29,14 @@ class Retry:
 
     Each delay is random, between zero and a limit that doubles from `first` to `last`. Their
     defaults are 0.1 s and 30 s.
+
+    Without `attempts`, an event gets 20, but work in progress is retried for a day: a timer, an
+    ask's answers, or an event that has started a step.
     """
 
     first: Duration | None = None
     last: Duration | None = None
-    attempts: int = 20
+    attempts: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +79,8 @@ class HandlerOptions(TypedDict, total=False):
         wait_limit: How long `RetryIn` may keep an event waiting. The default is 24 hours.
         on_max_attempts: The fate of an event after its last attempt or its wait limit, and
             of an event that is undecodable or whose result cannot be stored. With `pause_key`, its
-            key waits for an operator. The default is `dead_letter`.
+            key waits for an operator. The default is `dead_letter`, but `pause_key` for a
+            stateful service's work in progress; see `Retry`.
         priority: While workers are scarce, the keys of a higher priority get most of them, but
             never all. The order within a key stays. The default is `normal`.
         cancellable: Lets those who may publish an event cancel it. Operators always can.

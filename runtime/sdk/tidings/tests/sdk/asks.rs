@@ -461,7 +461,8 @@ impl Service for OlderOrders {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let once = Retry::exponential(1.millis()..=1.millis()).attempts(1);
-        plan.on(Self::place.without_reply()).on(Self::answered.retry(once))
+        plan.on(Self::place.without_reply())
+            .on(Self::answered.retry(once).on_max_attempts(DeadLetter))
     }
 }
 

@@ -3,6 +3,7 @@
 mod emitting;
 mod erasing;
 mod faults;
+mod in_progress;
 mod keys;
 mod maps;
 mod outages;

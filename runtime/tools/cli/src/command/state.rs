@@ -269,6 +269,10 @@ fn ask_cells(ask: &AskInfo) -> Vec<String> {
     ]
 }
 
-fn timer_cells(TimerInfo { key, name, due_at }: &TimerInfo) -> Vec<String> {
-    vec![due_at.clone(), name.clone().unwrap_or_else(|| "(expiry)".to_owned()), key.clone()]
+fn timer_cells(TimerInfo { key, name, due_at, state }: &TimerInfo) -> Vec<String> {
+    let due_at = match state {
+        Some(state) => format!("{due_at} ({state})"),
+        None => due_at.clone(),
+    };
+    vec![due_at, name.clone().unwrap_or_else(|| "(expiry)".to_owned()), key.clone()]
 }

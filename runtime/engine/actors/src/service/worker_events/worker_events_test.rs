@@ -183,3 +183,31 @@ async fn a_possible_poison_event_that_is_reported_is_not_blamed_for_the_next_cra
     assert_eq!(events.finish(DeliveryResult::Done), None);
     assert_eq!(open().1, []);
 }
+
+#[test]
+fn work_in_progress_is_retried_for_a_day_unless_options_say_otherwise() {
+    let failing = |hours: u64| Delivery {
+        attempt: 500,
+        failing_for: Duration::from_secs(hours * 3_600),
+        has_steps: true,
+        row: Some(Arc::default()),
+        ..delivery(0)
+    };
+    let plain = Delivery { has_steps: false, ..failing(0) };
+    let stateless = Delivery { row: None, ..failing(24) };
+    let mut policy = HandlerPolicy::default();
+    assert!(!policy.is_last_attempt(&failing(23)));
+    assert!(policy.is_last_attempt(&failing(24)) && policy.is_last_attempt(&plain));
+    let after_outage = Delivery { n_uncounted: 499, ..failing(48) };
+    assert!(!policy.is_last_attempt(&after_outage));
+    assert_eq!(policy.last_resort(&failing(24)), OnMaxAttempts::PauseKey);
+    assert_eq!(
+        [plain, stateless].map(|it| policy.last_resort(&it)),
+        [OnMaxAttempts::DeadLetter; 2]
+    );
+
+    policy.retry.attempts = Some(20);
+    policy.on_max_attempts = Some(OnMaxAttempts::DeadLetter);
+    assert!(policy.is_last_attempt(&failing(0)));
+    assert_eq!(policy.last_resort(&failing(0)), OnMaxAttempts::DeadLetter);
+}

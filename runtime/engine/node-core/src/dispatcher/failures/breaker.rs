@@ -14,6 +14,8 @@
 //! their failures use no attempt. So an outage exhausts only the four events that failed before the
 //! breaker opened, and an event that fails beside successes still becomes a dead letter.
 //!
+//! The failures in a batch's [tail](super::tail) don't open a breaker, so they use their attempts.
+//!
 //! Circuit breaker: M. Nygard, Release It!, 2007.
 
 use std::collections::BTreeMap;
@@ -25,6 +27,7 @@ use tidings_types::seam::millis;
 
 use crate::dispatcher::failures::breaker_names::BreakerId;
 use crate::dispatcher::failures::event_history::ResultNumber;
+use crate::dispatcher::failures::tail::FailurePlace;
 
 /// The circuit breakers of one group. A type has a breaker from its first failure on.
 #[derive(Debug, Default)]
@@ -35,8 +38,12 @@ pub(crate) struct CircuitBreakers {
 
 #[derive(Debug, Default)]
 struct Breaker {
-    /// The different events that have failed since the last success, until the breaker opens.
+    /// The different events that have failed since the last success, up to [`BREAKER_EVENTS`].
     failed: Vec<TopicOffset>,
+    /// The same for the failures at [`FailurePlace::Outage`], which open the breaker even beside a tail.
+    failed_in_outage: Vec<TopicOffset>,
+    /// Whether the latest of the other failures was in a tail.
+    is_tail: bool,
     last_success: ResultNumber,
     last_error: String,
     /// The retry that may start although the breaker is open.
@@ -73,11 +80,28 @@ pub(crate) struct Outage<'a> {
 
 impl Breaker {
     const fn is_open(&self) -> bool {
-        self.failed.len() >= BREAKER_EVENTS
+        let failed = if self.is_tail { &self.failed_in_outage } else { &self.failed };
+        failed.len() >= BREAKER_EVENTS
+    }
+
+    fn add_failure(&mut self, event: TopicOffset, place: FailurePlace) {
+        let add_to = |failed: &mut Vec<TopicOffset>| {
+            if failed.len() < BREAKER_EVENTS && !failed.contains(&event) {
+                failed.push(event);
+            }
+        };
+        add_to(&mut self.failed);
+        match place {
+            FailurePlace::Tail => self.is_tail = true,
+            FailurePlace::Backlog => self.is_tail = false,
+            FailurePlace::Outage => add_to(&mut self.failed_in_outage),
+        }
     }
 
     fn close(&mut self, number: ResultNumber) {
         self.failed.clear();
+        self.failed_in_outage.clear();
+        self.is_tail = false;
         self.probe = None;
         self.last_success = number;
     }
@@ -101,16 +125,17 @@ impl CircuitBreakers {
         &mut self,
         id: BreakerId,
         event: TopicOffset,
+        place: FailurePlace,
         previous: Option<ResultNumber>,
         error: &str,
         now_ms: u64,
     ) -> Judgement {
         let number = self.next_number();
         let breaker = self.breakers.entry(id).or_default();
-        if !breaker.is_open() && !breaker.failed.contains(&event) {
-            breaker.failed.push(event);
+        if !breaker.is_open() {
             breaker.next_probe_ms = now_ms + millis(BREAKER_PROBE_INTERVAL);
         }
+        breaker.add_failure(event, place);
         error.clone_into(&mut breaker.last_error);
         let follows_success = previous.is_some_and(|previous| previous <= breaker.last_success);
         Judgement { number, is_counted: !breaker.is_open() || follows_success }
@@ -120,6 +145,7 @@ impl CircuitBreakers {
     pub(crate) fn forget(&mut self, id: BreakerId, event: TopicOffset) {
         if let Some(breaker) = self.breakers.get_mut(&id) {
             breaker.failed.retain(|failed| *failed != event);
+            breaker.failed_in_outage.retain(|failed| *failed != event);
         }
     }
 
@@ -212,7 +238,7 @@ mod tests {
         previous: Option<Judgement>,
     ) -> Judgement {
         let event = TopicOffset::new(TopicId::new(1), Offset::new(offset));
-        breakers.failed(id, event, previous.map(|it| it.number), "down", 0)
+        breakers.failed(id, event, FailurePlace::Outage, previous.map(|it| it.number), "down", 0)
     }
 
     /// One event must never open the breaker, and the fifth different event must open it.
@@ -248,6 +274,22 @@ mod tests {
         let last = fail(&mut breakers, a, 9, None);
         assert!(breakers.holds(a, last.number) && !last.is_counted);
         assert!(!fail(&mut breakers, a, 9, Some(last)).is_counted, "a probe uses no attempt");
+    }
+
+    /// A backlog that shrinks to a tail must use its attempts again, until five newer events fail too.
+    #[test]
+    fn a_tail_does_not_keep_the_breaker_open() {
+        let mut breakers = CircuitBreakers::default();
+        let mut n_counted = |offsets: std::ops::Range<u64>, place| {
+            let events = offsets.map(|at| TopicOffset::new(TopicId::new(1), Offset::new(at)));
+            events
+                .filter(|&it| breakers.failed(BreakerId(0), it, place, None, "down", 0).is_counted)
+                .count()
+        };
+        assert_eq!(n_counted(0..10, FailurePlace::Backlog), 4);
+        assert_eq!(n_counted(0..10, FailurePlace::Tail), 10);
+        assert_eq!(n_counted(10..20, FailurePlace::Outage), 4);
+        assert_eq!(n_counted(0..10, FailurePlace::Tail), 0);
     }
 
     /// Operators must be told of an outage once, and not of a breaker that closes at once.

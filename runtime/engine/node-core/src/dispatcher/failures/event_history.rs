@@ -106,7 +106,8 @@ impl EventHistory {
 
     /// Why the event is given up, if it is.
     pub(crate) const fn given_up(&self) -> Option<DeadReason> {
-        if self.n_crashes >= EVENT_CRASHES_MAX {
+        if self.n_crashes >= EVENT_CRASHES_MAX && !matches!(self.failures.next, NextAttempt::Paused)
+        {
             return Some(DeadReason::ProcessCrashed);
         }
         self.failures.next.given_up()

@@ -84,7 +84,7 @@ impl GroupDispatcher {
     /// stop a process again.
     pub(crate) fn note_survived(&mut self, id: TrackedId, turn: &mut TurnContext<'_>) {
         if self.isolation.is_some_and(|it| self.scheduler.find(it.event) == Some(id)) {
-            self.retract_crash(id, turn);
+            self.retract_crash(id, EVENT_CRASHES_MAX - 2, turn);
             self.scheduler.change_history(id, |history| history.is_isolation_waived = true);
         }
     }
@@ -142,18 +142,19 @@ impl GroupDispatcher {
         self.isolation = None;
         turn.reserved.release(turn.group);
         if self.n_doublings(id) < DOUBLINGS_MAX {
-            self.retract_crash(id, turn);
+            self.retract_crash(id, EVENT_CRASHES_MAX - 2, turn);
         }
         self.scheduler.change_history(id, |history| history.is_isolation_waived = true);
     }
 
-    fn retract_crash(&self, id: TrackedId, turn: &mut TurnContext<'_>) {
+    /// Takes back the crash that followed an event's first `n_crashes` crashes.
+    pub(crate) fn retract_crash(&self, id: TrackedId, n_crashes: u32, turn: &mut TurnContext<'_>) {
         let tracked = self.scheduler.get(id);
         turn.out.retracted_crashes.push(PoisonEvent {
             group: turn.group,
             topic: tracked.topic,
             offset: tracked.offset,
-            n_crashes: EVENT_CRASHES_MAX - 2,
+            n_crashes,
         });
     }
 

@@ -9,12 +9,13 @@ use tidings_core::worker_batches::{BatchReport, DeliveryResult, Outcome};
 use tidings_types::id::WorkerId;
 use tidings_types::layout::acks::{AckKind, FailureClass, NextAttempt};
 use tidings_types::layout::command::DeadReason;
-use tidings_types::limits::BREAKER_PROBE_INTERVAL;
+use tidings_types::limits::{BREAKER_PROBE_INTERVAL, EVENT_CRASHES_MAX};
 use tidings_types::seam::millis;
 
 use crate::dispatcher::events::key_table::AttemptKind;
 use crate::dispatcher::events::tracked_events::TrackedId;
 use crate::dispatcher::failures::event_history::{EventHistory, FailedAt};
+use crate::dispatcher::failures::tail::FailurePlace;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::members::event_types::MemberIdx;
 use crate::dispatcher::members::in_flight::{MemberBatch, Reported};
@@ -54,8 +55,13 @@ impl GroupDispatcher {
                     outcome.result = DeliveryResult::NotStarted;
                 }
                 self.scheduler.keep_order(id, &mut outcome.result);
-                if matches!(outcome.result, DeliveryResult::Retry { .. }) {
-                    self.note_survived(id, turn);
+                match outcome.result {
+                    // The key pauses. With one crash fewer, an operator's retry runs the event again, in isolation.
+                    DeliveryResult::Retry { class: FailureClass::ProcessCrashed, .. } => {
+                        self.retract_crash(id, EVENT_CRASHES_MAX - 1, turn);
+                    }
+                    DeliveryResult::Retry { .. } => self.note_survived(id, turn),
+                    _ => {}
                 }
                 let batch = MemberBatch { member: member_idx, batch: report.batch };
                 self.take_outcome(id, batch, outcome, turn);
@@ -191,6 +197,8 @@ impl GroupDispatcher {
                 });
                 return false;
             }
+            // No handler ran, and the crashes have used their attempts already.
+            DeliveryResult::Retry { class: FailureClass::ProcessCrashed, .. } => return false,
             DeliveryResult::Retry { after, class, message } => {
                 (*class, message, Some(*after).filter(|&after| millis(after) < u64::MAX))
             }
@@ -204,12 +212,18 @@ impl GroupDispatcher {
             // the handler, or a system that it needs, is down.
             _ => return true,
         };
-        let after = match self.scheduler.note_failure(id, message, back_off.is_none(), wall_ms) {
-            Blame::Event => return class != FailureClass::Unavailable,
-            Blame::Unknown => back_off.unwrap_or(BREAKER_PROBE_INTERVAL),
-            Blame::Member { has_substitute: true } => Duration::ZERO,
-            Blame::Member { .. } => back_off.unwrap_or_default().max(BREAKER_PROBE_INTERVAL),
+        let place = if class == FailureClass::Unavailable {
+            FailurePlace::Outage
+        } else {
+            self.scheduler.failure_place(id, self.scan.n_unread())
         };
+        let after =
+            match self.scheduler.note_failure(id, place, message, back_off.is_none(), wall_ms) {
+                Blame::Event => return class != FailureClass::Unavailable,
+                Blame::Unknown => back_off.unwrap_or(BREAKER_PROBE_INTERVAL),
+                Blame::Member { has_substitute: true } => Duration::ZERO,
+                Blame::Member { .. } => back_off.unwrap_or_default().max(BREAKER_PROBE_INTERVAL),
+            };
         *result = DeliveryResult::Retry { after, class, message: mem::take(message) };
         false
     }

@@ -1,11 +1,14 @@
 //! Blame: decides whether a failure is the fault of its event. Only then does it use an attempt.
 
+use tidings_types::timer::TIMER_TYPE;
+
 use super::Scheduler;
 use crate::dispatcher::events::key_table::{Purpose, Route};
-use crate::dispatcher::events::tracked_events::TrackedId;
+use crate::dispatcher::events::tracked_events::{Stage, TrackedEvent, TrackedId};
 use crate::dispatcher::failures::breaker::BreakerChange;
 use crate::dispatcher::failures::breaker_names::BreakerId;
 use crate::dispatcher::failures::member_health::{Handlers, Health, MemberHealth};
+use crate::dispatcher::failures::tail::FailurePlace;
 use crate::dispatcher::members::event_types::MemberIdx;
 
 /// The cause of a failure, as far as the leader can tell.
@@ -23,10 +26,11 @@ pub(crate) enum Blame {
 impl Scheduler {
     /// Notes that a handler has succeeded, which closes the circuit breaker of the event and clears its member.
     pub(crate) fn note_success(&mut self, id: TrackedId, wall_ms: u64) {
+        let &TrackedEvent { topic, type_hash, .. } = self.get(id);
+        self.successes.add(topic, type_hash, self.table.last_order());
         if self.breakers.is_empty() {
             return;
         }
-        let topic = self.get(id).topic;
         let payload = self.table.events.payload(id);
         let Some(breaker) = payload.and_then(|it| self.breaker_names.of_success(topic, it)) else {
             return;
@@ -43,11 +47,31 @@ impl Scheduler {
         }
     }
 
+    /// Tells whether a failed event is part of a batch's tail, while the group has `n_unread` events left to read.
+    pub(crate) fn failure_place(&self, id: TrackedId, n_unread: u64) -> FailurePlace {
+        let tracked = self.get(id);
+        // Timers share one type but not one handler, and a redriven event's order is not that of its arrival.
+        let is_comparable = tracked.redrive().is_none()
+            && self.payload(id).is_some_and(|it| !it.is_kind(TIMER_TYPE));
+        let Some(order) = tracked.order.filter(|_| is_comparable) else {
+            return FailurePlace::Outage;
+        };
+        let stages = [Stage::Waiting, Stage::InFlight, Stage::Failing];
+        let n_read: usize = stages.into_iter().map(|stage| self.events().count(stage)).sum();
+        self.successes.place_of(
+            tracked.topic,
+            tracked.type_hash,
+            order.get(),
+            n_read as u64 + n_unread,
+        )
+    }
+
     /// Notes that a handler has failed, and returns the cause. `is_last` says whether the retry policy allows no
     /// further attempt.
     pub(crate) fn note_failure(
         &mut self,
         id: TrackedId,
+        place: FailurePlace,
         error: &str,
         is_last: bool,
         wall_ms: u64,
@@ -68,7 +92,8 @@ impl Scheduler {
         let purpose = if tracked.n_crashes() > 0 { Purpose::AfterCrash } else { Purpose::Retry };
         let blame = self.blame(member, Route { purpose, breaker, failed_at, restriction }, is_last);
         self.set_breaker(id, breaker);
-        let judgement = self.breakers.failed(breaker, event, previous, error, self.turn.now_ms);
+        let judgement =
+            self.breakers.failed(breaker, event, place, previous, error, self.turn.now_ms);
         self.health.failed(Handlers { breaker, member }, event, judgement.number, error, wall_ms);
         self.history_mut(id).last_failure = Some(judgement.number);
         if blame == Blame::Event && !judgement.is_counted { Blame::Unknown } else { blame }

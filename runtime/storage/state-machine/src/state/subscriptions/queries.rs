@@ -25,6 +25,14 @@ pub struct RetryingEventView {
     pub message: String,
 }
 
+/// A group's timers, answers and events with steps that keep failing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StuckWork {
+    pub n_events: u64,
+    /// The last error text of the first one.
+    pub message: String,
+}
+
 /// The state of an event in one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventState {
@@ -88,6 +96,38 @@ impl SubscriptionQueries<'_> {
             let redriven = group.dead_letters.failed_events();
             let redriven = redriven.map(|(event, failed)| retrying_event(event, failed));
             group.subscriptions.iter().flat_map(of_subscription).chain(redriven)
+        })
+    }
+
+    /// The work in progress that has been failing since the cluster time `since_ms` or longer, and is still retried.
+    /// Searches at most `n_searched_max` failed events per topic.
+    pub fn stuck_work(
+        self,
+        group: GroupId,
+        since_ms: u64,
+        n_searched_max: usize,
+    ) -> Option<StuckWork> {
+        let group = self.state.groups.get(&group)?;
+        let timer_topic = group.timer_topic(&self.state.topics);
+        let unsettled = group.subscriptions.iter().flat_map(|(&topic, subscription)| {
+            let events = subscription.failed_events().take(n_searched_max);
+            events.map(move |(offset, failed)| (TopicOffset::new(topic, offset), failed))
+        });
+        let redriven = group.dead_letters.failed_events().take(n_searched_max);
+        let mut stuck = unsettled.chain(redriven).filter(|&(event, failed)| {
+            let failures = failed.failures;
+            if failures.since_ms > since_ms || !matches!(failures.next, NextAttempt::At(_)) {
+                return false;
+            }
+            let steps = group.steps.of(event);
+            // A handler that asks to wait uses no attempts, and one failure may precede a long, healthy run.
+            let n_failures = failures.attempts.saturating_sub(failures.n_uncounted);
+            n_failures > 1 && (Some(event.topic) == timer_topic || !steps.is_empty())
+        });
+        let (_, first) = stuck.next()?;
+        Some(StuckWork {
+            n_events: 1 + stuck.count() as u64,
+            message: first.message.as_ref().to_owned(),
         })
     }
 

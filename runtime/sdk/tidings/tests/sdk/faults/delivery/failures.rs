@@ -66,6 +66,38 @@ async fn a_long_outage_makes_only_four_dead_letters() {
     assert_eq!((node.dead_letters().await.len(), calls.n_done("key")), (4, 20));
 }
 
+version!(Wide, |plan| plan.workers(50).on(Jobs::one::<Job>.retry(twice())));
+
+/// No success follows the last events of a batch, whether they fail slowly or at once.
+#[tokio::test(start_paused = true)]
+async fn bad_events_at_the_end_of_a_batch_become_dead_letters() {
+    for sleep_ms in [0, 5_000] {
+        let calls = Calls::default();
+        let node = calls.service::<Wide>().start().await;
+        let bad = keys("bad", 10, sleep_ms, Ending::Error);
+        publish::<Job>(&node, keys("good", 390, 10, Ending::Done).chain(bad)).await;
+        sleep(15.secs()).await;
+        assert_eq!(node.dead_letters().await.len(), 10);
+    }
+}
+
+/// The failing events are too many for a tail, have too few successes before them, or arrive after the last success.
+#[tokio::test(start_paused = true)]
+async fn an_outage_that_follows_successes_makes_no_dead_letters() {
+    for (n_good, n_queued, n_later) in [(200, 40, 0), (5, 10, 0), (200, 0, 10)] {
+        let calls = Calls::default();
+        let node = calls.service::<Wide>().start().await;
+        let queued = keys("queued", n_queued, 2_000, Ending::Error);
+        publish::<Job>(&node, keys("good", n_good, 10, Ending::Done).chain(queued)).await;
+        sleep(1.secs()).await;
+        for task in keys("later", n_later, 2_000, Ending::Error) {
+            node.publish(Job::from(task)).await;
+        }
+        sleep(10.secs()).await;
+        assert_eq!(node.dead_letters().await.len(), 0, "{n_queued} after {n_good} successes");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_lone_failing_event_becomes_a_dead_letter() {
     version!(Reacts, |plan| plan.on(Jobs::one::<Job>).on_dead_letter(Jobs::react));
