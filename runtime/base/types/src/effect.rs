@@ -100,7 +100,7 @@ pub enum Effect {
     /// A group starts with the earliest retained event of a topic, and retention has deleted the `n_events`
     /// before it.
     Missed { group: GroupId, topic: TopicId, n_events: u64 },
-    /// A stateful group has reached its first gap in a compacted topic, so its state lacks some events.
+    /// A group reached its first gap in a compacted topic. It is stateful, or the removed events were waiting for it.
     MissedCompacted { group: GroupId, topic: TopicId },
     /// The starts or the retention settings of topics have changed.
     RetentionChanged,

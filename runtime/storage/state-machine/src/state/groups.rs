@@ -122,6 +122,9 @@ fn subscribe(
         });
         let is_new = !found.subscriptions.contains_key(&topic);
         let n_skipped = if is_new { found.subscribe(topic, floor) } else { 0 };
+        if was_left {
+            found.missing_mut(topic).unprotected_until = state.topics.end(topic);
+        }
         state.readers.insert(topic, group);
         has_changed |= is_new;
         let n_events = if start == GroupStart::Replay { floor.get() } else { n_skipped };

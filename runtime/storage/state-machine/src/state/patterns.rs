@@ -238,6 +238,7 @@ fn apply_change(
             found.missing_mut(topic).n_deleted = n_events;
             effects.push(Effect::Missed { group, topic, n_events });
         }
+        found.missing_mut(topic).unprotected_until = events.end;
     }
     found.matched_topics = matched;
     if !left.is_empty() || !added.is_empty() {

@@ -110,10 +110,10 @@ pub(crate) fn apply_acks(
     }
     let Acks { group, topic, ranges, failed_attempts, are_gaps, .. } = acks;
     if are_gaps && let Some(found) = &mut found {
-        let are_first = found.count_gaps(topic, &ranges);
-        // Other groups want only the newest event of each key, and erased events must leave no trace.
+        let are_missed = found.count_gaps(topic, &ranges);
+        // Erased events must leave no trace.
         let compacts = topics.get(topic).is_some_and(|it| it.retention.compacts);
-        if are_first && compacts && found.state.is_some() {
+        if are_missed && compacts {
             effects.push(Effect::MissedCompacted { group, topic });
         }
     }

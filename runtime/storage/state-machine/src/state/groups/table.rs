@@ -153,7 +153,8 @@ impl Group {
     }
 
     /// Counts the gaps that the leader is about to settle, without those that a repeated proposal has settled before.
-    /// Returns whether they are the first gaps of this subscription.
+    /// Returns whether they are the subscription's first gaps, and the group needed their events. A stateless group that
+    /// starts on a compacted topic only wants each key's newest event.
     pub(crate) fn count_gaps(&mut self, topic: TopicId, gaps: &[AckRange]) -> bool {
         let Some(subscription) = self.subscriptions.get_mut(&topic) else { return false };
         let n_before = subscription.missing.n_gaps;
@@ -162,7 +163,9 @@ impl Group {
             let n_new = len - subscription.cursor().n_acked_in(gap.start..gap.start.plus(len));
             subscription.missing.n_gaps = subscription.missing.n_gaps.saturating_add(n_new);
         }
-        n_before == 0 && subscription.missing.n_gaps > 0
+        let MissingEvents { n_gaps, unprotected_until, .. } = subscription.missing;
+        let were_waiting = gaps.iter().any(|gap| gap.start < unprotected_until);
+        n_before == 0 && n_gaps > 0 && (were_waiting || self.state.is_some())
     }
 
     /// Stops reading a topic, and keeps the position and the dead letters. Outcomes of its events no longer count.
@@ -630,6 +633,7 @@ impl Group {
         if to == start {
             // The group reaches each gap again.
             subscription.missing.n_gaps = 0;
+            subscription.missing.unprotected_until = Offset::ZERO;
         }
         // An event that stays unsettled keeps its steps. Those of a redriven event may belong to an edited payload.
         self.drop_steps(topic, quota, |offset, is_redriven| (offset >= to) == is_redriven);

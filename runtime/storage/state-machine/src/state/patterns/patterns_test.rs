@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use tidings_types::credential::{Credential, Permissions, Verifier};
-use tidings_types::effect::Refused;
+use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::command::{Command, CredentialChange, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
+use tidings_types::retention::TopicRetention;
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
@@ -325,4 +327,35 @@ fn a_pattern_survives_a_restore_and_matches_no_internal_topic() {
     assert_eq!(cluster.0.groups().topics_of(GROUP).unwrap().1.collect::<Vec<_>>(), [topic]);
     let unsubscribed = cluster.run(Command::Unsubscribe { group: GROUP, topic });
     assert!(matches!(unsubscribed, Err(Refused::MatchesPattern { .. })));
+}
+
+#[test]
+fn compaction_of_waiting_events_is_reported_for_a_stateless_group() {
+    for was_locked_out in [false, true] {
+        let mut cluster = Cluster::default();
+        let topic = cluster.create("prices.eu");
+        let retention = TopicRetention { compacts: true, ..TopicRetention::default() };
+        cluster.run(Command::SetRetention { topic, retention }).unwrap();
+        cluster.publish("prices.eu");
+        cluster.publish("prices.eu");
+        cluster.allow("team", "prices.*");
+        cluster.declare("team", "prices.*").unwrap();
+        if was_locked_out {
+            cluster.allow("team", "prices.us");
+            cluster.allow("team", "prices.*");
+        }
+        let gaps = Acks {
+            group: GROUP,
+            topic,
+            ranges: vec![AckRange { start: Offset::ZERO, len: 1 }],
+            failed_attempts: Vec::new(),
+            ignored: Vec::new(),
+            skipped: Vec::new(),
+            handled_types: Vec::new(),
+            are_gaps: true,
+        };
+        let effects = apply(&mut cluster.0, SectionKind::Acks, &gaps.encode());
+        let is_reported = effects.contains(&Effect::MissedCompacted { group: GROUP, topic });
+        assert_eq!(is_reported, was_locked_out);
+    }
 }

@@ -38,6 +38,8 @@ pub(crate) struct MissingEvents {
     pub(crate) n_deleted: u64,
     /// The events that were compacted or erased.
     pub(crate) n_gaps: u64,
+    /// Events below this offset waited while the group could not read the topic, so nothing held back their compaction.
+    pub(crate) unprotected_until: Offset,
 }
 
 /// The failed attempts on one event.
