@@ -262,7 +262,7 @@ pub struct KeyPageQuery {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {
-    /// Lets events that were handled before emit and ask again, and their timers fire again.
+    /// Lets events that were handled before emit again, and their timers fire again.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
     /// Only checks, and changes nothing.

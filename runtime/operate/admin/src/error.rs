@@ -275,14 +275,15 @@ pub enum SeekError {
     /// A reset can neither repeat the emitted events nor leave them out.
     #[error(
         "service {group} cannot be reset: it must not emit again, because it handles its own events, and it cannot \
-         leave out what it emits, because it asks other services or no longer knows which events it has handled; \
+         leave out what it emits, because it no longer knows which events it has handled; \
          repair single keys instead: `tidings state set --help`"
     )]
     CannotBeReset { group: String },
-    /// A replay without emitted events would get no answers.
+    /// A replay would send the group's requests again.
     #[error(
-        "service {group} asks other services, and their earlier answers are not kept; with --emit-again it sends its \
-         requests and all its events a second time; otherwise repair single keys: `tidings state set --help`"
+        "service {group} uses asks, so it cannot replay handled events, even with --emit-again: answers are not kept, \
+         and every request would take effect twice; pause the service and repair its keys instead: see \
+         `tidings state set --help`, and \"Repair a service that asks\" in the book"
     )]
     Asks { group: String },
     /// The group no longer knows which of the events must be silent.

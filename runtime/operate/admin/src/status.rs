@@ -283,8 +283,8 @@ impl Health<'_> {
         let problems = replays.iter().filter_map(|replay| {
             let name = self.reports.group_text(replay.group);
             let group = groups.iter().find(|group| group.name == name)?;
-            let topic = self.reader.topic_text(replay.below.topic);
-            Some(emits_repeated(group, &topic, replay.below.offset))
+            let topic = self.reader.topic_text(replay.topic);
+            Some(emits_repeated(group, &topic))
         });
         Ok(problems.collect())
     }

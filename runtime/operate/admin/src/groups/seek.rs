@@ -324,16 +324,9 @@ impl Seeks<'_> {
         let totals =
             group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
         let id = group.id;
-        let query = move |state: &StateMachine| state.groups().handles_own_events(id);
-        if self.node.read_state(query).await.map_err(FindError::from)? {
-            let query = move |state: &StateMachine| state.replays().can_replay_all(id);
-            if !self.node.read_state(query).await.map_err(FindError::from)? {
-                return Err(SeekError::CannotBeReset { group: name.to_string() });
-            }
-            if emits == ReplayEmits::Again {
-                return Err(SeekError::HandlesOwnEvents { group: name.to_string() });
-            }
-        }
+        let service = name.to_string();
+        let query = move |state: &StateMachine| check_reset(state, id, service, emits);
+        self.node.read_state(query).await.map_err(FindError::from)??;
         let info = ResetInfo {
             cell: self.admin.cells().number_if_cell(),
             deletes_keys: totals.n_keys,
@@ -420,4 +413,26 @@ impl Seeks<'_> {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Rejects the resets that no single topic is to blame for.
+fn check_reset(
+    state: &StateMachine,
+    id: GroupId,
+    group: String,
+    emits: ReplayEmits,
+) -> Result<(), SeekError> {
+    let silent_replay = state.replays().check_full_replay(id, ReplayEmits::Once);
+    if silent_replay == Err(SilenceRefused::Asks) {
+        return Err(SeekError::Asks { group });
+    }
+    if state.groups().handles_own_events(id) {
+        if silent_replay.is_err() {
+            return Err(SeekError::CannotBeReset { group });
+        }
+        if emits == ReplayEmits::Again {
+            return Err(SeekError::HandlesOwnEvents { group });
+        }
+    }
+    Ok(())
 }

@@ -1,19 +1,17 @@
 //! The problem of a replay that repeats emitted events.
 
 use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity};
-use tidings_types::offset::Offset;
 
 use crate::problems::text::problem;
 
-/// The problem of a group that has replayed events of `topic` whose marks, `below` an offset, were forgotten.
-pub(crate) fn emits_repeated(group: &ServiceInfo, topic: &str, below: Offset) -> ProblemInfo {
+/// The problem of a group whose replay of `topic` may have repeated emitted events.
+pub(crate) fn emits_repeated(group: &ServiceInfo, topic: &str) -> ProblemInfo {
     let name = &group.name;
     ProblemInfo {
         detail: format!(
-            "{name} has had more dead letters and cancellations than it can remember, so it no longer knows which \
-             events it has handled before {topic}@{}. Its replay lets them emit, and other services may get those \
-             events a second time.",
-            below.get()
+            "{name} is replaying events from {topic} and cannot suppress what they emit, so other services may receive \
+             duplicates. This happens after it rejoins a topic, after a partition move, when a replayed handler asks, or \
+             after very many dead letters. To stop it, run `tidings service pause {name}`."
         ),
         base_service: Some(group.base_service.clone()),
         service: Some(name.clone()),

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use tidings::api::{EraseInfo, EraseRequest};
+use tidings::api::{EraseInfo, EraseRequest, ResetRequest};
 use tidings::prelude::*;
 use tidings::testkit::{TestNode, TestNodeBuilder};
+use tidings_admin::error::SeekError;
 use tidings_admin::{DeadLetterSelection, NodeInternals};
 use tidings_types::name::GroupName;
 use tokio::time::sleep;
@@ -372,6 +373,32 @@ async fn wait_for_asks(node: &TestNode, n_open: u64, n_complete: u64) {
         sleep(100.millis()).await;
     }
     panic!("the orders do not get {n_open} open and {n_complete} complete asks");
+}
+
+/// Follows "Repair a service that asks" in `docs/recipes/replay.md`.
+#[tokio::test(start_paused = true)]
+async fn a_service_that_asks_cannot_be_reset_and_is_repaired_in_place() {
+    let node = start().await;
+    node.ask("orders", place(&["tea"], Script::Plain)).await;
+    node.publish(place(&["rice", "slow"], Script::Plain)).await;
+    wait_for_asks(&node, 1, 0).await;
+    for emit_again in [false, true] {
+        let request = ResetRequest { emit_again, dry_run: false };
+        let refused = node.admin().seeks().reset_state(&orders(), request).await;
+        assert!(matches!(refused, Err(SeekError::Asks { .. })), "{refused:?}");
+    }
+
+    node.admin().groups().pause(&orders()).await.unwrap();
+    let before = node.admin().keyed_states().get(&orders(), "o", None, false).await.unwrap();
+    // The open ask is answered between the read and the write.
+    wait_for_asks(&node, 0, 1).await;
+    let repaired = before.state.unwrap().get().replace("on time", "repaired");
+    node.admin().keyed_states().set(&orders(), "o", &repaired, None, None).await.unwrap();
+    node.admin().groups().resume(&orders()).await.unwrap();
+
+    wait_for_asks(&node, 0, 0).await;
+    assert_eq!(lines(&node).await, ["1 repaired, others: []", "2 on time, others: []"]);
+    assert_eq!(node.published::<Reserve>().await.len(), 3);
 }
 
 /// A node on which the key `o` has a complete ask to `ann` and one more key, and its group is paused.

@@ -67,6 +67,9 @@ pub(crate) fn apply_key_transactions(
             continue;
         };
         let KeyTransaction { key, events, write, emitted: sections } = transaction;
+        if emitted.iter().any(Records::is_ask) {
+            note_repeated_asks(state, group, &events);
+        }
         let n_bytes = |section: &Bytes| EMITTED_HEADER_BYTES + section.len();
         let mut start = end - sections.iter().map(n_bytes).sum::<usize>();
         for (records, section) in emitted.iter().zip(sections) {
@@ -155,6 +158,18 @@ fn without_repeats(
         return Some(Vec::new());
     }
     (events.len() == 1).then_some(emitted)
+}
+
+/// Reports replayed events that ask. That happens if a version with asks is deployed after the seek.
+fn note_repeated_asks(state: &mut StateMachine, group: GroupId, events: &[SettledEvent]) {
+    let Ok(found) = group_mut(&mut state.groups, group) else { return };
+    for &SettledEvent { position, type_hash, .. } in events {
+        if let Some(subscription) = found.subscriptions.get_mut(&position.topic)
+            && subscription.marks.is_silent(position.offset, type_hash)
+        {
+            subscription.marks.note_repeat(state.wall_ms);
+        }
+    }
 }
 
 /// Whether the group will get one of these events, and has a handler for it.
@@ -282,15 +297,13 @@ pub(crate) fn reset_state(
     Ok(CommandReply::Done)
 }
 
-/// Checks that a reset which emits again does not feed the group itself, and that any other reset can be silent.
+/// Checks that a reset which emits again does not feed the group itself, and that its replay is allowed.
 fn check_reset(state: &StateMachine, group: GroupId, emits: ReplayEmits) -> Result<(), Refused> {
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
-    let is_sound = if emits == ReplayEmits::Again {
-        !found.handles_own_events
-    } else {
-        state.replays().can_replay_all(group)
-    };
-    if is_sound { Ok(()) } else { Err(Refused::AppliesTwice) }
+    if emits == ReplayEmits::Again && found.handles_own_events {
+        return Err(Refused::AppliesTwice);
+    }
+    state.replays().check_full_replay(group, emits).map_err(|_| Refused::AppliesTwice)
 }
 
 /// Deletes all rows, entries and timers of a group.

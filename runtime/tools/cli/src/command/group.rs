@@ -203,7 +203,7 @@ async fn remove(
         let state = keys.map(|keys| format!("the state of {keys}, ")).unwrap_or_default();
         format!("service {} with {state}{lag} and {dead_letters} {}", group.name, removed(dry_run))
     })?;
-    output.hint("a service that starts again under this name gets all retained events again");
+    output.hint("a service that starts again under this name gets all retained events again, and repeats its emitted events and requests");
     output.next(&["tidings service ls"]);
     Ok(())
 }

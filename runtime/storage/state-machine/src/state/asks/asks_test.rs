@@ -153,7 +153,8 @@ impl Cluster {
     fn commit(&mut self, key: &'static str, offset: u64, emitted: Vec<Bytes>) {
         let events = vec![SettledEvent::handled(at(INPUT, offset), TypeHash::default())];
         let transactions = vec![KeyTransaction { key: key.into(), events, write: None, emitted }];
-        let section = KeyTransactions { group: ORDERS, epoch: GroupEpoch::FIRST, transactions };
+        let epoch = self.state.groups[&ORDERS].epoch;
+        let section = KeyTransactions { group: ORDERS, epoch, transactions };
         self.apply(SectionKind::KeyTransactions, &section.encode());
     }
 
@@ -564,4 +565,15 @@ fn a_snapshot_of_the_open_asks_can_be_searched_while_the_state_changes() {
     cluster.reply(0, "0");
     let snapshots = [before, cluster.state.asks().open()];
     assert_eq!(snapshots.map(|it| it.of_key(ORDERS, b"order")[0].n_answered), [0, 1]);
+}
+
+#[test]
+fn an_ask_from_a_replayed_event_is_reported() {
+    let mut cluster = Cluster::new();
+    cluster.commit("order", 0, Vec::new());
+    cluster.run(Command::ResetState { group: ORDERS, emits: ReplayEmits::Once });
+    cluster.commit("order", 1, sections("stock", &["a"], &[]));
+    assert_eq!(cluster.state.replays().repeating(0), []);
+    cluster.commit("order", 0, sections("stock", &["a"], &[]));
+    assert_eq!(cluster.state.replays().repeating(0).len(), 1);
 }

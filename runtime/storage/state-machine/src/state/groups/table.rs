@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::ask::is_answers_type;
 use tidings_types::cell::SENDER_GROUP;
 use tidings_types::effect::{
     Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, RemovalCount,
@@ -642,6 +643,11 @@ impl Group {
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
         Ok(())
+    }
+
+    /// Whether some version of its service handles answers to asks.
+    pub(crate) fn asks(&self) -> bool {
+        self.filters.iter().any(|filter| is_answers_type(filter.kind()))
     }
 
     /// The topic to which its timers fire, if it is stateful.

@@ -285,7 +285,7 @@ fn group_must_not_emit_its_own_events_again_and_cannot_ask_silently() {
     };
     assert_eq!(refusals("other.v1"), [None, None]);
     assert_eq!(refusals("t.v1"), [None, Some(Refused::AppliesTwice)]);
-    assert_eq!(refusals("tidings.answers.t.v1"), [Some(Refused::AppliesTwice), None]);
+    assert_eq!(refusals("tidings.answers.t.v1"), [const { Some(Refused::AppliesTwice) }; 2]);
 }
 
 #[test]

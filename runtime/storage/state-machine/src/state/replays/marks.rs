@@ -29,13 +29,13 @@ use std::iter::once;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::id::{GroupId, TypeHash};
+use tidings_types::id::{GroupId, TopicId, TypeHash};
 use tidings_types::layout::acks::AckRange;
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::transfer::ReplayMark;
 use tidings_types::limits::{REPLAY_TIMERS_MAX, REPLAY_TYPES_MAX, UNHANDLED_RANGES_MAX};
-use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::offset::Offset;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::state::subscriptions::cursor::Cursor;
@@ -59,8 +59,7 @@ pub enum SilenceRefused {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepeatingReplay {
     pub group: GroupId,
-    /// The marks of the events below this position are forgotten.
-    pub below: TopicOffset,
+    pub topic: TopicId,
 }
 
 /// What a subscription remembers for replays. Each cursor serves as a set of offsets.
@@ -78,7 +77,7 @@ pub(crate) struct ReplayMarks {
     known_from: Offset,
     /// The end of the events that the latest seek has made silent; zero if it lets them emit again.
     silent_until: Offset,
-    /// The wall time at which a replay that should be silent has last delivered an event whose marks were forgotten.
+    /// The wall time at which a replay that should be silent last let a possibly handled event emit.
     repeated_ms: Option<u64>,
     /// Events of timers that may have a duplicate, by the hash of their id. See [`Self::note_timer`].
     timers: BTreeMap<u64, Offset>,
@@ -228,8 +227,13 @@ impl ReplayMarks {
     /// Notes that an unsettled event could emit at this wall time. That is a repeat if a replay has lost its marks.
     pub(crate) fn note_emit(&mut self, offset: Offset, wall_ms: u64) {
         if offset < self.known_from.min(self.silent_until) {
-            self.repeated_ms = Some(wall_ms);
+            self.note_repeat(wall_ms);
         }
+    }
+
+    /// Notes that an event may have emitted for the second time, at this wall time.
+    pub(crate) const fn note_repeat(&mut self, wall_ms: u64) {
+        self.repeated_ms = Some(wall_ms);
     }
 
     /// Notes that the reaction to a dead letter has emitted events.

@@ -1,6 +1,5 @@
 //! Queries about what a seek would replay.
 
-use tidings_types::ask::is_answers_type;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::offset::{Offset, TopicOffset};
@@ -24,50 +23,55 @@ impl ReplayQueries<'_> {
     /// The number of offsets from `to` on whose events would be silent after a seek there, unless they were ignored.
     ///
     /// # Errors
-    /// If that seek needs another choice of the operator.
+    /// If that seek would repeat requests, or repeat emitted events against the operator's choice.
     pub fn n_silent_after_seek(
         self,
         group: GroupId,
         TopicOffset { topic, offset: to }: TopicOffset,
         emits: ReplayEmits,
     ) -> Result<u64, SilenceRefused> {
-        if emits == ReplayEmits::Again {
-            return Ok(0);
-        }
         let Some(found) = self.state.groups.get(&group) else { return Ok(0) };
         let Some(subscription) = found.subscriptions.get(&topic) else { return Ok(0) };
         // The seek itself refuses an offset that the topic does not have.
         let retained = self.state.topics.get(topic).filter(|it| (it.start..=it.end).contains(&to));
         let Some(retained) = retained else { return Ok(0) };
         let marks = subscription.marks.after_seek(subscription.cursor(), retained.start, to, emits);
+        let n_handled = marks.n_handled_in(to..retained.end);
+        if n_handled > 0 && found.asks() {
+            return Err(SilenceRefused::Asks);
+        }
+        if emits == ReplayEmits::Again {
+            return Ok(0);
+        }
         if to < marks.known_from() {
             return Err(SilenceRefused::Forgotten { below: marks.known_from() });
         }
-        let n_silent = marks.n_handled_in(to..retained.end);
-        if n_silent > 0 && found.filters.iter().any(|filter| is_answers_type(filter.kind())) {
-            return Err(SilenceRefused::Asks);
+        Ok(n_handled)
+    }
+
+    /// Checks a replay of all the group's topics from their start.
+    ///
+    /// # Errors
+    /// As [`Self::n_silent_after_seek`].
+    pub fn check_full_replay(
+        self,
+        group: GroupId,
+        emits: ReplayEmits,
+    ) -> Result<(), SilenceRefused> {
+        let Some(found) = self.state.groups.get(&group) else { return Ok(()) };
+        for &topic in found.subscriptions.keys() {
+            let start = self.state.topics.get(topic).map_or(Offset::ZERO, |topic| topic.start);
+            self.n_silent_after_seek(group, TopicOffset::new(topic, start), emits)?;
         }
-        Ok(n_silent)
+        Ok(())
     }
 
-    /// Whether a seek to the start of each topic of the group can be silent.
-    pub fn can_replay_all(self, group: GroupId) -> bool {
-        let mut topics =
-            self.state.groups.get(&group).into_iter().flat_map(|it| it.subscriptions.keys());
-        topics.all(|&topic| {
-            let start = self.state.topics.get(topic).map_or(Offset::ZERO, |it| it.start);
-            self.n_silent_after_seek(group, TopicOffset::new(topic, start), ReplayEmits::Once)
-                .is_ok()
-        })
-    }
-
-    /// The replays that have let events emit again since this wall time, because their marks were forgotten.
+    /// The replays that have let events emit again since this wall time, against the operator's choice.
     pub fn repeating(self, since_ms: u64) -> Vec<RepeatingReplay> {
         let replays = self.state.groups.iter().flat_map(|(&group, found)| {
             found.subscriptions.iter().filter_map(move |(&topic, subscription)| {
                 subscription.marks.repeated_ms().filter(|&wall_ms| wall_ms >= since_ms)?;
-                let below = TopicOffset::new(topic, subscription.marks.known_from());
-                Some(RepeatingReplay { group, below })
+                Some(RepeatingReplay { group, topic })
             })
         });
         replays.collect()

@@ -157,5 +157,5 @@ fn beyond_the_limit_old_outcomes_are_unknown_and_replays_still_work() {
     let unknown = Some(Exception::Unknown);
     let expected = [unknown, unknown, None, Some(Exception::Skipped)];
     assert_eq!([0, 1, 2, 3].map(|offset| exception_at(&state, offset)), expected);
-    assert!(state.replays().can_replay_all(GROUP));
+    assert_eq!(state.replays().check_full_replay(GROUP, ReplayEmits::Once), Ok(()));
 }
