@@ -15,6 +15,7 @@ use tidings_types::retention::{Retention, TopicRetention};
 use tidings_types::seam::millis;
 
 use crate::state::StateMachine;
+use crate::state::groups::table::Group;
 use crate::state::retention::purge_points::{PurgePoint, TopicEnd};
 use crate::state::topics::table::Topic;
 
@@ -81,6 +82,31 @@ impl<'a> Trimming<'a> {
         let end = spans.list().get(self.n_expired.checked_sub(1)?)?.end;
         let n_bytes = spans.bytes_before(self.n_expired) - spans.bytes_before(0);
         Some((self.id, Expired { end, n_events: end.since(*start), n_bytes }))
+    }
+}
+
+/// Keeps a group's fired timers for as long as the events that may have set them. Otherwise a reset would fire them
+/// again. Settings on the timer topic override this. `topics` is sorted by id.
+fn keep_fired_timers(topics: &mut [Trimming<'_>], group: &Group, timer_topic: TopicId) {
+    let index_of = |id: TopicId| topics.binary_search_by_key(&id, |trimming| trimming.id).ok();
+    let mut oldest_ms = u64::MAX;
+    let mut has_own_limits = false;
+    for &id in group.subscriptions.keys().filter(|&&id| id != timer_topic) {
+        let Some(input) = index_of(id).and_then(|idx| topics.get(idx)) else { continue };
+        if let Some(span) = input.topic.spans.list().get(input.n_expired) {
+            oldest_ms = oldest_ms.min(span.oldest_ms);
+            has_own_limits |= !input.topic.retention.quotas_bytes();
+        }
+    }
+    let Some(timers) = index_of(timer_topic).and_then(|idx| topics.get_mut(idx)) else { return };
+    if !timers.topic.retention.quotas_bytes() {
+        return;
+    }
+    let n_unneeded = timers.topic.spans.list().partition_point(|span| span.newest_ms < oldest_ms);
+    timers.n_expired = timers.n_expired.min(n_unneeded);
+    if has_own_limits {
+        // Like their input, they are exempt from the shared size limit.
+        timers.n_settled = timers.n_settled.min(n_unneeded);
     }
 }
 
@@ -221,6 +247,14 @@ impl RetentionQueries<'_> {
             .iter()
             .map(|(id, topic)| Trimming::new(id, topic, floors, retention, now_ms))
             .collect();
+        for group in self.state.groups.values() {
+            // A group that asks cannot be reset.
+            if let Some(timer_topic) = group.timer_topic(&self.state.topics)
+                && !group.asks()
+            {
+                keep_fired_timers(&mut topics, group, timer_topic);
+            }
+        }
         if retention.bytes != 0 {
             quota_bytes(&mut topics, retention.bytes);
         }

@@ -16,6 +16,7 @@ use tidings_types::retention::{EventsSize, FOREVER, Retention, TopicRetention};
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
+use crate::state::groups::table::group_mut;
 use crate::state::losses::table::LossCause;
 use crate::state::subscriptions::queries::EventState;
 use crate::support_test::{
@@ -518,4 +519,33 @@ fn events_that_are_given_up_are_a_loss_only_where_they_are_unsettled() {
     let state = StateMachine::decode(&state.encode()).unwrap();
     assert_eq!(state.losses().given_up(TOPIC).collect::<Vec<_>>(), offsets);
     assert_eq!(state.losses().given_up(OTHER).count(), 0);
+}
+
+#[test]
+fn fired_timers_are_kept_as_long_as_the_events_that_set_them() {
+    const TIMERS: TopicId = TopicId::new(2);
+    let kept_for = |age| TopicRetention { age: Some(age), ..TopicRetention::default() };
+    let mut state = StateMachine::new();
+    create_group(&mut state, "group", &["topic".into(), "tidings.timers.group".into()]).unwrap();
+    set(&mut state, TOPIC, kept_for(FOREVER));
+    publish(&mut state, TOPIC, 1);
+    ack(&mut state, 0, 1);
+    for _ in 0..3 {
+        let records = section(TIMERS, false).into();
+        command(&mut state, Command::FireTimers { group: GROUP, index_keys: Vec::new(), records })
+            .unwrap();
+    }
+    let group = group_mut(&mut state.groups, GROUP).unwrap();
+    group.settle(TIMERS, Offset::ZERO..Offset::new(3), &mut state.quota);
+
+    for retention in [Retention::NONE, by_size(1)] {
+        trim(&mut state, retention);
+        assert_eq!(starts(&state), [0, 0]);
+    }
+    for (shortened, expected) in [(TOPIC, [1, 3]), (TIMERS, [0, 3])] {
+        let mut state = state.clone();
+        set(&mut state, shortened, kept_for(Duration::ZERO));
+        trim(&mut state, Retention::NONE);
+        assert_eq!(starts(&state), expected);
+    }
 }

@@ -27,7 +27,7 @@ pub(crate) struct Span {
     /// The size of its own sections without compression.
     uncompressed_bytes: u64,
     /// Cluster time of its oldest section.
-    oldest_ms: u64,
+    pub(crate) oldest_ms: u64,
     /// Cluster time of its newest section.
     pub(crate) newest_ms: u64,
 }
