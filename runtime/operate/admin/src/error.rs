@@ -288,9 +288,9 @@ pub enum SeekError {
     Asks { group: String },
     /// The group no longer knows which of the events must be silent.
     #[error(
-        "service {group} has had more dead letters and cancellations than it can remember, so it no longer knows \
-         which events it has handled before {topic}@{below}; move it to that offset or a later one, or let all \
-         events emit a second time with --emit-again"
+        "service {group} no longer knows which events it handled before {topic}@{below}, because it left that topic \
+         or had too many dead letters and cancellations; seek to that offset or a later one, or let all events emit a \
+         second time with --emit-again"
     )]
     HandledEventsForgotten { group: String, topic: String, below: u64 },
     /// A timer fires once, so its event must not be skipped.

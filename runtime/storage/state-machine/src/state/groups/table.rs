@@ -23,6 +23,7 @@ use tidings_types::layout::acks::{
 use tidings_types::layout::command::{PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
+use tidings_types::limits::GROUP_SHARED_SUBSCRIPTIONS_MAX;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
@@ -34,6 +35,7 @@ use crate::state::disk::balances::Balances;
 use crate::state::groups::quota::Quota;
 use crate::state::keyed_state::large_states::LargeStates;
 use crate::state::keyed_state::totals::StateTotals;
+use crate::state::replays::marks::DroppedMarks;
 use crate::state::steps::table::StepTable;
 use crate::state::subscriptions::cursor::Cursor;
 use crate::state::subscriptions::exceptions::Exceptions;
@@ -90,6 +92,8 @@ pub(crate) struct Group {
     /// The positions on topics that a pattern no longer reaches, or that a stateful group no longer reads. A new
     /// subscription continues there, so that no event is handled twice.
     pub(crate) left_topics: BTreeMap<TopicId, Cursor>,
+    /// How far it had handled the topics that it no longer reads. Unlike their positions, this survives a reset.
+    pub(crate) dropped_marks: BTreeMap<TopicId, DroppedMarks>,
     /// Whether a stateful group has emitted an event that it handles itself. A reset that emits again would apply
     /// that event twice: as it is in the log, and as it is emitted again.
     pub(crate) handles_own_events: bool,
@@ -121,6 +125,7 @@ impl Group {
             state_bytes_max: None,
             balances: Balances::default(),
             left_topics: BTreeMap::new(),
+            dropped_marks: BTreeMap::new(),
             handles_own_events: false,
             steps: StepTable::default(),
             cancellations: Cancellations::default(),
@@ -139,7 +144,10 @@ impl Group {
         let n_skipped = floor.get() - cursor.n_acked_in(Offset::ZERO..floor);
         let exceptions = Exceptions::unknown(cursor.clone());
         cursor.ack(Offset::ZERO..floor);
-        let mut subscription = Subscription::new(cursor);
+        let mut subscription = Subscription::new(cursor.clone());
+        if let Some(dropped) = self.dropped_marks.remove(&topic) {
+            subscription.marks.rejoin(dropped, &cursor);
+        }
         subscription.exceptions = exceptions;
         self.subscriptions.insert(topic, subscription);
         n_skipped
@@ -174,6 +182,13 @@ impl Group {
         let Some(mut subscription) = self.subscriptions.remove(&topic) else { return };
         self.matched_topics.remove(&topic);
         self.left_topics.insert(topic, subscription.cursor().clone());
+        let dropped = subscription.marks.dropped(subscription.cursor());
+        if dropped.end > Offset::ZERO {
+            if self.dropped_marks.len() >= GROUP_SHARED_SUBSCRIPTIONS_MAX {
+                self.dropped_marks.pop_first();
+            }
+            self.dropped_marks.insert(topic, dropped);
+        }
         // The seek releases the quota of the subscription's failures.
         subscription.seek(Offset::ZERO, quota);
         self.drop_steps(topic, quota, |_, is_redriven| !is_redriven);
@@ -738,6 +753,7 @@ impl Group {
                     || self.check_open(topic, offset, topics).is_ok()
             })
             && self.left_topics.iter().all(|(&topic, cursor)| cursor.is_sound(topics.end(topic)))
+            && self.dropped_marks.iter().all(|(&topic, marks)| marks.end <= topics.end(topic))
             && self.matched_topics.iter().all(|topic| self.subscriptions.contains_key(topic))
     }
 }

@@ -77,10 +77,23 @@ pub(crate) struct ReplayMarks {
     known_from: Offset,
     /// The end of the events that the latest seek has made silent; zero if it lets them emit again.
     silent_until: Offset,
+    /// Events below this offset may have emitted, even if `handled` lacks them.
+    in_doubt_until: Offset,
+    /// The part of `in_doubt_until` that is being delivered again, without the operator's consent to repeats.
+    repeats_until: Offset,
     /// The wall time at which a replay that should be silent last let a possibly handled event emit.
     repeated_ms: Option<u64>,
     /// Events of timers that may have a duplicate, by the hash of their id. See [`Self::note_timer`].
     timers: BTreeMap<u64, Offset>,
+}
+
+/// What remains of a subscription's marks after its group leaves the topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DroppedMarks {
+    /// No event from this offset on has emitted.
+    pub(crate) end: Offset,
+    /// The end of the replay that was running, if any.
+    replay_end: Offset,
 }
 
 /// The marks of one type. Its sets say nothing about the events of other types that they contain.
@@ -104,9 +117,32 @@ impl ReplayMarks {
             types: BTreeMap::new(),
             known_from: Offset::ZERO,
             silent_until: Offset::ZERO,
+            in_doubt_until: Offset::ZERO,
+            repeats_until: Offset::ZERO,
             repeated_ms: None,
             timers: BTreeMap::new(),
         }
+    }
+
+    /// Summarizes the marks of a group that leaves the topic at the position `settled`.
+    pub(crate) fn dropped(&self, settled: &Cursor) -> DroppedMarks {
+        let replayed = self.after_seek(settled, Offset::ZERO, Offset::ZERO, ReplayEmits::Once);
+        DroppedMarks {
+            end: replayed.silent_until.max(self.in_doubt_until),
+            replay_end: self.silent_until.max(self.repeats_until),
+        }
+    }
+
+    /// Notes that the group rejoins the topic at the position `settled`. A silent seek to the events that it handled
+    /// earlier is rejected, and those that are delivered again anyway are reported.
+    pub(crate) fn rejoin(
+        &mut self,
+        DroppedMarks { end, replay_end }: DroppedMarks,
+        settled: &Cursor,
+    ) {
+        self.forget_below(end.min(settled.end()));
+        self.in_doubt_until = end;
+        self.repeats_until = if settled.end() < end { end } else { replay_end };
     }
 
     pub(crate) const fn silent_until(&self) -> Offset {
@@ -226,7 +262,11 @@ impl ReplayMarks {
 
     /// Notes that an unsettled event could emit at this wall time. That is a repeat if a replay has lost its marks.
     pub(crate) fn note_emit(&mut self, offset: Offset, wall_ms: u64) {
-        if offset < self.known_from.min(self.silent_until) {
+        if offset >= self.silent_until.max(self.repeats_until) {
+            return;
+        }
+        let is_in_doubt = offset < self.repeats_until && !self.handled.is_acked(offset);
+        if offset < self.known_from || is_in_doubt {
             self.note_repeat(wall_ms);
         }
     }
@@ -316,6 +356,10 @@ impl ReplayMarks {
             of_type.succeeded_until = to;
         }
         marks.forget_below(start);
+        marks.repeats_until = match emits {
+            ReplayEmits::Once => self.in_doubt_until,
+            ReplayEmits::Again => Offset::ZERO,
+        };
         marks.silent_until = match emits {
             ReplayEmits::Once => marks.handled.end().max(marks.reacted.end()),
             ReplayEmits::Again => Offset::ZERO,

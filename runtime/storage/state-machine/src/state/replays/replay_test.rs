@@ -184,6 +184,33 @@ fn silent_seek_is_refused_where_the_marks_are_forgotten() {
     seek(&mut state, 0, ReplayEmits::Again).unwrap();
 }
 
+#[test]
+fn silent_seek_is_refused_for_events_from_before_leaving_the_topic() {
+    let mut state = with_events(3);
+    assert!(handle(&mut state, 1));
+    group_mut(&mut state.groups, GROUP).unwrap().leave_topic(TOPIC, &mut state.quota);
+    create_group(&mut state, "group", &names("topic", 1)).unwrap();
+    assert!(handle(&mut state, 0) && handle(&mut state, 2));
+    assert_eq!(state.replays().repeating(0), []);
+
+    assert_eq!(seek(&mut state, 0, ReplayEmits::Once), Err(Refused::AppliesTwice));
+    seek(&mut state, 2, ReplayEmits::Once).unwrap();
+    assert!(!handle(&mut state, 2));
+}
+
+#[test]
+fn repeats_after_unsubscribing_and_returning_are_reported() {
+    let mut state = with_events(2);
+    assert!(handle(&mut state, 0));
+    command(&mut state, Command::Unsubscribe { group: GROUP, topic: TOPIC }).unwrap();
+    let mut state = StateMachine::decode(&state.encode()).unwrap();
+    create_group(&mut state, "group", &names("topic", 1)).unwrap();
+    assert!(handle(&mut state, 1));
+    assert_eq!(state.replays().repeating(0), []);
+    assert!(handle(&mut state, 0));
+    assert_eq!(state.replays().repeating(0).len(), 1);
+}
+
 /// Acks events whose type has no handler.
 fn ignore(state: &mut StateMachine, offsets: impl Iterator<Item = u64>, type_hash: TypeHash) {
     let mut offsets: Vec<_> = offsets.map(Offset::new).collect();
