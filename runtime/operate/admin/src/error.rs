@@ -293,6 +293,13 @@ pub enum SeekError {
          second time with --emit-again"
     )]
     HandledEventsForgotten { group: String, topic: String, below: u64 },
+    /// A reset would repeat the timers that fired before their keys moved to this cell.
+    #[error(
+        "service {group} has keys that moved here from another cell, and a reset would fire their old timers again; \
+         let all events and timers emit a second time with --emit-again, or repair single keys: \
+         `tidings state set --help`"
+    )]
+    MovedTimers { group: String },
     /// A timer fires once, so its event must not be skipped.
     #[error(
         "{topic} has the fired timers of service {group}, which a seek could lose; move its other topics"
@@ -325,6 +332,7 @@ impl SeekError {
             | Self::CannotBeReset { .. }
             | Self::Asks { .. }
             | Self::HandledEventsForgotten { .. }
+            | Self::MovedTimers { .. }
             | Self::TimerTopic { .. }
             | Self::CellsRefuse { .. }
             | Self::CellsNotMoved { .. }

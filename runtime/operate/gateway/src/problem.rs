@@ -220,6 +220,7 @@ impl From<&SeekError> for Problem {
             | SeekError::CannotBeReset { .. }
             | SeekError::Asks { .. }
             | SeekError::HandledEventsForgotten { .. }
+            | SeekError::MovedTimers { .. }
             | SeekError::TimerTopic { .. }
             | SeekError::CellsRefuse { .. }
             | SeekError::NotStateful { .. } => error_codes::COMMAND_REFUSED,

@@ -230,6 +230,8 @@ pub enum ReplayMark {
     Forgotten,
     /// It was handled before, and a running replay has yet to deliver it.
     Silent,
+    /// It was settled without a success, but its dead letter may have been redriven at another offset.
+    InDoubt,
 }
 
 /// What a cell knows of the answer to a settled request.

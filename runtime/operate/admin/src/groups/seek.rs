@@ -426,13 +426,17 @@ fn check_reset(
     if silent_replay == Err(SilenceRefused::Asks) {
         return Err(SeekError::Asks { group });
     }
+    let lacks_timers = state.replays().lacks_moved_timers(id);
     if state.groups().handles_own_events(id) {
-        if silent_replay.is_err() {
+        if silent_replay.is_err() || lacks_timers {
             return Err(SeekError::CannotBeReset { group });
         }
         if emits == ReplayEmits::Again {
             return Err(SeekError::HandlesOwnEvents { group });
         }
+    }
+    if lacks_timers && emits == ReplayEmits::Once {
+        return Err(SeekError::MovedTimers { group });
     }
     Ok(())
 }

@@ -300,7 +300,11 @@ pub(crate) fn reset_state(
 /// Checks that a reset which emits again does not feed the group itself, and that its replay is allowed.
 fn check_reset(state: &StateMachine, group: GroupId, emits: ReplayEmits) -> Result<(), Refused> {
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
-    if emits == ReplayEmits::Again && found.handles_own_events {
+    let applies_twice = match emits {
+        ReplayEmits::Once => state.replays().lacks_moved_timers(group),
+        ReplayEmits::Again => found.handles_own_events,
+    };
+    if applies_twice {
         return Err(Refused::AppliesTwice);
     }
     state.replays().check_full_replay(group, emits).map_err(|_| Refused::AppliesTwice)

@@ -289,6 +289,7 @@ fn append(
                 });
             let found = group_mut(&mut state.groups, group).expect("it reads the topic");
             let subscription = found.subscriptions.get_mut(&topic).expect("it reads the topic");
+            subscription.marks.moved_until = first.plus(records.n_events.into());
             let mark_of = |idx: u32| of_section.get(&idx)?.fate.marks.get(&group).copied();
             adopt_marks(subscription, records, first, mark_of, &offsets);
             if is_unknown_to_sender && records.n_events > 0 {

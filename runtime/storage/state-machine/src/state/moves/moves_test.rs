@@ -33,7 +33,7 @@ use tidings_types::layout::records::{RecordsBuilder, single_event};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::layout::transfer::{
     CleanStep, ExportStep, ImportStep, MoveCommand, MovedEvents, PlacedFate, Rank, Record,
-    RowChanges, TakenEvent,
+    ReplayMark, RowChanges, TakenEvent,
 };
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
@@ -41,13 +41,16 @@ use tidings_types::ownership::Role;
 use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
+use tidings_types::timer::TIMER_TYPE;
 use tidings_types::version::ClusterVersion;
 
 use crate::state::StateMachine;
 use crate::state::cells::link::MIRROR_CURSORS_MAX;
 use crate::state::groups::table::group_mut;
 use crate::state::subscriptions::queries::EventState;
-use crate::support_test::{GROUP, TOPIC, apply, create_group, event_state, filters};
+use crate::support_test::{
+    GROUP, TOPIC, add_dead_letter, apply, create_group, event_state, filters, redrive,
+};
 
 const TIMERS: TopicId = TopicId::new(2);
 /// A key of the partition 0, which moves, and one of the partition 1, which stays.
@@ -415,6 +418,40 @@ fn running_replay_stays_silent_in_the_new_cell() {
     let new = move_with(&mut old, &[1, 0]);
     let is_silent = |offset| new.state.groups[&GROUP].is_silent(at(offset), TypeHash::of("t.v1"));
     assert_eq!([0, 1].map(is_silent), [true, false]);
+}
+
+#[test]
+fn a_reset_that_would_repeat_timers_from_the_old_cell_is_refused() {
+    let mut old = TestCell::new(1);
+    old.publish(&event(MOVING, "handled"));
+    old.ack(0);
+    let mut new = move_with(&mut old, &[0]);
+    new.state.link.moves.incoming = None;
+    let reset = |emits| Command::ResetState { group: GROUP, emits };
+    assert_eq!(new.run(reset(ReplayEmits::Once)), Ok(()));
+
+    let group = group_mut(&mut new.state.groups, GROUP).unwrap();
+    group.filters = filters("tidings.timers.group", [TIMER_TYPE]).into();
+    assert_eq!(new.run(reset(ReplayEmits::Once)), Err(Refused::AppliesTwice));
+    assert_eq!(new.run(reset(ReplayEmits::Again)), Ok(()));
+}
+
+#[test]
+fn replaying_a_dead_letter_that_was_redriven_after_its_move_is_reported() {
+    let mut old = TestCell::new(1);
+    old.publish(&event(MOVING, "id"));
+    let row = add_dead_letter(&mut old.state, 0, &single_event(TOPIC, &event(MOVING, "id")));
+    redrive(&mut old.state, GROUP, &[row.unwrap()]).unwrap();
+    let mut new = move_with(&mut old, &[0]);
+    new.ack(1);
+    let type_hash = TypeHash::of("t.v1");
+    let fate = new.state.moves().settled_fate(at(0), type_hash);
+    assert_eq!(fate.marks[&GROUP], ReplayMark::InDoubt);
+
+    replay_from_start(&mut new.state);
+    assert_eq!(new.state.replays().repeating(0), []);
+    group_mut(&mut new.state.groups, GROUP).unwrap().note_success(at(0), type_hash, 1);
+    assert_eq!(new.state.replays().repeating(0).len(), 1);
 }
 
 #[test]

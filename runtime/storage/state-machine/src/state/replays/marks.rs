@@ -81,6 +81,8 @@ pub(crate) struct ReplayMarks {
     in_doubt_until: Offset,
     /// The part of `in_doubt_until` that is being delivered again, without the operator's consent to repeats.
     repeats_until: Offset,
+    /// The offset after the last event that moved here from another cell.
+    pub(crate) moved_until: Offset,
     /// The wall time at which a replay that should be silent last let a possibly handled event emit.
     repeated_ms: Option<u64>,
     /// Events of timers that may have a duplicate, by the hash of their id. See [`Self::note_timer`].
@@ -119,6 +121,7 @@ impl ReplayMarks {
             silent_until: Offset::ZERO,
             in_doubt_until: Offset::ZERO,
             repeats_until: Offset::ZERO,
+            moved_until: Offset::ZERO,
             repeated_ms: None,
             timers: BTreeMap::new(),
         }
@@ -201,6 +204,9 @@ impl ReplayMarks {
         if self.unhandled.is_acked(offset) {
             // If only the marks of its type lack it, it was ignored before the latest seek.
             let was_acked = self.handled.is_acked(offset);
+            if !was_acked && offset < self.in_doubt_until {
+                return Some(ReplayMark::InDoubt);
+            }
             return Some(if was_acked { ReplayMark::Ignored } else { ReplayMark::Unhandled });
         }
         let of_type = self.types.get(&type_hash)?;
@@ -219,9 +225,16 @@ impl ReplayMarks {
         match mark {
             ReplayMark::Unhandled => self.note_unhandled(offset),
             ReplayMark::Ignored => self.note_ignored(offset, type_hash, settled),
+            ReplayMark::InDoubt => {
+                self.note_unhandled(offset);
+                self.in_doubt_until = offset.next();
+            }
             ReplayMark::Forgotten => self.forget_below(offset.next()),
             // The replay of this cell decides, whose own events must not become silent.
-            ReplayMark::Silent if emits_again => {}
+            ReplayMark::Silent if emits_again => {
+                self.in_doubt_until = offset.next();
+                self.repeats_until = offset.next();
+            }
             ReplayMark::Silent => self.silence(offset, type_hash),
         }
     }
@@ -286,6 +299,10 @@ impl ReplayMarks {
 
     /// Notes the success of a redriven event.
     pub(crate) fn note_redriven(&mut self, offset: Offset) {
+        // A moved dead letter has its own offset, so its event, at some lower offset, still looks unhandled.
+        if offset < self.moved_until {
+            self.in_doubt_until = self.in_doubt_until.max(offset);
+        }
         self.handled.ack(offset..offset.next());
     }
 

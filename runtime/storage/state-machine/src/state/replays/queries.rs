@@ -3,6 +3,7 @@
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::timer::TIMER_TYPE;
 
 use crate::state::StateMachine;
 use crate::state::replays::marks::{RepeatingReplay, SilenceRefused};
@@ -64,6 +65,19 @@ impl ReplayQueries<'_> {
             self.n_silent_after_seek(group, TopicOffset::new(topic, start), emits)?;
         }
         Ok(())
+    }
+
+    /// Whether a reset could repeat timers that fired in another cell. Events move with their keys, but fired timers do
+    /// not.
+    pub fn lacks_moved_timers(self, group: GroupId) -> bool {
+        let Some(found) = self.state.groups.get(&group) else { return false };
+        let has_moved_events = found.subscriptions.iter().any(|(&topic, subscription)| {
+            self.state
+                .topics
+                .get(topic)
+                .is_some_and(|topic| topic.start < subscription.marks.moved_until)
+        });
+        has_moved_events && found.filters.iter().any(|filter| filter.kind() == TIMER_TYPE)
     }
 
     /// The replays that have let events emit again since this wall time, against the operator's choice.

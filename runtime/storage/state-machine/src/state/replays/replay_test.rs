@@ -9,6 +9,7 @@ use tidings_types::layout::command::{Command, DeadLetter, DeadReason, ReplayEmit
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::transaction::Transaction;
+use tidings_types::layout::transfer::ReplayMark;
 use tidings_types::limits::{ALL_REPLAY_MARKS_MAX, REPLAY_TYPES_MAX, UNHANDLED_RANGES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
@@ -208,6 +209,20 @@ fn repeats_after_unsubscribing_and_returning_are_reported() {
     assert!(handle(&mut state, 1));
     assert_eq!(state.replays().repeating(0), []);
     assert!(handle(&mut state, 0));
+    assert_eq!(state.replays().repeating(0).len(), 1);
+}
+
+#[test]
+fn silent_event_that_moves_into_an_emitting_replay_is_reported() {
+    let mut state = with_events(2);
+    assert!(handle(&mut state, 0));
+    seek(&mut state, 0, ReplayEmits::Again).unwrap();
+    let group = group_mut(&mut state.groups, GROUP).unwrap();
+    let subscription = group.subscriptions.get_mut(&TOPIC).unwrap();
+    subscription.adopt_mark(Offset::new(1), TypeHash::default(), ReplayMark::Silent);
+    assert!(handle(&mut state, 0));
+    assert_eq!(state.replays().repeating(0), []);
+    assert!(handle(&mut state, 1));
     assert_eq!(state.replays().repeating(0).len(), 1);
 }
 

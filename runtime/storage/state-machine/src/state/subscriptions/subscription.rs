@@ -129,7 +129,7 @@ impl Subscription {
             return Some(exception);
         }
         match self.marks.mark_of(offset, type_hash, &self.cursor)? {
-            ReplayMark::Unhandled => Some(Exception::NeverDelivered),
+            ReplayMark::Unhandled | ReplayMark::InDoubt => Some(Exception::NeverDelivered),
             ReplayMark::Ignored => Some(Exception::Ignored),
             ReplayMark::Forgotten => Some(Exception::Unknown),
             ReplayMark::Silent => None,
