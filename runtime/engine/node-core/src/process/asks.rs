@@ -2,24 +2,27 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use tidings_core::session::ToLeader;
 use tidings_core::worker_batches::DeliveryResult;
+use tidings_state_machine::Rejection;
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::limits::{RETRY_DELAY_MAX, RETRY_DELAY_MIN};
 use tidings_types::offset::TopicOffset;
+use tidings_types::seam::TurnTime;
 
 use crate::process::NodeProcess;
 
 impl<R> NodeProcess<R> {
     /// Replaces the successes in a message of any member by failures, if the replicated state objects to them. The log
     /// itself drops such sections from the reaction to a dead letter.
-    pub(super) fn check_successes(&self, message: &mut ToLeader) {
+    pub(super) fn check_successes(&self, now: TurnTime, message: &mut ToLeader) {
         match message {
             ToLeader::Report { group, report, .. } => {
                 for outcome in &mut report.outcomes {
                     let event = TopicOffset::new(outcome.topic, outcome.offset);
-                    self.check_success(*group, event, outcome.attempt, &mut outcome.result);
+                    self.check_success(now, *group, event, outcome.attempt, &mut outcome.result);
                 }
             }
             ToLeader::Resume(resume) => {
@@ -27,7 +30,7 @@ impl<R> NodeProcess<R> {
                     for resumed in &mut batch.events {
                         let event = TopicOffset::new(resumed.topic, resumed.offset);
                         if let Some(result) = &mut resumed.result {
-                            self.check_success(batch.group, event, resumed.attempt, result);
+                            self.check_success(now, batch.group, event, resumed.attempt, result);
                         }
                     }
                 }
@@ -38,6 +41,7 @@ impl<R> NodeProcess<R> {
 
     fn check_success(
         &self,
+        now: TurnTime,
         group: GroupId,
         event: TopicOffset,
         attempt: u32,
@@ -48,13 +52,38 @@ impl<R> NodeProcess<R> {
         if let Err(rejection) =
             self.replica.state().asks().check_success(group, event, sections, capacity_bytes)
         {
+            let mut after = back_off(attempt);
+            if matches!(rejection, Rejection::NoSuchGroup { .. } | Rejection::NotSubscribed { .. })
+            {
+                after = after.min(self.remaining_wait_for_receiver(now, group, event, sections));
+                if after.is_zero() {
+                    return; // The log answers these requests with `unavailable`.
+                }
+            }
             let is_temporary = rejection.is_temporary();
             *result = DeliveryResult::Retry {
-                after: back_off(attempt),
+                after,
                 class: if is_temporary { FailureClass::Unavailable } else { FailureClass::Error },
                 message: cut_message(&rejection.to_string()).to_owned(),
             };
         }
+    }
+
+    /// How much longer an event waits for the services that it asks. Each attempt sets a new deadline, so the ask's
+    /// timeout counts from the event's first failure.
+    fn remaining_wait_for_receiver(
+        &self,
+        now: TurnTime,
+        group: GroupId,
+        event: TopicOffset,
+        sections: &[Bytes],
+    ) -> Duration {
+        let state = self.replica.state();
+        let deadline_ms = state.asks().receiver_deadline_ms(sections).unwrap_or_default();
+        let timeout_ms = deadline_ms.saturating_sub(now.wall_ms);
+        let since_ms = state.subscriptions().failing_since_ms(group, event.topic, event.offset);
+        let waited_ms = since_ms.map_or(0, |ms| self.replica.cluster_ms(now).saturating_sub(ms));
+        Duration::from_millis(timeout_ms.saturating_sub(waited_ms))
     }
 }
 

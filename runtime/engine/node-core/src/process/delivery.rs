@@ -188,7 +188,7 @@ impl<R> NodeProcess<R> {
         mut message: ToLeader,
         out: &mut Vec<NodeOutput<R>>,
     ) {
-        self.check_successes(&mut message);
+        self.check_successes(now, &mut message);
         match self.dispatch(now, |it, now| it.member_message(now, member, session, message)) {
             Ok(None) => {}
             Ok(Some(sent)) => self.reply_to_ping(now, member, session, sent),

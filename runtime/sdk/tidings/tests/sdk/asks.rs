@@ -320,14 +320,17 @@ async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ask_of_an_unknown_group_waits_and_the_status_names_that_group() {
+async fn an_ask_of_an_unknown_service_is_reported_and_becomes_unavailable_at_its_timeout() {
     let node = start().await;
-    let request = place(&["tea"], Script::UnknownGroup);
-    let asked = node.publisher().ask("orders", &request, 10.mins()).await;
-    assert!(matches!(asked, Err(AskError::Timeout { .. })), "{asked:?}");
-    assert!(node.published::<Reserve>().await.is_empty());
+    node.publish(place(&["tea"], Script::UnknownGroup)).await;
+    sleep(TIMEOUT - 1.secs()).await;
+    assert!(lines(&node).await.is_empty());
     let problems = format!("{:?}", node.admin().health().status().await.unwrap().problems);
     assert!(problems.contains("the asked service stokc does not exist"), "{problems}");
+
+    sleep(5.secs()).await;
+    assert_eq!(lines(&node).await, [r#"1 on time, others: ["0: Err(Unavailable)"]"#]);
+    assert!(node.published::<Reserve>().await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]

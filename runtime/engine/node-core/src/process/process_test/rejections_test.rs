@@ -14,6 +14,7 @@ use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::limits::RETRY_DELAY_MIN;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::seam::TurnTime;
 
 use super::{Node, TOPIC, WORKER};
 
@@ -50,7 +51,7 @@ fn asking(group: &str) -> DeliveryResult {
     let ask = NewAsk {
         number: 1,
         n_requests: 1,
-        deadline_ms: 1,
+        deadline_ms: 60_000,
         context: b"",
         id: "ask",
         kind: "tidings.answers.t.v1",
@@ -110,7 +111,8 @@ fn messages(result: &DeliveryResult) -> [ToLeader; 2] {
 #[track_caller]
 fn assert_becomes(node: &Node, reported: &DeliveryResult, expected: &DeliveryResult) {
     let mut checked = messages(reported);
-    checked.iter_mut().for_each(|message| node.process.check_successes(message));
+    let now = TurnTime { mono: Duration::ZERO, wall_ms: 0 };
+    checked.iter_mut().for_each(|message| node.process.check_successes(now, message));
     assert_eq!(checked, messages(expected));
 }
 

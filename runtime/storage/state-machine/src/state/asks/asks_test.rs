@@ -577,3 +577,11 @@ fn an_ask_from_a_replayed_event_is_reported() {
     cluster.commit("order", 0, sections("stock", &["a"], &[]));
     assert_eq!(cluster.state.replays().repeating(0).len(), 1);
 }
+
+#[test]
+fn a_request_to_a_missing_service_is_unavailable_and_is_not_stored() {
+    let mut cluster = Cluster::new();
+    cluster.commit("order", 0, sections("stok", &["a"], &[]));
+    assert_eq!((cluster.answer(0), cluster.n_due(0)), (Some(Answer::Unavailable), 1));
+    assert_eq!(cluster.state.topics.end(REQUESTS), Offset::ZERO);
+}

@@ -1,10 +1,11 @@
 //! Makes the asks of a key transaction, and opens their requests.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
+use tidings_types::answer::Answer;
 use tidings_types::ask::AskedRequest;
 use tidings_types::codec;
 use tidings_types::effect::{Accepted, Effect};
@@ -30,6 +31,8 @@ pub(crate) struct TransactionAsks {
     coming: vec::IntoIter<EmittedAsk>,
     /// The latest ask with each number.
     made: BTreeMap<u16, AskId>,
+    /// The requests whose service does not read their topic, by ask and index.
+    unavailable: BTreeSet<(AskId, u32)>,
 }
 
 impl TransactionAsks {
@@ -54,7 +57,7 @@ impl TransactionAsks {
             effects.push(Effect::AskDeferred { group, key_hash: key_hash(key, "") });
             return None;
         }
-        Some(Self { coming: asks.into_iter(), made: BTreeMap::new() })
+        Some(Self { coming: asks.into_iter(), ..Self::default() })
     }
 
     /// Applies the next section of the transaction: an ask here, and any other section with `emit`.
@@ -68,8 +71,23 @@ impl TransactionAsks {
     ) {
         if records.is_ask() {
             let emitted = self.coming.next().expect("each section of an ask was parsed");
-            self.made.insert(emitted.ask.number, state.asks.next_id());
-            return make(state, group, emitted, effects);
+            let id = state.asks.next_id();
+            self.made.insert(emitted.ask.number, id);
+            let n_direct = emitted.direct.len() as u32;
+            make(state, group, emitted, effects);
+            for idx in 0..n_direct {
+                if !has_receiver(state, id, idx) {
+                    state.asks.update(id, |ask| ask.answer(idx, &Answer::Unavailable, effects));
+                    self.unavailable.insert((id, idx));
+                }
+            }
+            return;
+        }
+        // A service that starts later should not act on requests that were given up.
+        if !self.unavailable.is_empty()
+            && records.events().flatten().all(|event| self.is_unavailable(&event))
+        {
+            return;
         }
         let n_before = effects.len();
         emit(state, effects);
@@ -77,6 +95,17 @@ impl TransactionAsks {
             open_appended(state, n_before, |place| self.made.get(&place.number).copied(), effects);
         }
     }
+
+    fn is_unavailable(&self, event: &Event) -> bool {
+        let Some(AskPlace { number, idx }) = place_of(event) else { return false };
+        self.made.get(&number).is_some_and(|&ask| self.unavailable.contains(&(ask, idx)))
+    }
+}
+
+/// Whether the asked group exists and reads the request's topic.
+fn has_receiver(state: &StateMachine, ask: AskId, idx: u32) -> bool {
+    let Some(item) = state.asks.get(ask).and_then(|ask| ask.item(idx)) else { return false };
+    state.groups.get(&item.group).is_some_and(|group| group.subscriptions.contains_key(&item.topic))
 }
 
 /// Records an ask of a stateful group, and writes its context and the copies of its requests.

@@ -4,6 +4,7 @@
 //! failed attempt instead, so that nothing is lost and operators see the reason.
 
 use std::collections::BTreeSet;
+use std::slice;
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -52,6 +53,14 @@ impl Rejection {
 }
 
 impl AskQueries<'_> {
+    /// The wall time at which the last ask without a receiver times out, among a handler's emitted sections.
+    pub fn receiver_deadline_ms(self, sections: &[Bytes]) -> Option<u64> {
+        let sections: Vec<_> = sections.iter().cloned().flat_map(Records::parse).collect();
+        let mut asks = asks_in(&sections)?;
+        asks.retain(|ask| self.check_receivers(slice::from_ref(ask)).is_err());
+        asks.iter().map(|emitted| emitted.ask.deadline_ms).max()
+    }
+
     /// Checks the sections that a handler of a group has emitted for an event. `capacity_bytes` gives the
     /// [capacity of its state](crate::DiskQueries::state_capacity_bytes). Sections without asks and replies are not read.
     ///
@@ -89,7 +98,7 @@ impl AskQueries<'_> {
             return Ok(());
         }
         let totals = found.state.ok_or(Rejection::NotStateful)?;
-        self.check_receivers(&asks_in(&sections).ok_or(Rejection::Malformed)?)?;
+        let asks = asks_in(&sections).ok_or(Rejection::Malformed)?;
         let is_asked = self.state.requests().is_asked(group, event);
         if !self.state.asks.has_capacity(group, is_asked) {
             let quota_bytes = self.state.asks.quota_bytes(group, is_asked);
@@ -99,7 +108,11 @@ impl AskQueries<'_> {
         // group, and an open ask may need the answer of this very handler.
         let open_bytes = if is_asked { 0 } else { self.state.asks.stored_bytes.of(&group) as u64 };
         let is_at_limit = found.state_bytes_max.is_some_and(|it| totals.n_bytes + open_bytes >= it);
-        if is_at_limit || capacity_bytes() == 0 { Err(Rejection::StateFull) } else { Ok(()) }
+        if is_at_limit || capacity_bytes() == 0 {
+            return Err(Rejection::StateFull);
+        }
+        // This comes last, because the leader overrules it at the ask's timeout.
+        self.check_receivers(&asks)
     }
 
     /// Checks that each request of these asks will reach a handler.

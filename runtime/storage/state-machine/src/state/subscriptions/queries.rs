@@ -67,6 +67,12 @@ impl StateMachine {
 }
 
 impl SubscriptionQueries<'_> {
+    /// The cluster time at which an unsettled or redriven event began to fail; `None` if it has not failed.
+    pub fn failing_since_ms(self, group: GroupId, topic: TopicId, offset: Offset) -> Option<u64> {
+        let failures = self.state.groups.get(&group)?.failed(topic, offset)?.failures;
+        (failures.attempts > 0).then_some(failures.since_ms)
+    }
+
     /// The ack floors of a group.
     pub fn floors_of(self, group: GroupId) -> BTreeMap<TopicId, Offset> {
         let subscriptions =
