@@ -79,18 +79,13 @@ impl Service for Ledger {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let once = || Retry::exponential(1.millis()..=1.millis()).attempts(1);
-        plan.on(Self::entry.retry(once()).timeout(10.mins()))
+        plan.database(|ledger| &ledger.0)
+            .on(Self::entry.retry(once()).timeout(10.mins()))
             .on(Self::hurried.retry(once()).timeout(1.secs()))
             .on(Self::deferred.retry(once()).timeout(10.mins()))
             .on(Self::cleared.retry(once()).timeout(10.mins()))
             .on_dead_letter(Self::given_up)
             .on_dead_letter(Self::hurried_given_up)
-    }
-}
-
-impl Transactional for Ledger {
-    fn database(&self) -> &Postgres {
-        &self.0
     }
 }
 

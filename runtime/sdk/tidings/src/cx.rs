@@ -240,7 +240,7 @@ impl DerefMut for StateCx {
     }
 }
 
-/// Context of a handler or a reaction of a [`Transactional`](crate::postgres::Transactional) service: a [`Cx`] that
+/// Context of a handler or a reaction in a service with a [database](crate::plan::Plan::database): a [`Cx`] that
 /// also has the transaction of the call.
 #[cfg(feature = "postgres")]
 #[derive(Debug)]

@@ -19,7 +19,7 @@ use crate::failure::{FinalError, Handled};
 use crate::given_cx::PartOf;
 use crate::handler::{Handler, Reaction, StatefulHandler};
 #[cfg(feature = "postgres")]
-use crate::postgres::{Postgres, Transactional};
+use crate::postgres::Postgres;
 use crate::received::Received;
 use crate::returned::{Encoder, LazyReply, no_reply};
 use crate::state::{Stateful, format_of};
@@ -57,7 +57,7 @@ pub(crate) type ErasedReaction = Box<dyn Fn(Arc<FinalError>) -> ErasedStateless 
 
 /// Finds the database in a service.
 #[cfg(feature = "postgres")]
-pub(crate) type FindDatabase = fn(&AnyValue) -> &Postgres;
+pub(crate) type FindDatabase = Box<dyn Fn(&AnyValue) -> &Postgres + Send + Sync>;
 
 /// A handler of any kind.
 pub(crate) enum ErasedHandler {
@@ -128,17 +128,17 @@ pub(crate) struct ErasedBatch {
     note = "for timers, write `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`, and implement `Stateful`",
     note = "a reaction to a dead letter never has state; let it emit an event that the service handles"
 )]
-pub trait EventCx<S>: Sized + Send + 'static {
-    /// Present if the context has a transaction.
+pub trait EventCx: Sized + Send + 'static {
+    /// Whether the context has a transaction.
     #[cfg(feature = "postgres")]
-    const DATABASE: Option<FindDatabase> = None;
+    const NEEDS_DATABASE: bool = false;
 
     fn erase(decode: Decoder<StatelessCall<Self>>) -> ErasedStateless;
 
     fn as_cx(&mut self) -> &mut Cx;
 }
 
-impl<S> EventCx<S> for Cx {
+impl EventCx for Cx {
     fn erase(decode: Decoder<StatelessCall<Self>>) -> ErasedStateless {
         ErasedStateless::Plain(decode)
     }
@@ -149,10 +149,8 @@ impl<S> EventCx<S> for Cx {
 }
 
 #[cfg(feature = "postgres")]
-impl<S: Transactional> EventCx<S> for DbCx {
-    const DATABASE: Option<FindDatabase> = Some(|service| {
-        service.downcast_ref::<S>().expect("a `Plan<S>` only runs on an `S`").database()
-    });
+impl EventCx for DbCx {
+    const NEEDS_DATABASE: bool = true;
 
     fn erase(decode: Decoder<StatelessCall<Self>>) -> ErasedStateless {
         ErasedStateless::Transactional(decode)
@@ -163,7 +161,7 @@ impl<S: Transactional> EventCx<S> for DbCx {
     }
 }
 
-pub(crate) fn erase_stateless<S: 'static, E: Received, C: EventCx<S>, R: 'static>(
+pub(crate) fn erase_stateless<S: 'static, E: Received, C: EventCx, R: 'static>(
     handler: impl for<'a> Handler<'a, S, E, C, Reply = R>,
     encode: Encoder<R>,
 ) -> ErasedHandler {
@@ -214,7 +212,7 @@ pub(crate) fn erase_batch<S: 'static, E: Received, C: PartOf<BatchCx>, V: 'stati
     })
 }
 
-pub(crate) fn erase_reaction<S: 'static, E: Received, C: EventCx<S>>(
+pub(crate) fn erase_reaction<S: 'static, E: Received, C: EventCx>(
     reaction: impl for<'a> Reaction<'a, S, E, C>,
 ) -> ErasedReaction {
     Box::new(move |error| {

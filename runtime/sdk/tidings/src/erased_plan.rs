@@ -42,6 +42,8 @@ pub(crate) struct ErasedPlan {
     pub(crate) tasks: Vec<TaskSpec>,
     pub(crate) strategy: Strategy,
     pub(crate) escalate_after: Option<Duration>,
+    #[cfg(feature = "postgres")]
+    pub(crate) database: Option<FindDatabase>,
 }
 
 /// How the plan handles an event type.
@@ -78,6 +80,8 @@ impl ErasedPlan {
             tasks: Vec::new(),
             strategy: Strategy::OneForOne,
             escalate_after: None,
+            #[cfg(feature = "postgres")]
+            database: None,
         }
     }
 
@@ -85,11 +89,11 @@ impl ErasedPlan {
         self.handlers.iter().any(PlannedHandler::is_stateful)
     }
 
-    /// The way to the service's database, if a handler or a reaction takes a transaction.
+    /// Whether a handler or a reaction takes a transaction.
     #[cfg(feature = "postgres")]
-    pub(crate) fn database(&self) -> Option<FindDatabase> {
-        let of_handlers = self.handlers.iter().map(|planned| planned.database);
-        of_handlers.chain(self.reactions.iter().map(|planned| planned.database)).flatten().next()
+    pub(crate) fn needs_database(&self) -> bool {
+        self.handlers.iter().any(|planned| planned.needs_database)
+            || self.reactions.iter().any(|planned| planned.needs_database)
     }
 
     /// The topic and the wire name of each type that has a handler.

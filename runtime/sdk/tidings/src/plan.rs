@@ -19,6 +19,8 @@ use crate::failure::Handled;
 use crate::handler::{Hook, Method, Reaction};
 use crate::limit::Limit;
 use crate::planned_handler::{Plannable, PlannedReaction};
+#[cfg(feature = "postgres")]
+use crate::postgres::Postgres;
 use crate::received::{Received, Scheduled, Unscheduled};
 
 pub use tidings_actors::service::OnMaxAttempts;
@@ -50,6 +52,49 @@ impl<S: 'static> Plan<S> {
     #[must_use]
     pub const fn workers(mut self, n_workers: usize) -> Self {
         self.erased.workers = n_workers;
+        self
+    }
+
+    /// Gives the service an inbox: each handler and each reaction runs in a transaction. Their changes, their
+    /// emitted events and their replies take effect once, however often an event is delivered.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "orders", type = "order.paid.v1", key = id)]
+    /// # struct OrderPaid { id: i64 }
+    /// struct Catalog { db: Postgres }
+    ///
+    /// impl Service for Catalog {
+    ///     const NAME: &'static str = "catalog";
+    ///
+    ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
+    ///         plan.database(|catalog| &catalog.db).on(Self::paid)
+    ///     }
+    /// }
+    ///
+    /// impl Catalog {
+    ///     async fn paid(&mut self, order: OrderPaid, cx: &mut DbCx) -> Handled {
+    ///         cx.db().execute("insert into sales values ($1)", &[&order.id]).await?;
+    ///         Ok(())
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// Each worker calls `find` once, when it starts. Handlers reach their transaction through a [`DbCx`](crate::cx::DbCx).
+    /// Those that take a plain `Cx` run in a transaction too, so that all emitted events leave in order.
+    ///
+    /// The database needs the tables of `tidings bridge outbox-sql`, and a relay if a handler emits. While it lacks them or is
+    /// down, events wait without using attempts, and `tidings status` names the cause. After a serialization failure or a
+    /// deadlock, the handler runs again at once, up to four times.
+    ///
+    /// Keyed state, batches and broadcasts are a [`PlanError::BesideDatabase`](crate::service::PlanError::BesideDatabase).
+    #[cfg(feature = "postgres")]
+    #[must_use]
+    pub fn database(mut self, find: fn(&S) -> &Postgres) -> Self {
+        self.erased.database = Some(Box::new(move |service| {
+            find(service.downcast_ref().expect("a `Plan<S>` only runs on an `S`"))
+        }));
         self
     }
 
@@ -102,7 +147,7 @@ impl<S: 'static> Plan<S> {
     ///   `Previous`, converted with `From`.
     /// - **State.** In a [`Stateful`](crate::state::Stateful) service, each handler also takes the state of its
     ///   event's key. Its timers are in [`StateCx`](crate::cx::StateCx).
-    /// - **Database.** In a `Transactional` service, a handler gets its transaction from a `DbCx`.
+    /// - **Database.** If the plan has a `database`, a handler gets its transaction from a `DbCx`.
     /// - **Panics and timeouts** are a failed attempt. The worker then restarts with a new service
     ///   value, because the old value may be half-changed.
     /// - **Logs.** Every `tracing` line of the handler carries group, event id, key and attempt. That
@@ -226,7 +271,7 @@ impl<S: 'static> Plan<S> {
     /// A type without a handler is a
     /// [`PlanError::ReactionWithoutHandler`](crate::service::PlanError::ReactionWithoutHandler).
     #[must_use]
-    pub fn on_dead_letter<E: Received, C: EventCx<S>>(
+    pub fn on_dead_letter<E: Received, C: EventCx>(
         mut self,
         reaction: impl for<'a> Reaction<'a, S, E, C>,
     ) -> Self {

@@ -11,8 +11,6 @@ use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
 use crate::batch::{Batch, BatchCx};
 use crate::cx::StateCx;
-#[cfg(feature = "postgres")]
-use crate::erased::FindDatabase;
 use crate::erased::{
     ErasedHandler, ErasedReaction, ErasedSingle, EventCx, erase_batch, erase_reaction,
     erase_stateful, erase_stateless,
@@ -35,9 +33,9 @@ pub struct PlannedHandler {
     pub(crate) handler: ErasedHandler,
     /// Whether publishers may cancel its events.
     pub(crate) is_cancellable: bool,
-    /// Present if the handler takes a transaction.
+    /// Whether the handler takes a transaction.
     #[cfg(feature = "postgres")]
-    pub(crate) database: Option<FindDatabase>,
+    pub(crate) needs_database: bool,
     /// The name and the timing of the schedule whose ticks it gets.
     pub(crate) schedule: Option<(&'static str, Timing)>,
     /// The option `zone`, until it becomes a part of the schedule.
@@ -60,7 +58,7 @@ impl PlannedHandler {
             handler,
             is_cancellable: false,
             #[cfg(feature = "postgres")]
-            database: None,
+            needs_database: false,
             schedule: None,
             zone: None,
             priority: Priority::Normal,
@@ -141,20 +139,20 @@ impl PlannedHandler {
 pub(crate) struct PlannedReaction {
     pub(crate) kind: &'static str,
     pub(crate) bind: ErasedReaction,
-    /// Present if the reaction takes a transaction.
+    /// Whether the reaction takes a transaction.
     #[cfg(feature = "postgres")]
-    pub(crate) database: Option<FindDatabase>,
+    pub(crate) needs_database: bool,
 }
 
 impl PlannedReaction {
-    pub(crate) fn of<S: 'static, E: Received, C: EventCx<S>>(
+    pub(crate) fn of<S: 'static, E: Received, C: EventCx>(
         reaction: impl for<'a> Reaction<'a, S, E, C>,
     ) -> Self {
         Self {
             kind: E::event_type().name,
             bind: erase_reaction(reaction),
             #[cfg(feature = "postgres")]
-            database: C::DATABASE,
+            needs_database: C::NEEDS_DATABASE,
         }
     }
 }
@@ -227,7 +225,7 @@ pub trait Input<S, C, R, M>: Sized {
     fn planned(handler: impl for<'a> Handler<'a, S, Self, C, Reply = R>) -> PlannedHandler;
 }
 
-impl<S: 'static, E: Received<Kind: NeedsNoState>, C: EventCx<S>, R, M> Input<S, C, R, M> for E
+impl<S: 'static, E: Received<Kind: NeedsNoState>, C: EventCx, R, M> Input<S, C, R, M> for E
 where
     M: Role<E::Reply>,
     R: ReplyOf<M::Owed>,
@@ -237,7 +235,7 @@ where
     fn planned(handler: impl for<'a> Handler<'a, S, E, C, Reply = R>) -> PlannedHandler {
         PlannedHandler {
             #[cfg(feature = "postgres")]
-            database: C::DATABASE,
+            needs_database: C::NEEDS_DATABASE,
             ..PlannedHandler::new(
                 E::versions(),
                 erase_stateless(handler, encoder::<E, M::Owed, R>()),

@@ -23,7 +23,7 @@ pub use crate::node::Node;
 pub use crate::plan::OnMaxAttempts::{self, DeadLetter, PauseKey};
 pub use crate::plan::{Plan, Priority, Restart, Strategy};
 #[cfg(feature = "postgres")]
-pub use crate::postgres::{Postgres, Transactional};
+pub use crate::postgres::Postgres;
 #[cfg(feature = "projection")]
 pub use crate::projection::Projection;
 pub use crate::publish::{

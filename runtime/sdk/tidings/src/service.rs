@@ -266,6 +266,14 @@ pub enum PlanError {
         /// The event type of that handler.
         event_type: &'static str,
     },
+    /// A handler or a reaction takes a `DbCx`, but the plan names no database.
+    #[error(
+        "service {service}: a method takes a `DbCx`, but the plan has no database; add `.database(|service| &service.db)`"
+    )]
+    NoDatabase {
+        /// Name of the service.
+        service: &'static str,
+    },
     /// The service has a database, and something that does not fit one transaction for each event.
     #[error("service {service}: a service with a database cannot have {conflict}")]
     BesideDatabase {
@@ -430,6 +438,9 @@ fn check_state(plan: &ErasedPlan) -> Result<(), PlanError> {
 
 #[cfg(feature = "postgres")]
 fn check_database(plan: &ErasedPlan) -> Result<(), PlanError> {
+    if plan.needs_database() && plan.database.is_none() {
+        return Err(PlanError::NoDatabase { service: plan.name });
+    }
     let conflicts = [
         (plan.is_stateful(), "keyed state, because the two cannot commit together"),
         (plan.is_broadcast, "a broadcast, because each process would repeat the change"),
@@ -438,7 +449,7 @@ fn check_database(plan: &ErasedPlan) -> Result<(), PlanError> {
             "a batch handler, because each event has its own transaction",
         ),
     ];
-    match conflicts.into_iter().find(|&(is_planned, _)| is_planned && plan.database().is_some()) {
+    match conflicts.into_iter().find(|&(is_planned, _)| is_planned && plan.database.is_some()) {
         Some((_, conflict)) => Err(PlanError::BesideDatabase { service: plan.name, conflict }),
         None => Ok(()),
     }

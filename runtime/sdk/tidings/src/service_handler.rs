@@ -50,7 +50,9 @@ pub(crate) fn new_handler(
                 WorkerContext::new(context, plan.hooks.first().cloned(), handles_timers);
             #[cfg(feature = "postgres")]
             let worker_context = worker_context.with_database(
-                plan.database().map(|find| find(&*service).for_service(plan.name, plan.workers)),
+                plan.database
+                    .as_ref()
+                    .map(|find| find(&*service).for_service(plan.name, plan.workers)),
             );
             Ok(Box::new(ServiceHandler { service, stop, plan, worker_context }) as Box<dyn Handler>)
         })

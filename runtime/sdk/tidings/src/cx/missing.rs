@@ -34,7 +34,7 @@ pub trait HasMaps {}
 #[diagnostic::on_unimplemented(
     message = "a plain `Cx` has no database",
     label = "this needs `cx: &mut DbCx`",
-    note = "take `cx: &mut DbCx`, and implement `Transactional`; both need the feature `postgres` of tidings"
+    note = "take `cx: &mut DbCx`, and call `plan.database`; both need the feature `postgres` of tidings"
 )]
 pub trait HasDatabase {}
 

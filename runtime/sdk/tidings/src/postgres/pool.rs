@@ -15,7 +15,7 @@ const SPARE_CONNECTIONS: usize = 8;
 /// How long `Pool::get` waits for a free connection.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The PostgreSQL database of a service: see [`Transactional`](super::Transactional).
+/// The PostgreSQL database of a service: see [`Plan::database`](crate::plan::Plan::database).
 ///
 /// Create it once, and give each worker a clone. All clones share one pool. `Postgres::from` takes a pool of your own.
 #[derive(Clone, Debug)]

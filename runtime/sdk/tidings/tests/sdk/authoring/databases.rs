@@ -53,7 +53,11 @@ impl<const CASE: u8> Service for Planned<CASE> {
     const NAME: &'static str = "planned";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        let plan = plan.on_dead_letter(Self::given_up);
+        if CASE == 3 {
+            return plan.on(Self::batch).on_dead_letter(Self::given_up);
+        }
+        // No method takes a `DbCx`, and the database still counts.
+        let plan = plan.database(|service| &service.0);
         match CASE {
             0 => plan.on(Self::with_state),
             1 => plan.on(Self::batch),
@@ -64,12 +68,6 @@ impl<const CASE: u8> Service for Planned<CASE> {
 
 impl<const CASE: u8> Stateful for Planned<CASE> {
     type State = u8;
-}
-
-impl<const CASE: u8> Transactional for Planned<CASE> {
-    fn database(&self) -> &Postgres {
-        &self.0
-    }
 }
 
 impl<const CASE: u8> Planned<CASE> {
@@ -107,4 +105,10 @@ fn batches_are_refused_beside_a_database() {
 #[should_panic(expected = "with a database cannot have a broadcast")]
 fn a_broadcast_is_refused_beside_a_database() {
     Planned::<2>::check();
+}
+
+#[test]
+#[should_panic(expected = "takes a `DbCx`, but the plan has no database")]
+fn a_transaction_without_a_database_is_refused() {
+    Planned::<3>::check();
 }

@@ -79,7 +79,7 @@ fn errors(library: &Path, source: &str) -> String {
 
 /// A service `Shop` with one method, whose name is `run`.
 struct Case {
-    /// The implementations of `Stateful` and `Transactional`.
+    /// The implementation of `Stateful`, if any.
     traits: &'static str,
     /// The arguments after `&mut self`.
     arguments: &'static str,
@@ -92,8 +92,6 @@ struct Case {
 const PLAIN: Case =
     Case { traits: "", arguments: "_: Placed, cx: &mut Cx", body: "", plan: "plan.on(Shop::run)" };
 const STATEFUL: &str = "impl Stateful for Shop { type State = u8; }";
-const TRANSACTIONAL: &str =
-    "impl Transactional for Shop { fn database(&self) -> &Postgres { todo!() } }";
 
 impl Case {
     fn source(&self) -> String {
@@ -138,7 +136,7 @@ fn a_helper_takes_the_context_of_any_handler_of_single_events() {
     Case { body, ..PLAIN }.compiles();
     Case { traits: STATEFUL, arguments: "_: &mut u8, _: Timer, cx: &mut StateCx", body, ..PLAIN }
         .compiles();
-    Case { traits: TRANSACTIONAL, arguments: "_: Placed, cx: &mut DbCx", body, ..PLAIN }.compiles();
+    Case { arguments: "_: Placed, cx: &mut DbCx", body, ..PLAIN }.compiles();
 }
 
 #[test]
@@ -182,8 +180,7 @@ fn a_handler_returns_the_reply_of_its_request() {
     assert_fails(&PLAIN.returning("u8", "1"), &["reply = Type"]);
     Case { plan: "plan.on(Shop::run.timeout(1.secs()).without_reply())", ..cancel }.compiles();
 
-    let in_database =
-        Case { traits: TRANSACTIONAL, arguments: "_: Cancel, cx: &mut DbCx", ..PLAIN };
+    let in_database = Case { arguments: "_: Cancel, cx: &mut DbCx", ..PLAIN };
     assert_eq!(errors(&LIBRARY, &in_database.returning("Ticket<bool>", "cx.ticket(1.secs())")), "");
     Case { arguments: "_: Batch<Cancel>, _: &mut BatchCx", ..PLAIN }
         .fails_with(&["the reply to each event is `bool`", "return `Handled<Vec<bool>>`"]);
@@ -237,9 +234,8 @@ fn timers_and_state_need_a_handler_with_state() {
 fn a_transaction_needs_a_database() {
     let body = r#"cx.db().batch_execute("select 1").await?;"#;
     let arguments = "_: Placed, cx: &mut DbCx";
-    Case { traits: TRANSACTIONAL, arguments, body, ..PLAIN }.compiles();
+    Case { arguments, body, ..PLAIN }.compiles();
     Case { body, ..PLAIN }.fails_with(&["has no database", "this needs `cx: &mut DbCx`"]);
-    Case { arguments, ..PLAIN }.fails_with(&["add `impl Transactional for Shop"]);
     Case { traits: STATEFUL, arguments: "_: &mut u8, _: Placed, _: &mut DbCx", ..PLAIN }
         .fails_with(&["cannot take", "a handler with state takes `&mut StateCx`"]);
 }
