@@ -169,6 +169,15 @@ impl BatchCx {
         self.item_outcome(idx).failure = Some(failure.into());
     }
 
+    /// Runs blocking code, and keeps the batch open until it returns. See [`Cx::blocking`](crate::cx::Cx::blocking).
+    pub fn blocking<F, T>(&self, call: F) -> impl Future<Output = T> + Send + use<F, T>
+    where
+        F: FnOnce() -> T + Send + 'static,
+        T: Send + 'static,
+    {
+        self.context.blocking_calls.clone().run(call)
+    }
+
     /// Tells operators that `done` of `total` units of this call's work are done. They see it at each event of the
     /// batch. See [`Cx::progress`](crate::cx::Cx::progress).
     pub fn progress(&self, done: u64, total: u64) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use tidings_actors::delivery::blocking_calls::BlockingCalls;
 use tidings_actors::delivery::progress::ProgressSink;
 use tidings_actors::service;
 use tidings_actors::service::child_actor::ActorSlot;
@@ -30,6 +31,7 @@ pub struct ServiceContext {
     probes: Probes,
     pub(crate) actors: Arc<[Arc<ActorSlot>]>,
     pub(crate) progress: ProgressSink,
+    pub(crate) blocking_calls: BlockingCalls,
     /// The headers that the plan passes on to emitted events.
     propagated: Arc<[&'static str]>,
     /// For each type of requests whose answers have a handler, the place of that handler in the plan.
@@ -56,6 +58,7 @@ impl ServiceContext {
             probes,
             actors: Arc::clone(&context.actors),
             progress: context.progress.clone(),
+            blocking_calls: context.blocking_calls.clone(),
             propagated: Arc::default(),
             answer_handlers: Arc::default(),
         }

@@ -132,6 +132,30 @@ impl Cx {
         self.context.publisher().wall_ms().saturating_add(millis(delay))
     }
 
+    /// Runs blocking code on tokio's blocking pool, and returns its result.
+    ///
+    /// Prefer it to `spawn_blocking`. A thread cannot be cancelled, so if the handler times out, is cancelled or drops
+    /// this future, the event stays open until `call` returns. Neither its retry nor its key's next event overlaps the
+    /// call. The key continues anyway ten minutes after the timeout or cancellation, or if the handler panics.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # async fn example(cx: &mut Cx) -> Handled {
+    /// cx.blocking(|| std::fs::copy("report.pdf", "archive/report.pdf")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Panics
+    /// If `call` panics.
+    pub fn blocking<F, T>(&self, call: F) -> impl Future<Output = T> + Send + use<F, T>
+    where
+        F: FnOnce() -> T + Send + 'static,
+        T: Send + 'static,
+    {
+        self.context.blocking_calls.clone().run(call)
+    }
+
     /// The service's [child actor](crate::actor) of this type, which [`Plan::actor`](crate::plan::Plan::actor) added.
     pub fn actor<A: ractor::Actor>(&self) -> ChildActor<A> {
         ChildActor::for_attempt(&self.context.actors, self.attempt())

@@ -90,8 +90,8 @@ pub trait HandlerExt<A>: Sized {
     }
 
     /// Timeout of each call of the handler. Default: 30 s. When it expires, the call is
-    /// cancelled at an await point and the attempt has failed. Work that the handler has spawned, also
-    /// with `spawn_blocking`, goes on, and the retry can run beside it.
+    /// cancelled at an await point and the attempt has failed. The retry waits for calls in
+    /// [`cx.blocking`](crate::cx::Cx::blocking), but can overlap tasks that the handler spawned itself.
     fn timeout(self, timeout: Duration) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::Timeout(timeout) }
     }

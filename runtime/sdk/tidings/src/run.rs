@@ -123,6 +123,7 @@ pub(crate) async fn handle_batch(
             Ok(None) => Ok(()),
             Err(failure) => Err(failure),
         };
+        worker_context.context.blocking_calls.finished().await;
         handled_results = batch_results(worker_context, events, cx.item_outcomes, handled).await;
     }
     let mut handled_results = handled_results.into_iter();

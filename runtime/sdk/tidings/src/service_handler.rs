@@ -84,6 +84,7 @@ impl ServiceHandler {
         while let Some(mut delivery) = next {
             if let Some(error) = delivery.given_up.take() {
                 let result = Box::pin(self.react(events, delivery, error)).await;
+                self.worker_context.context.blocking_calls.finished().await;
                 next = events.finish(result);
                 continue;
             }
@@ -152,6 +153,7 @@ async fn run_same_type(
             }
             ErasedSingle::Expiry => run_stateful::expire(events, &delivery),
         };
+        worker_context.context.blocking_calls.finished().await;
         delivery = events.finish(result)?;
         let is_same_type =
             is_newest_version && delivery.topic == topic && delivery.event.is_kind(kind);

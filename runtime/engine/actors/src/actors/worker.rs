@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use crate::delivery::blocking_calls::BlockingCalls;
 use crate::delivery::handler_panic;
 use crate::delivery::progress::ProgressSink;
 use crate::delivery::worker_inbox::{InboxReady, WorkerInbox};
@@ -41,14 +42,18 @@ pub(crate) struct State {
     /// The handler; `None` until it is constructed. The worker gets no events before that.
     handler: Option<Box<dyn Handler>>,
     events: WorkerEvents,
+    blocking_calls: BlockingCalls,
 }
 
 impl WorkerActor {
     /// Constructs a handler; `None` if the worker has to stop first.
-    async fn construct(&self) -> Result<Option<Box<dyn Handler>>, ActorProcessingErr> {
+    async fn construct(
+        &self,
+        blocking_calls: BlockingCalls,
+    ) -> Result<Option<Box<dyn Handler>>, ActorProcessingErr> {
         let progress =
             ProgressSink::new(Arc::clone(&self.parts.inbox), Arc::clone(&self.parts.clock));
-        let env = ServiceEnv { progress, ..self.context.clone() };
+        let env = ServiceEnv { progress, blocking_calls, ..self.context.clone() };
         let constructed = tokio::select! {
             biased;
             constructed = timeout(WORKER_START_TIMEOUT, (self.new_handler)(&env)) => constructed,
@@ -69,7 +74,11 @@ impl Actor for WorkerActor {
         (): (),
     ) -> Result<State, ActorProcessingErr> {
         handler_panic::install_hook();
-        Ok(State { handler: None, events: WorkerEvents::new(self.parts.clone()) })
+        Ok(State {
+            handler: None,
+            events: WorkerEvents::new(self.parts.clone()),
+            blocking_calls: BlockingCalls::default(),
+        })
     }
 
     // The supervisor waits for `pre_start`, but not for this. So all workers start at the same time.
@@ -78,7 +87,9 @@ impl Actor for WorkerActor {
         myself: ActorRef<InboxReady>,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        let Some(handler) = self.construct().await? else { return Ok(()) };
+        let Some(handler) = self.construct(state.blocking_calls.clone()).await? else {
+            return Ok(());
+        };
         state.handler = Some(handler);
         let WorkerParts { slot, worker, inbox, .. } = &self.parts;
         (self.on_up)(myself.get_id());
@@ -114,7 +125,7 @@ impl Actor for WorkerActor {
         InboxReady: InboxReady,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        let State { handler: Some(handler), events } = state else { return Ok(()) };
+        let State { handler: Some(handler), events, blocking_calls } = state else { return Ok(()) };
         events.begin_batch();
         let cleared = self.parts.slot.clear_on_drop();
         tokio::select! {
@@ -124,15 +135,18 @@ impl Actor for WorkerActor {
             () = self.parts.inbox.interruption() => {}
             timeout = deadline(&self.parts) => {
                 self.parts.inbox.time_out();
+                blocking_calls.drain(self.context.group.as_str()).await;
                 return Err(timeout.into());
             }
         }
+        blocking_calls.drain(self.context.group.as_str()).await;
         drop(cleared);
         info!(service = %self.context.group, "handler interrupted, because its event is cancelled or given back");
         events.finish_interrupted();
         // The handler may be half-changed, as after a timeout. It goes first, because it may hold what its successor needs.
         state.handler = None;
-        state.handler = self.construct().await?;
+        state.blocking_calls = BlockingCalls::default();
+        state.handler = self.construct(state.blocking_calls.clone()).await?;
         Ok(())
     }
 }

@@ -25,6 +25,7 @@ use crate::actors::supervisor::context::SupervisorContext;
 use crate::actors::supervisor::{self, SupervisorActor};
 use crate::catalog::Catalog;
 use crate::cluster::Cluster;
+use crate::delivery::blocking_calls::BlockingCalls;
 use crate::delivery::progress::ProgressSink;
 use crate::delivery::running_file::RunningFile;
 use crate::messages::address::Address;
@@ -213,6 +214,7 @@ async fn supervise(
     let env = ServiceEnv {
         actors: slots.map(Arc::new).collect(),
         progress: ProgressSink::default(),
+        blocking_calls: BlockingCalls::default(),
         group: spec.group_on(profile.owner),
         node: process.id(),
         data_dir: profile.data_dir.join("services"),

@@ -92,7 +92,7 @@ impl BlockedHandlerMonitor {
                     child = worker,
                     event_id = running.as_ref().map(|running| running.delivery.event.id()),
                     blocked_s = duration.as_secs(),
-                    "handler blocks its thread: use async calls or tokio::task::spawn_blocking"
+                    "handler blocks its thread: use async calls or cx.blocking"
                 );
                 let label = ServiceLabel { service: group.to_string() };
                 process.metrics().handlers_blocked.get_or_create(&label).inc();

@@ -17,6 +17,7 @@ use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::schema::RegisteredSchema;
 
 use crate::cluster::BoxFuture;
+use crate::delivery::blocking_calls::BlockingCalls;
 use crate::delivery::progress::ProgressSink;
 use crate::process::ProcessHandle;
 use crate::publish::RawPublisher;
@@ -90,6 +91,8 @@ pub struct ServiceEnv {
     pub handle: ProcessHandle,
     /// Takes the progress of the handlers of a worker. A task has none.
     pub progress: ProgressSink,
+    /// Each worker has its own.
+    pub blocking_calls: BlockingCalls,
     /// One slot for each of [`ServiceSpec::actors`].
     pub actors: Arc<[Arc<ActorSlot>]>,
 }

@@ -1,5 +1,6 @@
 //! The parts of the author's API that surround a handler: headers, logs, hooks, start and stop.
 
+mod blocking;
 mod databases;
 mod headers;
 mod hooks;
