@@ -15,7 +15,8 @@ from support import Add, Job, Rehearsal
 import tidings
 from tidings import Cx, Map, Service
 from tidings._json_schema import schema_of
-from tidings._wire import Entry, EntryPage, EntryQuery
+from tidings._row import MapDraft, Row
+from tidings._wire import Entry, EntryPage, EntryQuery, StoredState
 from tidings.event import encode
 from tidings.failure import Unstorable
 from tidings.testing import StartNode, TestCx
@@ -257,3 +258,22 @@ async def test_entries_commit_with_the_state_and_both_clients_read_them(
             assert (orders.len(), orders.get(4), orders.get(5)) == (10, Order(cents=4), None)
 
     await asyncio.to_thread(read_blocking)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_draining_a_map_fetches_each_entry_at_most_twice(reverse: bool) -> None:
+    names = sorted(map(str, range(100, 200)), reverse=reverse)
+    fetched: list[Entry] = []
+
+    async def fetch(query: EntryQuery) -> EntryPage:
+        found = [name for name in names if (query.start or "") <= name < (query.to or "z")]
+        entries = [Entry(name, 1, Raw(b"0")) for name in found[: query.limit]]
+        fetched.extend(entries)
+        return EntryPage(entries=entries, more=len(found) > len(entries), count=len(names))
+
+    row, draft = Row("key", StoredState(version=1, maps={"open": len(names)})), MapDraft()
+    first = EntryQuery(limit=1, reverse=reverse)
+    while entries := await row.entries("open", draft, False, fetch).range(first):
+        draft.writes[entries[0].name] = None
+    assert list(draft.writes) == names
+    assert len(fetched) <= 200

@@ -34,6 +34,12 @@ export interface Overlay {
 
 /** Each method takes the overlay before it waits, so that it sees the writes that came before its call. */
 export abstract class Entries<Name, Value> implements MapReader<Name, Value> {
+  /**
+   * For each range, the last name that a read can skip, because writes hide all stored entries up to it. Draining a
+   * map then never fetches them again.
+   */
+  readonly #skips = new Map<string, string>();
+
   constructor(protected readonly type: MapType<Name, Value>) {}
 
   protected abstract overlay(): Overlay;
@@ -67,21 +73,36 @@ export abstract class Entries<Name, Value> implements MapReader<Name, Value> {
     const limit = limitOf(range);
     const bounds = this.type.boundsOf(range);
     const { layers, nStored } = this.overlay();
-    const written = merge(layers, bounds);
+    const written = merge(layers);
+    const inserted = present(written).filter(({ name }) => isWithin(name, bounds));
     const stored: StoredEntry[] = [];
+    const continueAfter = (name: string) => {
+      if (reverse) bounds.to = name;
+      else bounds.from = successor(name);
+    };
+    const rangeId = JSON.stringify([bounds, reverse]);
+    const skip = this.#skips.get(rangeId);
+    if (skip !== undefined) continueAfter(skip);
+    // Each written name may hide a stored entry. After a skip, usually only the previous read's entries are hidden.
+    let nHidden =
+      skip === undefined
+        ? [...written.keys()].filter((name) => isWithin(name, bounds)).length
+        : limit;
     let hasMore = nStored !== 0 && !isEmpty(bounds);
     while (hasMore && stored.length < limit) {
-      // Each written name may hide a stored entry.
-      const pageLimit = Math.min(limit - stored.length + written.size, PAGE_ITEMS_MAX);
+      const pageLimit = Math.min(limit - stored.length + nHidden, PAGE_ITEMS_MAX);
       const { entries, more } = await this.read({ ...bounds, reverse, limit: pageLimit });
-      stored.push(...entries.filter(({ name }) => !written.has(name)));
+      for (const entry of entries) {
+        if (!written.has(entry.name)) stored.push(entry);
+        else if (stored.length === 0) this.#skips.set(rangeId, entry.name);
+      }
       const last = entries.at(-1);
       if (!last) break;
-      if (reverse) bounds.to = last.name;
-      else bounds.from = successor(last.name);
+      continueAfter(last.name);
+      nHidden *= 2;
       hasMore = more && !isEmpty(bounds);
     }
-    return [...stored, ...present(written)]
+    return [...stored, ...inserted]
       .sort((left, right) => compareUtf8(left.name, right.name) * (reverse ? -1 : 1))
       .slice(0, limit)
       .map((entry) => this.decode(entry));
@@ -89,7 +110,7 @@ export abstract class Entries<Name, Value> implements MapReader<Name, Value> {
 
   async size(): Promise<number> {
     const { layers, nStored } = this.overlay();
-    const written = merge(layers, { from: "", to: undefined });
+    const written = merge(layers);
     if (written.size === 0) return nStored ?? (await this.read({ limit: 1 })).count;
     const nSet = present(written).length;
     if (nStored === 0) return nSet;
@@ -124,11 +145,15 @@ export function isEmpty({ from, to }: Bounds): boolean {
   return to !== undefined && compareUtf8(from, to) >= 0;
 }
 
-/** The latest write of each name within some bounds. */
-function merge(layers: readonly Layer[], { from, to }: Bounds): Layer {
-  const isWithin = (name: string) =>
-    compareUtf8(name, from) >= 0 && (to === undefined || compareUtf8(name, to) < 0);
-  return new Map(layers.flatMap((layer) => [...layer].filter(([name]) => isWithin(name))));
+function isWithin(name: string, { from, to }: Bounds): boolean {
+  return compareUtf8(name, from) >= 0 && (to === undefined || compareUtf8(name, to) < 0);
+}
+
+/** The latest write of each name. */
+function merge(layers: readonly Layer[]): Layer {
+  const merged: Layer = new Map();
+  for (const layer of layers) layer.forEach((entry, name) => merged.set(name, entry));
+  return merged;
 }
 
 function present(layer: Layer): StoredEntry[] {

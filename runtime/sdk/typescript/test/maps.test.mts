@@ -67,6 +67,26 @@ async function scripted(t: TestContext, stored: Record<string, unknown>, version
 const DELIVERED = { state: { version: 1, revision: "r", maps: { open: 1 } } };
 
 suite("maps", () => {
+  test("draining a map takes one small read per entry", async () => {
+    for (const reverse of [false, true]) {
+      const names = Array.from({ length: 50 }, (_, n) => `${100 + n}`);
+      const queries: any[] = [];
+      const drained: string[] = [];
+      const call = runOf(new Map(names.map((name) => [name, 0])), queries);
+      await call(async (cx) => {
+        for (;;) {
+          const [first] = await cx.map(Open).range({ limit: 1, reverse });
+          if (!first) break;
+          drained.push(first[0]);
+          cx.map(Open).delete(first[0]);
+        }
+      });
+      assert.deepEqual(drained, reverse ? names.reverse() : names);
+      assert.equal(queries.length, 51);
+      assert.ok(queries.every(({ limit }) => limit <= 2));
+    }
+  });
+
   test("reads equal a model, while earlier calls commit at any time", async () => {
     // JavaScript would put the emoji before U+FFFF.
     const names = ["", "a", "a\0", "ab", "b", "__proto__", "\ud7ff", "\uffff", "😀", "\u{10ffff}"];

@@ -55,7 +55,7 @@ impl Worker {
         row: &mut Row,
     ) -> EntryWrites {
         if seen.is_some() && row.revision.is_none() {
-            self.entries.writes().clear_all();
+            self.entries.clear_all();
             self.entry_ops.push(EntryOp::ClearAll);
         }
         let mut writes = self.entries.take_writes();
@@ -164,19 +164,19 @@ impl Simulation {
                 // The sizes differ, so that the totals depend on the entry that is replaced.
                 let number = self.rng.number() >> self.rng.below(64);
                 let entry = Entry { version: (number % 3) as u32, json: number.to_string().into() };
-                call.view.writes().set(map, name.to_owned(), Some(entry.clone()));
+                call.view.set(map, name.to_owned(), Some(entry.clone()));
                 EntryOp::Set { map, name, entry }
             }
             35..47 => {
-                call.view.writes().set(map, name.to_owned(), None);
+                call.view.set(map, name.to_owned(), None);
                 EntryOp::Remove { map, name }
             }
             47..49 => {
-                call.view.writes().clear(map);
+                call.view.clear(map);
                 EntryOp::Clear { map }
             }
             49 => {
-                call.view.writes().clear_all();
+                call.view.clear_all();
                 EntryOp::ClearAll
             }
             50..70 => EntryOp::Get { map, name, found: self.get_entry(call, map, name)? },
@@ -205,7 +205,7 @@ impl Simulation {
 
     fn scan_entries(
         &mut self,
-        call: &Call,
+        call: &mut Call,
         map: &str,
         range: NameRange,
     ) -> Option<Vec<(String, Entry)>> {

@@ -28,6 +28,17 @@ pub struct EntryView {
     n_changes: u32,
     /// The writes of the running call.
     own: EntryWrites,
+    /// At most one for each map and direction.
+    gaps: Vec<Gap>,
+    /// The gaps that the last call left. They hold only if its writes are recorded.
+    unrecorded_gaps: Vec<Gap>,
+}
+
+/// Names that a scan passed before its first entry. Later scans skip them, so draining a map takes linear time.
+#[derive(Debug)]
+struct Gap {
+    map: String,
+    names: NameRange,
 }
 
 /// What a view knows of one name.
@@ -91,21 +102,38 @@ impl EntryView {
         Self { delivered: delivered.revision, stored: delivered.maps.clone(), ..Self::default() }
     }
 
-    /// The writes of the running call.
-    pub const fn writes(&mut self) -> &mut EntryWrites {
-        &mut self.own
+    /// Writes an entry for the running call. `None` removes it.
+    pub fn set(&mut self, map: &str, name: String, entry: Option<Entry>) {
+        if entry.is_some() {
+            self.gaps.retain(|gap| gap.map != map || !gap.names.contains(&name));
+        }
+        self.own.set(map, name, entry);
+    }
+
+    /// Empties a map for the running call.
+    pub fn clear(&mut self, map: &str) {
+        self.own.clear(map);
+    }
+
+    /// Empties all maps for the running call.
+    pub fn clear_all(&mut self) {
+        self.own.clear_all();
     }
 
     /// Ends the running call. Its writes count only if they are then [recorded](Self::record).
     pub fn take_writes(&mut self) -> EntryWrites {
+        if !self.own.is_empty() {
+            self.unrecorded_gaps = mem::take(&mut self.gaps);
+        }
         mem::take(&mut self.own)
     }
 
-    /// Adds the writes of a call that has succeeded.
+    /// Adds the writes that were just [taken](Self::take_writes), because their call succeeded.
     pub fn record(&mut self, writes: EntryWrites) {
         if !writes.is_empty() {
             self.earlier.append(writes);
             self.n_changes += 1;
+            self.gaps = mem::take(&mut self.unrecorded_gaps);
         }
     }
 
@@ -126,7 +154,10 @@ impl EntryView {
     }
 
     /// The page that must be read next and given to [`add_page`](Self::add_page). `None` if the scan is complete.
-    pub fn next_page(&self, map: &str, scan: &mut Scan) -> Option<NameRange> {
+    pub fn next_page(&mut self, map: &str, scan: &mut Scan) -> Option<NameRange> {
+        if let Some(gap) = self.gap(map, scan.rest.is_reversed) {
+            scan.skip(gap);
+        }
         let mut page = scan.next_page()?;
         if self.n_stored(map) == 0 {
             self.add_page(map, scan, &StoredPage::default());
@@ -139,7 +170,7 @@ impl EntryView {
     }
 
     /// Lays the writes over a page of the store, and adds the result to the scan.
-    pub fn add_page(&self, map: &str, scan: &mut Scan, page: &StoredPage) {
+    pub fn add_page(&mut self, map: &str, scan: &mut Scan, page: &StoredPage) {
         let covered = scan.advance(page);
         let mut merged = self.written(map, &covered);
         if self.n_stored(map) > 0 {
@@ -147,9 +178,40 @@ impl EntryView {
                 merged.entry(name.as_str()).or_insert(Some(entry));
             }
         }
+        let is_at_start = scan.found.is_empty();
         let entries =
             merged.into_iter().filter_map(|(name, entry)| Some((name.to_owned(), entry?.clone())));
-        if covered.is_reversed { scan.extend(entries.rev()) } else { scan.extend(entries) }
+        if covered.is_reversed {
+            scan.extend(entries.rev())
+        } else {
+            scan.extend(entries)
+        }
+        if is_at_start {
+            self.note_gap(map, covered, scan.found.first().map(|(name, _)| name.as_str()));
+        }
+    }
+
+    fn gap(&mut self, map: &str, is_reversed: bool) -> Option<&mut NameRange> {
+        let gap = self
+            .gaps
+            .iter_mut()
+            .find(|gap| gap.map == map && gap.names.is_reversed == is_reversed)?;
+        Some(&mut gap.names)
+    }
+
+    /// Remembers that a range has no entry before `first`, in its direction.
+    fn note_gap(&mut self, map: &str, mut names: NameRange, first: Option<&str>) {
+        match first {
+            Some(first) if names.is_reversed => names.from = Some(NameRange::name_after(first)),
+            Some(first) => names.to = Some(first.to_owned()),
+            None => {}
+        }
+        match self.gap(map, names.is_reversed) {
+            Some(gap) if gap.to.is_some() && gap.to == names.from => gap.to = names.to,
+            Some(gap) if gap.from.is_some() && gap.from == names.to => gap.from = names.from,
+            Some(gap) => *gap = names,
+            None => self.gaps.push(Gap { map: map.to_owned(), names }),
+        }
     }
 
     /// Begins to count the entries that a map has now.
@@ -211,6 +273,11 @@ impl NameRange {
         format!("{name}\0")
     }
 
+    fn contains(&self, name: &str) -> bool {
+        self.from.as_deref().is_none_or(|from| from <= name)
+            && self.to.as_deref().is_none_or(|to| name < to)
+    }
+
     fn is_empty(&self) -> bool {
         let from = self.from.as_deref().unwrap_or_default();
         self.limit == 0 || self.to.as_deref().is_some_and(|to| from >= to)
@@ -237,6 +304,19 @@ impl Scan {
     /// The entries in the order of the range.
     pub fn into_entries(self) -> Vec<(String, Entry)> {
         self.found
+    }
+
+    /// Skips names without entries, if the scan starts where they do.
+    fn skip(&mut self, gap: &NameRange) {
+        let (start, gap_start, gap_end) = if self.rest.is_reversed {
+            (&mut self.rest.to, &gap.to, &gap.from)
+        } else {
+            (&mut self.rest.from, &gap.from, &gap.to)
+        };
+        if start == gap_start {
+            self.has_ended |= gap_end.is_none();
+            start.clone_from(gap_end);
+        }
     }
 
     /// Takes the part that a page covers out of the rest, and returns it.

@@ -4,6 +4,7 @@ The store may commit some of these writes between two requests. That changes no 
 stored entry never counts if a write has its name.
 """
 
+from collections import ChainMap
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -16,6 +17,9 @@ from ._wire import PAGE_ITEMS_MAX, Entry, EntryPage, EntryQuery
 Fetch: TypeAlias = Callable[[EntryQuery], Awaitable[EntryPage]]
 # The new entry of each name. `None` removes the entry.
 Writes: TypeAlias = Mapping[str, Entry | None]
+# Maps a range's start, end, prefix and direction to the last name that a read can skip, because
+# writes hide all stored entries up to it. Draining a map then never fetches them again.
+Skips: TypeAlias = dict[tuple[str | None, str | None, str | None, bool], str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +34,7 @@ class Entries:
     fetch: Fetch | None
     writes: Writes = field(default_factory=dict)
     n_stored: int | None = None
+    skips: Skips = field(default_factory=dict)
 
     async def get(self, names: Iterable[str]) -> list[Entry]:
         """The entries that exist, in the order of the names."""
@@ -41,14 +46,15 @@ class Entries:
 
     async def range(self, query: EntryQuery) -> list[Entry]:
         """The first `limit` entries, or all of them, however many pages they take."""
-        writes = {name: entry for name, entry in self.writes.items() if _selects(query, name)}
-        entries = await self._read_range(query, writes) + [it for it in writes.values() if it]
+        writes = self._snapshot()
+        written = [entry for entry in filter(None, writes.values()) if _selects(query, entry.name)]
+        entries = await self._read_range(query, writes) + written
         # The order of code points is the order of their UTF-8 bytes.
         entries.sort(key=attrgetter("name"), reverse=query.reverse)
         return entries[: query.limit]
 
     async def count(self) -> int:
-        writes = dict(self.writes)
+        writes = self._snapshot()
         n_set = sum(entry is not None for entry in writes.values())
         if self.fetch is None:
             return n_set
@@ -59,6 +65,14 @@ class Entries:
             # The pages must show one moment. A run commits only a few times, so this loop ends.
             if all(page.revision == pages[0].revision for page in pages):
                 return pages[0].count - sum(len(page.entries) for page in pages) + n_set
+
+    def _snapshot(self) -> Writes:
+        # Merging the layers is many times faster than iterating over a ChainMap.
+        layers = self.writes.maps if isinstance(self.writes, ChainMap) else [self.writes]
+        merged: dict[str, Entry | None] = {}
+        for layer in reversed(layers):
+            merged.update(layer)
+        return merged
 
     async def _read_names(self, names: list[str]) -> list[EntryPage]:
         pages = []
@@ -73,15 +87,30 @@ class Entries:
     async def _read_range(self, query: EntryQuery, writes: Writes) -> list[Entry]:
         entries: list[Entry] = []
         limit = query.limit
+        bounds = (query.start, query.to, query.prefix, query.reverse)
+        if bounds in self.skips:
+            query = _after(query, self.skips[bounds])
+            # Usually, only the previous read's entries have been removed since.
+            n_hidden = limit or 0
+        else:
+            n_hidden = sum(_selects(query, name) for name in writes)
         while self.fetch and (limit is None or len(entries) < limit):
-            n_wanted = PAGE_ITEMS_MAX if limit is None else limit - len(entries) + len(writes)
+            n_wanted = PAGE_ITEMS_MAX if limit is None else limit - len(entries) + n_hidden
             page = await self.fetch(replace(query, limit=min(n_wanted, PAGE_ITEMS_MAX)))
-            entries += [entry for entry in page.entries if entry.name not in writes]
+            for entry in page.entries:
+                if entry.name not in writes:
+                    entries.append(entry)
+                elif not entries:
+                    self.skips[bounds] = entry.name
             if not page.more:
                 break
-            last = page.entries[-1].name
-            query = replace(query, to=last) if query.reverse else replace(query, start=last + "\0")
+            query = _after(query, page.entries[-1].name)
+            n_hidden *= 2
         return entries
+
+
+def _after(query: EntryQuery, name: str) -> EntryQuery:
+    return replace(query, to=name) if query.reverse else replace(query, start=name + "\0")
 
 
 def _selects(query: EntryQuery, name: str) -> bool:

@@ -6,7 +6,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from ._entries import Entries, Fetch
+from ._entries import Entries, Fetch, Skips
 from ._unknown_fields import UnknownFields
 from ._wire import ABSENT, Entry, EntryPage, EntryQuery, MapWrites, Outcome, StoredState
 from .state import Loaded, StateType
@@ -25,6 +25,7 @@ class MapDraft:
     version: int | None = None
     writes: dict[str, Entry | None] = field(default_factory=dict)
     unknown: dict[str, UnknownFields] = field(default_factory=dict)
+    skips: Skips = field(default_factory=dict)
 
     def to_wire(self) -> MapWrites:
         wire = MapWrites(self.version or 1, self.is_cleared)
@@ -72,7 +73,7 @@ class Row:
             return Entries(None, draft.writes)
         writes = ChainMap(draft.writes, self._writes.get(map, {}))
         if n_stored := self._n_stored.get(map):
-            return Entries(partial(self._fetch, fetch), writes, n_stored)
+            return Entries(partial(self._fetch, fetch), writes, n_stored, draft.skips)
         return Entries(None, writes)
 
     def apply(self, outcome: Outcome, state_version: int) -> None:

@@ -62,7 +62,7 @@ impl LazyEntries {
         if let Some(opened) = self.opened.get() {
             opened.clear_all();
         } else {
-            self.unopened().writes().clear_all();
+            self.unopened().clear_all();
         }
     }
 
@@ -94,7 +94,7 @@ impl CallEntries {
 
     fn clear_all(&self) {
         self.with(|work| {
-            work.view.writes().clear_all();
+            work.view.clear_all();
             work.unknown.clear();
         });
     }

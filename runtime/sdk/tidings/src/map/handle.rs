@@ -59,7 +59,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         self.entries.with(|work| match encoded {
             Ok(Encoded { json, .. }) => {
                 let entry = Entry { version: self.map.format.version, json };
-                work.view.writes().set(map, name, Some(entry));
+                work.view.set(map, name, Some(entry));
             }
             Err(reason) => {
                 work.problems.unstorable.get_or_insert(reason);
@@ -74,7 +74,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
             if let Some(unknown) = work.unknown.get_mut(self.map.name) {
                 unknown.remove(&name);
             }
-            work.view.writes().set(self.map.name, name, None);
+            work.view.set(self.map.name, name, None);
         });
     }
 
@@ -82,7 +82,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     pub fn clear(&mut self) {
         self.entries.with(|work| {
             work.unknown.remove(self.map.name);
-            work.view.writes().clear(self.map.name);
+            work.view.clear(self.map.name);
         });
     }
 
@@ -147,8 +147,8 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         scan.into_entries().into_iter().map(decode).collect()
     }
 
-    fn view<T>(&self, look: impl FnOnce(&EntryView) -> T) -> T {
-        self.entries.with(|work| look(&work.view))
+    fn view<T>(&self, look: impl FnOnce(&mut EntryView) -> T) -> T {
+        self.entries.with(|work| look(&mut work.view))
     }
 
     async fn read(&self, selection: EntrySelection) -> Result<StoredPage, Failure> {
@@ -157,7 +157,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
             key: self.key.clone(),
             map: self.map.name.to_owned(),
             selection,
-            expected: self.view(EntryView::expected),
+            expected: self.view(|view| view.expected()),
             with_state: false,
         };
         match self.context.publisher().handle.read_entries(query).await {

@@ -36,12 +36,13 @@ struct Store {
     commits: Vec<bool>,
     n_page_items: usize,
     n_reads: usize,
+    n_fetched: usize,
 }
 
 impl Store {
     fn new(entries: Model, commits: Vec<bool>, n_page_items: usize) -> Self {
         let versions = vec![(Revision { number: 7, digest: 7 }, entries)];
-        Self { versions, idx: 0, commits, n_page_items, n_reads: 0 }
+        Self { versions, idx: 0, commits, n_page_items, n_reads: 0, n_fetched: 0 }
     }
 
     fn view(&self) -> EntryView {
@@ -75,6 +76,7 @@ impl Store {
         let n_items = limit.min(self.n_page_items);
         let has_more = entries.len() > n_items;
         entries.truncate(n_items);
+        self.n_fetched += entries.len();
         StoredPage { entries, has_more, n_entries: model.len() as u64, revision: Some(*revision) }
     }
 
@@ -87,7 +89,7 @@ impl Store {
         }
     }
 
-    fn range(&mut self, view: &EntryView, range: &NameRange) -> Vec<(String, Entry)> {
+    fn range(&mut self, view: &mut EntryView, range: &NameRange) -> Vec<(String, Entry)> {
         let mut scan = Scan::new(range.clone());
         while let Some(wanted) = view.next_page(MAP, &mut scan) {
             let page = self.read(view, |it| between(it, &wanted), wanted.limit);
@@ -163,19 +165,19 @@ proptest! {
         for step in steps {
             match step {
                 Step::Insert(name, version) => {
-                    view.writes().set(MAP, name.clone(), Some(entry(version)));
+                    view.set(MAP, name.clone(), Some(entry(version)));
                     model.insert(name, entry(version));
                 }
                 Step::Remove(name) => {
                     model.remove(&name);
-                    view.writes().set(MAP, name, None);
+                    view.set(MAP, name, None);
                 }
                 Step::Clear => {
-                    view.writes().clear(MAP);
+                    view.clear(MAP);
                     model.clear();
                 }
                 Step::ClearAll => {
-                    view.writes().clear_all();
+                    view.clear_all();
                     model.clear();
                 }
                 Step::Succeed => {
@@ -191,7 +193,7 @@ proptest! {
                 Step::Range(range) => {
                     let mut expected = between(&model, &range);
                     expected.truncate(range.limit);
-                    assert_eq!(store.range(&view, &range), expected);
+                    assert_eq!(store.range(&mut view, &range), expected);
                 }
                 Step::Len => assert_eq!(store.count(&view), model.len() as u64),
             }
@@ -215,14 +217,34 @@ fn store_is_read_only_as_often_as_needed() {
     assert_eq!(store.n_reads, 0);
 
     for name in 'a'..'k' {
-        view.writes().set(MAP, name.to_string(), None);
+        view.set(MAP, name.to_string(), None);
     }
     let oldest = NameRange { limit: 1, ..NameRange::ALL };
-    assert_eq!(store.range(&view, &oldest), [("k".to_owned(), entry(0))]);
+    assert_eq!(store.range(&mut view, &oldest), [("k".to_owned(), entry(0))]);
     assert_eq!(store.n_reads, 1);
 
-    view.writes().clear(MAP);
-    view.writes().set(MAP, "new".to_owned(), Some(entry(1)));
-    assert_eq!((store.range(&view, &oldest).len(), store.count(&view)), (1, 1));
+    view.clear(MAP);
+    view.set(MAP, "new".to_owned(), Some(entry(1)));
+    assert_eq!((store.range(&mut view, &oldest).len(), store.count(&view)), (1, 1));
     assert_eq!((store.get(&view, "z"), store.n_reads), (None, 1));
+}
+
+#[test]
+fn draining_a_map_fetches_each_entry_at_most_twice() {
+    for is_reversed in [false, true] {
+        let model: Model = (100..200).map(|name| (name.to_string(), entry(0))).collect();
+        let mut store = Store::new(model, Vec::new(), 1_000);
+        let mut view = store.view();
+        let first = NameRange { limit: 1, is_reversed, ..NameRange::ALL };
+        for n_removed in 1..=100 {
+            let (name, _) = store.range(&mut view, &first).remove(0);
+            view.set(MAP, name, None);
+            if n_removed % 10 == 0 {
+                let writes = view.take_writes();
+                view.record(writes);
+            }
+        }
+        assert_eq!(store.range(&mut view, &first), []);
+        assert!(store.n_fetched <= 200, "{}", store.n_fetched);
+    }
 }
