@@ -233,6 +233,11 @@ fn removal_needs_a_decision(cluster: &Cluster) {
     add(cluster, &["."]);
     assert!(!cluster.printed(SHOW).contains("retention can delete"));
     assert_refused(cluster, "service forget carts --type tidings.expiry.v1", "deletes the expired");
+    assert_prints(
+        cluster,
+        "service rm carts --delete-state --dry-run",
+        "would also discard: timers:",
+    );
     assert_prints(cluster, "service rm carts --delete-state", "with the state of 10 keys");
     assert!(!cluster.printed("topic ls").contains("tidings.timers.carts"));
 }

@@ -98,7 +98,7 @@ routes! {
         ChangeTopic(topic) = PUT "/v1/topics/{topic}" for TopicOwner,
             query DryRunQuery, body TopicSettings => 200, json TopicChangeInfo;
         /// Remove a topic with its events.
-        RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for TopicOwner, query DryRunQuery => 200, json TopicInfo;
+        RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for TopicOwner, query DryRunQuery => 200, json RemovedTopicInfo;
         /// Give up corrupted events of which no node has a good copy. They become gaps for all services.
         GiveUpEvents(topic) = POST "/v1/topics/{topic}/give-up" for Admin, body LostEvents => 200, json GivenUpEvents;
     }
@@ -112,7 +112,7 @@ routes! {
         /// Change the limits of a service. Limits that are missing stay as they are, and a lower limit deletes nothing.
         ChangeService(service) = PUT "/v1/services/{service}" for ServiceOwner, body ServiceLimits => 200, json ServiceInfo;
         /// Remove a service with its positions and dead letters.
-        RemoveService(service) = DELETE "/v1/services/{service}" for ServiceOwner, query RemoveServiceQuery => 200, json ServiceInfo;
+        RemoveService(service) = DELETE "/v1/services/{service}" for ServiceOwner, query RemoveServiceQuery => 200, json RemovedServiceInfo;
         /// Stop delivery to a service, in all cells.
         PauseService(service) = POST "/v1/services/{service}/pause" for ServiceOwner, body PauseRequest => 200, json ServiceInfo;
         /// Resume delivery to a service, in all cells.
@@ -121,7 +121,7 @@ routes! {
         Seek(service) = POST "/v1/services/{service}/seek" for ServiceOwner, body SeekRequest => 200, json SeekInfo;
         /// Make a service stop reading a topic, or a pattern such as `orders.*`, that none of its members handles.
         Unsubscribe(service, topic) = DELETE "/v1/services/{service}/topics/{topic}" for ServiceOwner,
-            query DryRunQuery => 200, json SubscriptionInfo;
+            query DryRunQuery => 200, json RemovedSubscriptionInfo;
         /// Make a service forget an event type.
         ForgetType(service) = POST "/v1/services/{service}/forget" for ServiceOwner, body ForgetRequest => 200, json ForgetInfo;
         /// List the events that run, wait, have failed or are done.

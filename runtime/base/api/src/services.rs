@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::backlog::BacklogInfo;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
+use crate::side_effects::SideEffectInfo;
 use crate::state::KeyedStateInfo;
 use crate::supervisors::{SupervisorState, WorkersState};
 
@@ -164,6 +165,8 @@ pub struct ForgetInfo {
     pub waiting_events: u64,
     /// All unsettled events of the service, including events that the leader has not read.
     pub lag: u64,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
     /// Only counted; nothing was changed.
     pub dry_run: bool,
 }
@@ -267,6 +270,8 @@ pub struct SeekInfo {
     pub missing: u64,
     /// Dead letters that are discarded, because their events are redelivered.
     pub discards_dead_letters: u64,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
     /// Only computed; nothing was changed.
     pub dry_run: bool,
     /// The asked cell, to which `from` and `to` belong. Absent if the cluster is no cell.
@@ -355,4 +360,24 @@ pub struct RemoveServiceQuery {
     /// Only checks, and changes nothing.
     #[serde(default)]
     pub dry_run: bool,
+}
+
+/// A removed service, as it was before.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemovedServiceInfo {
+    #[serde(flatten)]
+    pub service: ServiceInfo,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
+}
+
+/// A removed subscription, as it was before.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemovedSubscriptionInfo {
+    #[serde(flatten)]
+    pub subscription: SubscriptionInfo,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
 }

@@ -10,6 +10,7 @@ use crate::asks::AskInfo;
 use crate::entries::MapInfo;
 use crate::fields::{is_false, null_as_default};
 use crate::open_enum::open_enum;
+use crate::side_effects::SideEffectInfo;
 use crate::text::time_text;
 
 /// The keyed state of a stateful service, in total.
@@ -163,6 +164,8 @@ pub struct ResetInfo {
     pub deletes_keys: u64,
     /// Dead letters and redriven events that are discarded.
     pub discards_dead_letters: u64,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
     /// The topics of the service, without its timer topic.
     pub topics: Vec<ResetTopicInfo>,
     /// Fired timers that retention has deleted. If an event sets such a timer again, it fires and emits again.

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
+use crate::side_effects::SideEffectInfo;
 
 /// A topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -72,6 +73,8 @@ pub struct TopicChangeInfo {
     pub expired_events: u64,
     /// Their size in bytes.
     pub expired_bytes: u64,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
 }
 
 /// A topic to create.
@@ -142,4 +145,14 @@ pub struct GivenUpEvents {
     pub unhandled: BTreeMap<String, u64>,
     /// The nodes that did not answer, and may have the events. It is empty without `force`.
     pub silent_nodes: Vec<String>,
+}
+
+/// A removed topic, as it was before.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemovedTopicInfo {
+    #[serde(flatten)]
+    pub topic: TopicInfo,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
 }

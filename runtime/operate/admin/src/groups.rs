@@ -7,7 +7,8 @@ use std::time::Duration;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{
     BacklogInfo, HandlerMsInfo, KeyedStateInfo, LargeStateInfo, PatternScopeInfo, PausedBy,
-    ServiceInfo, ServiceState, SubscriptionInfo, UnreadableStateInfo, time_text,
+    RemovedServiceInfo, RemovedSubscriptionInfo, ServiceInfo, ServiceState, SubscriptionInfo,
+    UnreadableStateInfo, time_text,
 };
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
@@ -26,6 +27,7 @@ use tidings_types::seam::millis;
 
 use crate::admin::Admin;
 use crate::bridges::is_failing_bridge;
+use crate::dry_run::{run_or_preview, service_side_effects};
 use crate::error::{FindError, RemoveError};
 use crate::problems::is_failing;
 use crate::recorder::deliveries::{DeliverySummary, operator_pause};
@@ -152,7 +154,7 @@ impl Groups<'_> {
         self,
         name: &GroupName,
         GroupRemoval { delete_state, dry_run }: GroupRemoval,
-    ) -> Result<ServiceInfo, RemoveError> {
+    ) -> Result<RemovedServiceInfo, RemoveError> {
         let found = self.find(name).await?;
         let group = found.id;
         if !found.members.is_empty() {
@@ -162,10 +164,8 @@ impl Groups<'_> {
             return Err(RemoveError::HasState { group: name.to_string(), n_keys, n_timers });
         }
         let info = self.describe(found).await.map_err(FindError::from)?;
-        if !dry_run {
-            self.node.run(Command::RemoveGroup { group }).await.map_err(FindError::from)?;
-        }
-        Ok(info)
+        let discarded = run_or_preview(self.node, Command::RemoveGroup { group }, dry_run).await?;
+        Ok(RemovedServiceInfo { service: info, also_discards: service_side_effects(discarded) })
     }
 
     /// Makes a group stop reading a topic. Its unsettled events of that topic are never
@@ -179,7 +179,7 @@ impl Groups<'_> {
         name: &GroupName,
         topic: &TopicName,
         dry_run: bool,
-    ) -> Result<SubscriptionInfo, FindError> {
+    ) -> Result<RemovedSubscriptionInfo, FindError> {
         let found = self.find(name).await?;
         let topic_id = self.admin.topics().find(topic).await?.id;
         let group = found.id;
@@ -199,10 +199,11 @@ impl Groups<'_> {
             return Err(CommandError::Refused(Refused::GroupInUse { group }).into());
         } else if is_timer_topic {
             return Err(CommandError::Refused(Refused::Stateful).into());
-        } else if !dry_run {
-            self.node.run(Command::Unsubscribe { group, topic: topic_id }).await?;
         }
-        Ok(info)
+        let command = Command::Unsubscribe { group, topic: topic_id };
+        let also_discards =
+            service_side_effects(run_or_preview(self.node, command, dry_run).await?);
+        Ok(RemovedSubscriptionInfo { subscription: info, also_discards })
     }
 
     pub(crate) async fn views(self) -> Result<Vec<GroupView>, CallError> {

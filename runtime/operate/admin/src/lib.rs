@@ -30,6 +30,7 @@ mod work;
 
 // The parts that the features share.
 mod cell_facts;
+mod dry_run;
 mod metrics;
 mod problems;
 mod recorder;

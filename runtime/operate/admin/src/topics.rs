@@ -5,7 +5,7 @@ mod lost_events;
 use std::collections::BTreeMap;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{OverrunPolicy, RetentionInfo, TopicChangeInfo, TopicInfo};
+use tidings_api::{OverrunPolicy, RemovedTopicInfo, RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_config::quantity::show_duration;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::control::Control;
@@ -13,13 +13,14 @@ use tidings_node::handle::reports::{Reports, Scope};
 use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::{GroupView, StateMachine, TopicView};
 use tidings_types::credential::Forbidden;
-use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 
 use crate::admin::Admin;
+use crate::dry_run::{run_or_preview, side_effects};
 use crate::error::FindError;
 use crate::view::ClusterView;
 
@@ -98,14 +99,11 @@ impl Topics<'_> {
         change(&mut retention);
         let cluster = self.reports.retention();
         let now_ms = self.node.cluster_ms();
-        let query = move |state: &StateMachine| {
-            if retention.drops && state.topics().is_timer_topic(topic) {
-                Err(CommandError::Refused(Refused::DropsTimers))
-            } else {
-                Ok(state.retention().expired_with(topic, retention, &cluster, now_ms))
-            }
-        };
-        let expired = self.node.read_state(query).await??;
+        let state = self.node.read_state(|state| Box::new(state.clone())).await?;
+        let expired = state.retention().expired_with(topic, retention, &cluster, now_ms);
+        let discarded = state
+            .dry_run_retention(topic, retention, cluster, now_ms)
+            .map_err(CommandError::Refused)?;
         if !dry_run {
             self.node.run(Command::SetRetention { topic, retention }).await?;
         }
@@ -118,6 +116,7 @@ impl Topics<'_> {
             topic,
             expired_events: expired.n_events,
             expired_bytes: expired.n_bytes,
+            also_discards: side_effects(discarded),
         })
     }
 
@@ -125,23 +124,17 @@ impl Topics<'_> {
     ///
     /// # Errors
     /// If the topic does not exist, a group needs it, or the command fails.
-    pub async fn remove(self, name: &TopicName, dry_run: bool) -> Result<TopicInfo, FindError> {
+    pub async fn remove(
+        self,
+        name: &TopicName,
+        dry_run: bool,
+    ) -> Result<RemovedTopicInfo, FindError> {
         Forbidden::check_changeable(name).map_err(|it| CommandError::Refused(it.into()))?;
         let found = self.find(name).await?;
         let topic = found.id;
         let info = self.describe_topic(found).await?;
-        if !dry_run {
-            self.node.run(Command::RemoveTopic { topic }).await?;
-        } else if let Some(group) =
-            self.node.read_state(move |it| it.topics().group_that_needs(topic)).await?
-        {
-            return Err(CommandError::Refused(Refused::TopicInUse { topic, group }).into());
-        } else if let Err(refused) =
-            self.node.read_state(move |it| it.cron().check_no_schedule(topic)).await?
-        {
-            return Err(CommandError::Refused(refused.into()).into());
-        }
-        Ok(info)
+        let discarded = run_or_preview(self.node, Command::RemoveTopic { topic }, dry_run).await?;
+        Ok(RemovedTopicInfo { topic: info, also_discards: side_effects(discarded) })
     }
 
     pub(crate) async fn find(self, name: &TopicName) -> Result<TopicView, FindError> {

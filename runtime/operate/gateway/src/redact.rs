@@ -10,8 +10,8 @@ use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
     BridgeInfo, CellList, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo,
     EventInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo, ProblemInfo,
-    RetryingList, ScheduleInfo, ScheduledList, ServiceDeliveryInfo, ServiceInfo, StatusInfo,
-    StepInfo, SupervisorInfo, WorkList,
+    RemovedServiceInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceDeliveryInfo,
+    ServiceInfo, StatusInfo, StepInfo, SupervisorInfo, WorkList,
 };
 
 use crate::identity::Identity;
@@ -50,13 +50,14 @@ no_data! {
     RedriveInfo,
     RegistrationInfo,
     RemovedSchemasInfo,
+    RemovedSubscriptionInfo,
+    RemovedTopicInfo,
     ResetInfo,
     RestartInfo,
     RetirementInfo,
     RetryInfo,
     SeekInfo,
     StateEditInfo,
-    SubscriptionInfo,
     TopicChangeInfo,
     TopicInfo,
     TopicTypesInfo,
@@ -95,6 +96,12 @@ impl Redact for OverviewInfo {
         self.services.redact(from);
         self.bridges.redact(from);
         self.instances.redact(from);
+    }
+}
+
+impl Redact for RemovedServiceInfo {
+    fn redact(&mut self, from: &Identity) {
+        self.service.redact(from);
     }
 }
 

@@ -393,6 +393,12 @@ function emitsText(silent, emits) {
     : '';
 }
 
+/** @param {Api.SideEffect[]} effects */
+function sideEffectsText(effects) {
+  const parts = effects.map((it) => `${it.kind.replaceAll('_', ' ')} (${number(it.count)})`);
+  return parts.length ? ` Also discards: ${parts.join(', ')}.` : '';
+}
+
 function openReset(group, emits) {
   const send = (body) =>
     request('POST', `/v1/services/${group}/state/reset`, { ...body, ...emits.fields });
@@ -408,9 +414,15 @@ function openReset(group, emits) {
   countAndConfirm(
     send,
     {},
-    ({ deletes_keys: keys, discards_dead_letters: dead, missing_timers: timers, topics }) => ({
+    ({
+      deletes_keys: keys,
+      discards_dead_letters: dead,
+      missing_timers: timers,
+      also_discards: effects,
+      topics,
+    }) => ({
       title: `Reset the state of ${group}?`,
-      text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}. The state is built anew from ${count(
+      text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}.${sideEffectsText(effects)} The state is built anew from ${count(
         sum(topics, (it) => it.delivers),
         'event',
       )}.${emitsText(
@@ -475,13 +487,22 @@ export function openSeek(group) {
     );
   };
   /** @param {OrProblem<Api.Seek>} seek */
-  const effectText = ({ problem, redelivers, silent, skips }) =>
-    problem?.detail ??
-    (redelivers
-      ? `Redelivers ${count(redelivers, 'event')}.${emitsText(silent, form.emits)}`
-      : skips
-        ? `Skips ${count(skips, 'pending event')}.`
-        : 'The service is there already.');
+  const effectText = ({
+    problem,
+    redelivers,
+    silent,
+    skips,
+    discards_dead_letters: dead,
+    also_discards: effects,
+  }) => {
+    if (problem) return problem.detail;
+    let text = '';
+    if (redelivers)
+      text += `Redelivers ${count(redelivers, 'event')}.${emitsText(silent, form.emits)}`;
+    if (skips) text += ` Skips ${count(skips, 'pending event')}.`;
+    if (dead) text += ` Deletes ${count(dead, 'dead letter')}.`;
+    return (text + sideEffectsText(effects)).trim() || 'The service is there already.';
+  };
   const onsubmit = onSubmit(() =>
     run(
       post(path, { ...body(), keep_state: appliesTwice() }),
@@ -583,10 +604,15 @@ export function openRetention({ name, retention }) {
     return h('label', label, h('input', { value: form[key], placeholder, oninput }));
   };
   /** @param {OrProblem<Api.TopicChange>} change */
-  const effectText = ({ problem, expired_events: events, expired_bytes: size }) =>
+  const effectText = ({
+    problem,
+    expired_events: events,
+    expired_bytes: size,
+    also_discards: effects,
+  }) =>
     problem?.detail ??
     (events
-      ? `Deletes ${count(events, 'event')} (${bytes(size)}) now. This cannot be undone.`
+      ? `Deletes ${count(events, 'event')} (${bytes(size)}) now.${sideEffectsText(effects)} This cannot be undone.`
       : 'Deletes no event now.');
   const onsubmit = onSubmit(() =>
     run(

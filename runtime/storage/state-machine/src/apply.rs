@@ -3,6 +3,7 @@
 //! This module only routes: each section, and each [`command`], goes to its feature in [`crate::state`].
 
 mod command;
+pub(crate) mod dry_run;
 mod late_data;
 
 use std::sync::Arc;

@@ -37,6 +37,7 @@ mod support_test;
 mod versions_test;
 
 pub use apply::ApplyError;
+pub use apply::dry_run::Inventory;
 pub use state::StateMachine;
 pub use state::access::queries::AccessQueries;
 pub use state::access::table::{Credentials, Instance};

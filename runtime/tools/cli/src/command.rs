@@ -64,6 +64,8 @@ mod down;
 
 mod erase;
 
+mod side_effects;
+
 mod group_forget;
 
 mod group_seek;

@@ -316,6 +316,12 @@ impl Cells<'_> {
             sum.skips += other.skips;
             sum.missing += other.missing;
             sum.discards_dead_letters += other.discards_dead_letters;
+            for effect in &other.also_discards {
+                match sum.also_discards.iter_mut().find(|known| known.kind == effect.kind) {
+                    Some(known) => known.count += effect.count,
+                    None => sum.also_discards.push(effect.clone()),
+                }
+            }
         }
         SeekInfo { cells: self.with_own_cell(others), ..sum }
     }

@@ -1,6 +1,8 @@
 //! Makes a group forget the event types and the topic patterns that its service no longer has.
 
-use tidings_api::{ForgetInfo, SubscriptionInfo, WaitInfo, printable};
+use tidings_api::{
+    ForgetInfo, RemovedSubscriptionInfo, SideEffectInfo, SubscriptionInfo, WaitInfo, printable,
+};
 use tidings_node::handle::reports::Scope;
 use tidings_node::storage::reader::{FORGET_SEARCH_BYTES, UnsettledOfType};
 use tidings_state_machine::GroupView;
@@ -10,6 +12,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::GroupName;
 use tidings_types::timer::EXPIRY_TYPE;
 
+use crate::dry_run::{run_or_preview, service_side_effects};
 use crate::error::{FindError, ForgetError};
 use crate::groups::Groups;
 
@@ -50,7 +53,7 @@ impl Groups<'_> {
         waiting.retain(|count| reasons.contains(&count.waits_for));
         let topics = filters.iter().map(|it| it.topic.to_string()).collect();
         // The leader reads nothing for a group without members, and knows only the next type of each key.
-        let unsettled = self.forget(&found, filters, dry_run).await?;
+        let (unsettled, also_discards) = self.forget(&found, filters, dry_run).await?;
         Ok(ForgetInfo {
             service: group.name,
             topics,
@@ -58,6 +61,7 @@ impl Groups<'_> {
             waiting_keys: unsettled.n_keys.max(waiting.iter().map(|count| count.keys).sum()),
             waiting_events: unsettled.n_events.max(waiting.iter().map(|count| count.events).sum()),
             lag: group.lag,
+            also_discards,
             dry_run,
         })
     }
@@ -72,7 +76,7 @@ impl Groups<'_> {
         name: &GroupName,
         pattern: &TopicPattern,
         dry_run: bool,
-    ) -> Result<SubscriptionInfo, ForgetError> {
+    ) -> Result<RemovedSubscriptionInfo, ForgetError> {
         let found = self.find(name).await?;
         let filters = found.filters.select(|it| it.topic == *pattern);
         if filters.is_empty() {
@@ -81,25 +85,26 @@ impl Groups<'_> {
             }
             .into());
         }
-        let lag = self.forget(&found, filters, dry_run).await?.n_events;
-        Ok(SubscriptionInfo {
+        let (unsettled, also_discards) = self.forget(&found, filters, dry_run).await?;
+        let subscription = SubscriptionInfo {
             topic: pattern.to_string(),
             ack_floor: None,
             end: None,
-            lag,
+            lag: unsettled.n_events,
             retrying: 0,
             missing: 0,
             silent_until: None,
-        })
+        };
+        Ok(RemovedSubscriptionInfo { subscription, also_discards })
     }
 
-    /// Returns the unsettled events that lose their handler.
+    /// Returns the unsettled events that lose their handler, and what else is discarded.
     async fn forget(
         self,
         group: &GroupView,
         filters: EventFilters,
         dry_run: bool,
-    ) -> Result<UnsettledOfType, ForgetError> {
+    ) -> Result<(UnsettledOfType, Vec<SideEffectInfo>), ForgetError> {
         let view = self
             .admin
             .cluster()
@@ -121,11 +126,9 @@ impl Groups<'_> {
         let unsettled =
             self.reader.unsettled_of_type(group.id, &filters, &kept, FORGET_SEARCH_BYTES);
         let unsettled = unsettled.await.map_err(FindError::from)?;
-        if !dry_run {
-            let forget =
-                Command::ForgetType { group: group.id, filters, n_unsettled: unsettled.n_events };
-            self.node.run(forget).await.map_err(FindError::from)?;
-        }
-        Ok(unsettled)
+        let forget =
+            Command::ForgetType { group: group.id, filters, n_unsettled: unsettled.n_events };
+        let discarded = run_or_preview(self.node, forget, dry_run).await?;
+        Ok((unsettled, service_side_effects(discarded)))
     }
 }

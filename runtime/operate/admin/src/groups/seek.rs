@@ -11,13 +11,13 @@ use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::{SilenceRefused, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, ReplayEmits};
-use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tokio::time::sleep;
 
 use crate::admin::Admin;
 use crate::dead_letters::rows::{CONFLICTS_MAX, too_many_conflicts};
+use crate::dry_run::{self, run_or_preview, service_side_effects};
 use crate::error::{FindError, SeekError};
 use crate::rpcs::seek_terms::{SeekOptions, SeekTo};
 
@@ -133,17 +133,20 @@ impl Seeks<'_> {
         let (group, preview) = self.preview_reset(name, emits).await?;
         // Counting can read many events, so it comes before delivery is on hold.
         let ResetEvents { topics, missing_timers } = self.reset_events(name, emits).await?;
+        let command = Command::ResetState { group, emits };
         if dry_run {
-            return Ok(ResetInfo { topics, missing_timers, dry_run, ..preview });
+            let also_discards =
+                service_side_effects(dry_run::preview(self.node, &command, true).await?);
+            return Ok(ResetInfo { also_discards, topics, missing_timers, dry_run, ..preview });
         }
         let admin = self.admin.shared();
         let name = name.clone();
         self.run_to_end(async move {
             let _hold = admin.seeks().hold_delivery(group, &name).await?;
             let (_, done) = admin.seeks().preview_reset(&name, emits).await?;
-            let command = Command::ResetState { group, emits };
-            admin.node.run(command).await.map_err(FindError::from)?;
-            Ok(ResetInfo { topics, missing_timers, ..done })
+            let also_discards =
+                service_side_effects(run_or_preview(&admin.node, command, false).await?);
+            Ok(ResetInfo { also_discards, topics, missing_timers, ..done })
         })
         .await
     }
@@ -166,9 +169,9 @@ impl Seeks<'_> {
         let gaps = self.count_gaps(context, to).await?;
         // A seek that needs the consent of the operator is refused before it interrupts delivery.
         if dry_run || context.is_stateful {
-            let (preview, _) = self.preview(context, &seek, to).await?;
+            let (preview, _) = self.preview(context, &seek, to, dry_run).await?;
             if dry_run {
-                return Ok(gaps.add_to(SeekInfo { dry_run, ..preview }));
+                return Ok(gaps.add_to(preview));
             }
         }
         let admin = self.admin.shared();
@@ -199,11 +202,7 @@ impl Seeks<'_> {
         let context = self.context(seek).await?;
         let to = self.offset_of(context, &seek.topic, seek.to).await?;
         for _ in 0..CONFLICTS_MAX {
-            let (preview, dead_letters) = self.preview(context, seek, to).await?;
-            let topic = context.topic;
-            let &Seek { keeps_state, emits, .. } = seek;
-            let command =
-                Command::Seek { group: context.group, topic, to, dead_letters, keeps_state, emits };
+            let (preview, command) = self.preview(context, seek, to, false).await?;
             if self.admin.dead_letters().run_unless_changed(command).await?.is_some() {
                 return Ok(preview);
             }
@@ -266,13 +265,14 @@ impl Seeks<'_> {
         }
     }
 
-    /// The effect of a seek, and the dead letters that it deletes.
+    /// The effect of a seek, and its command.
     async fn preview(
         self,
         context: SeekContext,
         seek: &Seek,
         to: Offset,
-    ) -> Result<(SeekInfo, DeadLetterCount), SeekError> {
+        dry_run: bool,
+    ) -> Result<(SeekInfo, Command), SeekError> {
         let SeekContext { group, topic, start, end, ack_floor, is_stateful } = context;
         let count = self
             .admin
@@ -296,6 +296,9 @@ impl Seeks<'_> {
         }
         let target = TopicOffset::new(topic, to);
         let silent = self.count_silent(group, &seek.group, &seek.topic, target, seek.emits).await?;
+        let &Seek { keeps_state, emits, .. } = seek;
+        let command = Command::Seek { group, topic, to, dead_letters: count, keeps_state, emits };
+        let discarded = dry_run::preview(self.node, &command, dry_run).await?;
         let topic = seek.topic.to_string();
         let from = ack_floor.get();
         let to = to.get();
@@ -310,9 +313,10 @@ impl Seeks<'_> {
             skips,
             missing: 0,
             discards_dead_letters,
-            dry_run: false,
+            also_discards: service_side_effects(discarded),
+            dry_run,
         };
-        Ok((info, count))
+        Ok((info, command))
     }
 
     async fn preview_reset(
@@ -331,6 +335,7 @@ impl Seeks<'_> {
             cell: self.admin.cells().number_if_cell(),
             deletes_keys: totals.n_keys,
             discards_dead_letters: (group.n_dead + group.n_redriven) as u64,
+            also_discards: Vec::new(),
             topics: Vec::new(),
             missing_timers: 0,
             dry_run: false,

@@ -8,8 +8,8 @@ use tidings_api::routes::{
 };
 use tidings_api::{
     DeadLetterInfo, DeadLetterRequest, ForgetInfo, ForgetRequest, PauseRequest, RemoveServiceQuery,
-    RetryInfo, RetryRequest, RetryingList, SeekInfo, SeekPosition, SeekRequest, ServiceInfo,
-    SubscriptionInfo,
+    RemovedServiceInfo, RemovedSubscriptionInfo, RetryInfo, RetryRequest, RetryingList, SeekInfo,
+    SeekPosition, SeekRequest, ServiceInfo,
 };
 use tidings_types::credential::TopicPattern;
 use tidings_types::layout::command::ReplayEmits;
@@ -46,14 +46,17 @@ pub(crate) async fn change(api: Api, call: Call<ChangeService>) -> ApiResult<Ser
     ok_for(&identity, api.admin().groups().get(&name).await?)
 }
 
-pub(crate) async fn remove(api: Api, call: Call<RemoveService>) -> ApiResult<ServiceInfo> {
+pub(crate) async fn remove(api: Api, call: Call<RemoveService>) -> ApiResult<RemovedServiceInfo> {
     let RemoveServiceQuery { delete_state, dry_run } = call.query;
     let name = group(call.path.service)?;
     let removal = GroupRemoval { delete_state, dry_run };
     ok_for(&call.request.identity(), api.admin().groups().remove(&name, removal).await?)
 }
 
-pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<SubscriptionInfo> {
+pub(crate) async fn unsubscribe(
+    api: Api,
+    call: Call<Unsubscribe>,
+) -> ApiResult<RemovedSubscriptionInfo> {
     let group = group(call.path.service)?;
     let dry_run = call.query.dry_run;
     let pattern = call.path.topic.parse::<TopicPattern>().ok().filter(|it| it.prefix().is_some());

@@ -8,7 +8,8 @@ use tidings_api::routes::{
     ChangeTopic, CreateTopic, GiveUpEvents, ListTopics, RemoveTopic, ShowTopic,
 };
 use tidings_api::{
-    GivenUpEvents, LostEvents, NewTopic, Overrun, TopicChangeInfo, TopicInfo, TopicSettings,
+    GivenUpEvents, LostEvents, NewTopic, Overrun, RemovedTopicInfo, TopicChangeInfo, TopicInfo,
+    TopicSettings,
 };
 use tidings_config::quantity::{parse_duration, parse_size, show_duration, show_size};
 use tidings_types::name::TopicName;
@@ -94,7 +95,7 @@ pub(crate) async fn change(api: Api, call: Call<ChangeTopic>) -> ApiResult<Topic
     ok(&api.admin().topics().change_retention(&name, change, call.query.dry_run).await?)
 }
 
-pub(crate) async fn remove(api: Api, call: Call<RemoveTopic>) -> ApiResult<TopicInfo> {
+pub(crate) async fn remove(api: Api, call: Call<RemoveTopic>) -> ApiResult<RemovedTopicInfo> {
     ok(&api.admin().topics().remove(&topic(call.path.topic)?, call.query.dry_run).await?)
 }
 

@@ -47,6 +47,16 @@ fn an_operator_sets_runs_and_removes_a_schedule() {
 }
 
 #[test]
+fn removing_a_topic_names_its_schemas_with_and_without_a_dry_run() {
+    let node = served();
+    node.ask("PUT", "/v1/topics/reports/schemas/strict.v1", JSON, r#"{"required":["pages"]}"#);
+    for path in ["/v1/topics/reports?dry_run=true", "/v1/topics/reports"] {
+        let removed = node.ask("DELETE", path, "", "").json();
+        assert_eq!(removed["also_discards"], json!([{"kind": "schemas", "count": 1}]));
+    }
+}
+
+#[test]
 fn a_wrong_schedule_is_refused_with_its_reason() {
     let node = served();
     let schema =

@@ -172,7 +172,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let done = DiscardInfo { discarded, dry_run, cursor: None };
             output.one(&done, |done| {
                 if done.dry_run {
-                    format!("{} of {group} would be deleted", done.discarded)
+                    format!(
+                        "{} of {group} would be deleted, with any recorded steps and answers",
+                        done.discarded
+                    )
                 } else {
                     format!("{} of {group} deleted", done.discarded)
                 }

@@ -6,8 +6,9 @@ use tidings::api::routes::{
     ShowService, Unsubscribe,
 };
 use tidings::api::{
-    DeadLetterRequest, DryRunQuery, EventRef, PauseRequest, RemoveServiceQuery, RetryRequest,
-    RetryingEventInfo, RetryingList, ServiceInfo, SubscriptionInfo,
+    DeadLetterRequest, DryRunQuery, EventRef, PauseRequest, RemoveServiceQuery, RemovedServiceInfo,
+    RemovedSubscriptionInfo, RetryRequest, RetryingEventInfo, RetryingList, ServiceInfo,
+    SubscriptionInfo,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -16,6 +17,7 @@ use tidings_command::output::{Output, count, count_noun, removed, table};
 use tidings_types::credential::TopicPattern;
 
 use crate::command::cell_text::tell_cells;
+use crate::command::side_effects::side_effects_text;
 use crate::command::{group_forget, group_seek, group_set, group_text};
 
 #[derive(Debug, Subcommand)]
@@ -196,12 +198,13 @@ async fn remove(
     let group = client
         .call(RemoveService::request(group, &RemoveServiceQuery { delete_state, dry_run }))
         .await?;
-    output.one(&group, |group| {
+    output.one(&group, |RemovedServiceInfo { service: group, also_discards }| {
         let lag = count_noun(group.lag, "unsettled event");
-        let dead_letters = count_noun(group.dead_letters, "dead letter");
+        let dead_letters = count_noun(group.dead_letters + group.redriven, "dead letter");
         let keys = group.keyed_state.as_ref().map(|state| count_noun(state.keys, "key"));
         let state = keys.map(|keys| format!("the state of {keys}, ")).unwrap_or_default();
         format!("service {} with {state}{lag} and {dead_letters} {}", group.name, removed(dry_run))
+            + &side_effects_text(also_discards, dry_run)
     })?;
     output.hint("a service that starts again under this name gets all retained events again, and repeats its emitted events and requests");
     output.next(&["tidings service ls"]);
@@ -217,9 +220,10 @@ async fn unsubscribe(
 ) -> Result<(), CliError> {
     let subscription =
         client.call(Unsubscribe::request(group, topic, &DryRunQuery { dry_run })).await?;
-    output.one(&subscription, |subscription| {
+    output.one(&subscription, |RemovedSubscriptionInfo { subscription, also_discards }| {
         let lag = count_noun(subscription.lag, "unsettled event");
         format!("subscription of {group} to {topic} with {lag} {}", removed(dry_run))
+            + &side_effects_text(also_discards, dry_run)
     })?;
     output.next(&[&format!("tidings service show {group}")]);
     Ok(())

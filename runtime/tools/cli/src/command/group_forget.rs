@@ -7,6 +7,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 
 use crate::command::confirmation::{can_ask, confirm};
+use crate::command::side_effects::side_effects_text;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -42,16 +43,25 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
 }
 
 fn describe(forgotten: &ForgetInfo) -> String {
-    let ForgetInfo { service: group, topics, kind, waiting_keys, waiting_events, lag, dry_run } =
-        forgotten;
+    let ForgetInfo {
+        service: group,
+        topics,
+        kind,
+        waiting_keys,
+        waiting_events,
+        lag,
+        also_discards,
+        dry_run,
+    } = forgotten;
     let (forgets, will) = if *dry_run { ("would forget", "would") } else { ("forgets", "will") };
     let topics = topics.join(", ");
     format!(
         "{group} {forgets} {kind} in {topics}\nwaiting for this type: {} in {}, of {} in all\nevents of this \
          type, also later ones, {will} be acknowledged unhandled; other events {will} be delivered\n\
+         unfinished jobs of this type {will} lose their steps, and requests {will} get no reply\n\
          if the service handles the type in another version or topic, they {will} become dead letters instead",
         count_noun(*waiting_events, "event"),
         count_noun(*waiting_keys, "key"),
         count_noun(*lag, "unsettled event"),
-    )
+    ) + &side_effects_text(also_discards, *dry_run)
 }

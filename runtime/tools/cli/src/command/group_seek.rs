@@ -8,6 +8,8 @@ use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 
+use crate::command::side_effects::side_effects_text;
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Name of the service
@@ -70,6 +72,7 @@ fn describe_reset(group: &str, reset: &ResetInfo, emits_again: bool) -> String {
         count_noun(reset.discards_dead_letters, "dead letter"),
         if reset.dry_run { "would be" } else { "are" },
     );
+    text.push_str(&side_effects_text(&reset.also_discards, reset.dry_run));
     for ResetTopicInfo { topic, delivers, missing, .. } in &reset.topics {
         let events = count_noun(*delivers, "event");
         text.push_str(&format!("\n{topic}: {events} {will} be delivered"));
@@ -125,6 +128,7 @@ fn describe_seek(group: &str, seek: &SeekInfo, emits_again: bool) -> String {
         skips,
         missing,
         discards_dead_letters,
+        also_discards,
         dry_run,
         cell,
         cells,
@@ -145,6 +149,7 @@ fn describe_seek(group: &str, seek: &SeekInfo, emits_again: bool) -> String {
             "\n{dead_letters} {will} be deleted, because their events are redelivered"
         ));
     }
+    text.push_str(&side_effects_text(also_discards, *dry_run));
     match cell {
         Some(cell) if cells.is_empty() => text.push_str(&only_in(*cell)),
         Some(cell) if cells.len() > 1 => {

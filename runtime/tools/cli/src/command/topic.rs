@@ -3,13 +3,15 @@
 use clap::{ArgGroup, Subcommand};
 use tidings::api::routes::{ChangeTopic, CreateTopic, ListTopics, RemoveTopic, ShowTopic};
 use tidings::api::{
-    DryRunQuery, NewTopic, RetentionInfo, TopicChangeInfo, TopicInfo, TopicSettings,
+    DryRunQuery, NewTopic, RemovedTopicInfo, RetentionInfo, TopicChangeInfo, TopicInfo,
+    TopicSettings,
 };
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun, removed};
 use tidings_config::quantity::{show_rounded_size, show_size};
 
+use crate::command::side_effects::side_effects_text;
 use crate::command::topic_give_up;
 
 #[derive(Debug, Subcommand)]
@@ -100,9 +102,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
         Command::Rm { topic, dry_run } => {
             let topic = server.call(RemoveTopic::request(&topic, &DryRunQuery { dry_run })).await?;
-            output.one(&topic, |topic| {
+            output.one(&topic, |RemovedTopicInfo { topic, also_discards }| {
                 let n_events = count_noun(topic.events, "event");
                 format!("topic {} with {n_events} {}", topic.name, removed(dry_run))
+                    + &side_effects_text(also_discards, dry_run)
             })?;
             output.next(&["tidings topic ls"]);
         }
@@ -151,7 +154,7 @@ fn kept_text(retention: &RetentionInfo) -> String {
 }
 
 fn change_text(
-    TopicChangeInfo { topic, expired_events, expired_bytes }: &TopicChangeInfo,
+    TopicChangeInfo { topic, expired_events, expired_bytes, also_discards }: &TopicChangeInfo,
     dry_run: bool,
 ) -> String {
     let (keeps, deletes) =
@@ -173,5 +176,5 @@ fn change_text(
     format!(
         "topic {} {keeps} events: {kept}, overrun {}; that {deletes} {deleted} now{later}",
         topic.name, topic.overrun
-    )
+    ) + &side_effects_text(also_discards, dry_run)
 }

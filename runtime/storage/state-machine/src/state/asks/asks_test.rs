@@ -31,7 +31,7 @@ use tidings_types::ticket::{Ticket, request_identity};
 use crate::naive_test::records;
 use crate::state::asks::table::BYTES_MAX;
 use crate::support_test::{apply, create_group};
-use crate::{Rejection, StateMachine};
+use crate::{Inventory, Rejection, StateMachine};
 
 const ORDERS: GroupId = GroupId::new(1);
 const STOCK: GroupId = GroupId::new(2);
@@ -584,4 +584,15 @@ fn a_request_to_a_missing_service_is_unavailable_and_is_not_stored() {
     cluster.commit("order", 0, sections("stok", &["a"], &[]));
     assert_eq!((cluster.answer(0), cluster.n_due(0)), (Some(Answer::Unavailable), 1));
     assert_eq!(cluster.state.topics.end(REQUESTS), Offset::ZERO);
+}
+
+#[test]
+fn a_dry_run_counts_discarded_asks_and_requests() {
+    let cluster = Cluster::with_ask(&["a", "b"], &[]);
+    let dry_run = |command| cluster.state.clone().dry_run(&command).unwrap();
+    let requests = Inventory { n_open_requests: 2, ..Inventory::default() };
+    let reset = Command::ResetState { group: ORDERS, emits: ReplayEmits::Again };
+    assert_eq!(dry_run(reset), Inventory { n_asks: 1, ..requests });
+    let unsubscribe = Command::Unsubscribe { group: STOCK, topic: REQUESTS };
+    assert_eq!(dry_run(unsubscribe), Inventory { n_unhandled_events: 2, ..requests });
 }

@@ -183,6 +183,11 @@ fn request_bytes(caller: Option<&str>, answer: Option<&Answer>) -> usize {
 }
 
 impl RequestTable {
+    /// The number of requests without an answer.
+    pub(crate) fn n_open(&self) -> usize {
+        self.topics.values().map(ChunkedMap::len).sum::<usize>() - self.answered.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.topics.is_empty()
     }

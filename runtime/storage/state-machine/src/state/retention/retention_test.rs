@@ -549,3 +549,19 @@ fn fired_timers_are_kept_as_long_as_the_events_that_set_them() {
         assert_eq!(starts(&state), expected);
     }
 }
+
+#[test]
+fn a_dry_run_counts_unhandled_and_scheduled_events_and_is_refused_like_its_command() {
+    let mut state = two_topics();
+    publish(&mut state, TOPIC, 10);
+    ack(&mut state, 0, 4);
+    for (drops, expected) in [(false, 0), (true, 6)] {
+        let own = TopicRetention { age: Some(Duration::ZERO), drops, ..TopicRetention::default() };
+        let discarded = state.clone().dry_run_retention(TOPIC, own, Retention::FOREVER, LATER_MS);
+        assert_eq!(discarded.unwrap().n_unhandled_events, expected);
+    }
+    apply(&mut state, SectionKind::Records, &section(OTHER, true));
+    let remove = |topic| state.clone().dry_run(&Command::RemoveTopic { topic });
+    assert_eq!(remove(OTHER).unwrap().n_scheduled_events, 1);
+    assert_eq!(remove(TOPIC), Err(Refused::TopicInUse { topic: TOPIC, group: GROUP }));
+}
