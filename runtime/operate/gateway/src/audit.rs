@@ -126,6 +126,13 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
     // Every body is read here, so that a client cannot delay its change beyond the last check of its credential.
     let bytes_max = if route == Route::EditDeadLetter { BODY_BYTES_MAX } else { COMMAND_BYTES_MAX };
     let body = api.read_body(&caller, body, bytes_max).await?;
+    // DELETE handlers ignore the body, and would really delete.
+    if route.method() == Method::DELETE
+        && fields_of(&body.bytes).is_ok_and(|fields| fields.contains_key("dry_run"))
+    {
+        let detail = "a DELETE request takes no body; put `?dry_run=true` in the URL";
+        return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
+    }
     // The handler refuses other content types.
     if has_settings_in_body(route) && demand_json(&head.headers).is_ok() {
         arguments.extend(caller.parse(node, body.bytes.len(), || fields_of(&body.bytes)).await?);

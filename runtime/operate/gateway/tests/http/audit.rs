@@ -67,8 +67,8 @@ fn a_change_is_recorded_once_at_any_node_and_a_dry_run_is_not() {
         ("PUT /v1/topics/users.eu?dry_run=true", r#"{"age":"2h"}"#, 200),
         ("PUT /v1/topics/users.eu", r#"["3h",null,null,null]"#, 422),
         ("PUT /v1/topics/users.eu", r#"{"age":"1h"}"#, 200),
-        // This route ignores its body, so the topic is really removed.
-        ("DELETE /v1/topics/users.eu", r#"{"dry_run":true}"#, 200),
+        ("DELETE /v1/topics/users.eu", r#"{"dry_run":true}"#, 422),
+        ("DELETE /v1/topics/users.eu", "", 200),
     ] {
         assert_eq!(bob.ask(&nodes[1], request, body).status, status, "{request} {body}");
     }
