@@ -443,14 +443,15 @@ fn replaying_a_dead_letter_that_was_redriven_after_its_move_is_reported() {
     let row = add_dead_letter(&mut old.state, 0, &single_event(TOPIC, &event(MOVING, "id")));
     redrive(&mut old.state, GROUP, &[row.unwrap()]).unwrap();
     let mut new = move_with(&mut old, &[0]);
-    new.ack(1);
+    // The redriven dead letter arrives before its event.
+    new.ack(0);
     let type_hash = TypeHash::of("t.v1");
-    let fate = new.state.moves().settled_fate(at(0), type_hash);
+    let fate = new.state.moves().settled_fate(at(1), type_hash);
     assert_eq!(fate.marks[&GROUP], ReplayMark::InDoubt);
 
     replay_from_start(&mut new.state);
     assert_eq!(new.state.replays().repeating(0), []);
-    group_mut(&mut new.state.groups, GROUP).unwrap().note_success(at(0), type_hash, 1);
+    group_mut(&mut new.state.groups, GROUP).unwrap().note_success(at(1), type_hash, 1);
     assert_eq!(new.state.replays().repeating(0).len(), 1);
 }
 

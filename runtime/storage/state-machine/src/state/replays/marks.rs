@@ -299,9 +299,9 @@ impl ReplayMarks {
 
     /// Notes the success of a redriven event.
     pub(crate) fn note_redriven(&mut self, offset: Offset) {
-        // A moved dead letter has its own offset, so its event, at some lower offset, still looks unhandled.
+        // A moved dead letter has its own offset, so its event, which moved too, still looks unhandled.
         if offset < self.moved_until {
-            self.in_doubt_until = self.in_doubt_until.max(offset);
+            self.in_doubt_until = self.in_doubt_until.max(self.moved_until);
         }
         self.handled.ack(offset..offset.next());
     }
