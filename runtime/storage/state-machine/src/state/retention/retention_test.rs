@@ -560,7 +560,7 @@ fn a_dry_run_counts_unhandled_and_scheduled_events_and_is_refused_like_its_comma
         let discarded = state.clone().dry_run_retention(TOPIC, own, Retention::FOREVER, LATER_MS);
         assert_eq!(discarded.unwrap().n_unhandled_events, expected);
     }
-    apply(&mut state, SectionKind::Records, &section(OTHER, true));
+    command(&mut state, Command::Schedule { records: section(OTHER, true).into() }).unwrap();
     let remove = |topic| state.clone().dry_run(&Command::RemoveTopic { topic });
     assert_eq!(remove(OTHER).unwrap().n_scheduled_events, 1);
     assert_eq!(remove(TOPIC), Err(Refused::TopicInUse { topic: TOPIC, group: GROUP }));
