@@ -1,26 +1,60 @@
 //! The cases about the cancellation of [exports](super::exports). The handler of archives is not cancellable.
+//!
+//! A parcel has the steps `charge` and `print`. If `print` fails, it runs `reimburse`, which fails for good while jammed.
 
 use serde_json::json;
 
-use super::deployment::{Deployment, Language, PATIENCE, event};
-use super::exports::{begin_export, check_export, export, noted, wait_for_work};
+use super::deployment::{Deployment, Hold, Language, PATIENCE, event};
+use super::exports::{check_export, export, noted, wait_for_prints, wait_for_work};
 use crate::harness::*;
 
-pub(super) fn a_cancelled_handler_ends_and_its_key_goes_on(it: &Deployment) {
-    let _hold = begin_export(it, "unwanted", "unwanted");
+/// Publishes a parcel, and returns when it is held in its second step.
+fn begin_parcel(it: &Deployment, id: &str, key: &str) -> Hold {
+    let hold = it.hold(id);
+    it.publish("exports", [event("parcel.v1", id, key)]);
+    wait_for_prints(it, id, 1);
+    hold
+}
+
+/// Waits until a parcel is settled as cancelled. Returns how often it was charged, printed and reimbursed.
+fn calls_until_cancelled(it: &Deployment, id: &str) -> [usize; 3] {
+    wait_for_work(it, id, |it| it["state"] == "cancelled");
+    it.wait_for_step(id, "cancelled");
+    assert_eq!(it.dead_letter(id), None);
+    ["charge ", "print ", "reimbursed"].map(|call| noted(it, id, call).len())
+}
+
+pub(super) fn a_cancelled_job_compensates_before_its_key_goes_on(it: &Deployment) {
+    let _hold = begin_parcel(it, "unwanted", "unwanted");
     it.publish("exports", [export("unwanted-next", "unwanted", "")]);
-    let result = it.cancel("exports", &json!({"topic": "exports", "id": "unwanted"}));
+    let target = json!({"topic": "exports", "id": "unwanted"});
     let expected =
-        json!({"outcome": "cancelled", "cancelled": 1, "was_running": true, "refused": 0});
-    assert_eq!(result, expected);
+        json!({"outcome": "cancelling", "cancelled": 1, "was_running": true, "refused": 0});
+    assert_eq!(it.cancel("exports", &target), expected);
     it.wait_for_step("unwanted-next", "end");
     assert_eq!(check_export(it, "unwanted-next"), 1);
 
-    assert_eq!(it.steps("unwanted").last().unwrap(), "cancelled");
-    assert_eq!(noted(it, "unwanted", "start "), ["1"]);
+    assert_eq!(calls_until_cancelled(it, "unwanted"), [1, 1, 1]);
     assert!(it.journal("unwanted").is_sorted_by_key(|line| line.id == "unwanted-next"));
-    assert_eq!(it.dead_letter("unwanted"), None);
-    wait_for_work(it, "unwanted", |it| it["state"] == "cancelled");
+    assert_eq!(it.cancel("exports", &target)["outcome"], "cancelled");
+}
+
+pub(super) fn a_failed_compensation_is_a_dead_letter_whose_redrive_finishes_it(it: &Deployment) {
+    let _hold = begin_parcel(it, "owed", "owed");
+    let jam = it.jam("owed");
+    it.cancel("exports", &json!({"key": "owed"}));
+    let dead_letter = eventually(PATIENCE, || it.dead_letter("owed").ok_or("no dead letter"));
+    assert_eq!(it.get("/v1/events/owed?topic=exports")["services"][0]["is_cancelling"], true);
+    drop(jam);
+    it.cluster.run(&format!("dead redrive exports exports@{}", dead_letter["offset"]));
+    assert_eq!(calls_until_cancelled(it, "owed"), [1, 1, 1]);
+}
+
+pub(super) fn a_forced_cancellation_skips_the_compensation(it: &Deployment) {
+    let _hold = begin_parcel(it, "forced", "forced");
+    let result = it.cluster.run("event cancel --key forced --service exports --force");
+    assert_eq!(result["outcome"], "cancelled");
+    assert_eq!(calls_until_cancelled(it, "forced"), [1, 1, 0]);
 }
 
 /// The events come in one publish, so the worker may already have the later ones.
@@ -35,7 +69,7 @@ pub(super) fn a_handler_cancels_the_other_events_of_its_key(it: &Deployment) {
 /// The customer may only publish exports. The archive is held, so its later events wait.
 pub(super) fn a_publisher_cancels_only_what_is_cancellable(it: &Deployment) {
     it.handle("exports", [export("own-finished", "own", "")]);
-    let _holds = [begin_export(it, "own-running", "own"), it.hold("own-archive")];
+    let _holds = [begin_parcel(it, "own-running", "own"), it.hold("own-archive")];
     let archive = event("archive.v1", "own-archive", "own");
     it.publish("exports", [export("own-waiting", "own", ""), archive]);
     let created = it.cluster.run("credential create customer --publish exports");
@@ -51,14 +85,14 @@ pub(super) fn a_publisher_cancels_only_what_is_cancellable(it: &Deployment) {
         "too_late 0, refused 0",
         "cancelled 1, refused 0",
         "cancelled 1, refused 0",
-        "cancelled 1, refused 1, running",
+        "cancelling 1, refused 1, running",
         "cancelled 1, refused 0",
         "no reply",
     ];
     assert_eq!(it.steps("customer"), expected);
 
     it.wait_for_step("own-archive", "start 1");
-    assert_eq!(it.steps("own-running").last().unwrap(), "cancelled");
+    assert_eq!(it.steps("own-running").last().unwrap(), "reimbursed");
     assert_eq!(by_id("own-archive")["was_running"], true, "an operator always can");
     becomes(PATIENCE, "start 1, cancelled".to_owned(), || it.steps("own-archive").join(", "));
     it.wait_until_settled("exports");

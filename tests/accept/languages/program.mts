@@ -433,6 +433,7 @@ const Export = event({
   reply: z.string(),
 });
 const Archive = event({ topic: "exports", type: "archive.v1", key: "key", data: Keyed });
+const Parcel = event({ topic: "exports", type: "parcel.v1", key: "key", data: Keyed });
 const Receipt = z.object({ key: z.string() });
 
 async function doExport({ key, action }: DataOf<typeof Export>, cx: Cx): Promise<string> {
@@ -457,8 +458,24 @@ async function doExport({ key, action }: DataOf<typeof Export>, cx: Cx): Promise
   return receipt.key;
 }
 
+async function sendParcel(_: unknown, cx: Cx): Promise<void> {
+  await cx.step("charge", (key) => charge(cx.eventId, key));
+  try {
+    await cx.step("print", (key) => print(cx, key));
+  } catch (error) {
+    await cx.step("reimburse", () => reimburse(cx.eventId));
+    throw error;
+  }
+}
+
+async function reimburse(id: string): Promise<void> {
+  if (existsSync(`jam-${id}`)) throw new Fatal("the bank rejects our key");
+  note(id, "reimbursed");
+}
+
 const exporter = service("exports", { timeout: "10m" })
   .on(Export, doExport, { retry: { first: "10ms", last: "20ms", attempts: 2 }, cancellable: true })
+  .on(Parcel, sendParcel, { cancellable: true })
   .on(Archive, work);
 
 async function charge(id: string, key: string): Promise<z.output<typeof Receipt>> {

@@ -533,6 +533,10 @@ class Archive(tidings.Event, topic="exports", type="archive.v1", key="key"):
     key: str
 
 
+class Parcel(tidings.Event, topic="exports", type="parcel.v1", key="key"):
+    key: str
+
+
 class Receipt(BaseModel):
     key: str
 
@@ -566,6 +570,23 @@ async def export(request: Export, cx: Cx) -> str:
 @exports.on
 async def archive(_: Archive, cx: Cx) -> None:
     await work(cx)
+
+
+@exports.on(cancellable=True)
+async def parcel(_: Parcel, cx: Cx) -> None:
+    id = cx.event_id
+    await cx.step("charge", lambda key: charge(id, key), returns=Receipt)
+    try:
+        await cx.step("print", lambda key: print_out(id, key))
+    except tidings.StepFailed:
+        await cx.step("reimburse", lambda _: reimburse(id))
+        raise
+
+
+async def reimburse(id: str) -> None:
+    if os.path.exists(f"jam-{id}"):
+        raise tidings.Fatal("the bank rejects our key")
+    note(id, "reimbursed")
 
 
 async def charge(id: str, key: str) -> Receipt:

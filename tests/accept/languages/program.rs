@@ -840,6 +840,12 @@ struct Archive {
     key: String,
 }
 
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "exports", type = "parcel.v1", key = key)]
+struct Parcel {
+    key: String,
+}
+
 #[derive(Serialize, Deserialize)]
 struct Receipt {
     key: String,
@@ -853,7 +859,7 @@ impl Service for Exports {
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=20.millis()).attempts(2);
         let plan = plan.on(Self::export.retry(retry).timeout(10.mins()).cancellable());
-        plan.on(Self::archive.timeout(10.mins()))
+        plan.on(Self::archive.timeout(10.mins())).on(Self::parcel.timeout(10.mins()).cancellable())
     }
 }
 
@@ -886,6 +892,16 @@ impl Exports {
         Ok(receipt.key)
     }
 
+    async fn parcel(&mut self, _: Parcel, cx: &mut Cx) -> Handled {
+        let id = cx.event_id();
+        cx.step("charge", |key| charge(id, key)).await?;
+        let printed = cx.step("print", |key| print(id, key)).await;
+        if printed.is_err() {
+            cx.step("reimburse", |_| reimburse(id)).await?;
+        }
+        printed
+    }
+
     async fn archive(&mut self, _: Archive, cx: &mut Cx) -> Handled {
         work(cx).await
     }
@@ -894,6 +910,14 @@ impl Exports {
 async fn charge(id: &str, key: String) -> Handled<Receipt> {
     note(id, &format!("charge {key}"));
     Ok(Receipt { key })
+}
+
+async fn reimburse(id: &str) -> Handled {
+    if Path::new(&format!("jam-{id}")).exists() {
+        return Err(Failure::fatal("the bank rejects our key"));
+    }
+    note(id, "reimbursed");
+    Ok(())
 }
 
 async fn insure(id: &str, key: String) -> Handled<String> {
@@ -913,6 +937,7 @@ async fn print(id: &str, key: String) -> Handled {
 fn summary_of(Cancelled { outcome, count, refused, is_outbox_behind, .. }: Cancelled) -> String {
     let outcome = match outcome {
         CancelOutcome::Cancelled => "cancelled",
+        CancelOutcome::Cancelling => "cancelling",
         CancelOutcome::TooLate => "too_late",
         CancelOutcome::OutboxBehind => "outbox_behind",
     };

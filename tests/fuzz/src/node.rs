@@ -238,6 +238,7 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         original: None,
         steps: Vec::new(),
         steps_discarded_ms: 0,
+        is_cancelling: false,
         trace: None,
     };
     let dead = Command::AddDeadLetter {

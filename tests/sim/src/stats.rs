@@ -138,6 +138,8 @@ counts! {
     waiting_cancellations,
     /// Cancellations that came too late.
     late_cancellations,
+    /// Events that stayed unsettled after their cancellation, because they had steps.
+    cancelling_events,
     /// Handler calls that were interrupted.
     interruptions,
     /// Handler calls that emitted to a topic which had used up its disk quota.

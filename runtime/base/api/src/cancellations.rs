@@ -23,6 +23,9 @@ pub struct CancellationRequest {
     /// An event that is not cancelled, such as the event of the calling handler.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub except: Option<EventPlace>,
+    /// Settles events with steps at once, without their compensation. Only the service's operators may set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub force: Option<bool>,
 }
 
 /// The place of an event in the log.
@@ -38,7 +41,7 @@ pub struct EventPlace {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CancelledInfo {
     pub outcome: CancellationOutcome,
-    /// The number of cancelled events.
+    /// The number of cancelled events, including the cancelling ones.
     pub cancelled: u64,
     /// Whether an instance had one of these events. Its handler may have done a part of its work.
     pub was_running: bool,
@@ -55,6 +58,9 @@ open_enum! {
     pub enum CancellationOutcome {
         /// No result of a handler is committed for these events, now or later.
         Cancelled = "cancelled",
+        /// At least one event has recorded steps, so it stays unsettled while its handler compensates. If that handler
+        /// succeeds instead, its result is committed.
+        Cancelling = "cancelling",
         /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
         TooLate = "too_late",
         /// Nothing was cancelled, and the event may still be in an outbox that is paused, failing or behind. Such an

@@ -400,6 +400,9 @@ pub struct ServiceDeliveryInfo {
     /// events have them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<StepInfo>,
+    /// Whether the event was cancelled, and its compensation is unfinished. Absent if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cancelling: bool,
     /// When the event was cancelled, RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancelled_at: Option<String>,

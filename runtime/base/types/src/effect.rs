@@ -17,7 +17,7 @@ use crate::filter::EventFilters;
 use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::AckRange;
-use crate::layout::cancellation::CancelledTimer;
+use crate::layout::cancellation::{CancelCounts, CancelledTimer};
 use crate::layout::command::PoisonEvent;
 use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
@@ -130,6 +130,8 @@ pub enum Effect {
     StepsEnded { group: GroupId, event: TopicOffset, steps: Arc<[Step]> },
     /// Events were cancelled, and these timers must leave their rows. [`Effect::Settled`] follows for the same events.
     Cancelled { group: GroupId, events: Vec<TopicOffset>, timers: Vec<CancelledTimer> },
+    /// These events are cancelling, and their running attempts do not know it. They stay unsettled.
+    Cancelling { group: GroupId, events: Vec<TopicOffset> },
     /// Another cell will handle these events, so their handlers must end. [`Effect::Settled`] follows for the same events.
     MovedAway { group: GroupId, events: Vec<TopicOffset> },
     /// These events and their keys are kept for the clients that run them.
@@ -308,6 +310,6 @@ pub enum CommandReply {
         /// The step that counts, if it is not the requested one.
         earlier: Option<Box<Step>>,
     },
-    /// This number of the events is cancelled, by this command or by an earlier one.
-    Cancelled { n_events: u32, was_running: bool },
+    /// The result of a cancellation.
+    Cancelled(CancelCounts),
 }

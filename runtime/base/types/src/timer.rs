@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 pub use crate::event::{EXPIRY_TYPE, TIMER_TYPE};
+use crate::layout::records::Event;
 use crate::layout::row::RowTimer;
 
 /// The payload of both types, as JSON.
@@ -30,6 +31,14 @@ impl FiredTimer {
     pub fn event_type(&self) -> &'static str {
         if self.name == RowTimer::EXPIRY { EXPIRY_TYPE } else { TIMER_TYPE }
     }
+}
+
+/// The timer that became this event, which must come from a timer topic.
+pub fn timer_of(event: &Event) -> Option<RowTimer> {
+    if !event.is_kind(TIMER_TYPE) && !event.is_kind(EXPIRY_TYPE) {
+        return None;
+    }
+    serde_json::from_slice::<FiredTimer>(event.payload()).ok().map(RowTimer::from)
 }
 
 impl From<FiredTimer> for RowTimer {

@@ -559,6 +559,7 @@ impl Dispatcher {
             Effect::MembersChanged { group, .. }
             | Effect::Settled { group, .. }
             | Effect::Cancelled { group, .. }
+            | Effect::Cancelling { group, .. }
             | Effect::Failed { group, .. }
             | Effect::CrashCounted { group, .. }
             | Effect::AskDeferred { group, .. }

@@ -18,6 +18,7 @@
 //!   another.
 
 mod asks;
+mod cancellations;
 mod commands;
 mod connected_peers;
 mod delivery;

@@ -319,6 +319,9 @@ export function openCancel(group, { topic, offset }, key) {
     if (result.is_outbox_behind) {
       return `${count(cancelled, 'event')} cancelled in ${group}. An outbox is behind, and its rows were not cancelled. Try again once it has caught up.`;
     }
+    if (outcome === 'cancelling') {
+      return `${count(cancelled, 'event')} cancelled in ${group}. A handler with steps compensates first.`;
+    }
     return outcome === 'too_late'
       ? `Too late: ${group} had already finished with ${isWholeKey ? 'this key' : where}.`
       : `${count(cancelled, 'event')} cancelled in ${group}.${wasRunning ? ' A handler may have done a part of its work.' : ''}`;
@@ -338,7 +341,7 @@ export function openCancel(group, { topic, offset }, key) {
       h('h2', `Cancel ${where} in ${group}?`),
       h(
         'p',
-        'A running handler is interrupted, and what it has done so far stays done. The event does not become a dead letter, so it cannot be redriven. Other services still get it.',
+        'A running handler is interrupted, and what it has done so far stays done. A handler with steps runs again to compensate. The event does not become a dead letter, so it cannot be redriven. Other services still get it.',
       ),
       canNameKey
         ? h(

@@ -294,6 +294,7 @@ function groupRow(topic, event, group, start, left) {
         : null,
       group.progress ? progressView(group.progress) : null,
       group.waits_for && !showsNextAttempt ? waitView(group.waits_for) : null,
+      group.is_cancelling ? h('p', 'Cancelling: its compensation has not finished.') : null,
       group.cancelled_at
         ? h(
             'p',

@@ -94,9 +94,10 @@ export interface Scheduled {
 export interface Cancelled {
   /**
    * With `too_late`, nothing was cancelled, for example because the handler had finished. With `outbox_behind`, nothing
-   * was cancelled and the event may still be in an outbox.
+   * was cancelled and the event may still be in an outbox. With `cancelling`, an event has recorded steps, and stays
+   * unsettled while its handler compensates. If that handler succeeds instead, its result is committed.
    */
-  outcome: "cancelled" | "too_late" | "outbox_behind";
+  outcome: "cancelled" | "cancelling" | "too_late" | "outbox_behind";
   /** The number of cancelled events. */
   count: number;
   /** Whether a handler was interrupted. It may have had some of its effects. */
@@ -113,6 +114,8 @@ export interface Cancelled {
 export interface CancelOptions extends CallOptions {
   /** The topic of an id. With a key, only the events of this topic are cancelled. */
   topic?: string | undefined;
+  /** Settles events with steps at once, without their compensation. Only an operator of the service may set it. */
+  force?: boolean | undefined;
   /** Spares one event, such as the newer job that replaces the others. */
   except?: Pick<Published, "topic" | "offset"> | undefined;
 }
@@ -301,6 +304,7 @@ export class Client {
   /**
    * Cancels a published event for one service, which then settles it without a handler and without a dead letter. If
    * its handler runs, `cx.signal` is aborted and its result does not count. A repeat is harmless.
+   * An event with recorded steps runs again so that its handler can compensate, and the outcome is `cancelling`.
    *
    * ```ts
    * const job = await client.publish(Export, { user: "ann" });
@@ -547,8 +551,9 @@ export class Client {
   async #cancel(service: ServiceRef, target: object, options: CancelOptions): Promise<Cancelled> {
     const except = options.except && { topic: options.except.topic, offset: options.except.offset };
     const path = route`/v1/services/${nameOf(service)}/cancellations`;
+    const body = stringify({ ...target, except, force: options.force });
     const response = await this.#send<CancelResponse>(
-      { method: "POST", path, body: stringify({ ...target, except }), signal: options.signal },
+      { method: "POST", path, body, signal: options.signal },
       this.#deadline(options),
     );
     return {

@@ -211,7 +211,7 @@ export type Notice =
   | { notice: "handed_over"; lease: string; hold_ms?: number };
 
 export interface CancelResponse {
-  outcome: "cancelled" | "too_late" | "outbox_behind";
+  outcome: "cancelled" | "cancelling" | "too_late" | "outbox_behind";
   cancelled: number;
   was_running?: boolean;
   refused?: number;

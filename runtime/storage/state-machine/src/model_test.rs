@@ -723,6 +723,7 @@ fn made_up(topic: u32) -> DeadLetterRow {
         original: None,
         steps: Vec::new(),
         steps_discarded_ms: 0,
+        is_cancelling: false,
         trace: None,
     }
 }

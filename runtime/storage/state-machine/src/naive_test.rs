@@ -1224,6 +1224,7 @@ impl Model {
             original,
             steps: Vec::new(),
             steps_discarded_ms: 0,
+            is_cancelling: false,
             trace: None,
         };
         assert_eq!(found.dead.insert(event_ref, row), None, "a dead letter was overwritten");

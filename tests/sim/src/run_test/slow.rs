@@ -116,6 +116,7 @@ fn steps_and_cancellations_keep_all_invariants() {
         ("abandoned_steps", stats.abandoned_steps, 1),
         ("running_cancellations", stats.running_cancellations, 10),
         ("waiting_cancellations", stats.waiting_cancellations, 10),
+        ("cancelling_events", stats.cancelling_events, 1),
         ("late_cancellations", stats.late_cancellations, 5),
         ("interruptions", stats.interruptions, 5),
     ];

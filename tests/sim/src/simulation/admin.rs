@@ -249,9 +249,9 @@ impl Simulation {
             Err(refused) if matches!(admin_request, Some(AdminRequest::Edit(_))) => {
                 self.fail(format!("an edit is refused: {refused}"));
             }
-            Ok(CommandReply::Cancelled { n_events, was_running }) => {
+            Ok(CommandReply::Cancelled(counts)) => {
                 if let Some(AdminRequest::Command(Command::Cancel(command))) = admin_request {
-                    self.cancellation_replied(command, n_events, was_running);
+                    self.cancellation_replied(command, counts);
                 }
             }
             Err(refused)

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tidings_checker::history::HistoryEvent;
 use tidings_core::worker_batches::{BatchId, Delivery, DeliveryResult};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
+use tidings_types::layout::cancellation::{CancelCounts, CancelEvents, CancelledEvent};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Event;
 use tidings_types::layout::row::RowTimer;
@@ -36,17 +36,23 @@ const EVENTS_MAX: usize = 40;
 pub(crate) struct Cancellations {
     /// The cancelled events, each with the [order](GroupModel::order) of its group's last event before the cancellation.
     cancelled: BTreeMap<GroupEvent, u64>,
+    /// The events that have been cancelling.
+    cancelling: BTreeSet<GroupEvent>,
     /// For each machine and group, the highest order of an event that a worker has got.
     delivered: BTreeMap<(usize, GroupId), u64>,
     /// The events that handlers have emitted and that are not stored, each with the event of its handler.
     emitted: BTreeMap<u64, GroupEvent>,
     /// The events of which an emitted event is stored.
     effective: BTreeSet<GroupEvent>,
-    /// The last command and the number in its reply, until they are checked.
-    replied: Option<(CancelEvents, u32)>,
+    /// The last command and its reply, until they are checked.
+    replied: Option<(CancelEvents, CancelCounts)>,
 }
 
 impl Cancellations {
+    pub(crate) fn is_cancelling(&self, event: GroupEvent) -> bool {
+        self.cancelling.contains(&event)
+    }
+
     pub(crate) fn contains(&self, group: GroupId, place: Place) -> bool {
         self.cancelled.contains_key(&place.in_group(group))
     }
@@ -66,8 +72,8 @@ fn cancelled_event(place: Place, event: &Event) -> CancelledEvent {
 impl Simulation {
     /// From time to time, cancels an event or the events of its key.
     pub(crate) fn operate_cancellations(&mut self) {
-        if let Some((command, n_told)) = self.cancellations.replied.take() {
-            self.require(self.check_reply(&command, n_told));
+        if let Some((command, told)) = self.cancellations.replied.take() {
+            self.require(self.check_reply(&command, told));
         }
         let may_cancel = self.plan.cancels && !self.is_steady() && self.admin.is_idle();
         if !may_cancel || !self.rng.percent(TURNS_PERCENT) {
@@ -94,7 +100,15 @@ impl Simulation {
             found.iter().map(|(place, event)| cancelled_event(*place, event)).collect();
         let has_timer = events.iter().any(|it| it.timer.is_some());
         let timer_key = if has_timer { Bytes::copy_from_slice(first.key()) } else { Bytes::new() };
-        let command = CancelEvents { group, by: None, key_hash: first.key_hash, timer_key, events };
+        let is_forced = self.rng.percent(30);
+        let command = CancelEvents {
+            group,
+            by: None,
+            is_forced,
+            key_hash: first.key_hash,
+            timer_key,
+            events,
+        };
         self.admin.request(AdminRequest::Command(Command::Cancel(command)));
     }
 
@@ -115,23 +129,26 @@ impl Simulation {
     }
 
     /// Takes the reply to a command. It is checked in the operator's next turn, after the effects of its entry.
-    pub(crate) fn cancellation_replied(
-        &mut self,
-        command: CancelEvents,
-        n_events: u32,
-        was_running: bool,
-    ) {
+    pub(crate) fn cancellation_replied(&mut self, command: CancelEvents, counts: CancelCounts) {
+        let CancelCounts { n_events, was_running, .. } = counts;
         self.stats.late_cancellations += u64::from(n_events == 0);
         self.stats.running_cancellations += u64::from(was_running);
         self.stats.waiting_cancellations += u64::from(n_events > 0 && !was_running);
-        self.cancellations.replied = Some((command, n_events));
+        self.cancellations.replied = Some((command, counts));
     }
 
-    fn check_reply(&self, command: &CancelEvents, n_told: u32) -> Result<(), String> {
+    fn check_reply(&self, command: &CancelEvents, told: CancelCounts) -> Result<(), String> {
         let group = command.group;
         let mut n_cancelled = 0;
+        // These were cancelling at some time, so they may have ended in any way since the reply.
+        let mut n_undecided = 0;
         for CancelledEvent { event, .. } in &command.events {
             let place = Place::of(event.topic, event.offset);
+            if !command.is_forced && self.cancellations.cancelling.contains(&place.in_group(group))
+            {
+                n_undecided += 1;
+                continue;
+            }
             if !self.settled.contains(&(group.get(), place.topic, place.offset)) {
                 return Err(format!("I52: {place:?} is unsettled after the reply to {command:?}"));
             }
@@ -140,7 +157,13 @@ impl Simulation {
         // The reply to a repeat needs the record of the first cancellation.
         let may_forget =
             self.plan.erases || self.cancellations.cancelled.len() > GROUP_CANCELLATIONS_MAX;
-        if n_told == n_cancelled || (may_forget && n_told < n_cancelled) {
+        if told.n_cancelling > n_undecided {
+            return Err(format!("I52: {told:?} counts too many cancelling events of {command:?}"));
+        }
+        let n_told = told.n_events;
+        if n_told <= n_cancelled + n_undecided
+            && (may_forget || n_told >= n_cancelled + told.n_cancelling)
+        {
             return Ok(());
         }
         Err(format!("I52: {n_cancelled} events are cancelled, and not {n_told}, of {command:?}"))
@@ -210,6 +233,15 @@ impl Simulation {
 
 /// The log.
 impl Simulation {
+    /// Records that a replica has marked an event as cancelling.
+    pub(crate) fn event_cancelling(&mut self, group: GroupId, place: Place) {
+        if self.cancellations.cancelling.insert(place.in_group(group)) {
+            self.stats.cancelling_events += 1;
+        }
+        // The checks of scheduling know neither interruptions nor skipped backoffs.
+        self.disturb();
+    }
+
     /// Records that a replica has cancelled an event. It reports the event as settled afterwards.
     pub(crate) fn event_cancelled(&mut self, group: GroupId, place: Place) {
         if self.cancellations.contains(group, place) {

@@ -7,12 +7,13 @@
 //!                          └▶ failure between two steps
 //! ```
 
-use tidings_core::worker_batches::Delivery;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_core::{CommandFailure, CommandResult, Input};
 use tidings_types::derived_id::event_identity;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::command::DeadReason;
 use tidings_types::offset::TopicOffset;
 use tidings_types::step::{Step, StepAction, StepRequest, StepResult};
 
@@ -84,6 +85,15 @@ impl Simulation {
             let (ending, takes_us) = self.handler_ending(at, key.group, &delivery);
             return self.end_steps(at, key, delivery, ending, takes_us);
         };
+        // Half of the cancelling jobs end as a compensation does. The others run to their usual end.
+        if self.cancellations.is_cancelling(GroupEvent::of(key.group, &delivery))
+            && self.rng.percent(50)
+        {
+            let message = "the event was cancelled".to_owned();
+            let result =
+                DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message, trace: None };
+            return self.end_steps(at, key, delivery, HandlerEnding::Returns(result), 0);
+        }
         if let Some(ending) = self.ending_between_steps(&delivery) {
             return self.end_steps(at, key, delivery, ending, 0);
         }

@@ -118,6 +118,11 @@ impl Simulation {
                         self.event_cancelled(*group, Place::of(event.topic, event.offset));
                     }
                 }
+                Effect::Cancelling { group, events } => {
+                    for event in events {
+                        self.event_cancelling(*group, Place::of(event.topic, event.offset));
+                    }
+                }
                 Effect::Erased(erasure) => self.erase_requests(erasure),
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::RetentionChanged => self.stats.trims += 1,

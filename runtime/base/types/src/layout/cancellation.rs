@@ -14,6 +14,8 @@ pub struct CancelEvents {
     pub group: GroupId,
     /// The credential of the caller, if it has one.
     pub by: Option<CredentialName>,
+    /// Whether events with steps are settled at once, without their compensation.
+    pub is_forced: bool,
     pub key_hash: u64,
     /// The key if one of the events is a timer, and otherwise empty.
     pub timer_key: Bytes,
@@ -29,6 +31,16 @@ pub struct CancelledEvent {
     pub is_running: bool,
     /// The timer that has become this event.
     pub timer: Option<Box<RowTimer>>,
+}
+
+/// The result of a [`CancelEvents`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CancelCounts {
+    /// The events that are cancelled or cancelling, by this command or by an earlier one.
+    pub n_events: u32,
+    /// How many of them stay unsettled until their handlers have compensated.
+    pub n_cancelling: u32,
+    pub was_running: bool,
 }
 
 /// A timer whose event is cancelled, and which its row may still have.

@@ -729,6 +729,7 @@ mod tests {
             original: None,
             steps: Vec::new(),
             steps_discarded_ms: 0,
+            is_cancelling: false,
             trace: None,
         };
         let golden = section(17, &[group_and_read_at, &6_u64.to_le_bytes(), &edited.encode()]);

@@ -57,6 +57,8 @@ pub struct DeadLetterRow {
     /// When an operator has last discarded its steps, in milliseconds of wall time; 0 if never. The
     /// [idempotency keys](crate::step::KeyPrefix) of its steps derive from it.
     pub steps_discarded_ms: u64,
+    /// Whether the event was cancelled, and its compensation is unfinished. A redrive continues the compensation.
+    pub is_cancelling: bool,
     /// The stack trace of the last attempt, if it had one.
     pub trace: Option<StackTrace>,
 }
@@ -278,6 +280,7 @@ mod tests {
             original: None,
             steps: Vec::new(),
             steps_discarded_ms: 0,
+            is_cancelling: false,
             trace: None,
         }
     }

@@ -267,6 +267,7 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
                 original,
                 steps: Vec::new(),
                 steps_discarded_ms: 0,
+                is_cancelling: false,
                 trace,
             }
         })

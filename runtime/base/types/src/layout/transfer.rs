@@ -252,6 +252,7 @@ pub struct OpenDelivery {
     /// Its times are wall times, because each cell has its own cluster time.
     pub failures: FailureRecord,
     pub message: String,
+    pub is_cancelling: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

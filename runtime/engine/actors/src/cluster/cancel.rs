@@ -19,6 +19,8 @@ pub struct CancelRequest {
     /// Whether the caller operates the group. Other callers reach only the events of cancellable handlers, in the topics
     /// to which they may publish, or which they consume in this group.
     pub is_operator: bool,
+    /// Whether events with steps are settled without their compensation. It counts only for an operator.
+    pub is_forced: bool,
     /// The record of an operator's request, for the audit topic of another cell that cancels events for it.
     #[serde(skip)]
     pub audit: Option<Box<AuditRecord>>,
@@ -65,7 +67,7 @@ pub struct SparedEvent {
 pub struct Cancelled {
     /// Whether any event is cancelled.
     pub outcome: CancelOutcome,
-    /// The number of cancelled events.
+    /// The number of cancelled events, including the cancelling ones.
     pub count: u64,
     /// Whether an instance had one of these events. Its handler may have done a part of its work.
     pub was_running: bool,
@@ -82,6 +84,9 @@ pub struct Cancelled {
 pub enum CancelOutcome {
     /// No result of a handler is committed for these events, now or later.
     Cancelled,
+    /// At least one event has recorded steps, so it stays unsettled while its handler compensates. If that handler
+    /// succeeds instead, its result is committed.
+    Cancelling,
     /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
     #[default]
     TooLate,
@@ -177,10 +182,7 @@ impl Cancelled {
         let mut first_error = None;
         for result in results {
             match result {
-                Ok(part) => {
-                    all = all.with_outbox_behind(part.is_outbox_behind);
-                    all.add_events(part.count, part.was_running);
-                }
+                Ok(part) => all.merge(part),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
@@ -201,12 +203,23 @@ impl Cancelled {
         self
     }
 
+    /// Adds the result of another part of the same cancellation.
+    #[doc(hidden)]
+    pub fn merge(&mut self, part: Self) {
+        *self = self.with_outbox_behind(part.is_outbox_behind);
+        self.add_events(part.count, part.was_running);
+        self.refused += part.refused;
+        if part.outcome == CancelOutcome::Cancelling {
+            self.outcome = CancelOutcome::Cancelling;
+        }
+    }
+
     /// Counts further cancelled events.
     #[doc(hidden)]
     pub const fn add_events(&mut self, n_events: u64, was_running: bool) {
         self.count += n_events;
         self.was_running |= was_running;
-        if self.count > 0 {
+        if self.count > 0 && !matches!(self.outcome, CancelOutcome::Cancelling) {
             self.outcome = CancelOutcome::Cancelled;
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! The log has settled the event, so no outcome of it counts any more. If the event is in flight, it keeps its key until
 //! its member has reported on it. So the next event of the key never runs beside a handler that cannot be interrupted.
+//! A cancelling event is not settled: it is only interrupted, and its outcomes count as usual.
 
 use std::collections::BTreeSet;
 
@@ -44,6 +45,16 @@ impl GroupDispatcher {
                 _ => {}
             }
         }
+        if !in_flight.is_empty() {
+            self.interrupt(|id| in_flight.contains(&id), turn);
+        }
+    }
+
+    /// Interrupts the running attempts of events that stay unsettled. Their next attempts compensate.
+    pub(super) fn interrupt_cancelling(&self, events: &[TopicOffset], turn: &mut TurnContext<'_>) {
+        let tracked = events.iter().filter_map(|&event| self.scheduler.find(event));
+        let in_flight: BTreeSet<_> =
+            tracked.filter(|&id| self.scheduler.get(id).stage() == Stage::InFlight).collect();
         if !in_flight.is_empty() {
             self.interrupt(|id| in_flight.contains(&id), turn);
         }

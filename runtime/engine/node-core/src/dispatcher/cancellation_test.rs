@@ -40,7 +40,14 @@ fn cancel(world: &mut World, offsets: &[u64]) {
     };
     let events = offsets.iter().map(event).collect();
     let group = world.groups[0];
-    let cancel = CancelEvents { group, by: None, key_hash: 0, timer_key: Bytes::new(), events };
+    let cancel = CancelEvents {
+        group,
+        by: None,
+        is_forced: false,
+        key_hash: 0,
+        timer_key: Bytes::new(),
+        events,
+    };
     world.command(Command::Cancel(cancel));
 }
 

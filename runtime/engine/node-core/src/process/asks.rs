@@ -23,6 +23,7 @@ impl<R> NodeProcess<R> {
                 for outcome in &mut report.outcomes {
                     let event = TopicOffset::new(outcome.topic, outcome.offset);
                     self.check_success(now, *group, event, outcome.attempt, &mut outcome.result);
+                    self.skip_reaction_if_cancelling(*group, event, &mut outcome.result);
                 }
             }
             ToLeader::Resume(resume) => {
@@ -31,6 +32,7 @@ impl<R> NodeProcess<R> {
                         let event = TopicOffset::new(resumed.topic, resumed.offset);
                         if let Some(result) = &mut resumed.result {
                             self.check_success(now, batch.group, event, resumed.attempt, result);
+                            self.skip_reaction_if_cancelling(batch.group, event, result);
                         }
                     }
                 }

@@ -189,10 +189,14 @@ impl<R> NodeProcess<R> {
         out: &mut Vec<NodeOutput<R>>,
     ) {
         self.check_successes(now, &mut message);
+        let missed = self.missed_interruptions(&message);
         match self.dispatch(now, |it, now| it.member_message(now, member, session, message)) {
             Ok(None) => {}
             Ok(Some(sent)) => self.reply_to_ping(now, member, session, sent),
             Err(reason) => out.push(Output::CloseLink { peer: member, reason }.into()),
+        }
+        if !missed.is_empty() {
+            self.dispatch(now, |it, now| it.apply_effects(now, &missed));
         }
     }
 

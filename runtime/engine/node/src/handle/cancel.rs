@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_actors::cluster::{CancelError, CancelRequest, CancelTarget, Cancelled, SparedEvent};
+use tidings_actors::cluster::{
+    CancelError, CancelOutcome, CancelRequest, CancelTarget, Cancelled, SparedEvent,
+};
 use tidings_actors::error::CommandError;
 use tidings_state_machine::{CancellableHandlers, EventState, StateMachine, SubscriptionView};
 use tidings_types::effect::CommandReply;
@@ -22,11 +24,10 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Event, only_event};
-use tidings_types::layout::row::RowTimer;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::CellFilter;
-use tidings_types::timer::{EXPIRY_TYPE, FiredTimer, TIMER_TYPE};
+use tidings_types::timer::{EXPIRY_TYPE, timer_of};
 
 use crate::error::ReadError;
 use crate::handle::parts::ServerParts;
@@ -148,6 +149,7 @@ impl ServerParts {
         let command = CancelEvents {
             group,
             by: request.by.clone(),
+            is_forced: request.is_forced && request.is_operator,
             key_hash: event.key_hash,
             timer_key: Bytes::copy_from_slice(event.key()),
             events: Vec::new(),
@@ -176,6 +178,7 @@ impl ServerParts {
         let command = CancelEvents {
             group: scope.group,
             by: request.by.clone(),
+            is_forced: request.is_forced && request.is_operator,
             key_hash: key_hash(key.as_bytes(), ""),
             timer_key: Bytes::copy_from_slice(key.as_bytes()),
             events: Vec::new(),
@@ -231,8 +234,11 @@ impl ServerParts {
             }
             let reply = self.run_repeatable(Command::Cancel(command)).await;
             match reply.map_err(CancelError::unfinished)? {
-                CommandReply::Cancelled { n_events, was_running } => {
-                    result.add_events(n_events.into(), was_running);
+                CommandReply::Cancelled(counts) => {
+                    result.add_events(counts.n_events.into(), counts.was_running);
+                    if counts.n_cancelling > 0 {
+                        result.outcome = CancelOutcome::Cancelling;
+                    }
                 }
                 _ => return Err(CancelError::unfinished(CommandError::Unknown)),
             }
@@ -477,10 +483,7 @@ impl ReadTopic {
 
     /// An event of this topic as a part of a command.
     fn cancelled(&self, offset: Offset, event: &Event) -> CancelledEvent {
-        let is_timer =
-            self.name.is_timer_topic() && (event.is_kind(TIMER_TYPE) || event.is_kind(EXPIRY_TYPE));
-        let fired = is_timer.then(|| serde_json::from_slice::<FiredTimer>(event.payload()).ok());
-        let timer = fired.flatten().map(|it| Box::new(RowTimer::from(it)));
+        let timer = timer_of(event).filter(|_| self.name.is_timer_topic()).map(Box::new);
         CancelledEvent {
             event: TopicOffset::new(self.span.topic, offset),
             is_running: false,

@@ -74,6 +74,7 @@ mod tests {
             original: None,
             steps: Vec::new(),
             steps_discarded_ms: 0,
+            is_cancelling: false,
             trace: None,
         };
         let filter = DeadLetterFilter {

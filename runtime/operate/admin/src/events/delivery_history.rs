@@ -253,9 +253,12 @@ impl Deliveries<'_> {
         let recorded = self.node.read_state(move |state| recorded(state, &stored)).await?;
         let attempts = self.attempts_on(found);
         let mut groups = Vec::with_capacity(recorded.len());
-        for Recorded { group, name, state, settled_as, mut steps, cancelled } in recorded {
+        for Recorded { group, name, state, settled_as, mut steps, is_cancelling, cancelled } in
+            recorded
+        {
             let mut info = self.group_delivery_info(name, &state, attempts_of(group, &attempts));
             info.settled_as = settled_as;
+            info.is_cancelling = is_cancelling;
             if matches!(state, EventState::Waiting { .. } | EventState::Redriven) {
                 self.add_activity(&mut info, group, found).await?;
             } else if let Some(cancelled) = cancelled {
@@ -268,6 +271,7 @@ impl Deliveries<'_> {
                 let key = DeadLetterKey { topic: found.topic, position, offset: found.offset };
                 if let Some(dead_letter) = self.admin.dead_letters().read_row(group, key).await? {
                     info.state = DeliveryState::Dead;
+                    info.is_cancelling = dead_letter.is_cancelling;
                     info.settled_as = None;
                     info.error = Some(dead_letter.message).filter(|error| !error.is_empty());
                     steps = dead_letter.steps;
@@ -467,6 +471,7 @@ struct Recorded {
     state: EventState,
     settled_as: Option<SettledAs>,
     steps: Vec<Step>,
+    is_cancelling: bool,
     cancelled: Option<Cancelled>,
 }
 
@@ -489,6 +494,7 @@ fn recorded(state: &StateMachine, stored: &StoredEvent) -> Vec<Recorded> {
             },
             state: event_state,
             steps: state.steps().of_event(group, event).to_vec(),
+            is_cancelling: state.cancellations().is_cancelling(group, event),
             cancelled: state.cancellations().of_event(group, event).map(|it| Cancelled {
                 at_ms: it.cancelled_ms,
                 by: it.by.as_ref().map(|name| name.as_str().to_owned()),

@@ -28,6 +28,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
         .except
         .take()
         .map(|it| SparedEvent { topic: it.topic, offset: Offset::new(it.offset) });
+    let is_forced = body.force.unwrap_or(false);
     let target = target(body)?;
     let is_operator = match identity.role() {
         Role::Admin => true,
@@ -36,14 +37,27 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
         }
         _ => false,
     };
+    if is_forced && !is_operator {
+        let detail = format!(
+            "only an operator of {name} can force a cancellation, because that skips the compensation; leave out `force`"
+        );
+        return Err(Problem::new(error_codes::FORBIDDEN, detail));
+    }
     let reserve =
         |name| api.handle().quotas().reservation(name, Quota::WaitingCalls, INSTANCE_WAITS_MAX);
     let mut held = caller.credential().map(reserve);
     if let Some(held) = &mut held {
         held.grow(1)?;
     }
-    let request =
-        CancelRequest { group: name, target, except, by: identity.name, is_operator, audit };
+    let request = CancelRequest {
+        group: name,
+        target,
+        except,
+        by: identity.name,
+        is_operator,
+        is_forced,
+        audit,
+    };
     let node = api.handle().clone();
     // The work goes on if the client disconnects, and so must its part of the caller's quota.
     let cancelling = api.handle().core().spawn(async move {
@@ -55,6 +69,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
     ok(&CancelledInfo {
         outcome: match done.outcome {
             CancelOutcome::Cancelled => CancellationOutcome::Cancelled,
+            CancelOutcome::Cancelling => CancellationOutcome::Cancelling,
             CancelOutcome::TooLate => CancellationOutcome::TooLate,
             CancelOutcome::OutboxBehind => CancellationOutcome::OutboxBehind,
         },

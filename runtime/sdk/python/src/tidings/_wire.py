@@ -351,10 +351,11 @@ class Cancellation(Struct, omit_defaults=True):
     id: str | None = None
     key: str | None = None
     spared: TopicOffset | None = field(name="except", default=None)
+    force: bool = False
 
 
 class CancellationResult(Response):
-    outcome: Literal["cancelled", "too_late", "outbox_behind"]
+    outcome: Literal["cancelled", "cancelling", "too_late", "outbox_behind"]
     cancelled: int = 0
     was_running: bool = False
     refused: int = 0

@@ -145,16 +145,23 @@ class Client:
         return self._call(lambda client: client.cancel(id, topic=topic))
 
     def cancel_event(
-        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+        self,
+        service: str | ServiceRef,
+        event: EventRef | str,
+        *,
+        topic: str | None = None,
+        force: bool = False,
     ) -> Cancelled:
         """Cancels an event for one service; see `AsyncClient.cancel_event`."""
-        return self._call(lambda client: client.cancel_event(service, event, topic=topic))
+        return self._call(
+            lambda client: client.cancel_event(service, event, topic=topic, force=force)
+        )
 
     def cancel_key(
-        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None, force: bool = False
     ) -> Cancelled:
         """Cancels the unsettled events of a key; see `AsyncClient.cancel_key`."""
-        return self._call(lambda client: client.cancel_key(service, key, topic=topic))
+        return self._call(lambda client: client.cancel_key(service, key, topic=topic, force=force))
 
     def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
         return self._call(lambda client: client._cancel(service, request))

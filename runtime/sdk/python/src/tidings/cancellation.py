@@ -9,11 +9,13 @@ from .key import Key, text_of_key
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """What a cancellation has achieved. It is true if its outcome is `cancelled`.
+    """The result of a cancellation. It is true if its outcome is `cancelled` or `cancelling`.
 
     Attributes:
         outcome: `too_late` if there was nothing to cancel, because the events were settled.
             `outbox_behind` if nothing was cancelled and the event may still be in an outbox.
+            `cancelling` if an event has recorded steps, and stays unsettled while its handler
+            compensates. If that handler succeeds instead, its result is committed.
         count: The number of cancelled events.
         was_running: A handler was running, and is being interrupted. It may have had effects.
         refused: The number of events of the key that stay, since their handlers are not
@@ -22,14 +24,14 @@ class Cancelled:
             cancelled. Repeat the cancellation once it has caught up.
     """
 
-    outcome: Literal["cancelled", "too_late", "outbox_behind"]
+    outcome: Literal["cancelled", "cancelling", "too_late", "outbox_behind"]
     count: int = 0
     was_running: bool = False
     refused: int = 0
     is_outbox_behind: bool = False
 
     def __bool__(self) -> bool:
-        return self.outcome == "cancelled"
+        return self.outcome in ("cancelled", "cancelling")
 
 
 class EventRef(Protocol):
@@ -44,15 +46,15 @@ class EventRef(Protocol):
         """The position of the event in its topic."""
 
 
-def of_event(event: EventRef | str, topic: str | None) -> Cancellation:
+def of_event(event: EventRef | str, topic: str | None, force: bool = False) -> Cancellation:
     """The request that cancels one event."""
     if not isinstance(event, str):
-        return Cancellation(event.topic, offset=event.offset)
+        return Cancellation(event.topic, offset=event.offset, force=force)
     if not topic:
         raise ValueError(f"an id is unique only within its topic, so {event!r} needs `topic=`")
-    return Cancellation(topic, id=event)
+    return Cancellation(topic, id=event, force=force)
 
 
-def of_key(key: Key, topic: str | None) -> Cancellation:
+def of_key(key: Key, topic: str | None, force: bool = False) -> Cancellation:
     """The request that cancels the unsettled events of a key."""
-    return Cancellation(topic, key=text_of_key(key))
+    return Cancellation(topic, key=text_of_key(key), force=force)

@@ -290,7 +290,12 @@ class AsyncClient:
         return Cancelled(result.outcome, result.cancelled, is_outbox_behind=result.is_outbox_behind)
 
     async def cancel_event(
-        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+        self,
+        service: str | ServiceRef,
+        event: EventRef | str,
+        *,
+        topic: str | None = None,
+        force: bool = False,
     ) -> Cancelled:
         """Settles an event for one service without its handler, which is interrupted if it runs.
 
@@ -302,14 +307,17 @@ class AsyncClient:
         `event` is the result of `publish`, or an id with its `topic`. Whichever commits first
         counts, the ack or the cancellation. Raises `Refused` for an unknown event, and if the
         handler is not `cancellable` and the caller is no operator of the service.
+
+        An event with recorded steps runs again so that its handler can compensate, and the outcome
+        is `cancelling`. An operator can pass `force=True` to settle it without the compensation.
         """
-        return await self._cancel(service, cancellation.of_event(event, topic))
+        return await self._cancel(service, cancellation.of_event(event, topic, force))
 
     async def cancel_key(
-        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None, force: bool = False
     ) -> Cancelled:
         """Cancels all events of a key that are stored and not settled; see `cancel_event`."""
-        return await self._cancel(service, cancellation.of_key(key, topic))
+        return await self._cancel(service, cancellation.of_key(key, topic, force))
 
     async def _cancel(self, service: str | ServiceRef, request: _wire.Cancellation) -> Cancelled:
         path = f"{_path_of(name_of_service(service))}/cancellations"

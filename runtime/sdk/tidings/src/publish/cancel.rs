@@ -29,6 +29,9 @@ impl Publisher {
     /// the reply of a cancelled event are never committed, but the effects of its handler on other systems stay. A repeat
     /// has the same outcome while the event is among the latest 1,000 cancellations of the service.
     ///
+    /// An event with recorded steps is delivered again, so that its handler can compensate: its next step fails as
+    /// cancelled. The outcome is then `Cancelling`, and only an operator can force the end.
+    ///
     /// # Errors
     /// See [`CancelError`]. The credential of an instance must allow it to publish the event, or to run that service.
     pub async fn cancel_event(
@@ -77,8 +80,15 @@ impl Publisher {
     ) -> Result<Cancelled, CancelError> {
         let missing = |_| CancelError::NotFound { what: format!("the service {service}") };
         let group = GroupName::new(service).map_err(missing)?;
-        let request =
-            CancelRequest { group, target, except, by: None, is_operator: false, audit: None };
+        let request = CancelRequest {
+            group,
+            target,
+            except,
+            by: None,
+            is_operator: false,
+            is_forced: false,
+            audit: None,
+        };
         self.handle.cancel(request).await
     }
 }

@@ -79,7 +79,7 @@ fn dropped_keys(
         }
         (
             SectionKind::Command,
-            [Effect::CommandApplied { reply: Ok(CommandReply::Cancelled { .. }), .. }],
+            [Effect::CommandApplied { reply: Ok(CommandReply::Cancelled(_)), .. }],
         ) => {
             let Ok(Command::Cancel(cancel)) = command::parse(state, 0, &body) else { return None };
             let key = cancel.timer_key;

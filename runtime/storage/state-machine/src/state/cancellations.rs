@@ -1,4 +1,11 @@
 //! Cancellations: the commands that cancel events, and that declare which events can be cancelled.
+//!
+//! ```text
+//!   open ── without steps, or forced ──────────────────────────────▶ cancelled
+//!     └── with steps ──▶ cancelling ── fatal error, or forced ─────────┘
+//!                           ├── success ──▶ handled
+//!                           └── any other failure ──▶ retried, paused or dead-lettered, and still cancelling
+//! ```
 
 #[cfg(test)]
 mod cancellations_test;
@@ -8,25 +15,32 @@ pub(crate) mod table;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tidings_types::answer::Answer;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::{Exception, ack_ranges};
-use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent, CancelledTimer};
+use tidings_types::layout::cancellation::{
+    CancelCounts, CancelEvents, CancelledEvent, CancelledTimer,
+};
+use tidings_types::layout::records::Event;
 use tidings_types::limits::{
     ALL_CANCELLED_TIMERS_MAX, ALL_TYPES_MAX, KEPT_CANCELLATION_BYTES_MAX, KEY_BYTES_MAX,
     TIMER_NAME_BYTES_MAX,
 };
+use tidings_types::name::CredentialName;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::timer::timer_of;
 
 use crate::state::cancellations::table::Cancellation;
 use crate::state::groups::table::{Groups, group_mut};
+use crate::state::steps::table::Cancelling;
 use crate::state::topics::table::Topics;
 use crate::state::{StateMachine, requests};
 
-/// Settles the events that are still open, and answers their requests.
+/// Cancels the events that are still open.
 ///
 /// # Errors
 /// If the group does not exist, or a timer is malformed.
@@ -35,7 +49,7 @@ pub(crate) fn cancel(
     command: CancelEvents,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let CancelEvents { group, by, key_hash, timer_key, events } = command;
+    let CancelEvents { group, by, is_forced, key_hash, timer_key, events } = command;
     let timer_topic = group_mut(&mut state.groups, group)?.timer_topic(&state.topics);
     let is_malformed = |it: &CancelledEvent| {
         it.timer.as_ref().is_some_and(|timer| {
@@ -47,37 +61,50 @@ pub(crate) fn cancel(
     if events.iter().any(is_malformed) {
         return Err(Refused::Malformed);
     }
-    let mut n_events = 0;
-    let mut was_running = false;
-    let mut cancelled = Vec::new();
-    let mut timers = Vec::new();
+    let mut counts = CancelCounts::default();
+    let mut batch = Batch::new(group, by);
     for CancelledEvent { event, is_running, timer } in events {
         let TopicOffset { topic, offset } = event;
         let found = group_mut(&mut state.groups, group).expect("just found");
         if found.check_open(topic, offset, &state.topics).is_err() {
-            n_events += u32::from(state.cancellations().of_event(group, event).is_some());
+            counts.n_events += u32::from(state.cancellations().of_event(group, event).is_some());
             continue;
         }
-        let mut steps = found.take_steps(event, &mut state.quota);
-        // A redriven event can be older than its topic's retention.
-        if is_trimmed(event, &state.topics) {
-            steps = Vec::new();
+        let timer = timer.map(|it| CancelledTimer { topic, key: timer_key.clone(), timer: *it });
+        let target = Target { event, key_hash, timer };
+        if is_forced {
+            batch.settle(state, target);
+        } else {
+            batch.cancel(state, target);
         }
-        found.settle_unhandled(event, Exception::Cancelled, &mut state.quota);
-        let cancelled_ms = state.wall_ms;
-        let by = by.clone();
-        found.cancellations.add(Cancellation { event, cancelled_ms, by, key_hash, steps });
-        n_events += 1;
-        was_running |= is_running;
-        cancelled.push(event);
-        timers.extend(timer.map(|it| CancelledTimer { topic, key: timer_key.clone(), timer: *it }));
+        counts.n_events += 1;
+        counts.n_cancelling += u32::from(state.cancellations().is_cancelling(group, event));
+        counts.was_running |= is_running;
     }
-    if !cancelled.is_empty() {
-        keep_timers(&mut state.groups, group, &timers);
-        shrink_records(&mut state.groups);
-        announce(state, group, cancelled, timers, effects);
-    }
-    Ok(CommandReply::Cancelled { n_events, was_running })
+    batch.finish(state, effects);
+    Ok(CommandReply::Cancelled(counts))
+}
+
+/// Settles an open event that was cancelled earlier, and has nothing left to compensate.
+pub(crate) fn complete(
+    state: &mut StateMachine,
+    group: GroupId,
+    position: TopicOffset,
+    event: &Event,
+    effects: &mut Vec<Effect>,
+) {
+    let found = group_mut(&mut state.groups, group).expect("it has the event");
+    let topic = position.topic;
+    let is_timer = found.timer_topic(&state.topics) == Some(topic);
+    let timer = timer_of(event).filter(|_| is_timer);
+    let timer = timer.map(|timer| CancelledTimer {
+        topic,
+        key: Bytes::copy_from_slice(event.key()),
+        timer,
+    });
+    let mut batch = Batch::new(group, found.cancellations.take_pending(position));
+    batch.settle(state, Target { event: position, key_hash: event.key_hash, timer });
+    batch.finish(state, effects);
 }
 
 /// Notes which handlers of a service are cancellable.
@@ -117,6 +144,81 @@ pub(crate) fn trim(groups: &mut Groups, topics: &Topics) {
     let has_expired = |it: &Cancellation| !it.steps.is_empty() && is_trimmed(it.event, topics);
     for found in groups.values_mut().filter(|it| it.cancellations.latest().any(has_expired)) {
         Arc::make_mut(found).cancellations.forget_steps(has_expired);
+    }
+}
+
+/// An open event to cancel.
+struct Target {
+    event: TopicOffset,
+    key_hash: u64,
+    timer: Option<CancelledTimer>,
+}
+
+/// The events that one command cancels in one group. They share their effects, so none starts when another is settled.
+struct Batch {
+    group: GroupId,
+    by: Option<CredentialName>,
+    settled: Vec<TopicOffset>,
+    cancelling: Vec<TopicOffset>,
+    timers: Vec<CancelledTimer>,
+}
+
+impl Batch {
+    const fn new(group: GroupId, by: Option<CredentialName>) -> Self {
+        Self { group, by, settled: Vec::new(), cancelling: Vec::new(), timers: Vec::new() }
+    }
+
+    /// Settles an event, or marks it as cancelling if it has steps.
+    fn cancel(&mut self, state: &mut StateMachine, target: Target) {
+        let event = target.event;
+        let found = group_mut(&mut state.groups, self.group).expect("it has the event");
+        if found.steps.of(event).is_empty() {
+            self.settle(state, target);
+        } else if !found.steps.is_cancelling(event) {
+            found.steps.set_cancelling(event, Cancelling::Unseen);
+            let record = self.record(&target, state.wall_ms);
+            found.cancellations.add(Cancellation { is_pending: true, ..record });
+            self.cancelling.push(event);
+        }
+    }
+
+    fn settle(&mut self, state: &mut StateMachine, target: Target) {
+        let event = target.event;
+        let found = group_mut(&mut state.groups, self.group).expect("it has the event");
+        let mut steps = found.take_steps(event, &mut state.quota);
+        // A redriven event can be older than its topic's retention.
+        if is_trimmed(event, &state.topics) {
+            steps = Vec::new();
+        }
+        found.settle_unhandled(event, Exception::Cancelled, &mut state.quota);
+        found.cancellations.add(Cancellation { steps, ..self.record(&target, state.wall_ms) });
+        self.settled.push(event);
+        self.timers.extend(target.timer);
+    }
+
+    fn record(&self, target: &Target, cancelled_ms: u64) -> Cancellation {
+        let &Target { event, key_hash, .. } = target;
+        let by = self.by.clone();
+        Cancellation { event, cancelled_ms, by, key_hash, steps: Vec::new(), is_pending: false }
+    }
+
+    fn finish(self, state: &mut StateMachine, effects: &mut Vec<Effect>) {
+        let Self { group, settled, cancelling, timers, .. } = self;
+        shrink_records(&mut state.groups);
+        if !settled.is_empty() {
+            keep_timers(&mut state.groups, group, &timers);
+            announce(state, group, settled, timers, effects);
+        }
+        if cancelling.is_empty() {
+            return;
+        }
+        effects.push(Effect::Cancelling { group, events: cancelling.clone() });
+        let found = group_mut(&mut state.groups, group).expect("it has the events");
+        for TopicOffset { topic, offset } in cancelling {
+            if found.retry_now(topic, offset) {
+                effects.push(Effect::RetryNow { group, topic, offset });
+            }
+        }
     }
 }
 

@@ -18,7 +18,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::dead_letter::{
-    DeadLetterKey, DeadLetterRow, DeadLetterTotals, n_with_capacity_for_steps,
+    DeadLetterKey, DeadLetterRow, DeadLetterTotals, DeadReason, n_with_capacity_for_steps,
 };
 use tidings_types::layout::records::{Records, only_event};
 use tidings_types::layout::reply::answered_ticket;
@@ -28,9 +28,10 @@ use tidings_types::store::{StoreWrite, Table};
 
 use crate::state::dead_letters::table::DeadLetters;
 use crate::state::groups::table::group_mut;
+use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::{check_emitted, emit_records, settled};
 use crate::state::topics::append::check_records;
-use crate::state::{StateMachine, requests};
+use crate::state::{StateMachine, cancellations, requests};
 
 /// The dead letters that a group may have on a full disk. One bad event would otherwise hold back the retention that
 /// frees the disk.
@@ -55,6 +56,17 @@ pub(crate) fn apply_dead_letter(
     if parsed.n_events != 1 || parsed.topic != topic {
         return Err(Refused::Malformed);
     }
+    let position = TopicOffset { topic, offset };
+    // A fatal error is how a handler ends its compensation.
+    if dead_letter.reason == DeadReason::Fatal
+        && let Some(found) = state.groups.get(&group)
+        && found.steps.is_cancelling(position)
+        && found.check(topic, offset, epoch, &state.topics).is_ok()
+        && let Some(event) = only_event(records.clone())
+    {
+        cancellations::complete(state, group, position, &event, effects);
+        return Ok(CommandReply::Done);
+    }
     let dead_letter = DeadLetterRow {
         topic,
         offset,
@@ -70,6 +82,7 @@ pub(crate) fn apply_dead_letter(
         original: None,
         steps: Vec::new(),
         steps_discarded_ms: 0,
+        is_cancelling: false,
         trace: dead_letter.trace,
     };
     let StateMachine { groups, topics, quota, disk_quotas, .. } = state;
@@ -147,6 +160,7 @@ pub(crate) fn redrive(
     rows.truncate(dead_letters.redrive_capacity(&state.quota).n_fitting(&rows));
     rows.truncate(n_with_capacity_for_steps(&rows, found.steps.free_bytes(&state.quota)));
     let n_redriven = rows.len() as u32;
+    let mut without_steps = Vec::new();
     for mut row in rows {
         dead_letters.remove(row.topic, DeadLetterTotals::one(row.n_bytes()), state.applied);
         effects.push(delete(group, row.key()));
@@ -155,8 +169,20 @@ pub(crate) fn redrive(
         for step in mem::take(&mut row.steps) {
             found.steps.add(event, key_hash, step, &mut state.quota);
         }
+        if row.is_cancelling && found.steps.of(event).is_empty() {
+            // An operator has discarded the steps, so the handler would start the cancelled work again.
+            without_steps.extend(only_event(row.records.clone()).map(|it| (event, it)));
+            dead_letters.redrive(row, &mut state.quota);
+            continue;
+        }
+        if row.is_cancelling {
+            found.steps.set_cancelling(event, Cancelling::Seen);
+        }
         let dead_letter = dead_letters.redrive(row, &mut state.quota);
         effects.push(Effect::Redriven { group, dead_letter });
+    }
+    for (position, event) in without_steps {
+        cancellations::complete(state, group, position, &event, effects);
     }
     Ok(CommandReply::Redriven(n_redriven))
 }

@@ -23,6 +23,9 @@ pub(crate) struct Args {
     /// Cancel all events with this key that the service has not settled
     #[arg(long, conflicts_with = "id", requires = "service")]
     key: Option<String>,
+    /// Settle events with steps at once, and skip their compensation
+    #[arg(long, requires = "service")]
+    force: bool,
     /// Only in this topic; other topics can have the same id
     #[arg(long)]
     topic: Option<String>,
@@ -34,7 +37,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let server = context.client()?;
     let output = &context.output;
-    let Args { id, service, key, topic, source } = args;
+    let Args { id, service, key, force, topic, source } = args;
     let id = id.unwrap_or_default();
     let Some(service) = service else {
         return cancel_scheduled(context, &server, &id, &CancelQuery { topic, source }).await;
@@ -46,6 +49,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         }
         None => (request_for(&server, &id, topic).await?, shell_quote(&id)),
     };
+    let request = CancellationRequest { force: force.then_some(true), ..request };
     let done = server.call(CancelEvents::request(&service, &request)).await?;
     output.one(&done, |done| describe(&service, done, request.key.is_some()))?;
     output.next(&[&format!("tidings event show {shown}")]);
@@ -103,6 +107,9 @@ fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
         0 => format!("too late: {service} has settled the event already"),
         n_events => format!("{} cancelled in {service}", count_noun(n_events, "event")),
     };
+    if done.outcome == CancellationOutcome::Cancelling {
+        text.push_str("\nan event with steps stays cancelling until its handler has compensated; --force skips the compensation");
+    }
     if done.was_running {
         text.push_str("\na handler was running, and may have done a part of its work");
     }

@@ -68,10 +68,12 @@ pub(crate) fn status_line(history: &ServiceDeliveryInfo) -> String {
     let ServiceDeliveryInfo {
         service: group, instance, attempt, duration_ms, cancelled_at, ..
     } = history;
+    let cancelling = if history.is_cancelling { "cancelling, " } else { "" };
     if let (Some(instance), Some(attempt), Some(ms)) = (instance, attempt, duration_ms) {
         let time = duration(Duration::from_millis(*ms));
-        let mut parts =
-            vec![format!("{group}: running on {instance} for {time}, attempt {attempt}")];
+        let mut parts = vec![format!(
+            "{group}: {cancelling}running on {instance} for {time}, attempt {attempt}"
+        )];
         parts.extend(activity(history.progress.as_ref(), history.step.as_deref()));
         return parts.join("; ");
     }
@@ -91,7 +93,7 @@ pub(crate) fn status_line(history: &ServiceDeliveryInfo) -> String {
     };
     let wait = history.waits_for.as_ref();
     let waits = wait.map(|wait| format!("; waits for {}", wait.text)).unwrap_or_default();
-    format!("{group}: {}{failed}{uncounted}{next}{waits}", word_for(history))
+    format!("{group}: {cancelling}{}{failed}{uncounted}{next}{waits}", word_for(history))
 }
 
 fn word_for(history: &ServiceDeliveryInfo) -> &str {

@@ -58,6 +58,7 @@ impl GroupDispatcher {
                 self.cancel(events, turn);
                 self.remove_timers(timers);
             }
+            Effect::Cancelling { events, .. } => self.interrupt_cancelling(events, turn),
             Effect::MovedAway { events, .. } => self.cancel(events, turn),
             &Effect::Settled { topic, range, dead, .. } => {
                 if dead {

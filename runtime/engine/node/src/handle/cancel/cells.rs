@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use tidings_actors::cluster::{
-    CancelError, CancelOutcome, CancelRequest, CancelScheduled, CancelTarget, Cancelled,
+    CancelError, CancelRequest, CancelScheduled, CancelTarget, Cancelled,
 };
 use tidings_actors::error::CommandError;
 use tidings_state_machine::StateMachine;
@@ -41,9 +41,7 @@ impl ServerParts {
         let at_owner = scope.topics.extract_if(.., |topic| topic.is_at_owner);
         let rpc = self.forwarded(request, at_owner.map(|topic| topic.name).collect(), None);
         let mut result = self.cancel_key(request, &scope, key).await?;
-        let of_owner = self.call_owner(partition, &rpc).await?;
-        result.add_events(of_owner.count, of_owner.was_running);
-        result.refused += of_owner.refused;
+        result.merge(self.call_owner(partition, &rpc).await?);
         Ok(result)
     }
 
@@ -92,7 +90,7 @@ impl ServerParts {
         let answers = self.call_other_cells(&rpc).await.map_err(CancelError::unfinished)?;
         let results = answers.into_iter().map(|answer| answer.map_err(CancelError::unfinished)?);
         let rank = |result: &Result<Cancelled, CancelError>| match result {
-            Ok(done) if done.outcome == CancelOutcome::Cancelled => 4 + u8::from(done.was_running),
+            Ok(done) if done.count > 0 => 4 + u8::from(done.was_running),
             Ok(_) => 3,
             Err(CancelError::NotFound { .. }) => 0,
             Err(CancelError::Unfinished { .. } | CancelError::OwnerUnavailable { .. }) => 1,

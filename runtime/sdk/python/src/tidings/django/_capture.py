@@ -349,14 +349,19 @@ class _Client:
         return Cancelled("too_late")
 
     def cancel_event(
-        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+        self,
+        service: str | ServiceRef,
+        event: EventRef | str,
+        *,
+        topic: str | None = None,
+        force: bool = False,
     ) -> Cancelled:
-        return self._cancel(service, cancellation.of_event(event, topic))
+        return self._cancel(service, cancellation.of_event(event, topic, force))
 
     def cancel_key(
-        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None, force: bool = False
     ) -> Cancelled:
-        return self._cancel(service, cancellation.of_key(key, topic))
+        return self._cancel(service, cancellation.of_key(key, topic, force))
 
     def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
         return self._events._cancel(_find_service(service), request)

@@ -18,7 +18,20 @@ impl TestNode {
     /// If the service or the event does not exist.
     pub async fn cancel_event(&self, service: &str, event: impl Into<Position<'_>>) -> Cancelled {
         let target = offset_target(event.into()).unwrap_or_else(|error| panic!("{error}"));
-        self.cancel_as_operator(service, target).await
+        self.cancel_as_operator(service, target, false).await
+    }
+
+    /// As [`cancel_event`](Self::cancel_event), but settles an event with steps at once, without its compensation.
+    ///
+    /// # Panics
+    /// If the service or the event does not exist.
+    pub async fn force_cancel_event(
+        &self,
+        service: &str,
+        event: impl Into<Position<'_>>,
+    ) -> Cancelled {
+        let target = offset_target(event.into()).unwrap_or_else(|error| panic!("{error}"));
+        self.cancel_as_operator(service, target, true).await
     }
 
     /// Cancels the unsettled events of a key as an operator does.
@@ -26,10 +39,15 @@ impl TestNode {
     /// # Panics
     /// If the service does not exist, or the key is empty.
     pub async fn cancel_key(&self, service: &str, key: impl Display) -> Cancelled {
-        self.cancel_as_operator(service, key_target(key)).await
+        self.cancel_as_operator(service, key_target(key), false).await
     }
 
-    async fn cancel_as_operator(&self, service: &str, target: CancelTarget) -> Cancelled {
+    async fn cancel_as_operator(
+        &self,
+        service: &str,
+        target: CancelTarget,
+        is_forced: bool,
+    ) -> Cancelled {
         let service = GroupName::new(service).unwrap_or_else(|error| panic!("{service}: {error}"));
         let request = CancelRequest {
             group: service,
@@ -37,6 +55,7 @@ impl TestNode {
             except: None,
             by: None,
             is_operator: true,
+            is_forced,
             audit: None,
         };
         self.handle().cancel(request).await.unwrap_or_else(|error| panic!("{error}"))

@@ -6,15 +6,19 @@ use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::hand_over::{ClientKey, HandedOverEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::key::key_hash;
-use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, ReplayEmits};
-use tidings_types::layout::dead_letter::DeadLetterCount;
+use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, NextAttempt};
+use tidings_types::layout::cancellation::{CancelCounts, CancelEvents, CancelledEvent};
+use tidings_types::layout::command::{
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
+};
+use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::GROUP_CANCELLATIONS_MAX;
 use tidings_types::name::GroupName;
-use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::retention::Retention;
 use tidings_types::step::{Step, StepRecord, StepRefused, StepResult};
+use tidings_types::store::StoreWrite;
 
 use crate::naive_test::records;
 use crate::support_test::{
@@ -32,10 +36,16 @@ fn cancel(offsets: impl IntoIterator<Item = u64>) -> Command {
     Command::Cancel(CancelEvents {
         group: GROUP,
         by: None,
+        is_forced: false,
         key_hash: key_hash(b"k", ""),
         timer_key: Bytes::new(),
         events: offsets.into_iter().map(event).collect(),
     })
+}
+
+fn force(offset: u64) -> Command {
+    let Command::Cancel(events) = cancel([offset]) else { unreachable!() };
+    Command::Cancel(CancelEvents { is_forced: true, ..events })
 }
 
 fn remembered(state: &StateMachine) -> Vec<u64> {
@@ -46,7 +56,8 @@ fn remembered(state: &StateMachine) -> Vec<u64> {
 fn the_first_of_ack_and_cancellation_counts_and_a_repeat_gets_the_same_answer() {
     let mut state = with_events(4);
     ack(&mut state, 0, 1);
-    let reply = Ok(CommandReply::Cancelled { n_events: 2, was_running: false });
+    let reply =
+        Ok(CommandReply::Cancelled(CancelCounts { n_events: 2, ..CancelCounts::default() }));
     assert_eq!(command(&mut state, cancel([2, 1, 0, 99])), reply);
     assert_eq!(remembered(&state), [1, 2]);
     assert_eq!(event_state(&state, 2), EventState::Settled);
@@ -80,7 +91,7 @@ fn the_steps_of_a_cancelled_event_end_with_its_retention() {
     for offset in [0, 1] {
         command(&mut state, Command::RecordStep(charge(offset))).unwrap();
     }
-    command(&mut state, cancel([0])).unwrap();
+    command(&mut state, force(0)).unwrap();
     let event = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
     let row = add_dead_letter(&mut state, 1, &event).unwrap();
     assert_eq!(n_steps(&state, 0), 1);
@@ -91,21 +102,122 @@ fn the_steps_of_a_cancelled_event_end_with_its_retention() {
     // No further trim follows in a quiet topic.
     redrive(&mut state, GROUP, &[row]).unwrap();
     assert_eq!(state.steps().of_event(GROUP, at(1)).len(), 1);
-    command(&mut state, cancel([1])).unwrap();
+    command(&mut state, force(1)).unwrap();
     assert_eq!(n_steps(&state, 1), 0);
     assert!(StateMachine::decode(&state.encode()).unwrap() == state);
 }
 
 #[test]
-fn a_cancellation_takes_the_steps_of_its_event_and_fences_further_ones() {
+fn a_forced_cancellation_takes_the_steps_of_its_event_and_fences_further_ones() {
     let mut state = with_events(1);
     let record = charge(0);
     let step = record.step.clone();
     command(&mut state, Command::RecordStep(record.clone())).unwrap();
     command(&mut state, cancel([0])).unwrap();
+    command(&mut state, force(0)).unwrap();
     assert_eq!(state.cancellations().of_event(GROUP, at(0)).unwrap().steps, [step]);
     assert!(!state.steps().has_steps(GROUP));
     assert_eq!(command(&mut state, Command::RecordStep(record)), Err(StepRefused::Fenced.into()));
+}
+
+/// A state whose only event has a step, and is cancelling.
+fn with_cancelling_event() -> StateMachine {
+    let mut state = with_events(1);
+    command(&mut state, Command::RecordStep(charge(0))).unwrap();
+    for _ in 0..2 {
+        let reply = command(&mut state, cancel([0]));
+        assert!(matches!(reply, Ok(CommandReply::Cancelled(it)) if it.n_cancelling == 1));
+    }
+    StateMachine::decode(&state.encode()).unwrap()
+}
+
+/// Ends the attempts of the first event. Returns its dead letter, if it becomes one.
+fn give_up(state: &mut StateMachine, reason: DeadReason) -> Option<DeadLetterRow> {
+    let dead_letter = DeadLetter {
+        group: GROUP,
+        topic: TOPIC,
+        offset: Offset::ZERO,
+        epoch: state.groups[&GROUP].epoch,
+        reason,
+        message: "failed".to_owned(),
+        attempts: 1,
+        records: records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)).to_vec(),
+        trace: None,
+    };
+    let add =
+        Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted: Vec::new() };
+    apply(state, SectionKind::Command, &add.encode()).iter().find_map(|effect| match effect {
+        Effect::Write(StoreWrite::Put { value, .. }) => DeadLetterRow::parse(value).ok(),
+        _ => None,
+    })
+}
+
+fn pause(state: &mut StateMachine) {
+    let failure = FailedAttempt {
+        offset: Offset::ZERO,
+        epoch: GroupEpoch::FIRST,
+        class: FailureClass::Error,
+        is_counted: true,
+        next: NextAttempt::Paused,
+        message: String::new(),
+    };
+    let acks = Acks {
+        group: GROUP,
+        topic: TOPIC,
+        ranges: Vec::new(),
+        failed_attempts: vec![failure],
+        ignored: Vec::new(),
+        skipped: Vec::new(),
+        handled_types: Vec::new(),
+        are_gaps: false,
+    };
+    apply(state, SectionKind::Acks, &acks.encode());
+}
+
+fn is_paused(state: &StateMachine) -> bool {
+    matches!(event_state(state, 0), EventState::Waiting { next: NextAttempt::Paused, .. })
+}
+
+#[test]
+fn a_cancelling_event_is_cancelled_by_a_fatal_error_and_handled_by_a_success() {
+    let mut state = with_cancelling_event();
+    assert!(remembered(&state).is_empty());
+    assert_eq!(give_up(&mut state, DeadReason::Fatal), None);
+    assert_eq!(state.cancellations().of_event(GROUP, at(0)).unwrap().steps.len(), 1);
+
+    let mut state = with_cancelling_event();
+    ack(&mut state, 0, 1);
+    let too_late = CommandReply::Cancelled(CancelCounts::default());
+    assert_eq!(command(&mut state, cancel([0])), Ok(too_late));
+}
+
+#[test]
+fn a_compensation_waits_only_for_its_own_failures() {
+    let mut state = with_events(1);
+    command(&mut state, Command::RecordStep(charge(0))).unwrap();
+    pause(&mut state);
+    command(&mut state, cancel([0])).unwrap();
+    assert!(!is_paused(&state));
+
+    let mut state = with_cancelling_event();
+    pause(&mut state);
+    assert!(!is_paused(&state), "this attempt may have missed the cancellation");
+    pause(&mut state);
+    assert!(is_paused(&state));
+}
+
+#[test]
+fn a_dead_letter_stays_cancelling_even_if_its_steps_are_discarded() {
+    let mut state = with_cancelling_event();
+    let row = give_up(&mut state, DeadReason::AttemptsExhausted).unwrap();
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    assert!(state.cancellations().is_cancelling(GROUP, at(0)));
+
+    let mut row = give_up(&mut state, DeadReason::AttemptsExhausted).unwrap();
+    row.discard_steps(9);
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    assert_eq!(event_state(&state, 0), EventState::Settled);
+    assert_eq!(remembered(&state), [0]);
 }
 
 /// No later event of the key may start beside a handler that has yet to be interrupted.
@@ -131,7 +243,13 @@ fn a_redriven_event_can_be_cancelled_and_a_dead_letter_cannot() {
     let mut state = with_events(1);
     let event = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
     let row = add_dead_letter(&mut state, 0, &event).unwrap();
-    let reply = |n_events| Ok(CommandReply::Cancelled { n_events, was_running: n_events > 0 });
+    let reply = |n_events| {
+        Ok(CommandReply::Cancelled(CancelCounts {
+            n_events,
+            was_running: n_events > 0,
+            ..CancelCounts::default()
+        }))
+    };
     assert_eq!(command(&mut state, cancel([0])), reply(0));
     redrive(&mut state, GROUP, &[row]).unwrap();
     assert_eq!(command(&mut state, cancel([0])), reply(1));

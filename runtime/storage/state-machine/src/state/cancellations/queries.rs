@@ -6,6 +6,7 @@ use tidings_types::offset::TopicOffset;
 
 use crate::state::StateMachine;
 use crate::state::cancellations::table::{CancellableHandlers, Cancellation};
+use crate::state::steps::table::Cancelling;
 
 /// Queries about cancelled and cancellable events.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +21,17 @@ impl StateMachine {
 }
 
 impl<'a> CancellationQueries<'a> {
+    /// Whether an event is cancelled, and stays unsettled until its handler has compensated.
+    pub fn is_cancelling(self, group: GroupId, event: TopicOffset) -> bool {
+        self.state.groups.get(&group).is_some_and(|found| found.steps.is_cancelling(event))
+    }
+
+    /// Whether an event is cancelling, and its running attempt may have started before the cancellation.
+    pub fn is_unseen(self, group: GroupId, event: TopicOffset) -> bool {
+        let stage = self.state.groups.get(&group).and_then(|found| found.steps.cancelling(event));
+        stage == Some(Cancelling::Unseen)
+    }
+
     /// The record of a cancelled event, while it is among the latest ones of its group.
     pub fn of_event(self, group: GroupId, event: TopicOffset) -> Option<&'a Cancellation> {
         self.of_group(group).find(|it| it.event == event)

@@ -39,6 +39,8 @@ pub struct Cancellation {
     pub key_hash: u64,
     /// The steps that its handler had recorded, for as long as the topic retains the event.
     pub steps: Vec<Step>,
+    /// Whether it only remembers the caller until a cancelling event is settled as cancelled.
+    pub(crate) is_pending: bool,
 }
 
 /// The handlers of a group, as far as they decide whether a publisher may cancel an event.
@@ -81,9 +83,17 @@ impl Cancellation {
 }
 
 impl Cancellations {
-    /// The records, the newest first.
+    /// The records of settled events, the newest first.
     pub(crate) fn latest(&self) -> impl Iterator<Item = &Cancellation> {
-        self.latest.iter().map(Arc::as_ref)
+        self.latest.iter().map(Arc::as_ref).filter(|it| !it.is_pending)
+    }
+
+    /// Removes the pending record of an event, and returns its caller.
+    pub(crate) fn take_pending(&mut self, event: TopicOffset) -> Option<CredentialName> {
+        let idx = self.latest.iter().position(|it| it.is_pending && it.event == event)?;
+        let record = self.latest.remove(idx)?;
+        self.n_bytes = self.n_bytes.saturating_sub(record.n_bytes());
+        record.by.clone()
     }
 
     /// The size of the records.
@@ -114,7 +124,7 @@ impl Cancellations {
     /// Drops the records that are selected.
     pub(crate) fn forget(&mut self, is_selected: impl Fn(&Cancellation) -> bool) {
         self.latest.retain(|it| !is_selected(it));
-        self.n_bytes = self.latest().map(Cancellation::n_bytes).sum();
+        self.n_bytes = self.latest.iter().map(|it| it.n_bytes()).sum();
     }
 
     /// Drops the steps of the selected records.
@@ -122,7 +132,7 @@ impl Cancellations {
         for record in self.latest.iter_mut().filter(|it| is_selected(it)) {
             Arc::make_mut(record).steps = Vec::new();
         }
-        self.n_bytes = self.latest().map(Cancellation::n_bytes).sum();
+        self.n_bytes = self.latest.iter().map(|it| it.n_bytes()).sum();
     }
 
     /// Whether it has no record and no timer.

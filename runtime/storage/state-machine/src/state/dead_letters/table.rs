@@ -263,6 +263,7 @@ impl DeadLetters {
             original: redriving.original.clone(),
             steps: Vec::new(),
             steps_discarded_ms: redriving.steps_discarded_ms,
+            is_cancelling: false,
             trace: None,
         })
     }

@@ -106,7 +106,14 @@ fn late_cancellation_of_a_timer_of_an_erased_key_needs_another_wipe() {
     for (key, n_pending) in [(8_u32, 0), (7, 1)] {
         let timer_key = Bytes::copy_from_slice(&key.to_le_bytes());
         let events = Vec::new();
-        let cancel = CancelEvents { group: GROUP, by: None, key_hash: 0, timer_key, events };
+        let cancel = CancelEvents {
+            group: GROUP,
+            by: None,
+            is_forced: false,
+            key_hash: 0,
+            timer_key,
+            events,
+        };
         command(&mut state, Command::Cancel(cancel)).unwrap();
         assert_eq!(state.erasures().pending().len(), n_pending, "key {key}");
     }

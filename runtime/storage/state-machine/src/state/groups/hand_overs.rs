@@ -51,7 +51,13 @@ pub(crate) fn end_hand_over(
             ended.push(event.event);
         }
     }
+    // No interruption reaches a handler while it is handed over.
+    let mut unseen = ended.clone();
+    unseen.retain(|&event| state.cancellations().is_unseen(group, event));
     effects.push(Effect::HandOverEnded { group, events: ended });
+    if !unseen.is_empty() {
+        effects.push(Effect::Cancelling { group, events: unseen });
+    }
     Ok(CommandReply::Done)
 }
 

@@ -487,7 +487,15 @@ impl Group {
         quota: &mut Quota,
     ) -> Result<FailureRecord, OutcomeRefused> {
         self.check(topic, failed_attempt.offset, failed_attempt.epoch, topics)?;
-        Ok(self.record_failure(topic, failed_attempt, now_ms, quota))
+        let mut failures = self.record_failure(topic, failed_attempt, now_ms, quota);
+        // The compensation must not wait for the backoff of an attempt that missed the cancellation.
+        let offset = failed_attempt.offset;
+        if self.steps.note_cancellation_seen(TopicOffset { topic, offset })
+            && self.retry_now(topic, offset)
+        {
+            failures = self.failures_of(topic, offset);
+        }
+        Ok(failures)
     }
 
     /// Records a failed attempt on an event that is not settled.
@@ -608,6 +616,7 @@ impl Group {
         }
         // A copy, because the event keeps its steps if its dead letter is refused.
         dead_letter.steps = self.steps.of(TopicOffset { topic, offset }).to_vec();
+        dead_letter.is_cancelling = self.steps.is_cancelling(TopicOffset { topic, offset });
         let row =
             self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;
         let is_timer = self.timer_topic(topics) == Some(topic);

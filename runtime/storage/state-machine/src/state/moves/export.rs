@@ -226,7 +226,13 @@ fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Eff
             let failed = found.failed(position.topic, position.offset);
             let message = failed.map(|it| it.message.to_string()).unwrap_or_default();
             let failures = failed.map(|it| shifted(it.failures, state.ts_ms, state.wall_ms));
-            fate.open.push(OpenDelivery { group, failures: failures.unwrap_or_default(), message });
+            let is_cancelling = found.steps.is_cancelling(position);
+            fate.open.push(OpenDelivery {
+                group,
+                failures: failures.unwrap_or_default(),
+                message,
+                is_cancelling,
+            });
             let steps = found.take_steps(position, &mut state.quota);
             if !steps.is_empty() {
                 let key = Bytes::copy_from_slice(partition_key(event.key(), event.id()));
@@ -442,6 +448,7 @@ fn take_from_groups(
             let row =
                 row.filter(|_| event.is_some() && catalog.topics.contains_key(&position.topic));
             let Some(mut row) = row else { continue };
+            row.is_cancelling = found.steps.is_cancelling(position);
             row.steps = found.take_steps(position, &mut state.quota);
             found.drop_redriven(position.topic, position.offset, &mut state.quota);
             let range = AckRange { start: position.offset, len: 1 };

@@ -38,6 +38,7 @@ use crate::state::moves::common::{
 use crate::state::moves::table::{Incoming, IncomingPhase};
 use crate::state::requests::remote;
 use crate::state::requests::table::{AskId, Asker, Request, ReturnAddress, Stage};
+use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::subscription::Subscription;
 use crate::state::topics::append::{append_moved, check_records};
 use crate::state::{StateMachine, dead_letters};
@@ -383,7 +384,7 @@ fn resume(
     }
     let Fate { open, is_awaited, answer, dead_letter, .. } = fate;
     let TopicOffset { topic, offset } = position;
-    for OpenDelivery { group, failures, message } in open {
+    for OpenDelivery { group, failures, message, is_cancelling } in open {
         let steps = incoming_mut(state).steps.remove(&(group, source)).unwrap_or_default();
         let Ok(found) = group_mut(&mut state.groups, group) else { continue };
         let subscription = found.subscriptions.get_mut(&topic);
@@ -397,6 +398,9 @@ fn resume(
         }
         for step in steps {
             found.steps.add(position, event.key_hash, step, &mut state.quota);
+        }
+        if is_cancelling {
+            found.steps.set_cancelling(position, Cancelling::Seen);
         }
     }
     if is_awaited {

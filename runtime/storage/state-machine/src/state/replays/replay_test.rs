@@ -93,6 +93,7 @@ fn cancel(state: &mut StateMachine, offset: u64) {
     let events = CancelEvents {
         group: GROUP,
         by: None,
+        is_forced: false,
         key_hash: 0,
         timer_key: Bytes::new(),
         events: vec![CancelledEvent { event: at(offset), is_running: false, timer: None }],

@@ -48,6 +48,16 @@ struct EventSteps {
     key_hash: u64,
     /// At least one step, oldest first.
     steps: Vec<Step>,
+    cancelling: Option<Cancelling>,
+}
+
+/// The stage of a cancelled event that stays unsettled, so that its handler can compensate for its steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Cancelling {
+    /// An attempt from before the cancellation may still run.
+    Unseen,
+    /// Every attempt learns of it when it opens its steps.
+    Seen,
 }
 
 impl From<StoredTable> for StepTable {
@@ -69,6 +79,30 @@ impl StepTable {
     /// The steps of an event, oldest first.
     pub(crate) fn of(&self, event: TopicOffset) -> &[Step] {
         self.events.get(&event).map(|found| found.steps.as_slice()).unwrap_or_default()
+    }
+
+    pub(crate) fn cancelling(&self, event: TopicOffset) -> Option<Cancelling> {
+        self.events.get(&event)?.cancelling
+    }
+
+    pub(crate) fn is_cancelling(&self, event: TopicOffset) -> bool {
+        self.cancelling(event).is_some()
+    }
+
+    /// Marks an event as cancelling for as long as it has steps.
+    pub(crate) fn set_cancelling(&mut self, event: TopicOffset, stage: Cancelling) {
+        if let Some(found) = self.events.get_mut(&event) {
+            Arc::make_mut(found).cancelling = Some(stage);
+        }
+    }
+
+    /// Notes that no attempt from before the cancellation runs any more. Returns whether that is news.
+    pub(crate) fn note_cancellation_seen(&mut self, event: TopicOffset) -> bool {
+        let was_unseen = self.cancelling(event) == Some(Cancelling::Unseen);
+        if was_unseen {
+            self.set_cancelling(event, Cancelling::Seen);
+        }
+        was_unseen
     }
 
     /// The events with steps, each with the hash of its key.
@@ -126,7 +160,8 @@ impl StepTable {
         let n_bytes_before = steps_bytes(self.of(event));
         self.by_size.remove(&(n_bytes_before, event));
         self.by_size.insert((n_bytes_before + step.n_bytes(), event));
-        let without_steps = || Arc::new(EventSteps { key_hash, steps: Vec::new() });
+        let without_steps =
+            || Arc::new(EventSteps { key_hash, steps: Vec::new(), cancelling: None });
         Arc::make_mut(self.events.entry(event).or_insert_with(without_steps)).steps.push(step);
     }
 
