@@ -264,6 +264,10 @@ pub struct SeekInfo {
     pub redelivers: u64,
     /// Events from `to` on that were acknowledged before. They emit nothing, unless their type had no handler then.
     pub silent: u64,
+    /// Cancelled events, which stay cancelled and are not delivered.
+    pub cancelled: u64,
+    /// Events so old that the service has forgotten whether they were cancelled. They are delivered.
+    pub forgotten: u64,
     /// Unsettled events that are skipped.
     pub skips: u64,
     /// Events from `to` on that are not delivered, because they were compacted or erased.

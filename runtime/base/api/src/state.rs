@@ -182,10 +182,14 @@ pub struct ResetInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResetTopicInfo {
     pub topic: String,
-    /// Retained events, all of which are delivered.
+    /// Retained events that are delivered.
     pub delivers: u64,
     /// Those of them that were acknowledged before. They emit nothing, unless their type had no handler then.
     pub silent: u64,
+    /// Cancelled events, which stay cancelled and are not delivered.
+    pub cancelled: u64,
+    /// Events so old that the service has forgotten whether they were cancelled. They are delivered.
+    pub forgotten: u64,
     /// Events that retention, compaction or an erasure has removed. The new state lacks their effects.
     pub missing: u64,
 }

@@ -402,6 +402,14 @@ function sideEffectsText(effects) {
   return parts.length ? ` Also discards: ${parts.join(', ')}.` : '';
 }
 
+/** @param {Partial<Api.Seek | Api.ResetTopic>} replay */
+function cancelledText({ topic, cancelled, forgotten }) {
+  const kept = cancelled ? ` ${count(cancelled, 'event')} of ${topic} will stay cancelled.` : '';
+  return forgotten
+    ? `${kept} ${count(forgotten, 'old event')} of ${topic} will run even if cancelled.`
+    : kept;
+}
+
 function openReset(group, emits) {
   const send = (body) =>
     request('POST', `/v1/services/${group}/state/reset`, { ...body, ...emits.fields });
@@ -431,7 +439,7 @@ function openReset(group, emits) {
       )}.${emitsText(
         sum(topics, (it) => it.silent),
         emits,
-      )}${topics.map(ofTopic).join('')}${ofTimers(timers)} This cannot be undone.`,
+      )}${topics.map(cancelledText).join('')}${topics.map(ofTopic).join('')}${ofTimers(timers)} This cannot be undone.`,
       line: `tidings service seek ${group} --reset-state${emits.flag}`,
       label: 'Reset',
       isBad: true,
@@ -502,6 +510,7 @@ export function openSeek(group) {
     let text = '';
     if (redelivers)
       text += `Redelivers ${count(redelivers, 'event')}.${emitsText(silent, form.emits)}`;
+    text += cancelledText(form.effect);
     if (skips) text += ` Skips ${count(skips, 'pending event')}.`;
     if (dead) text += ` Deletes ${count(dead, 'dead letter')}.`;
     return (text + sideEffectsText(effects)).trim() || 'The service is there already.';

@@ -232,6 +232,8 @@ pub enum ReplayMark {
     Silent,
     /// It was settled without a success, but its dead letter may have been redriven at another offset.
     InDoubt,
+    /// It was cancelled, so no replay delivers it.
+    Cancelled,
 }
 
 /// What a cell knows of the answer to a settled request.

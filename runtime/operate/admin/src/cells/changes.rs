@@ -313,6 +313,8 @@ impl Cells<'_> {
         for other in others.values() {
             sum.redelivers += other.redelivers;
             sum.silent += other.silent;
+            sum.cancelled += other.cancelled;
+            sum.forgotten += other.forgotten;
             sum.skips += other.skips;
             sum.missing += other.missing;
             sum.discards_dead_letters += other.discards_dead_letters;

@@ -288,13 +288,15 @@ impl Seeks<'_> {
             let n_before = to.get().saturating_sub(start.get());
             (settled(to..end), n_before.saturating_sub(settled(start..to)), n_dead_letters)
         };
-        let (redelivers, skips, discards_dead_letters) =
+        let (n_settled, skips, discards_dead_letters) =
             self.node.read_state(query).await.map_err(FindError::from)?;
+        let target = TopicOffset::new(topic, to);
+        let (cancelled, forgotten) = self.count_cancelled(group, target).await?;
+        let redelivers = n_settled.saturating_sub(cancelled);
         if is_stateful && redelivers > 0 && !seek.keeps_state {
             let group = seek.group.to_string();
             return Err(SeekError::AppliesTwice { group, n_events: redelivers });
         }
-        let target = TopicOffset::new(topic, to);
         let silent = self.count_silent(group, &seek.group, &seek.topic, target, seek.emits).await?;
         let &Seek { keeps_state, emits, .. } = seek;
         let command = Command::Seek { group, topic, to, dead_letters: count, keeps_state, emits };
@@ -310,6 +312,8 @@ impl Seeks<'_> {
             to,
             redelivers,
             silent,
+            cancelled,
+            forgotten,
             skips,
             missing: 0,
             discards_dead_letters,
@@ -364,14 +368,29 @@ impl Seeks<'_> {
             }
             let n_gaps = self.reader.count_gaps(topic.id, topic.start..topic.end).await;
             let n_gaps = n_gaps.map_err(FindError::from)?;
+            let (cancelled, forgotten) = self.count_cancelled(group.id, start).await?;
             events.topics.push(ResetTopicInfo {
                 topic: topic.name.to_string(),
-                delivers: topic.end.since(topic.start).saturating_sub(n_gaps),
+                delivers: topic.end.since(topic.start).saturating_sub(n_gaps + cancelled),
+                cancelled,
+                forgotten,
                 silent: n_silent.saturating_sub(n_gaps),
                 missing: topic.start.get() + n_gaps,
             });
         }
         Ok(events)
+    }
+
+    /// The events from `to` on that stay cancelled, and those whose cancellations may be forgotten.
+    async fn count_cancelled(
+        self,
+        group: GroupId,
+        to: TopicOffset,
+    ) -> Result<(u64, u64), FindError> {
+        let query = move |state: &StateMachine| {
+            (state.replays().n_cancelled(group, to), state.replays().n_forgotten(group, to))
+        };
+        Ok(self.node.read_state(query).await?)
     }
 
     /// The offsets from `to` on whose events would emit nothing after a seek there.

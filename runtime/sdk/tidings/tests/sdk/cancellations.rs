@@ -240,27 +240,38 @@ async fn a_cancelled_timer_leaves_its_row() {
     assert_eq!(totals.unwrap().unwrap().n_timers, 0);
 }
 
-/// The new row has the timer with a later time than the replayed event has.
 #[tokio::test]
-async fn a_timer_that_is_cancelled_in_a_replay_leaves_its_row() {
+async fn a_reset_keeps_cancelled_events_and_timers_cancelled() {
     let calls = Calls::default();
     let node = calls.service().start().await;
     node.publish(job(1, Script::SetTimer)).await;
     calls.wait_for(0).await;
-    node.cancel_key(JOBS, "ann").await;
+    node.publish(job(900, Script::Finish)).await;
+    assert_eq!(node.cancel_key(JOBS, "ann").await.count, 2);
+    node.publish(job(5, Script::Finish)).await;
     node.wait_until_settled(JOBS).await;
 
-    calls.0.lock().unwrap().clear();
     let group = GroupName::new(JOBS).unwrap();
-    node.admin().seeks().reset_state(&group, ResetRequest::default()).await.unwrap();
-    calls.wait_for(0).await;
-    assert!(node.cancel_key(JOBS, "ann").await.was_running);
-    node.publish(job(2, Script::Finish)).await;
-    node.wait_until_settled(JOBS).await;
-    assert_eq!(calls.all(), [1, 0, 2]);
-    let totals =
-        node.handle().read_state(|state| state.groups().all().find_map(|it| it.state)).await;
-    assert_eq!(totals.unwrap().unwrap().n_timers, 0);
+    for emit_again in [false, false, true] {
+        calls.0.lock().unwrap().clear();
+        for dry_run in [true, false] {
+            let reset = node
+                .admin()
+                .seeks()
+                .reset_state(&group, ResetRequest { emit_again, dry_run })
+                .await
+                .unwrap();
+            assert_eq!((reset.topics[0].delivers, reset.topics[0].cancelled), (2, 1));
+        }
+        calls.wait_for(5).await;
+        // The replay has set the timer again.
+        sleep(3.secs()).await;
+        assert_eq!(calls.all(), [1, 5]);
+        assert_eq!(node.state::<Jobs>("ann").await, Some(vec![1, 5]));
+        let totals =
+            node.handle().read_state(|state| state.groups().all().find_map(|it| it.state)).await;
+        assert_eq!(totals.unwrap().unwrap().n_timers, 0);
+    }
 }
 
 /// The key has more events than one command takes, and no instance runs when they are cancelled.

@@ -25,7 +25,8 @@ use tidings_types::layout::acks::{Exception, ack_ranges};
 use tidings_types::layout::cancellation::{
     CancelCounts, CancelEvents, CancelledEvent, CancelledTimer,
 };
-use tidings_types::layout::records::Event;
+use tidings_types::layout::records::{Event, Records};
+use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{
     ALL_CANCELLED_TIMERS_MAX, ALL_TYPES_MAX, KEPT_CANCELLATION_BYTES_MAX, KEY_BYTES_MAX,
     TIMER_NAME_BYTES_MAX,
@@ -107,6 +108,32 @@ pub(crate) fn complete(
     batch.finish(state, effects);
 }
 
+/// Cancels the timers, just appended from `first` on, that were cancelled before a replay set them again.
+pub(crate) fn cancel_repeated_timers(
+    state: &mut StateMachine,
+    group: GroupId,
+    records: &Records,
+    first: Offset,
+    effects: &mut Vec<Effect>,
+) {
+    let subscription = state.groups.get(&group).and_then(|it| it.subscriptions.get(&records.topic));
+    let Some(subscription) = subscription.filter(|it| it.marks.has_cancelled_timers()) else {
+        return;
+    };
+    let fired = (0..).zip(records.events().flatten());
+    let repeated: Vec<_> =
+        fired.filter(|(_, event)| subscription.marks.repeats_cancelled_timer(event)).collect();
+    for (n_before, event) in repeated {
+        complete(
+            state,
+            group,
+            TopicOffset::new(records.topic, first.plus(n_before)),
+            &event,
+            effects,
+        );
+    }
+}
+
 /// Notes which handlers of a service are cancellable.
 ///
 /// # Errors
@@ -154,6 +181,12 @@ struct Target {
     timer: Option<CancelledTimer>,
 }
 
+impl Target {
+    fn row_timer(&self) -> Option<&RowTimer> {
+        self.timer.as_ref().map(|it| &it.timer)
+    }
+}
+
 /// The events that one command cancels in one group. They share their effects, so none starts when another is settled.
 struct Batch {
     group: GroupId,
@@ -176,6 +209,7 @@ impl Batch {
             self.settle(state, target);
         } else if !found.steps.is_cancelling(event) {
             found.steps.set_cancelling(event, Cancelling::Unseen);
+            found.note_cancelled(event, target.key_hash, target.row_timer());
             let record = self.record(&target, state.wall_ms);
             found.cancellations.add(Cancellation { is_pending: true, ..record });
             self.cancelling.push(event);
@@ -191,6 +225,7 @@ impl Batch {
             steps = Vec::new();
         }
         found.settle_unhandled(event, Exception::Cancelled, &mut state.quota);
+        found.note_cancelled(event, target.key_hash, target.row_timer());
         found.cancellations.add(Cancellation { steps, ..self.record(&target, state.wall_ms) });
         self.settled.push(event);
         self.timers.extend(target.timer);

@@ -35,7 +35,7 @@ use crate::state::keyed_state::large_states::LargeStates;
 use crate::state::keyed_state::totals::StateTotals;
 use crate::state::subscriptions::{check_emitted, emit_records};
 use crate::state::topics::append::{append_records, check_records};
-use crate::state::{StateMachine, asks};
+use crate::state::{StateMachine, asks, cancellations};
 
 /// Applies a section of key transactions that starts at `at` in its entry's data. A refused transaction has
 /// no effect: the leader sees that its events are still open.
@@ -230,7 +230,11 @@ pub(crate) fn fire_timers(
         return Err(Refused::Malformed);
     }
     let first = state.topics.end(records.topic);
+    let n_before = effects.len();
     append_records(state, section.at, &records, None, effects);
+    cancellations::cancel_repeated_timers(state, group, &records, first, effects);
+    // The leader must learn of a cancelled timer before it can deliver the event.
+    effects.split_at_mut(n_before).1.sort_by_key(|it| !matches!(it, Effect::Cancelled { .. }));
     let found = group_mut(&mut state.groups, group).expect("just found");
     if let Some(subscription) = found.subscriptions.get_mut(&records.topic) {
         subscription.note_fired(&records, first);
@@ -250,8 +254,9 @@ pub(crate) fn check_seek(
 ) -> Result<(), Refused> {
     let is_stateful = state.groups.get(&group).is_some_and(|found| found.state.is_some());
     let end = state.topics.end(topic);
+    let n_cancelled = state.replays().n_cancelled(group, TopicOffset::new(topic, to));
     match state.subscriptions().n_settled(group, topic, to.min(end)..end) {
-        Some(1..) if is_stateful => Err(Refused::AppliesTwice),
+        Some(n_settled) if is_stateful && n_settled > n_cancelled => Err(Refused::AppliesTwice),
         _ => Ok(()),
     }
 }
@@ -279,7 +284,13 @@ pub(crate) fn reset_state(
     }
     for topic in found.subscriptions.keys().copied().collect::<Vec<_>>() {
         let retained = topics.get(topic).expect("a topic that is read cannot be removed");
-        found.drop_steps(topic, quota, |_, _| true);
+        // A cancelling event needs its steps for its compensation.
+        let mut cancelling =
+            found.steps.events_in(TopicOffset::range(topic, Offset::ZERO..retained.end));
+        cancelling.retain(|&event| found.steps.is_cancelling(event));
+        found.drop_steps(topic, quota, |offset, is_redriven| {
+            is_redriven || cancelling.binary_search(&TopicOffset { topic, offset }).is_err()
+        });
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
         let to = if topic == timer_topic && emits_again { retained.end } else { retained.start };
         found.seek(TopicOffset::new(topic, to), emits, topics, quota).expect("the offset exists");

@@ -184,7 +184,13 @@ pub(crate) fn follow_effects(state: &mut StateMachine, first: usize, effects: &m
         match effects.get(idx) {
             Some(&Effect::Settled { group, topic, range, dead }) => {
                 let offsets = range.start..range.start.plus(range.len.into());
-                steps::end_steps(state, group, TopicOffset::range(topic, offsets.clone()), effects);
+                steps::end_steps(
+                    state,
+                    group,
+                    TopicOffset::range(topic, offsets.clone()),
+                    dead,
+                    effects,
+                );
                 if !dead {
                     answer_settled(state, group, topic, offsets, &Answer::NoReply, effects);
                 }

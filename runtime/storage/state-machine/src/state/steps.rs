@@ -48,6 +48,7 @@ pub(crate) fn end_steps(
     state: &mut StateMachine,
     group: GroupId,
     events: Range<TopicOffset>,
+    is_dead: bool,
     effects: &mut Vec<Effect>,
 ) {
     if state.quota.step_bytes() == 0 {
@@ -58,6 +59,12 @@ pub(crate) fn end_steps(
         // A move settles the placeholder of a dead letter, and redrives it in the same command.
         if found.dead_letters.is_redriven(event.topic, event.offset) {
             continue;
+        }
+        if !is_dead
+            && found.steps.is_cancelling(event)
+            && let Some(subscription) = found.subscriptions.get_mut(&event.topic)
+        {
+            subscription.marks.clear_cancelled(event.offset);
         }
         let steps = found.take_steps(event, &mut state.quota).into();
         effects.push(Effect::StepsEnded { group, event, steps });

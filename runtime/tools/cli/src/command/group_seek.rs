@@ -83,6 +83,9 @@ fn describe_reset(group: &str, reset: &ResetInfo, emits_again: bool) -> String {
             ));
         }
     }
+    let n_cancelled = reset.topics.iter().map(|topic| topic.cancelled).sum();
+    let n_forgotten = reset.topics.iter().map(|topic| topic.forgotten).sum();
+    text.push_str(&describe_cancelled(n_cancelled, n_forgotten, will));
     let n_silent = reset.topics.iter().map(|topic| topic.silent).sum();
     text.push_str(&describe_emits(n_silent, emits_again, will));
     if reset.missing_timers > 0 && !emits_again {
@@ -112,6 +115,18 @@ fn describe_emits(n_silent: u64, emits_again: bool, will: &str) -> String {
     )
 }
 
+fn describe_cancelled(n_cancelled: u64, n_forgotten: u64, will: &str) -> String {
+    let mut text = String::new();
+    if n_cancelled > 0 {
+        text.push_str(&format!("\n{} {will} stay cancelled", count_noun(n_cancelled, "event")));
+    }
+    if n_forgotten > 0 {
+        let events = count_noun(n_forgotten, "old event");
+        text.push_str(&format!("\n{events} {will} run even if cancelled, because the service has forgotten their outcomes"));
+    }
+    text
+}
+
 fn only_in(cell: u16) -> String {
     format!(
         "\nThis covers only the keys of cell {cell}; repeat it in each other cell for their keys"
@@ -125,6 +140,8 @@ fn describe_seek(group: &str, seek: &SeekInfo, emits_again: bool) -> String {
         to,
         redelivers,
         silent,
+        cancelled,
+        forgotten,
         skips,
         missing,
         discards_dead_letters,
@@ -138,6 +155,7 @@ fn describe_seek(group: &str, seek: &SeekInfo, emits_again: bool) -> String {
     let left_out = count_noun(*skips, "event");
     let mut text = format!("{group} {moves} from {topic}@{from} to {topic}@{to}");
     text.push_str(&format!("\n{again} {will} be redelivered, {left_out} {will} be skipped"));
+    text.push_str(&describe_cancelled(*cancelled, *forgotten, will));
     text.push_str(&describe_emits(*silent, emits_again, will));
     if *missing > 0 {
         let events = count_noun(*missing, "event");

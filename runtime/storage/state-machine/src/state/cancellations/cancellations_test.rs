@@ -220,6 +220,34 @@ fn a_dead_letter_stays_cancelling_even_if_its_steps_are_discarded() {
     assert_eq!(remembered(&state), [0]);
 }
 
+fn replay(state: &mut StateMachine) {
+    let totals = state.groups[&GROUP].dead_letters.stored();
+    let seek = Command::Seek {
+        group: GROUP,
+        topic: TOPIC,
+        to: Offset::ZERO,
+        dead_letters: DeadLetterCount { read_at: state.applied(), totals },
+        keeps_state: false,
+        emits: ReplayEmits::Again,
+    };
+    command(state, seek).unwrap();
+}
+
+#[test]
+fn a_replay_restarts_a_cancelling_event_only_if_it_has_succeeded() {
+    let mut state = with_cancelling_event();
+    replay(&mut state);
+    assert!(state.cancellations().is_cancelling(GROUP, at(0)));
+    give_up(&mut state, DeadReason::AttemptsExhausted).unwrap();
+    replay(&mut state);
+    assert_eq!(event_state(&state, 0), EventState::Settled);
+
+    let mut state = with_cancelling_event();
+    ack(&mut state, 0, 1);
+    replay(&mut state);
+    assert!(matches!(event_state(&state, 0), EventState::Waiting { .. }));
+}
+
 /// No later event of the key may start beside a handler that has yet to be interrupted.
 #[test]
 fn a_cancelled_event_is_handed_over_and_a_handled_event_is_not() {
@@ -258,24 +286,14 @@ fn a_redriven_event_can_be_cancelled_and_a_dead_letter_cannot() {
 }
 
 #[test]
-fn records_end_with_their_limit_with_a_seek_and_with_an_erasure() {
+fn records_outlast_a_seek_and_end_with_their_limit_or_an_erasure() {
     let n_events = GROUP_CANCELLATIONS_MAX as u64 + 5;
     let mut state = with_events(n_events as u32);
     command(&mut state, cancel((0..n_events).rev())).unwrap();
     assert_eq!(remembered(&state), Vec::from_iter(0..GROUP_CANCELLATIONS_MAX as u64));
 
-    let seek = Command::Seek {
-        group: GROUP,
-        topic: TOPIC,
-        to: Offset::new(2),
-        dead_letters: DeadLetterCount { read_at: state.applied(), totals: Default::default() },
-        keeps_state: false,
-        emits: ReplayEmits::Again,
-    };
-    command(&mut state, seek).unwrap();
-    assert_eq!(remembered(&state), [0, 1]);
-
-    for (key, n_left) in [("other", 2), ("k", 0)] {
+    replay(&mut state);
+    for (key, n_left) in [("other", GROUP_CANCELLATIONS_MAX), ("k", 0)] {
         let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
         let through = state.applied();
         let erase = Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false };

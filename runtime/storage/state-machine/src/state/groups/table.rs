@@ -23,6 +23,7 @@ use tidings_types::layout::acks::{
 use tidings_types::layout::command::{PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
+use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::GROUP_SHARED_SUBSCRIPTIONS_MAX;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
@@ -662,7 +663,7 @@ impl Group {
         }
         // An event that stays unsettled keeps its steps. Those of a redriven event may belong to an edited payload.
         self.drop_steps(topic, quota, |offset, is_redriven| (offset >= to) == is_redriven);
-        self.cancellations.forget(|it| it.event.topic == topic && it.event.offset >= to);
+        self.keep_cancelled(topic, to, quota);
         self.dead_letters.settle(topic, to..Offset::new(u64::MAX), quota);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
@@ -672,6 +673,38 @@ impl Group {
     /// Whether some version of its service handles answers to asks.
     pub(crate) fn asks(&self) -> bool {
         self.filters.iter().any(|filter| is_answers_type(filter.kind()))
+    }
+
+    /// Settles the cancelled events again after a seek to `to`. Those that still have steps go on with their compensation.
+    fn keep_cancelled(&mut self, topic: TopicId, to: Offset, quota: &mut Quota) {
+        let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
+        let mut cancelled = subscription.marks.cancelled_from(to);
+        for event in self.steps.events_in(TopicOffset::range(topic, to..Offset::new(u64::MAX))) {
+            cancelled.remove(event.offset..event.offset.next());
+        }
+        for events in cancelled.spans() {
+            subscription.exceptions.set_all(events.clone(), Exception::Cancelled);
+            subscription.settle(events, quota);
+        }
+        self.cancellations.forget(|it| {
+            it.event.topic == topic
+                && it.event.offset >= to
+                && !subscription.marks.is_cancelled(it.event.offset)
+        });
+    }
+
+    /// Keeps replays from delivering an event, which is this timer of a key if it is one.
+    pub(crate) fn note_cancelled(
+        &mut self,
+        event: TopicOffset,
+        key_hash: u64,
+        timer: Option<&RowTimer>,
+    ) {
+        let Some(subscription) = self.subscriptions.get_mut(&event.topic) else { return };
+        subscription.marks.note_cancelled(event.offset);
+        if let Some(timer) = timer {
+            subscription.marks.note_cancelled_timer(event.offset, key_hash, timer);
+        }
     }
 
     /// The topic to which its timers fire, if it is stateful.

@@ -401,6 +401,7 @@ fn resume(
         }
         if is_cancelling {
             found.steps.set_cancelling(position, Cancelling::Seen);
+            found.note_cancelled(position, event.key_hash, None);
         }
     }
     if is_awaited {

@@ -373,11 +373,11 @@ fn an_open_event_goes_on_in_the_new_cell_only() {
 fn an_event_that_has_never_succeeded_emits_in_a_replay_in_the_new_cell() {
     let mut old = TestCell::new(1);
     old.publish(&event(MOVING, "handled"));
-    old.publish(&event(MOVING, "cancelled"));
+    old.publish(&event(MOVING, "dead"));
     old.ack(0);
     group_mut(&mut old.state.groups, GROUP).unwrap().settle_unhandled(
         at(1),
-        Exception::Cancelled,
+        Exception::DeadLettered,
         &mut old.state.quota,
     );
 
@@ -386,6 +386,16 @@ fn an_event_that_has_never_succeeded_emits_in_a_replay_in_the_new_cell() {
         new.state.replays().n_silent_after_seek(GROUP, at(offset), ReplayEmits::Once)
     });
     assert_eq!(n_silent, [Ok(1), Ok(0)]);
+}
+
+#[test]
+fn a_cancelled_event_stays_cancelled_in_the_new_cell() {
+    let mut old = TestCell::new(1);
+    old.publish(&event(MOVING, "cancelled"));
+    let found = group_mut(&mut old.state.groups, GROUP).unwrap();
+    found.settle_unhandled(at(0), Exception::Cancelled, &mut old.state.quota);
+    found.note_cancelled(at(0), 0, None);
+    assert_eq!(move_with(&mut old, &[0]).state.replays().n_cancelled(GROUP, at(0)), 1);
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! An ack costs nothing here: only the rare events that are settled without a success are noted, and a seek subtracts
-//! them from the cursor. No set ever loses an event, and `handled` outweighs `unhandled`.
+//! them from the cursor. Neither set ever loses an event, and `handled` outweighs `unhandled`.
 //!
 //! Events without a handler are not rare, and lie between the handled ones. So each type that was ignored has
 //! [its own marks](TypeMarks), which hold only for the events of that type and can span all others:
@@ -22,6 +22,8 @@
 //!
 //! They follow the outcomes and not the declared types, because two versions of a service can run at once.
 //!
+//! A cancelled event is not replayed at all: a seek leaves it settled.
+//!
 //! Invariant: an event is silent only if it is known to be handled. A lost event is worse than a repeated one.
 
 use std::collections::BTreeMap;
@@ -33,10 +35,12 @@ use tidings_types::id::{GroupId, TopicId, TypeHash};
 use tidings_types::layout::acks::AckRange;
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::layout::records::{Event, Records};
+use tidings_types::layout::row::RowTimer;
 use tidings_types::layout::transfer::ReplayMark;
 use tidings_types::limits::{REPLAY_TIMERS_MAX, REPLAY_TYPES_MAX, UNHANDLED_RANGES_MAX};
 use tidings_types::offset::Offset;
-use xxhash_rust::xxh3::xxh3_64;
+use tidings_types::timer::timer_of;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::state::subscriptions::cursor::Cursor;
 
@@ -71,6 +75,10 @@ pub(crate) struct ReplayMarks {
     unhandled: Cursor,
     /// The events whose dead letters have had a reaction that emitted events.
     reacted: Cursor,
+    /// The events that are cancelled or cancelling. A cancelling event leaves this set if it succeeds after all.
+    cancelled: Cursor,
+    /// The timers among them, by [`timer_hash`]. A replay sets these timers again, and they must not run when they fire.
+    cancelled_timers: BTreeMap<u64, Offset>,
     /// The types of which an event was ignored.
     types: BTreeMap<TypeHash, TypeMarks>,
     /// The sets mean nothing below this offset.
@@ -92,7 +100,7 @@ pub(crate) struct ReplayMarks {
 /// What remains of a subscription's marks after its group leaves the topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DroppedMarks {
-    /// No event from this offset on has emitted.
+    /// No event from this offset on has emitted or is cancelled.
     pub(crate) end: Offset,
     /// The end of the replay that was running, if any.
     replay_end: Offset,
@@ -116,6 +124,8 @@ impl ReplayMarks {
             handled: Cursor::new(Offset::ZERO),
             unhandled: settled,
             reacted: Cursor::new(Offset::ZERO),
+            cancelled: Cursor::new(Offset::ZERO),
+            cancelled_timers: BTreeMap::new(),
             types: BTreeMap::new(),
             known_from: Offset::ZERO,
             silent_until: Offset::ZERO,
@@ -131,7 +141,7 @@ impl ReplayMarks {
     pub(crate) fn dropped(&self, settled: &Cursor) -> DroppedMarks {
         let replayed = self.after_seek(settled, Offset::ZERO, Offset::ZERO, ReplayEmits::Once);
         DroppedMarks {
-            end: replayed.silent_until.max(self.in_doubt_until),
+            end: replayed.silent_until.max(self.in_doubt_until).max(self.cancelled.end()),
             replay_end: self.silent_until.max(self.repeats_until),
         }
     }
@@ -198,6 +208,9 @@ impl ReplayMarks {
         if !is_settled {
             return self.is_silent(offset, type_hash).then_some(ReplayMark::Silent);
         }
+        if self.is_cancelled(offset) {
+            return Some(ReplayMark::Cancelled);
+        }
         if self.handled_of(type_hash).is_acked(offset) {
             return None;
         }
@@ -224,6 +237,10 @@ impl ReplayMarks {
         let emits_again = self.silent_until == Offset::ZERO && settled.floor() < self.handled.end();
         match mark {
             ReplayMark::Unhandled => self.note_unhandled(offset),
+            ReplayMark::Cancelled => {
+                self.note_unhandled(offset);
+                self.note_cancelled(offset);
+            }
             ReplayMark::Ignored => self.note_ignored(offset, type_hash, settled),
             ReplayMark::InDoubt => {
                 self.note_unhandled(offset);
@@ -237,6 +254,47 @@ impl ReplayMarks {
             }
             ReplayMark::Silent => self.silence(offset, type_hash),
         }
+    }
+
+    pub(crate) fn is_cancelled(&self, offset: Offset) -> bool {
+        offset >= self.known_from && self.cancelled.is_acked(offset)
+    }
+
+    /// The cancelled and cancelling events from this offset on, as far as they are known.
+    pub(crate) fn cancelled_from(&self, from: Offset) -> Cursor {
+        let mut cancelled = self.cancelled.clone();
+        cancelled.remove(Offset::ZERO..from.max(self.known_from));
+        cancelled
+    }
+
+    pub(crate) fn note_cancelled(&mut self, offset: Offset) {
+        self.cancelled.ack(offset..offset.next());
+        if let Some(end) = excess_end(&self.cancelled) {
+            self.forget_below(end);
+        }
+    }
+
+    /// Notes that a cancelling event has succeeded after all.
+    pub(crate) fn clear_cancelled(&mut self, offset: Offset) {
+        if self.is_cancelled(offset) {
+            self.cancelled.remove(offset..offset.next());
+        }
+    }
+
+    /// Notes which timer the cancelled event at this offset stands for.
+    pub(crate) fn note_cancelled_timer(&mut self, offset: Offset, key_hash: u64, timer: &RowTimer) {
+        self.cancelled_timers.insert(timer_hash(key_hash, timer), offset);
+    }
+
+    pub(crate) fn has_cancelled_timers(&self) -> bool {
+        !self.cancelled_timers.is_empty()
+    }
+
+    /// Whether an event of the timer topic repeats a timer that was cancelled.
+    pub(crate) fn repeats_cancelled_timer(&self, event: &Event) -> bool {
+        let Some(timer) = timer_of(event) else { return false };
+        let earlier = self.cancelled_timers.get(&timer_hash(event.key_hash, &timer));
+        earlier.is_some_and(|&offset| self.is_cancelled(offset))
     }
 
     /// Notes an event that is settled without a success.
@@ -361,6 +419,8 @@ impl ReplayMarks {
         let end = settled.end();
         let mut unhandled = self.unhandled.clone();
         add(&mut unhandled, &settled.gaps(end));
+        // An earlier seek has left these settled without a success.
+        self.cancelled_from(Offset::ZERO).spans().for_each(|events| unhandled.ack(events));
         let mut marks =
             Self { unhandled: Cursor::new(to), timers: BTreeMap::new(), ..self.clone() };
         add(&mut marks.handled, &unhandled.gaps(end));
@@ -396,12 +456,24 @@ impl ReplayMarks {
     /// The number of its ranges, types and timers.
     pub(crate) fn n_marks(&self) -> usize {
         let n_ranges: usize = self.sets().map(Cursor::n_ranges).sum();
-        n_ranges + MARKS_PER_TYPE * self.types.len() + self.timers.len()
+        n_ranges
+            + MARKS_PER_TYPE * self.types.len()
+            + self.timers.len()
+            + self.cancelled_timers.len()
     }
 
     /// Forgets the oldest ranges, then the timers, and then everything, until at most this many marks are left.
     pub(crate) fn shrink_to(&mut self, n_marks_max: usize) {
+        // Each timer is dropped together with its event, the oldest first.
+        let mut timers: Vec<_> =
+            self.cancelled_timers.iter().map(|(&hash, &offset)| (offset, hash)).collect();
+        timers.sort_unstable();
+        let mut timers = timers.into_iter().peekable();
         while self.n_marks() > n_marks_max {
+            if let Some((_, hash)) = timers.next_if(|&(offset, _)| offset < self.known_from) {
+                self.cancelled_timers.remove(&hash);
+                continue;
+            }
             let oldest = self.sets().filter_map(Cursor::first_range_end).min();
             match oldest {
                 Some(end) => self.forget_below(end),
@@ -434,19 +506,27 @@ impl ReplayMarks {
 
     fn sets(&self) -> impl Iterator<Item = &Cursor> {
         let of_types = self.types.values().flat_map(|it| [&it.handled, &it.ignored]);
-        [&self.handled, &self.unhandled, &self.reacted].into_iter().chain(of_types)
+        [&self.handled, &self.unhandled, &self.reacted, &self.cancelled].into_iter().chain(of_types)
     }
 
     /// Forgets the marks below an offset, and the types whose marks no longer differ from the others.
     fn forget_below(&mut self, end: Offset) {
-        let Self { handled, unhandled, reacted, types, known_from, .. } = self;
+        let Self { handled, unhandled, reacted, cancelled, types, known_from, .. } = self;
         *known_from = end.max(*known_from);
         let of_types = types.values_mut().flat_map(|it| [&mut it.handled, &mut it.ignored]);
-        for set in [&mut *handled, unhandled, reacted].into_iter().chain(of_types) {
+        for set in [&mut *handled, unhandled, reacted, cancelled].into_iter().chain(of_types) {
             set.ack(Offset::ZERO..end);
         }
         types.retain(|_, it| it.ignored.end() > *known_from || it.handled != *handled);
     }
+}
+
+/// Identifies a timer as [`RowTimer::is_same_as`] does.
+fn timer_hash(key_hash: u64, timer: &RowTimer) -> u64 {
+    xxh3_64_with_seed(
+        timer.name.as_bytes(),
+        xxh3_64_with_seed(&timer.token.to_le_bytes(), key_hash),
+    )
 }
 
 /// The end of the oldest range of a set that has one too many.

@@ -80,6 +80,21 @@ impl ReplayQueries<'_> {
         has_moved_events && found.filters.iter().any(|filter| filter.kind() == TIMER_TYPE)
     }
 
+    /// The number of settled events from `from` on that no replay delivers, because they are cancelled.
+    pub fn n_cancelled(self, group: GroupId, from: TopicOffset) -> u64 {
+        let found = self.state.groups.get(&group).and_then(|it| it.subscriptions.get(&from.topic));
+        let Some(subscription) = found else { return 0 };
+        let cancelled = subscription.marks.cancelled_from(from.offset);
+        cancelled.spans().map(|events| subscription.cursor().n_acked_in(events)).sum()
+    }
+
+    /// The number of events from `from` on that a replay delivers even if they were cancelled, because their marks are
+    /// forgotten.
+    pub fn n_forgotten(self, group: GroupId, from: TopicOffset) -> u64 {
+        let found = self.state.groups.get(&group).and_then(|it| it.subscriptions.get(&from.topic));
+        found.map_or(0, |it| it.marks.known_from().get().saturating_sub(from.offset.get()))
+    }
+
     /// The replays that have let events emit again since this wall time, against the operator's choice.
     pub fn repeating(self, since_ms: u64) -> Vec<RepeatingReplay> {
         let replays = self.state.groups.iter().flat_map(|(&group, found)| {

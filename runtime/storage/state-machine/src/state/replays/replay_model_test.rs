@@ -35,7 +35,7 @@ enum Op {
         picks: Vec<usize>,
         is_old_version: bool,
     },
-    Cancel {
+    GiveUp {
         pick: usize,
     },
     Seek {
@@ -56,7 +56,7 @@ fn op() -> impl Strategy<Value = Op> {
         24 => (0..TYPES.len()).prop_map(|kind| Op::Publish { kind }),
         8 => any::<Version>().prop_map(Op::Deploy),
         24 => deliver.prop_map(|(picks, is_old_version)| Op::Deliver { picks, is_old_version }),
-        3 => pick().prop_map(|pick| Op::Cancel { pick }),
+        3 => pick().prop_map(|pick| Op::GiveUp { pick }),
         6 => pick().prop_map(|pick| Op::Seek { pick, emits: ReplayEmits::Once }),
         1 => pick().prop_map(|pick| Op::Seek { pick, emits: ReplayEmits::Again }),
         2 => Just(Op::Checkpoint),
@@ -114,10 +114,10 @@ impl World {
                 let version = if is_old_version { self.old_version } else { self.version };
                 self.deliver(&self.unsettled(&picks), version);
             }
-            Op::Cancel { pick } => {
+            Op::GiveUp { pick } => {
                 for idx in self.unsettled(&[pick]) {
                     let found = group_mut(&mut self.state.groups, GROUP).unwrap();
-                    found.settle_unhandled(at(idx), Exception::Cancelled, &mut self.state.quota);
+                    found.settle_unhandled(at(idx), Exception::DeadLettered, &mut self.state.quota);
                 }
             }
             Op::Seek { pick, emits } => {

@@ -117,8 +117,22 @@ fn only_events_that_have_succeeded_are_silent() {
     assert_eq!(state.replays().n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(3));
     seek(&mut state, 0, ReplayEmits::Once).unwrap();
     let mut state = StateMachine::decode(&state.encode()).unwrap();
-    let emits = [0, 1, 2, 3, 4, 5, 6].map(|offset| handle(&mut state, offset));
-    assert_eq!(emits, [false, true, true, false, true, true, false]);
+    let emits = [0, 1, 3, 5, 6].map(|offset| handle(&mut state, offset));
+    assert_eq!(emits, [false, true, false, true, false]);
+}
+
+#[test]
+fn cancelled_events_stay_settled_through_any_seek() {
+    let mut state = with_events(3);
+    cancel(&mut state, 0);
+    cancel(&mut state, 2);
+    for emits in [ReplayEmits::Once, ReplayEmits::Again, ReplayEmits::Once] {
+        seek(&mut state, 0, emits).unwrap();
+        let settled = [0, 1, 2].map(|offset| event_state(&state, offset) == EventState::Settled);
+        assert_eq!(settled, [true, false, true]);
+        assert_eq!(state.replays().n_cancelled(GROUP, at(0)), 2);
+        assert_eq!(state.replays().n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(0));
+    }
 }
 
 #[test]
@@ -169,7 +183,7 @@ fn silent_seek_is_refused_where_the_marks_are_forgotten() {
     }
     let found = group_mut(&mut state.groups, GROUP).unwrap();
     for number in 0..n_ranges {
-        found.settle_unhandled(at(2 * number + 1), Exception::Cancelled, &mut state.quota);
+        found.settle_unhandled(at(2 * number + 1), Exception::DeadLettered, &mut state.quota);
     }
     ack(&mut state, 0, n_events as u32);
 
@@ -303,7 +317,7 @@ fn marks_of_all_groups_are_limited_together() {
     for group in Vec::from_iter(state.groups.keys().copied()) {
         let found = group_mut(&mut state.groups, group).unwrap();
         for number in 0..n_ranges {
-            found.settle_unhandled(at(2 * number + 1), Exception::Cancelled, &mut state.quota);
+            found.settle_unhandled(at(2 * number + 1), Exception::DeadLettered, &mut state.quota);
         }
     }
     assert_eq!(state.replays().n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(0));

@@ -120,6 +120,12 @@ impl Cursor {
         self.ranges.len()
     }
 
+    /// All settled events in ascending order, including those below the ack floor. No span is empty.
+    pub(crate) fn spans(&self) -> impl Iterator<Item = Range<Offset>> {
+        let below_floor = (self.floor > Offset::ZERO).then_some(Offset::ZERO..self.floor);
+        below_floor.into_iter().chain(self.ranges.iter().map(|(start, &end)| start..end))
+    }
+
     /// The end of the first settled range above the ack floor.
     pub(crate) fn first_range_end(&self) -> Option<Offset> {
         self.ranges.iter().next().map(|(_, &end)| end)

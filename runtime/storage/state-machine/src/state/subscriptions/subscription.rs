@@ -132,6 +132,7 @@ impl Subscription {
             ReplayMark::Unhandled | ReplayMark::InDoubt => Some(Exception::NeverDelivered),
             ReplayMark::Ignored => Some(Exception::Ignored),
             ReplayMark::Forgotten => Some(Exception::Unknown),
+            ReplayMark::Cancelled => Some(Exception::Cancelled),
             ReplayMark::Silent => None,
         }
     }
