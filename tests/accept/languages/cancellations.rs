@@ -111,3 +111,20 @@ pub(super) fn a_cancellation_reports_an_outbox_that_is_down(language: Language) 
     becomes(PATIENCE, 3, || it.steps("latecomer").len());
     assert_eq!(it.steps("latecomer"), ["outbox_behind 0, refused 0, behind"; 3]);
 }
+
+/// The journey has taken a ticket, and its requests wait in a paused service.
+pub(super) fn a_cancellation_reaches_the_requests_of_an_ask(it: &Deployment) {
+    it.cluster.run("service pause hotels");
+    for (id, target) in
+        [("by-id", json!({"topic": "trips", "id": "by-id"})), ("by-key", json!({"key": "by-key"}))]
+    {
+        let mut journey = event("journey.v1", id, id);
+        journey["data"] = json!({"key": id, "hotels": ["ritz", "savoy"], "timeout_ms": 600_000});
+        assert_eq!(it.ask_within("trips", &journey, 1)["outcome"], "pending");
+        it.wait_until_settled("trips");
+        assert_eq!(it.cancel("trips", &target)["cancelled"], 1);
+        assert_eq!(it.ask("trips", &journey)["outcome"], "cancelled");
+        it.wait_until_settled("hotels");
+    }
+    it.cluster.run("service resume hotels");
+}

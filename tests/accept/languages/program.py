@@ -340,7 +340,7 @@ class Settle(tidings.Event, topic="trips", type="settle.v1", key="key"):
 hotels = Service("hotels")
 
 
-@hotels.on
+@hotels.on(cancellable=True)
 async def stay(request: Stay, cx: Cx) -> int | Ticket[int]:
     match request.hotel.split("-")[0]:
         case "later" | "relayed":
@@ -446,7 +446,7 @@ class Browse(tidings.Request[list[str]], topic="trips", type="browse.v1", key="r
 trips = Service("trips", state=list[Summary])
 
 
-@trips.on
+@trips.on(cancellable=True)
 async def journey(request: Journey, cx: Cx[list[Summary]]) -> Ticket[Summary]:
     ticket = cx.ticket(request, within=600)
     stays = [Stay(hotel=hotel) for hotel in request.hotels]

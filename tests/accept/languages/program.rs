@@ -545,7 +545,7 @@ impl Service for Hotels {
     const NAME: &'static str = "hotels";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::stay)
+        plan.on(Self::stay.cancellable())
     }
 }
 
@@ -683,7 +683,7 @@ impl Service for Trips {
     const NAME: &'static str = "trips";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        let plan = plan.on(Self::journey).on(Self::answered).on(Self::settle);
+        let plan = plan.on(Self::journey.cancellable()).on(Self::answered).on(Self::settle);
         plan.on(Self::donate).on(Self::browse)
     }
 }

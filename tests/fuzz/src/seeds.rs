@@ -133,6 +133,7 @@ fn key_transactions(seeds: &mut Seeds) {
         number: 1,
         n_requests: 1,
         deadline_ms: 9_000,
+        origin: None,
         context: b"7",
         id: "ask-1",
         kind: &answers_type("a.v1"),

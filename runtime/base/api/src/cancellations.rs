@@ -45,7 +45,7 @@ pub struct CancelledInfo {
     pub cancelled: u64,
     /// Whether an instance had one of these events. Its handler may have done a part of its work.
     pub was_running: bool,
-    /// The number of events of the key that stay, because their handlers are not cancellable.
+    /// The number of the key's events and of open ask requests that go on, because they are not cancellable.
     pub refused: u64,
     /// Whether an outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the
     /// cancellation once it has caught up.
@@ -56,7 +56,7 @@ pub struct CancelledInfo {
 open_enum! {
     /// Whether a cancellation has come in time.
     pub enum CancellationOutcome {
-        /// No result of a handler is committed for these events, now or later.
+        /// No further result of a handler is committed for these events.
         Cancelled = "cancelled",
         /// At least one event has recorded steps, so it stays unsettled while its handler compensates. If that handler
         /// succeeds instead, its result is committed.

@@ -102,7 +102,7 @@ export interface Cancelled {
   count: number;
   /** Whether a handler was interrupted. It may have had some of its effects. */
   wasRunning: boolean;
-  /** The number of events of the key that stay, because their handlers are not `cancellable`. */
+  /** The number of the key's events and of open ask requests that go on, because they are not `cancellable`. */
   refused: number;
   /**
    * An outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the cancellation once it has

@@ -285,6 +285,7 @@ impl Attempt<'_> {
             number: 1,
             n_requests: 1 + queued.len() as u32,
             deadline_ms: self.event.time_ms + OPEN_MS,
+            origin: None,
             context: b"1",
             id: &id,
             kind: &answers_type(EVENT_TYPE),

@@ -316,6 +316,7 @@ fn advance_asks(is_free: impl Fn(Job) -> bool, turn: &mut Turn<'_>) {
 
 fn deliver_answers(ask: &AskView<'_>) -> Command {
     let ended = EndedAsk {
+        origin: None,
         key: String::from_utf8_lossy(ask.event.key).into_owned(),
         ask: ask.ask,
         requests: ask.n_requests,

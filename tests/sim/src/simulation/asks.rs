@@ -96,6 +96,7 @@ fn ask_section(ask: &MadeAsk, number: u16) -> Bytes {
         number,
         n_requests: ask.requests.len() as u32,
         deadline_ms: ask.deadline_ms,
+        origin: None,
         context: id.as_bytes(),
         id: &id,
         kind: EventType::Answers.name(),

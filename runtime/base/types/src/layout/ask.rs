@@ -6,7 +6,7 @@
 //! will have. Its time is the deadline, and its payload is:
 //!
 //! ```text
-//!   number u16 · n_requests u32 · context len u32 · context · queued requests up to the end, in runs:
+//!   number u16 · n_requests u32 · origin topic u32 (0: none) · origin offset u64 · context len u32 · context · queued requests up to the end, in runs:
 //!     topic u32 · group len u8 · group · type len u8 · type · n u32
 //!     (key len u16 · key · headers len u16 · headers · payload len u32 · payload) …
 //! ```
@@ -24,6 +24,7 @@ use crate::event::NewEvent;
 use crate::id::{ProducerId, Sequence, TopicId};
 use crate::limits::ASK_CONTEXT_BYTES_MAX;
 use crate::name::GroupName;
+use crate::offset::{Offset, TopicOffset};
 
 /// An ask that a handler makes.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +35,8 @@ pub struct NewAsk<'a> {
     pub n_requests: u32,
     /// The wall time at which the missing answers count as timeouts, in milliseconds since 1970.
     pub deadline_ms: u64,
+    /// The event whose cancellation reaches this ask: the asking event, or the origin of the ask whose answers it has.
+    pub origin: Option<TopicOffset>,
     /// The JSON that returns with the answers, of at most [`ASK_CONTEXT_BYTES_MAX`]; empty if there is none.
     pub context: &'a [u8],
     /// The id of the event with the answers.
@@ -72,6 +75,7 @@ pub struct Ask {
     pub number: u16,
     pub n_requests: u32,
     pub deadline_ms: u64,
+    pub origin: Option<TopicOffset>,
     pub context: Bytes,
     /// Has the id, the type, the key and the headers of the event with the answers.
     pub event: Event,
@@ -81,11 +85,23 @@ pub struct Ask {
 impl NewAsk<'_> {
     /// Encodes an ask that keeps the limits of events and of a transaction.
     pub fn section(&self) -> Bytes {
-        let Self { number, n_requests, deadline_ms, context, id, kind, key, headers, queued } =
-            *self;
+        let Self {
+            number,
+            n_requests,
+            deadline_ms,
+            origin,
+            context,
+            id,
+            kind,
+            key,
+            headers,
+            queued,
+        } = *self;
         let mut payload = Vec::new();
         payload.put_u16_le(number);
         payload.put_u32_le(n_requests);
+        payload.put_u32_le(origin.map_or(0, |it| it.topic.get()));
+        payload.put_u64_le(origin.map_or(0, |it| it.offset.get()));
         payload.put_u32_le(length(context.len()));
         payload.put_slice(context);
         queued.iter().for_each(|run| run.put(&mut payload));
@@ -124,12 +140,14 @@ impl Ask {
         let mut reader = ByteReader::new("ask", event.payload_bytes());
         let number = reader.u16()?;
         let n_requests = reader.u32()?;
+        let origin = TopicOffset::new(TopicId::new(reader.u32()?), Offset::new(reader.u64()?));
+        let origin = (origin.topic.get() > 0).then_some(origin);
         let context = reader.length_prefixed()?;
         let mut queued = Vec::new();
         while reader.n_left() > 0 {
             queued.push(QueuedRequests::read(&mut reader)?);
         }
-        Ok(Self { number, n_requests, deadline_ms: event.time_ms, context, event, queued })
+        Ok(Self { number, n_requests, deadline_ms: event.time_ms, origin, context, event, queued })
     }
 }
 

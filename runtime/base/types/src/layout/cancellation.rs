@@ -41,6 +41,8 @@ pub struct CancelCounts {
     /// How many of them stay unsettled until their handlers have compensated.
     pub n_cancelling: u32,
     pub was_running: bool,
+    /// The open requests of their asks that go on.
+    pub n_refused: u32,
 }
 
 /// A timer whose event is cancelled, and which its row may still have.

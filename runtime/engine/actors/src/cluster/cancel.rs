@@ -71,7 +71,7 @@ pub struct Cancelled {
     pub count: u64,
     /// Whether an instance had one of these events. Its handler may have done a part of its work.
     pub was_running: bool,
-    /// The number of events of the key that stay, because their handlers are not cancellable.
+    /// The number of the key's events and of open ask requests that go on, because they are not cancellable.
     pub refused: u64,
     /// Whether an outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the
     /// cancellation once it has caught up.
@@ -82,7 +82,7 @@ pub struct Cancelled {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CancelOutcome {
-    /// No result of a handler is committed for these events, now or later.
+    /// No further result of a handler is committed for these events.
     Cancelled,
     /// At least one event has recorded steps, so it stays unsettled while its handler compensates. If that handler
     /// succeeds instead, its result is committed.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use thiserror::Error;
 use tidings_core::worker_batches::Delivery;
-use tidings_types::ask::answers_type;
+use tidings_types::ask::{answers_type, origin_of};
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{BadEvent, ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
@@ -28,8 +28,8 @@ use tidings_types::ticket::Ticket;
 use super::headers;
 use crate::process::ProcessHandle;
 
-/// The size of the number, the count of requests and the length of the context in the payload of an ask.
-const ASK_FIXED_BYTES: usize = 10;
+/// The size of the number, the count of requests, the origin and the length of the context in the payload of an ask.
+const ASK_FIXED_BYTES: usize = 22;
 /// The size of the topic, the lengths of the names and the count in a run of queued requests.
 const RUN_FIXED_BYTES: usize = 10;
 
@@ -253,11 +253,13 @@ impl Asks {
             requests,
         };
         let section = |draft: Draft| {
+            let origin = origin_of(&cause.event, cause.address());
             let queued: Vec<_> = draft.runs.into_iter().map(&with_id).collect();
             let ask = NewAsk {
                 number: draft.number,
                 n_requests: draft.n_requests,
                 deadline_ms: draft.deadline_ms,
+                origin,
                 context: &draft.context,
                 id: &draft.id,
                 kind: &draft.kind,

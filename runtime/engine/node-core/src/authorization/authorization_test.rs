@@ -544,6 +544,7 @@ fn an_ask_needs_the_permissions_of_emitted_events_and_exactly_its_own_requests()
             number: 1,
             n_requests,
             deadline_ms: 1,
+            origin: None,
             context: b"",
             id: "a",
             kind: "tidings.answers.t.v1",

@@ -166,7 +166,7 @@ impl Answerer {
 impl Delivery {
     /// Adds the next event of an ask, and returns its size.
     fn push(&mut self, view: AskView<'_>, wall_ms: u64) -> usize {
-        let AskView { ask, event, n_requests, n_awaited, late, .. } = view;
+        let AskView { ask, event, n_requests, n_awaited, late, origin, .. } = view;
         let mut buffer = [0; ID_BYTES];
         let id = match &late {
             Some(late) => late_answers_id(event.id, late.start, &mut buffer),
@@ -178,6 +178,7 @@ impl Delivery {
             requests: n_requests,
             timed_out: n_awaited > 0 || late.is_some(),
             late,
+            origin,
         };
         let payload = serde_json::to_vec(&ended).expect("an ended ask is plain data");
         let event = NewEvent { id, time_ms: wall_ms, payload: &payload, ..event };

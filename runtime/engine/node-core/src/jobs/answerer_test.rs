@@ -140,6 +140,7 @@ impl Leader {
             number: 1,
             n_requests,
             deadline_ms: DEADLINE_MS,
+            origin: None,
             context: b"7",
             id: key,
             kind: "tidings.answers.t.v1",

@@ -138,8 +138,9 @@ impl ServerParts {
         }
         // A settled event needs no entry, so no caller can fill the log with requests that change nothing.
         let is_cancelled_already = move |state: &StateMachine| {
-            let is_settled =
-                state.subscriptions().event_state(group, at.topic, offset) == EventState::Settled;
+            let is_settled = state.subscriptions().event_state(group, at.topic, offset)
+                == EventState::Settled
+                && !state.cancellations().awaits_asks(group, at);
             is_settled.then(|| state.cancellations().of_event(group, at).is_some())
         };
         if let Some(is_cancelled) = self.query(is_cancelled_already).await? {
@@ -212,8 +213,17 @@ impl ServerParts {
                 }
             }
         }
+        // This comes last, because an event can be handled and ask during the search.
+        for (at, event) in self.awaiting_asks(scope.group, command.key_hash).await? {
+            if let Some(topic) = scope.topics.iter().find(|topic| topic.span.topic == at.topic)
+                && at.offset < topic.span.end
+                && found.iter().all(|it| it.event != at)
+            {
+                found.extend(select(topic, at.offset, &event));
+            }
+        }
         self.commit_cancellations(&command, &mut found, &mut result).await?;
-        result.refused = n_refused;
+        result.refused += n_refused;
         Ok(result)
     }
 
@@ -236,6 +246,7 @@ impl ServerParts {
             match reply.map_err(CancelError::unfinished)? {
                 CommandReply::Cancelled(counts) => {
                     result.add_events(counts.n_events.into(), counts.was_running);
+                    result.refused += u64::from(counts.n_refused);
                     if counts.n_cancelling > 0 {
                         result.outcome = CancelOutcome::Cancelling;
                     }
@@ -297,6 +308,21 @@ impl ServerParts {
             self.read_unsettled(&mut unread, visit).await?;
         }
         Ok(found)
+    }
+
+    /// The handled events of a key that wait for their asks.
+    async fn awaiting_asks(
+        &self,
+        group: GroupId,
+        key_hash: u64,
+    ) -> Result<Vec<(TopicOffset, Event)>, CancelError> {
+        let mut events = Vec::new();
+        for at in
+            self.query(move |state| state.cancellations().awaiting_asks(group, key_hash)).await?
+        {
+            events.extend(self.event_of_group(group, at).await?.map(|event| (at, event)));
+        }
+        Ok(events)
     }
 
     /// The redriven events of a key that the group has not settled.

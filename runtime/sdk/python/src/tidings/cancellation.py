@@ -18,8 +18,8 @@ class Cancelled:
             compensates. If that handler succeeds instead, its result is committed.
         count: The number of cancelled events.
         was_running: A handler was running, and is being interrupted. It may have had effects.
-        refused: The number of events of the key that stay, since their handlers are not
-            `cancellable`.
+        refused: The number of the key's events and of open ask requests that go on, because they
+            are not `cancellable`.
         is_outbox_behind: An outbox is paused, failing or behind, so matching rows in it were not
             cancelled. Repeat the cancellation once it has caught up.
     """

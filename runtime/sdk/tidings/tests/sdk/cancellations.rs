@@ -1,6 +1,8 @@
 //! A cancelled event commits nothing, its handler ends at once, and its key goes on.
 #![expect(clippy::unwrap_used, reason = "a test's helper may panic")]
 
+mod asks;
+
 use std::future::pending;
 use std::sync::{Arc, Mutex};
 

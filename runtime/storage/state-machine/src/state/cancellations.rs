@@ -7,41 +7,35 @@
 //!                           └── any other failure ──▶ retried, paused or dead-lettered, and still cancelling
 //! ```
 
+mod batch;
 #[cfg(test)]
 mod cancellations_test;
+mod propagation;
 pub(crate) mod queries;
 pub(crate) mod table;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::answer::Answer;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::acks::{Exception, ack_ranges};
+use tidings_types::id::GroupId;
 use tidings_types::layout::cancellation::{
     CancelCounts, CancelEvents, CancelledEvent, CancelledTimer,
 };
 use tidings_types::layout::records::{Event, Records};
-use tidings_types::layout::row::RowTimer;
-use tidings_types::limits::{
-    ALL_CANCELLED_TIMERS_MAX, ALL_TYPES_MAX, KEPT_CANCELLATION_BYTES_MAX, KEY_BYTES_MAX,
-    TIMER_NAME_BYTES_MAX,
-};
-use tidings_types::name::CredentialName;
+use tidings_types::limits::{ALL_TYPES_MAX, KEY_BYTES_MAX, TIMER_NAME_BYTES_MAX};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::timer::timer_of;
 
+use crate::state::StateMachine;
+use crate::state::cancellations::batch::{Batch, Target, is_trimmed};
 use crate::state::cancellations::table::Cancellation;
 use crate::state::groups::table::{Groups, group_mut};
-use crate::state::steps::table::Cancelling;
 use crate::state::topics::table::Topics;
-use crate::state::{StateMachine, requests};
 
-/// Cancels the events that are still open.
+/// Cancels the events that are still open, or that wait for their asks.
 ///
 /// # Errors
 /// If the group does not exist, or a timer is malformed.
@@ -63,16 +57,22 @@ pub(crate) fn cancel(
         return Err(Refused::Malformed);
     }
     let mut counts = CancelCounts::default();
-    let mut batch = Batch::new(group, by);
+    let mut batch = Batch::new(group, by.clone());
     for CancelledEvent { event, is_running, timer } in events {
         let TopicOffset { topic, offset } = event;
+        let timer = timer.map(|it| CancelledTimer { topic, key: timer_key.clone(), timer: *it });
+        let target = Target { event, key_hash, timer };
+        if state.cancellations().awaits_asks(group, event) {
+            counts.n_refused +=
+                propagation::cancel_asks(state, group, target, by.as_ref(), effects);
+            counts.n_events += u32::from(state.cancellations().of_event(group, event).is_some());
+            continue;
+        }
         let found = group_mut(&mut state.groups, group).expect("just found");
         if found.check_open(topic, offset, &state.topics).is_err() {
             counts.n_events += u32::from(state.cancellations().of_event(group, event).is_some());
             continue;
         }
-        let timer = timer.map(|it| CancelledTimer { topic, key: timer_key.clone(), timer: *it });
-        let target = Target { event, key_hash, timer };
         if is_forced {
             batch.settle(state, target);
         } else {
@@ -171,140 +171,5 @@ pub(crate) fn trim(groups: &mut Groups, topics: &Topics) {
     let has_expired = |it: &Cancellation| !it.steps.is_empty() && is_trimmed(it.event, topics);
     for found in groups.values_mut().filter(|it| it.cancellations.latest().any(has_expired)) {
         Arc::make_mut(found).cancellations.forget_steps(has_expired);
-    }
-}
-
-/// An open event to cancel.
-struct Target {
-    event: TopicOffset,
-    key_hash: u64,
-    timer: Option<CancelledTimer>,
-}
-
-impl Target {
-    fn row_timer(&self) -> Option<&RowTimer> {
-        self.timer.as_ref().map(|it| &it.timer)
-    }
-}
-
-/// The events that one command cancels in one group. They share their effects, so none starts when another is settled.
-struct Batch {
-    group: GroupId,
-    by: Option<CredentialName>,
-    settled: Vec<TopicOffset>,
-    cancelling: Vec<TopicOffset>,
-    timers: Vec<CancelledTimer>,
-}
-
-impl Batch {
-    const fn new(group: GroupId, by: Option<CredentialName>) -> Self {
-        Self { group, by, settled: Vec::new(), cancelling: Vec::new(), timers: Vec::new() }
-    }
-
-    /// Settles an event, or marks it as cancelling if it has steps.
-    fn cancel(&mut self, state: &mut StateMachine, target: Target) {
-        let event = target.event;
-        let found = group_mut(&mut state.groups, self.group).expect("it has the event");
-        if found.steps.of(event).is_empty() {
-            self.settle(state, target);
-        } else if !found.steps.is_cancelling(event) {
-            found.steps.set_cancelling(event, Cancelling::Unseen);
-            found.note_cancelled(event, target.key_hash, target.row_timer());
-            let record = self.record(&target, state.wall_ms);
-            found.cancellations.add(Cancellation { is_pending: true, ..record });
-            self.cancelling.push(event);
-        }
-    }
-
-    fn settle(&mut self, state: &mut StateMachine, target: Target) {
-        let event = target.event;
-        let found = group_mut(&mut state.groups, self.group).expect("it has the event");
-        let mut steps = found.take_steps(event, &mut state.quota);
-        // A redriven event can be older than its topic's retention.
-        if is_trimmed(event, &state.topics) {
-            steps = Vec::new();
-        }
-        found.settle_unhandled(event, Exception::Cancelled, &mut state.quota);
-        found.note_cancelled(event, target.key_hash, target.row_timer());
-        found.cancellations.add(Cancellation { steps, ..self.record(&target, state.wall_ms) });
-        self.settled.push(event);
-        self.timers.extend(target.timer);
-    }
-
-    fn record(&self, target: &Target, cancelled_ms: u64) -> Cancellation {
-        let &Target { event, key_hash, .. } = target;
-        let by = self.by.clone();
-        Cancellation { event, cancelled_ms, by, key_hash, steps: Vec::new(), is_pending: false }
-    }
-
-    fn finish(self, state: &mut StateMachine, effects: &mut Vec<Effect>) {
-        let Self { group, settled, cancelling, timers, .. } = self;
-        shrink_records(&mut state.groups);
-        if !settled.is_empty() {
-            keep_timers(&mut state.groups, group, &timers);
-            announce(state, group, settled, timers, effects);
-        }
-        if cancelling.is_empty() {
-            return;
-        }
-        effects.push(Effect::Cancelling { group, events: cancelling.clone() });
-        let found = group_mut(&mut state.groups, group).expect("it has the events");
-        for TopicOffset { topic, offset } in cancelling {
-            if found.retry_now(topic, offset) {
-                effects.push(Effect::RetryNow { group, topic, offset });
-            }
-        }
-    }
-}
-
-fn is_trimmed(event: TopicOffset, topics: &Topics) -> bool {
-    topics.get(event.topic).is_some_and(|topic| event.offset < topic.start)
-}
-
-/// Keeps timers for the next leader, as far as there is capacity. The present leader gets all of them as an effect.
-fn keep_timers(groups: &mut Groups, group: GroupId, timers: &[CancelledTimer]) {
-    if timers.is_empty() {
-        return;
-    }
-    let n_kept: usize = groups.values().map(|it| it.cancellations.timers.len()).sum();
-    let fitting = timers.iter().take(ALL_CANCELLED_TIMERS_MAX.saturating_sub(n_kept));
-    group_mut(groups, group).expect("just found").cancellations.timers.extend(fitting.cloned());
-}
-
-/// Keeps the records of all groups within their limit. The group with the largest records loses its oldest ones, so no
-/// group can displace the records of a more modest group.
-fn shrink_records(groups: &mut Groups) {
-    loop {
-        let all_bytes: usize = groups.values().map(|it| it.cancellations.n_bytes()).sum();
-        let excess_bytes = all_bytes.saturating_sub(KEPT_CANCELLATION_BYTES_MAX);
-        if excess_bytes == 0 {
-            return;
-        }
-        let largest = groups.values_mut().max_by_key(|it| it.cancellations.n_bytes());
-        let records = &mut Arc::make_mut(largest.expect("some group has records")).cancellations;
-        let n_bytes = records.n_bytes();
-        records.shrink_to(n_bytes.saturating_sub(excess_bytes).max(n_bytes / 2));
-    }
-}
-
-/// Appends the effects of events that were just cancelled, and answers their requests.
-fn announce(
-    state: &mut StateMachine,
-    group: GroupId,
-    events: Vec<TopicOffset>,
-    timers: Vec<CancelledTimer>,
-    effects: &mut Vec<Effect>,
-) {
-    let mut by_topic: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
-    for &TopicOffset { topic, offset } in &events {
-        by_topic.entry(topic).or_default().push(offset);
-    }
-    effects.push(Effect::Cancelled { group, events, timers });
-    for (topic, mut offsets) in by_topic {
-        for range in ack_ranges(&mut offsets) {
-            effects.push(Effect::Settled { group, topic, range, dead: false });
-            let offsets = range.start..range.start.plus(range.len.into());
-            requests::answer_settled(state, group, topic, offsets, &Answer::Cancelled, effects);
-        }
     }
 }

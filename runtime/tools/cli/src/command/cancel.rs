@@ -115,7 +115,7 @@ fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
     }
     if done.refused > 0 {
         let refused = count_noun(done.refused, "event");
-        text.push_str(&format!("\n{refused} not cancelled: the handler is not cancellable"));
+        text.push_str(&format!("\n{refused} not cancelled: the handler is not cancellable, or an ask cannot reach its request"));
     }
     if done.is_outbox_behind {
         text.push_str(OUTBOX_BEHIND);

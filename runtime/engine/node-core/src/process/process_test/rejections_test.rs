@@ -52,6 +52,7 @@ fn asking(group: &str) -> DeliveryResult {
         number: 1,
         n_requests: 1,
         deadline_ms: 60_000,
+        origin: None,
         context: b"",
         id: "ask",
         kind: "tidings.answers.t.v1",

@@ -11,10 +11,14 @@ use tidings_types::effect::{Effect, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId, TypeHash};
+use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::ask_rows::AskRow;
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason, ReplayEmits};
+use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
+use tidings_types::layout::command::{
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
+};
 use tidings_types::layout::complete_ask::{AskDiscard, KeysRow};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::entry::SectionKind;
@@ -30,7 +34,7 @@ use tidings_types::ticket::{Ticket, request_identity};
 
 use crate::naive_test::records;
 use crate::state::asks::table::BYTES_MAX;
-use crate::support_test::{apply, create_group};
+use crate::support_test::{apply, create_group, filters};
 use crate::{Inventory, Rejection, StateMachine};
 
 const ORDERS: GroupId = GroupId::new(1);
@@ -65,6 +69,7 @@ fn sections(asked: &str, direct: &[&str], queued: &[&str]) -> Vec<Bytes> {
         number: 1,
         n_requests: (direct.len() + queued.len()) as u32,
         deadline_ms: DEADLINE_MS,
+        origin: Some(at(INPUT, 0)),
         context: b"7",
         id: "ask",
         kind: "tidings.answers.t.v1",
@@ -595,4 +600,36 @@ fn a_dry_run_counts_discarded_asks_and_requests() {
     assert_eq!(dry_run(reset), Inventory { n_asks: 1, ..requests });
     let unsubscribe = Command::Unsubscribe { group: STOCK, topic: REQUESTS };
     assert_eq!(dry_run(unsubscribe), Inventory { n_unhandled_events: 2, ..requests });
+}
+
+#[test]
+fn a_cancellation_answers_the_appended_and_the_queued_requests() {
+    let mut cluster = Cluster::new();
+    let handled = filters("stock", ["t.v1"]);
+    cluster.run(Command::CreateGroup {
+        name: GroupName::new("stock").unwrap(),
+        topics: Vec::new(),
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(handled.clone()),
+        credential: None,
+    });
+    cluster.run(Command::DeclareCancellable {
+        group: STOCK,
+        cancellable: handled.clone(),
+        handled,
+    });
+    cluster.commit("order", 0, sections("stock", &["a"], &["b"]));
+    cluster.run(Command::Cancel(CancelEvents {
+        group: ORDERS,
+        by: None,
+        is_forced: false,
+        key_hash: key_hash(b"order", ""),
+        timer_key: Bytes::new(),
+        events: vec![CancelledEvent { event: at(INPUT, 0), is_running: false, timer: None }],
+    }));
+    let ask = cluster.state.asks.iter().next().unwrap();
+    assert_eq!((ask.n_awaited, ask.queue.len()), (0, 0));
+    assert!(cluster.state.cancellations().of_event(STOCK, at(REQUESTS, 0)).is_some());
+    assert_eq!(cluster.state.replays().n_cancelled(ORDERS, at(INPUT, 0)), 1);
+    cluster.deliver(None).unwrap();
 }

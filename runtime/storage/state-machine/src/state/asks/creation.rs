@@ -110,14 +110,17 @@ fn has_receiver(state: &StateMachine, ask: AskId, idx: u32) -> bool {
 
 /// Records an ask of a stateful group, and writes its context and the copies of its requests.
 fn make(state: &mut StateMachine, group: GroupId, emitted: EmittedAsk, effects: &mut Vec<Effect>) {
-    let EmittedAsk { ask: Ask { n_requests, deadline_ms, context, event, queued, .. }, direct } =
-        emitted;
+    let EmittedAsk {
+        ask: Ask { n_requests, deadline_ms, origin, context, event, queued, .. },
+        direct,
+    } = emitted;
     let timer_topic = state.groups.get(&group).and_then(|it| it.timer_topic(&state.topics));
     let mut ask = KeptAsk {
         id: state.asks.next_id(),
         group,
         key: HashedKey { topic: timer_topic.unwrap_or_default(), hash: event.key_hash },
         made_at: state.applied,
+        origin: None,
         stored_bytes: 0,
         items: Vec::with_capacity(n_requests as usize),
         event: EventTemplate {
@@ -162,6 +165,11 @@ fn make(state: &mut StateMachine, group: GroupId, emitted: EmittedAsk, effects: 
         }
     }
     ask.queue_bytes = ask.queue.iter().map(Unsent::n_bytes).sum();
+    if state.groups.get(&group).is_some_and(|it| it.cancellations.n_cancellable() > 0)
+        || ask.items.iter().any(|item| item.is_cancellable)
+    {
+        ask.origin = origin;
+    }
     state.asks.insert(ask);
 }
 
@@ -173,12 +181,14 @@ fn add_item(
     effects: &mut Vec<Effect>,
 ) {
     let idx = ask.items.len() as u32;
+    // No group has the default id, so the request to an unknown group is answered as unavailable.
+    let group = state.group_ids.get(request.group.as_str()).copied().unwrap_or_default();
     ask.items.push(Item {
-        // No group has the default id, so the request to an unknown group is answered as unavailable.
-        group: state.group_ids.get(request.group.as_str()).copied().unwrap_or_default(),
+        group,
         topic,
         key_hash: if request.key.is_empty() { 0 } else { key_hash(&request.key, "") },
         stage: ItemStage::Unsent,
+        is_cancellable: state.cancellations().is_cancellable(group, topic, &request.kind),
     });
     ask.put(AskRow::Request { idx }, codec::encode(request).into(), effects);
 }

@@ -15,7 +15,7 @@ use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::ask_rows::AskRow;
 use tidings_types::layout::complete_ask::HashedKey;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::state::requests::table::{AskId, REQUEST_BYTES};
@@ -33,6 +33,8 @@ pub(crate) struct KeptAsk {
     /// The key that asks, with the timer topic of that group.
     pub(crate) key: HashedKey,
     pub(crate) made_at: LogIndex,
+    /// The event whose cancellation reaches it. `None` if no handler involved is cancellable, and after a move.
+    pub(crate) origin: Option<TopicOffset>,
     /// The size of its rows. An erasure of an asked key does not lower it.
     pub(crate) stored_bytes: usize,
     /// One item for each request.
@@ -58,6 +60,8 @@ pub(crate) struct Item {
     /// It is 0 for a request without a key, and after an erasure.
     pub(crate) key_hash: u64,
     pub(crate) stage: ItemStage,
+    /// Whether its handler was cancellable when the ask was made.
+    pub(crate) is_cancellable: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,6 +161,21 @@ impl KeptAsk {
             }
             erase_request_rows(self.group, self.id.get(), idx, effects);
         }
+        self.drop_closed_from_queue();
+    }
+
+    /// Answers the queued requests whose handlers are cancellable, and returns whether there were any.
+    pub(crate) fn cancel_queued(&mut self, effects: &mut Vec<Effect>) -> bool {
+        let mut places: Vec<_> = self.queue.iter().map(|it| it.idx).collect();
+        places.retain(|&idx| self.item(idx).is_some_and(|item| item.is_cancellable));
+        for &idx in &places {
+            self.answer(idx, &Answer::Cancelled, effects);
+        }
+        self.drop_closed_from_queue();
+        !places.is_empty()
+    }
+
+    fn drop_closed_from_queue(&mut self) {
         self.queue.retain(|it| self.items.get(it.idx as usize).is_some_and(Item::is_awaited));
         self.queue_bytes = self.queue.iter().map(Unsent::n_bytes).sum();
     }

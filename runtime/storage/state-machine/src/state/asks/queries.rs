@@ -71,6 +71,7 @@ pub struct AskView<'a> {
     pub n_awaited: u32,
     /// `None` until it has ended. Then the numbers of the late answers that are in no event yet.
     pub late: Option<Range<u32>>,
+    pub origin: Option<TopicOffset>,
     items: &'a [Item],
 }
 
@@ -271,6 +272,7 @@ fn view_of(ask: &KeptAsk) -> AskView<'_> {
         n_requests: ask.items.len() as u32,
         n_awaited: ask.n_awaited,
         late: ask.late.clone(),
+        origin: ask.origin,
         items: &ask.items,
     }
 }

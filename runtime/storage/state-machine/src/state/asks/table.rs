@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::ALL_ASKS_BYTES_MAX;
-use tidings_types::offset::LogIndex;
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::collections::agenda::Agenda;
 use crate::collections::chunked_map::ChunkedMap;
@@ -35,6 +35,9 @@ pub(crate) struct AskTable {
     /// The asks with queued requests.
     #[serde(skip)]
     pub(crate) with_queue: ChunkedMap<()>,
+    /// The asks that a cancellation can reach, by the offset of their origin.
+    #[serde(skip)]
+    by_origin: ChunkedMap<Vec<AskId>>,
     #[serde(skip)]
     pub(crate) n_open: Tally<GroupId>,
     #[serde(skip)]
@@ -48,6 +51,7 @@ pub(crate) struct AskTable {
 struct Indexed {
     is_open: bool,
     has_queue: bool,
+    origin: Option<Offset>,
     due_ms: Option<u64>,
     n_bytes: usize,
     stored_bytes: usize,
@@ -58,6 +62,8 @@ impl Indexed {
         Self {
             is_open: true,
             has_queue: !ask.queue.is_empty(),
+            // After its deadline, the asking key has moved on.
+            origin: ask.origin.filter(|_| ask.late.is_none()).map(|it| it.offset),
             due_ms: ask.due_ms(),
             n_bytes: ask.n_bytes(),
             stored_bytes: ask.stored_bytes,
@@ -91,6 +97,22 @@ impl AskTable {
     /// All asks, by their ids.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &KeptAsk> {
         self.asks.iter().map(|(_, ask)| Arc::as_ref(ask))
+    }
+
+    /// The asks that a cancellation can reach.
+    pub(crate) fn cancellable(&self) -> impl Iterator<Item = &KeptAsk> {
+        self.by_origin.iter().flat_map(|(_, ids)| ids).filter_map(|&id| self.get(id))
+    }
+
+    /// The asks that the cancellation of an event reaches.
+    pub(crate) fn of_origin(
+        &self,
+        group: GroupId,
+        event: TopicOffset,
+    ) -> impl Iterator<Item = &KeptAsk> {
+        let ids = self.by_origin.get(event.offset).into_iter().flatten();
+        ids.filter_map(|&id| self.get(id))
+            .filter(move |ask| ask.group == group && ask.origin == Some(event))
     }
 
     /// A copy of all asks that shares their memory.
@@ -171,6 +193,16 @@ impl AskTable {
         if before.due_ms != after.due_ms {
             before.due_ms.into_iter().for_each(|due_ms| self.agenda.remove(due_ms, id));
             after.due_ms.into_iter().for_each(|due_ms| self.agenda.insert(due_ms, id));
+        }
+        if before.origin != after.origin
+            && let Some(offset) = before.origin.or(after.origin)
+        {
+            let mut ids = self.by_origin.remove(offset).unwrap_or_default();
+            ids.retain(|&other| other != id);
+            ids.extend(after.origin.map(|_| id));
+            if !ids.is_empty() {
+                self.by_origin.insert(offset, ids);
+            }
         }
         if after.has_queue && !before.has_queue {
             self.with_queue.insert(id, ());

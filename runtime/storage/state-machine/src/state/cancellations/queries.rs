@@ -1,7 +1,9 @@
 //! Queries about cancelled and cancellable events.
 
+use std::collections::BTreeSet;
+
 use tidings_types::filter::EventFilters;
-use tidings_types::id::GroupId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::TopicOffset;
 
 use crate::state::StateMachine;
@@ -35,6 +37,32 @@ impl<'a> CancellationQueries<'a> {
     /// The record of a cancelled event, while it is among the latest ones of its group.
     pub fn of_event(self, group: GroupId, event: TopicOffset) -> Option<&'a Cancellation> {
         self.of_group(group).find(|it| it.event == event)
+    }
+
+    /// Whether a handled event waits for asks, and is not cancelled yet. Asks after a cancellation are its compensation.
+    pub fn awaits_asks(self, group: GroupId, event: TopicOffset) -> bool {
+        let found = self.state.groups.get(&group).and_then(|it| it.subscriptions.get(&event.topic));
+        found.is_some_and(|it| {
+            it.cursor().is_acked(event.offset) && !it.marks.is_cancelled(event.offset)
+        }) && self.state.asks.of_origin(group, event).next().is_some()
+    }
+
+    /// The events of a key that [wait for asks](Self::awaits_asks).
+    pub fn awaiting_asks(self, group: GroupId, key_hash: u64) -> BTreeSet<TopicOffset> {
+        let asks =
+            self.state.asks.cancellable().filter(|it| it.group == group && it.key.hash == key_hash);
+        asks.filter_map(|ask| ask.origin).filter(|&event| self.awaits_asks(group, event)).collect()
+    }
+
+    /// Whether the handler of this topic and type is cancellable.
+    pub(crate) fn is_cancellable(self, group: GroupId, topic: TopicId, event_type: &str) -> bool {
+        let found = self.state.groups.get(&group).filter(|it| it.cancellations.n_cancellable() > 0);
+        let Some(found) = found else { return false };
+        let topic = self.state.topic_name(topic).map_or("", |name| name.shown());
+        found
+            .filters
+            .find(topic, event_type)
+            .is_some_and(|it| found.cancellations.is_cancellable(it))
     }
 
     /// The latest cancellations of a group, the newest first.

@@ -500,6 +500,7 @@ fn add_ask(state: &mut StateMachine, moved: MovedAsk, effects: &mut Vec<Effect>)
         group,
         key: HashedKey { topic, hash: key_hash(&key, "") },
         made_at: state.applied,
+        origin: None,
         stored_bytes: stored_bytes as usize,
         items: Vec::with_capacity(items.len()),
         event: EventTemplate { id: event_id, kind, key, headers },
@@ -529,7 +530,13 @@ fn add_ask(state: &mut StateMachine, moved: MovedAsk, effects: &mut Vec<Effect>)
             stage = ItemStage::Open(offset);
             kept.n_awaited += 1;
         }
-        kept.items.push(Item { group: moved.awaited.unwrap_or_default(), topic, key_hash, stage });
+        kept.items.push(Item {
+            group: moved.awaited.unwrap_or_default(),
+            topic,
+            key_hash,
+            stage,
+            is_cancellable: false,
+        });
     }
     state.asks.adopt(kept);
     complete::store_if_complete(state, ask, effects);

@@ -487,6 +487,7 @@ fn an_ask_gets_its_answer_from_the_cell_that_it_has_left() {
         number: 1,
         n_requests: 1,
         deadline_ms: 1_000,
+        origin: None,
         context: b"",
         id: "ask",
         kind: "tidings.answers.t.v1",

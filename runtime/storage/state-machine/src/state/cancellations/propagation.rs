@@ -1,0 +1,92 @@
+//! Propagates a cancellation from a handled event to the open requests of its asks, and on to their asks.
+//!
+//! A handled event counts as cancelled only if some request below it is. Otherwise all its work goes on, and its caller
+//! must get the real result. The asks still end with their answers, so their handlers can compensate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidings_types::effect::Effect;
+use tidings_types::id::GroupId;
+use tidings_types::name::CredentialName;
+
+use crate::state::StateMachine;
+use crate::state::asks::queries::open_position;
+use crate::state::cancellations::batch::{Batch, Target};
+use crate::state::requests::table::Stage;
+
+/// A handled event that waits for its asks.
+struct AskingEvent {
+    group: GroupId,
+    target: Target,
+    /// The index of the event whose ask has this one as a request.
+    parent: Option<usize>,
+}
+
+/// Cancels the requests below a handled event, and returns the number of open requests that go on.
+pub(super) fn cancel_asks(
+    state: &mut StateMachine,
+    group: GroupId,
+    target: Target,
+    by: Option<&CredentialName>,
+    effects: &mut Vec<Effect>,
+) -> u32 {
+    let mut batches: BTreeMap<GroupId, Batch> = BTreeMap::new();
+    let new_batch = |&group: &GroupId| Batch::new(group, by.cloned());
+    // An instance names the origins, so they could form a cycle.
+    let mut visited = BTreeSet::from([(group, target.event)]);
+    let mut askers = vec![AskingEvent { group, target, parent: None }];
+    let mut cancelled = BTreeSet::new();
+    let mut n_refused = 0;
+    let mut idx = 0;
+    while let Some(asker) = askers.get(idx) {
+        // An origin from before a partition move can name another key's event.
+        let asks = state.asks.of_origin(asker.group, asker.target.event);
+        let ids: Vec<_> =
+            asks.filter(|it| it.key.hash == asker.target.key_hash).map(|it| it.id).collect();
+        let mut items = Vec::new();
+        for id in ids {
+            state.asks.update(id, |ask| {
+                if ask.cancel_queued(effects) {
+                    cancelled.insert(idx);
+                }
+                items.extend(ask.items.iter().copied().filter(|item| item.is_awaited()));
+            });
+        }
+        for item in items {
+            let Some(event) = open_position(&item).filter(|_| item.is_cancellable) else {
+                n_refused += 1;
+                continue;
+            };
+            let group = item.group;
+            let target = Target { event, key_hash: item.key_hash, timer: None };
+            if state.requests.get(event).is_some_and(|it| it.stage == Stage::Unsettled) {
+                // The same command may have settled it already, if its key has asked itself.
+                if state.steps().can_have_steps(group, event) {
+                    batches.entry(group).or_insert_with_key(new_batch).cancel(state, target);
+                }
+                cancelled.insert(idx);
+            } else if state.cancellations().awaits_asks(group, event)
+                && visited.insert((group, event))
+            {
+                askers.push(AskingEvent { group, target, parent: Some(idx) });
+            } else {
+                n_refused += 1;
+            }
+        }
+        idx += 1;
+    }
+    for (idx, asker) in askers.iter().enumerate().rev() {
+        if cancelled.contains(&idx) {
+            cancelled.extend(asker.parent);
+            batches.entry(asker.group).or_insert_with_key(new_batch).close_asker(
+                state,
+                &asker.target,
+                effects,
+            );
+        }
+    }
+    for batch in batches.into_values() {
+        batch.finish(state, effects);
+    }
+    n_refused
+}
