@@ -37,6 +37,7 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::NODE_ADMITTED_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
+use tidings_types::priority::Priority;
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::{ByteGate, OpenBatch, SealedBatch};
 
@@ -272,6 +273,7 @@ fn delivery(n: u64, event: &tidings_types::layout::records::Event) -> Delivery {
         event: event.clone(),
         row: None,
         has_steps: false,
+        priority: Priority::Normal,
     }
 }
 

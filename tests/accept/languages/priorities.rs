@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use serde_json::json;
+
 use super::deployment::{Deployment, PATIENCE, event};
 use crate::harness::*;
 
@@ -30,6 +32,26 @@ pub(super) fn an_urgent_event_overtakes_a_backlog(it: &Deployment) {
     it.publish("mails", [event("reset.v1", "mail-urgent", "ann")]);
     let n_ahead = n_ahead_of(it, "mail-urgent", "mail-", "mails");
     assert!(n_ahead <= N_AHEAD_MAX, "{n_ahead} newsletters have started first");
+}
+
+/// The handler of journeys is urgent, and `hotels` has no priorities. Its backlog is longer than the leader reads ahead.
+pub(super) fn a_request_keeps_the_priority_of_the_asking_event(it: &Deployment) {
+    let stay = |n| {
+        let hotel = format!("busy-{n}");
+        json!({"type": "stay.v1", "key": hotel, "data": {"hotel": hotel}})
+    };
+    it.cluster.run("service pause hotels");
+    for first in (0..6 * N_BACKLOG).step_by(N_BACKLOG) {
+        it.publish("hotels", (first..first + N_BACKLOG).map(stay));
+    }
+    let mut journey = event("journey.v1", "hurried", "hurried");
+    journey["data"] = json!({"key": "hurried", "hotels": ["busy-urgent"], "timeout_ms": 600_000});
+    it.handle("trips", [journey]);
+    it.cluster.run("service resume hotels");
+    let n_ahead = n_ahead_of(it, "busy-urgent", "busy-", "hotels");
+    it.cluster.run("service seek hotels --topic hotels --to end");
+    it.cluster.run("service resume hotels");
+    assert!(n_ahead <= N_BACKLOG, "{n_ahead} stays have started first");
 }
 
 /// The first chore sets a timer of 200 ms, which so becomes due behind the whole backlog. The service has no priorities.

@@ -263,7 +263,8 @@ const Settle = event({
   data: Keyed.extend({ ticket: z.custom<Ticket<number>>(isTicket), nights: z.int() }),
 });
 
-const hotels = service("hotels", { cancellable: true }).on(Stay, ({ hotel }, cx) => {
+const hotels = service("hotels", { cancellable: true }).on(Stay, async ({ hotel }, cx) => {
+  if (hotel.startsWith("busy")) await toil(hotel);
   const [word = ""] = hotel.split("-");
   if (word === "skipped") throw new Skip("the hotel is unknown");
   if (word === "closed") throw new Fatal("closed for the winter");
@@ -341,7 +342,12 @@ const Browse = event({
   reply: z.array(z.string()),
 });
 
-const trips = service("trips", { state: z.array(Summary), initial: () => [], cancellable: true })
+const trips = service("trips", {
+  state: z.array(Summary),
+  initial: () => [],
+  cancellable: true,
+  priority: "high",
+})
   .on(Journey, (journey, cx) => {
     const ticket = cx.ticket("10m");
     const stays = journey.hotels.map((hotel) => ({ hotel }));

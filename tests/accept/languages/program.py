@@ -342,6 +342,8 @@ hotels = Service("hotels")
 
 @hotels.on(cancellable=True)
 async def stay(request: Stay, cx: Cx) -> int | Ticket[int]:
+    if request.hotel.startswith("busy"):
+        await toil(request.hotel)
     match request.hotel.split("-")[0]:
         case "later" | "relayed":
             ticket = cx.ticket(request, within=600, services=["trips"])
@@ -446,7 +448,7 @@ class Browse(tidings.Request[list[str]], topic="trips", type="browse.v1", key="r
 trips = Service("trips", state=list[Summary])
 
 
-@trips.on(cancellable=True)
+@trips.on(cancellable=True, priority="high")
 async def journey(request: Journey, cx: Cx[list[Summary]]) -> Ticket[Summary]:
     ticket = cx.ticket(request, within=600)
     stays = [Stay(hotel=hotel) for hotel in request.hotels]

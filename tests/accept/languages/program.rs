@@ -551,6 +551,9 @@ impl Service for Hotels {
 
 impl Hotels {
     async fn stay(&mut self, Stay { hotel }: Stay, cx: &mut Cx) -> Handled<Reply<usize>> {
+        if hotel.starts_with("busy") {
+            toil(&hotel).await?;
+        }
         let ticket: Ticket<usize> = match hotel.split('-').next().unwrap_or_default() {
             "later" | "relayed" => cx.ticket_for(["trips"], 10.mins()),
             "hasty" => cx.ticket_for(["trips"], 0.secs()),
@@ -683,7 +686,10 @@ impl Service for Trips {
     const NAME: &'static str = "trips";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        let plan = plan.on(Self::journey.cancellable()).on(Self::answered).on(Self::settle);
+        let plan = plan
+            .on(Self::journey.cancellable().priority(Priority::High))
+            .on(Self::answered)
+            .on(Self::settle);
         plan.on(Self::donate).on(Self::browse)
     }
 }

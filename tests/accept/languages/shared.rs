@@ -71,6 +71,7 @@ const ASKER_AND_ASKED: &[Case] = cases![
     asks::an_answer_after_the_timeout_comes_as_a_late_one,
     asks::a_cancelled_request_has_that_outcome,
     cancellations::a_cancellation_reaches_the_requests_of_an_ask,
+    priorities::a_request_keeps_the_priority_of_the_asking_event,
     maps::a_handler_sees_the_writes_of_its_batch,
     maps::an_entry_or_a_name_above_its_limit_changes_nothing,
     maps::an_older_entry_is_upgraded_and_a_newer_one_makes_its_key_wait,

@@ -18,6 +18,7 @@ use tidings_types::layout::reply::Reply;
 use tidings_types::layout::row::Row;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::ticket::Ticket;
 
 use super::node::{Node, directory, sections};
@@ -134,6 +135,7 @@ fn key_transactions(seeds: &mut Seeds) {
         n_requests: 1,
         deadline_ms: 9_000,
         origin: None,
+        priority: Priority::Normal,
         context: b"7",
         id: "ask-1",
         kind: &answers_type("a.v1"),

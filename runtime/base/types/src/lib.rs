@@ -32,6 +32,7 @@ pub mod retry;
 
 pub mod stack_trace;
 
+pub mod priority;
 pub mod quota;
 
 pub mod backoff;

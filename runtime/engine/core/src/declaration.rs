@@ -11,6 +11,7 @@ use tidings_types::cron::DeclaredSchedules;
 use tidings_types::filter::EventFilters;
 use tidings_types::hand_over::ClientKey;
 use tidings_types::limits::DELIVERY_EVENTS_DEFAULT;
+pub use tidings_types::priority::Priority;
 use tidings_types::timer::EXPIRY_TYPE;
 
 /// The event types and limits of one member's service.
@@ -39,18 +40,6 @@ pub struct Declaration {
     pub low: EventFilters,
     /// The events that their publishers may cancel. Each filter is one of `handled`.
     pub cancellable: EventFilters,
-}
-
-/// How urgent the events of a handler are, compared with the other events of its service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Priority {
-    /// The events get a quarter as many workers as normal events.
-    Low,
-    /// The priority of a handler without this option.
-    #[default]
-    Normal,
-    /// The events get four times as many workers as normal events.
-    High,
 }
 
 /// How batches are formed for handlers that take several events in one call.

@@ -535,6 +535,7 @@ impl Dispatcher {
                     if let Some(found) = self.groups.get_mut(&group) {
                         let is_served = found.members.can_deliver(&self.sessions);
                         found.scan.accept(accepted, is_served);
+                        found.scheduler.note_appended(&accepted.records);
                         if found.mark_dirty() {
                             self.dirty.push(group);
                         }

@@ -26,6 +26,7 @@ use tidings_types::layout::reply::{Reply, ticket_of};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::TopicOffset;
+use tidings_types::priority::Priority;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::Table;
 use tidings_types::ticket::Ticket;
@@ -286,6 +287,7 @@ impl Attempt<'_> {
             n_requests: 1 + queued.len() as u32,
             deadline_ms: self.event.time_ms + OPEN_MS,
             origin: None,
+            priority: Priority::Normal,
             context: b"1",
             id: &id,
             kind: &answers_type(EVENT_TYPE),
@@ -294,7 +296,7 @@ impl Attempt<'_> {
             queued: &queued,
         };
         change.emitted.push(ask.section());
-        let place = AskPlace { number: 1, idx: 0 };
+        let place = AskPlace { number: 1, idx: 0, priority: Priority::Normal };
         change.emitted.push(self.emit(&id, "0", direct, &Order::Query, Some(place)));
     }
 

@@ -18,6 +18,7 @@ use tidings_types::layout::headers::{AskPlace, ReplyAddress};
 use tidings_types::layout::records::{Event, only_event, single_event};
 use tidings_types::layout::row::RowTimer;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::store::Table;
 use tidings_types::timer::FiredTimer;
 
@@ -294,7 +295,7 @@ fn advance_asks(is_free: impl Fn(Job) -> bool, turn: &mut Turn<'_>) {
     }
     for ask in state.asks().with_queue().filter(|it| is_free(Job::Ask(it.ask))) {
         let request = state.asks().queued_requests(ask.ask).next().expect("it has a queue");
-        let place = Some(AskPlace { number: 1, idx: request.idx });
+        let place = Some(AskPlace { number: 1, idx: request.idx, priority: Priority::Normal });
         let address = ReplyAddress { group: BANK, caller: None, asked_ms: wall_ms, ask: place };
         let event = NewEvent {
             id: &format!("{}.{}", ask.event.id, request.idx),

@@ -21,6 +21,7 @@ use tidings_types::layout::headers::{AskPlace, ReplyAddress};
 use tidings_types::layout::records::{Event, RecordsBuilder};
 use tidings_types::layout::reply::{Reply, ticket_of};
 use tidings_types::offset::{LogIndex, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::store::{KeyRange, Table};
 use tidings_types::ticket::Ticket;
 
@@ -97,6 +98,7 @@ fn ask_section(ask: &MadeAsk, number: u16) -> Bytes {
         n_requests: ask.requests.len() as u32,
         deadline_ms: ask.deadline_ms,
         origin: None,
+        priority: Priority::Normal,
         context: id.as_bytes(),
         id: &id,
         kind: EventType::Answers.name(),
@@ -113,7 +115,7 @@ fn requests_section(asks: &[MadeAsk], topic: TopicId, asked_ms: u64) -> Bytes {
     let mut records = RecordsBuilder::with_capacity(0);
     for (number, ask) in (1..).zip(asks) {
         for (idx, request) in (0..).zip(ask.requests.iter().take(ask.n_direct)) {
-            let place = Some(AskPlace { number, idx });
+            let place = Some(AskPlace { number, idx, priority: Priority::Normal });
             let address =
                 ReplyAddress { group: group.as_str(), caller: None, asked_ms, ask: place };
             records.push(&NewEvent {

@@ -6,7 +6,8 @@
 //! will have. Its time is the deadline, and its payload is:
 //!
 //! ```text
-//!   number u16 · n_requests u32 · origin topic u32 (0: none) · origin offset u64 · context len u32 · context · queued requests up to the end, in runs:
+//!   number u16 · n_requests u32 · origin topic u32 (0: none) · origin offset u64 · priority u8
+//!   · context len u32 · context · queued requests up to the end, in runs:
 //!     topic u32 · group len u8 · group · type len u8 · type · n u32
 //!     (key len u16 · key · headers len u16 · headers · payload len u32 · payload) …
 //! ```
@@ -25,6 +26,7 @@ use crate::id::{ProducerId, Sequence, TopicId};
 use crate::limits::ASK_CONTEXT_BYTES_MAX;
 use crate::name::GroupName;
 use crate::offset::{Offset, TopicOffset};
+use crate::priority::Priority;
 
 /// An ask that a handler makes.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +39,8 @@ pub struct NewAsk<'a> {
     pub deadline_ms: u64,
     /// The event whose cancellation reaches this ask: the asking event, or the origin of the ask whose answers it has.
     pub origin: Option<TopicOffset>,
+    /// The priority of the asking event, for the queued requests.
+    pub priority: Priority,
     /// The JSON that returns with the answers, of at most [`ASK_CONTEXT_BYTES_MAX`]; empty if there is none.
     pub context: &'a [u8],
     /// The id of the event with the answers.
@@ -76,6 +80,7 @@ pub struct Ask {
     pub n_requests: u32,
     pub deadline_ms: u64,
     pub origin: Option<TopicOffset>,
+    pub priority: Priority,
     pub context: Bytes,
     /// Has the id, the type, the key and the headers of the event with the answers.
     pub event: Event,
@@ -90,6 +95,7 @@ impl NewAsk<'_> {
             n_requests,
             deadline_ms,
             origin,
+            priority,
             context,
             id,
             kind,
@@ -102,6 +108,7 @@ impl NewAsk<'_> {
         payload.put_u32_le(n_requests);
         payload.put_u32_le(origin.map_or(0, |it| it.topic.get()));
         payload.put_u64_le(origin.map_or(0, |it| it.offset.get()));
+        payload.put_u8(priority.to_byte());
         payload.put_u32_le(length(context.len()));
         payload.put_slice(context);
         queued.iter().for_each(|run| run.put(&mut payload));
@@ -142,12 +149,22 @@ impl Ask {
         let n_requests = reader.u32()?;
         let origin = TopicOffset::new(TopicId::new(reader.u32()?), Offset::new(reader.u64()?));
         let origin = (origin.topic.get() > 0).then_some(origin);
+        let priority = Priority::from_byte(reader.u8()?);
         let context = reader.length_prefixed()?;
         let mut queued = Vec::new();
         while reader.n_left() > 0 {
             queued.push(QueuedRequests::read(&mut reader)?);
         }
-        Ok(Self { number, n_requests, deadline_ms: event.time_ms, origin, context, event, queued })
+        Ok(Self {
+            number,
+            n_requests,
+            deadline_ms: event.time_ms,
+            origin,
+            priority,
+            context,
+            event,
+            queued,
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use crate::id::TopicId;
 use crate::limits::{EVENT_BYTES_MAX, HEADERS_BYTES_MAX, NAME_BYTES_MAX};
 
 /// The most bytes that an id and a reply address add to a queued request.
-const ADDRESSED_BYTES_MAX: usize = ID_BYTES + 18 + NAME_BYTES_MAX;
+const ADDRESSED_BYTES_MAX: usize = ID_BYTES + 19 + NAME_BYTES_MAX;
 
 /// An ask with the requests that are appended with its commit.
 #[derive(Clone, Debug)]

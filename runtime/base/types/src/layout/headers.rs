@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   0xffff u16 · partition u32 · offset u64 · session u64 · fence u64   (only in a copy)
-//!   0xfffe u16 · asked_ms u64 · ask u16 · idx u32                       (only in a request)
+//!   0xfffe u16 · asked_ms u64 · ask u16 · idx u32 · priority u8         (only in a request)
 //!              · group length u8 · caller length u8 · group · caller
 //!   0xfffd u16 · length u8 · publisher                                  (from a named client over HTTP, or scheduled by an instance)
 //!   name length u16 · value length u16 · name · value                   (for each header)
@@ -26,6 +26,7 @@ use crate::key::key_hash;
 use crate::limits::HEADERS_BYTES_MAX;
 use crate::name::GroupName;
 use crate::offset::{EventPosition, GroupEpoch, Offset};
+use crate::priority::Priority;
 
 /// Header with the id of the event whose handler emitted this event. Named as in CloudEvents.
 pub const CAUSE: &str = "causationid";
@@ -100,10 +101,12 @@ pub struct AskPlace {
     pub number: u16,
     /// The place of the request in the ask, from 0.
     pub idx: u32,
+    /// The priority of the asking event.
+    pub priority: Priority,
 }
 
 /// The size of a reply address between its mark and its names.
-const ADDRESS_FIXED_BYTES: usize = 16;
+const ADDRESS_FIXED_BYTES: usize = 17;
 
 impl<'a> ReplyAddress<'a> {
     /// Returns these encoded headers with the address in front.
@@ -118,6 +121,7 @@ impl<'a> ReplyAddress<'a> {
         encoded.put_u64_le(self.asked_ms);
         encoded.put_u16_le(self.ask.map_or(0, |place| place.number));
         encoded.put_u32_le(self.ask.map_or(0, |place| place.idx));
+        encoded.put_u8(self.ask.map_or(0, |place| place.priority.to_byte()));
         encoded.extend(names.map(|name| u8::try_from(name.len()).expect("a name is short")));
         names.iter().for_each(|name| encoded.put_slice(name.as_bytes()));
         encoded.put_slice(headers);
@@ -129,7 +133,11 @@ impl<'a> ReplyAddress<'a> {
         let (mut fixed, rest) =
             headers.strip_prefix(&REPLY_ADDRESS_MARK)?.split_at_checked(ADDRESS_FIXED_BYTES)?;
         let asked_ms = fixed.get_u64_le();
-        let place = AskPlace { number: fixed.get_u16_le(), idx: fixed.get_u32_le() };
+        let place = AskPlace {
+            number: fixed.get_u16_le(),
+            idx: fixed.get_u32_le(),
+            priority: Priority::from_byte(fixed.get_u8()),
+        };
         let (group, rest) = rest.split_at_checked(fixed.get_u8().into())?;
         let (caller, rest) = rest.split_at_checked(fixed.get_u8().into())?;
         let group = str::from_utf8(group).ok()?;
@@ -290,6 +298,11 @@ impl Event {
     /// The reply address of the event; `None` unless it is a request.
     pub fn reply_address(&self) -> Option<ReplyAddress<'_>> {
         ReplyAddress::split(self.headers()).map(|(address, _)| address)
+    }
+
+    /// The priority of the asking event, if this is a request of an ask.
+    pub fn inherited_priority(&self) -> Priority {
+        self.reply_address().and_then(|it| it.ask).map_or(Priority::Normal, |it| it.priority)
     }
 
     /// The first value of the header with exactly this name. Malformed headers count as none.
@@ -499,12 +512,12 @@ mod tests {
 
     #[test]
     fn a_reply_address_has_its_golden_bytes_and_outlasts_new_headers() {
-        let ask = Some(AskPlace { number: 6, idx: 7 });
+        let ask = Some(AskPlace { number: 6, idx: 7, priority: Priority::High });
         let address = ReplyAddress { group: "shop", caller: Some("web"), asked_ms: 5, ask };
         let bytes = replace(&address.before(&[]), &[("a".to_owned(), "bc".to_owned())]);
         assert_eq!(
             bytes,
-            b"\xfe\xff\x05\0\0\0\0\0\0\0\x06\0\x07\0\0\0\x04\x03shopweb\x01\0\x02\0abc"
+            b"\xfe\xff\x05\0\0\0\0\0\0\0\x06\0\x07\0\0\0\x02\x04\x03shopweb\x01\0\x02\0abc"
         );
         assert_eq!(ReplyAddress::split(&bytes).unwrap().0, address);
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
@@ -518,7 +531,7 @@ mod tests {
         let bytes = replace(&with_publisher(&request, "web"), &[("a".to_owned(), "bc".to_owned())]);
         assert_eq!(
             bytes,
-            b"\xfe\xff\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x04\0shop\xfd\xff\x03web\x01\0\x02\0abc"
+            b"\xfe\xff\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x04\0shop\xfd\xff\x03web\x01\0\x02\0abc"
         );
         assert_eq!(split_publisher(&bytes).unwrap().0, "web");
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));

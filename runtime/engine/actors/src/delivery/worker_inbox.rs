@@ -233,6 +233,7 @@ mod tests {
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Records, RecordsBuilder};
     use tidings_types::offset::{GroupEpoch, Offset};
+    use tidings_types::priority::Priority;
 
     use super::*;
 
@@ -263,6 +264,7 @@ mod tests {
             event,
             row: None,
             has_steps: false,
+            priority: Priority::Normal,
         }
     }
 

@@ -28,8 +28,8 @@ use tidings_types::ticket::Ticket;
 use super::headers;
 use crate::process::ProcessHandle;
 
-/// The size of the number, the count of requests, the origin and the length of the context in the payload of an ask.
-const ASK_FIXED_BYTES: usize = 22;
+/// The size of the number, the count of requests, the origin, the priority and the context's length in an ask.
+const ASK_FIXED_BYTES: usize = 23;
 /// The size of the topic, the lengths of the names and the count in a run of queued requests.
 const RUN_FIXED_BYTES: usize = 10;
 
@@ -210,7 +210,11 @@ impl Asks {
             return Err(BadAsk::Delayed);
         }
         let draft = self.drafts.last_mut().expect("an ask has begun");
-        let ask = Some(AskPlace { number: draft.number, idx: draft.n_requests });
+        let ask = Some(AskPlace {
+            number: draft.number,
+            idx: draft.n_requests,
+            priority: call.cause.priority,
+        });
         let address =
             ReplyAddress { group: group.as_str(), caller: None, asked_ms: call.now_ms, ask };
         // A queued request gets such headers from the leader, so it must have capacity for them too.
@@ -260,6 +264,7 @@ impl Asks {
                 n_requests: draft.n_requests,
                 deadline_ms: draft.deadline_ms,
                 origin,
+                priority: cause.priority,
                 context: &draft.context,
                 id: &draft.id,
                 kind: &draft.kind,

@@ -9,6 +9,7 @@ use tidings_types::limits::{
     DORMANT_AFTER, DORMANT_PING_INTERVAL, MEMBER_LEASE, PING_INTERVAL, RETURN_AFTER,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::priority::Priority;
 
 use crate::member::{Input, Member};
 use crate::output::Output;
@@ -42,6 +43,7 @@ fn delivery(offset: u64) -> Delivery {
         event,
         row: None,
         has_steps: false,
+        priority: Priority::Normal,
     }
 }
 

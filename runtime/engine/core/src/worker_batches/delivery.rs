@@ -17,6 +17,7 @@ use tidings_types::layout::entries::{EntryWrites, Revision};
 use tidings_types::layout::records::{Event, emitted_bytes};
 use tidings_types::layout::row::row_bytes;
 use tidings_types::offset::{EventPosition, GroupEpoch, Offset, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::stack_trace::StackTrace;
 
 /// One delivery of an event to a worker.
@@ -47,6 +48,8 @@ pub struct Delivery {
     pub row: Option<Arc<Bytes>>,
     /// Whether earlier attempts have recorded steps. The worker's own copy also has it once this attempt opens them.
     pub has_steps: bool,
+    /// The priority of the event, which the requests of its asks inherit.
+    pub priority: Priority,
 }
 
 const _: () = assert!(size_of::<Delivery>() <= 128, "each move of a larger value calls `memcpy`");

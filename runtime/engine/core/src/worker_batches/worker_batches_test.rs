@@ -11,6 +11,7 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{KEY_MAPS_MAX, MESSAGE_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::priority::Priority;
 use tidings_types::seam::{Rng, SplitMix};
 
 use super::*;
@@ -38,6 +39,7 @@ fn delivery(offset: u64, key: &str) -> Delivery {
         event,
         row: None,
         has_steps: false,
+        priority: Priority::Normal,
     }
 }
 

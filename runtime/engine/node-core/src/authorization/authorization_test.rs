@@ -19,6 +19,7 @@ use tidings_types::layout::row::Row;
 use tidings_types::limits::STATE_BYTES_MAX;
 use tidings_types::name::ScheduleName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::seam::noise;
 use tidings_types::step::{Step, StepAction, StepRecord, StepRequest, StepResult};
@@ -545,6 +546,7 @@ fn an_ask_needs_the_permissions_of_emitted_events_and_exactly_its_own_requests()
             n_requests,
             deadline_ms: 1,
             origin: None,
+            priority: Priority::Normal,
             context: b"",
             id: "a",
             kind: "tidings.answers.t.v1",
@@ -555,7 +557,7 @@ fn an_ask_needs_the_permissions_of_emitted_events_and_exactly_its_own_requests()
         ask.section()
     };
     let request = |caller| {
-        let ask = Some(headers::AskPlace { number: 1, idx: 0 });
+        let ask = Some(headers::AskPlace { number: 1, idx: 0, priority: Priority::Normal });
         let headers =
             &headers::ReplyAddress { group: "audit", caller, asked_ms: 0, ask }.before(&[]);
         let mut builder = RecordsBuilder::with_capacity(0);

@@ -210,7 +210,7 @@ fn next_requests(
                 break;
             }
             // The command names the ask, so the number of the ask in its call no longer matters.
-            let place = Some(AskPlace { number: 1, idx });
+            let place = Some(AskPlace { number: 1, idx, priority: ask.priority });
             let address =
                 ReplyAddress { group: group.as_str(), caller: None, asked_ms: wall_ms, ask: place };
             let headers = address.before(&queued_headers(&event, &ask.event));

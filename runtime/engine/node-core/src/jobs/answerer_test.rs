@@ -31,6 +31,7 @@ use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, STORE_PAGE_ITEMS_MAX, TICK};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EntryId, GroupEpoch, Offset, Term, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::seam::{TurnTime, millis};
 use tidings_types::store::{KeyRange, Table};
 use tidings_types::ticket::Ticket;
@@ -141,6 +142,7 @@ impl Leader {
             n_requests,
             deadline_ms: DEADLINE_MS,
             origin: None,
+            priority: Priority::Normal,
             context: b"7",
             id: key,
             kind: "tidings.answers.t.v1",

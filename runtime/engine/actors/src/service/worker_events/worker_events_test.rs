@@ -9,6 +9,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::priority::Priority;
 use tidings_types::version::ClusterVersion;
 use tokio::runtime::Handle;
 
@@ -42,6 +43,7 @@ fn delivery(offset: u64) -> Delivery {
         event,
         row: None,
         has_steps: false,
+        priority: Priority::Normal,
     }
 }
 

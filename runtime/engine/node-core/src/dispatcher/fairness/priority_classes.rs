@@ -2,6 +2,7 @@
 //!
 //! Each event is in the class of its handler's priority. Timers, answers and ticks have a class of their own, so that
 //! neither they nor urgent events wait behind a backlog of the others.
+//! If a request's handler has the normal priority, the request inherits the priority of the asking event.
 //!
 //! | class | high | due | normal | low |
 //! |---|---|---|---|---|
@@ -31,6 +32,14 @@ pub(crate) enum PriorityClass {
 
 impl PriorityClass {
     pub(crate) const ALL: [Self; 4] = [Self::High, Self::Due, Self::Normal, Self::Low];
+
+    pub(crate) const fn priority(self) -> Priority {
+        match self {
+            Self::High => Priority::High,
+            Self::Due | Self::Normal => Priority::Normal,
+            Self::Low => Priority::Low,
+        }
+    }
 
     /// What a worker or a turn costs the class: the inverse of its weight.
     pub(crate) const fn cost(self) -> u8 {
@@ -103,6 +112,8 @@ impl ClassTurns {
 pub(crate) struct Priorities {
     /// The different declarations of the members; empty unless one of them has priorities.
     versions: Vec<Declaration>,
+    /// Whether a request with an inherited priority has arrived in this term.
+    pub(crate) are_inherited: bool,
 }
 
 impl Priorities {
@@ -128,6 +139,11 @@ impl Priorities {
 
     pub(crate) fn are_declared(&self) -> bool {
         !self.versions.is_empty()
+    }
+
+    /// Whether an unread event may be more urgent than the events before it.
+    pub(crate) fn are_used(&self) -> bool {
+        self.are_inherited || self.are_declared()
     }
 
     /// The highest priority that a version with a handler gives to an event.

@@ -211,6 +211,7 @@ impl Scheduler {
             event: self.payload(id).expect("a ready event has its payload").clone(),
             row: None,
             has_steps: false,
+            priority: tracked.class.priority(),
         }
     }
 

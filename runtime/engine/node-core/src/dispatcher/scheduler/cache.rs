@@ -113,7 +113,7 @@ impl Scheduler {
         if self.is_full() {
             return false;
         }
-        if reads_ahead || (may_deliver && self.priorities.are_declared()) {
+        if reads_ahead || (may_deliver && self.priorities.are_used()) {
             return true;
         }
         // Fast handlers reach the next events sooner than the scan and a second read would.

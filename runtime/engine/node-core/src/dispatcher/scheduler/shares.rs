@@ -5,7 +5,7 @@
 
 use tidings_core::declaration::{Declaration, Priority};
 use tidings_types::id::TopicId;
-use tidings_types::layout::records::Event;
+use tidings_types::layout::records::{Event, Records};
 use tidings_types::timer::EXPIRY_TYPE;
 
 use super::Scheduler;
@@ -32,6 +32,15 @@ impl Scheduler {
         }
     }
 
+    /// Looks for inherited priorities in newly appended events, which the scan may not reach for a long time.
+    pub(crate) fn note_appended(&mut self, records: &Records) {
+        if records.has_requests() && !self.priorities.are_used() {
+            let mut events = records.events().flatten();
+            self.priorities.are_inherited =
+                events.any(|it| it.inherited_priority() != Priority::Normal);
+        }
+    }
+
     /// Puts an event into its class, and with it the key, if that waits in a queue.
     pub(super) fn update_class(&mut self, id: TrackedId, event: &Event) {
         let tracked = self.get(id);
@@ -48,11 +57,13 @@ impl Scheduler {
     }
 
     fn class_of(&self, topic: TopicId, event: &Event) -> PriorityClass {
-        let priority = if self.priorities.are_declared() {
+        let declared = if self.priorities.are_declared() {
             self.priorities.of(self.types.shown(topic), event.kind())
         } else {
             Priority::Normal
         };
+        let priority =
+            if declared == Priority::Normal { event.inherited_priority() } else { declared };
         // Nobody waits for the deletion of an expired row.
         let is_due = || self.types.own_topics().contains(&topic) && event.kind() != EXPIRY_TYPE;
         match priority {

@@ -14,6 +14,7 @@ use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::limits::RETRY_DELAY_MIN;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::priority::Priority;
 use tidings_types::seam::TurnTime;
 
 use super::{Node, TOPIC, WORKER};
@@ -53,6 +54,7 @@ fn asking(group: &str) -> DeliveryResult {
         n_requests: 1,
         deadline_ms: 60_000,
         origin: None,
+        priority: Priority::Normal,
         context: b"",
         id: "ask",
         kind: "tidings.answers.t.v1",

@@ -29,6 +29,7 @@ use tidings_types::layout::reply::Reply;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::store::{StoreWrite, Table};
 use tidings_types::ticket::{Ticket, request_identity};
 
@@ -70,6 +71,7 @@ fn sections(asked: &str, direct: &[&str], queued: &[&str]) -> Vec<Bytes> {
         n_requests: (direct.len() + queued.len()) as u32,
         deadline_ms: DEADLINE_MS,
         origin: Some(at(INPUT, 0)),
+        priority: Priority::Normal,
         context: b"7",
         id: "ask",
         kind: "tidings.answers.t.v1",
@@ -85,7 +87,7 @@ fn sections(asked: &str, direct: &[&str], queued: &[&str]) -> Vec<Bytes> {
 fn requests(group: &str, first: u32, keys: &[&str]) -> Bytes {
     let mut records = RecordsBuilder::with_capacity(0);
     for (idx, key) in (first..).zip(keys) {
-        let ask = Some(AskPlace { number: 1, idx });
+        let ask = Some(AskPlace { number: 1, idx, priority: Priority::Normal });
         let headers = ReplyAddress { group, caller: None, asked_ms: 0, ask }.before(&[]);
         records.push(&NewEvent { key: key.as_bytes(), headers: &headers, ..EVENT });
     }

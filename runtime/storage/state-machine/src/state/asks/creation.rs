@@ -97,7 +97,7 @@ impl TransactionAsks {
     }
 
     fn is_unavailable(&self, event: &Event) -> bool {
-        let Some(AskPlace { number, idx }) = place_of(event) else { return false };
+        let Some(AskPlace { number, idx, .. }) = place_of(event) else { return false };
         self.made.get(&number).is_some_and(|&ask| self.unavailable.contains(&(ask, idx)))
     }
 }
@@ -111,7 +111,7 @@ fn has_receiver(state: &StateMachine, ask: AskId, idx: u32) -> bool {
 /// Records an ask of a stateful group, and writes its context and the copies of its requests.
 fn make(state: &mut StateMachine, group: GroupId, emitted: EmittedAsk, effects: &mut Vec<Effect>) {
     let EmittedAsk {
-        ask: Ask { n_requests, deadline_ms, origin, context, event, queued, .. },
+        ask: Ask { n_requests, deadline_ms, origin, priority, context, event, queued, .. },
         direct,
     } = emitted;
     let timer_topic = state.groups.get(&group).and_then(|it| it.timer_topic(&state.topics));
@@ -135,6 +135,7 @@ fn make(state: &mut StateMachine, group: GroupId, emitted: EmittedAsk, effects: 
         late: None,
         queue: VecDeque::new(),
         queue_bytes: 0,
+        priority,
     };
     if !context.is_empty() {
         ask.put(AskRow::Context, context, effects);

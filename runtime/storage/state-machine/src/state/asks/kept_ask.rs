@@ -16,6 +16,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::ask_rows::AskRow;
 use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::state::requests::table::{AskId, REQUEST_BYTES};
@@ -50,6 +51,8 @@ pub(crate) struct KeptAsk {
     /// The requests that the leader has to append, in their order.
     pub(crate) queue: VecDeque<Unsent>,
     pub(crate) queue_bytes: usize,
+    /// The priority of the queued requests.
+    pub(crate) priority: Priority,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

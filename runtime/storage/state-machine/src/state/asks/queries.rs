@@ -13,6 +13,7 @@ use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::layout::headers::{self, CAUSE};
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
+use tidings_types::priority::Priority;
 use tidings_types::store::KeyRange;
 
 use crate::collections::chunked_map::ChunkedMap;
@@ -72,6 +73,7 @@ pub struct AskView<'a> {
     /// `None` until it has ended. Then the numbers of the late answers that are in no event yet.
     pub late: Option<Range<u32>>,
     pub origin: Option<TopicOffset>,
+    pub priority: Priority,
     items: &'a [Item],
 }
 
@@ -273,6 +275,7 @@ fn view_of(ask: &KeptAsk) -> AskView<'_> {
         n_awaited: ask.n_awaited,
         late: ask.late.clone(),
         origin: ask.origin,
+        priority: ask.priority,
         items: &ask.items,
     }
 }

@@ -23,6 +23,7 @@ use tidings_types::layout::transfer::{
 use tidings_types::limits::ALL_STEPS_BYTES_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::Role;
+use tidings_types::priority::Priority;
 use tidings_types::step::{StepRefused, steps_bytes};
 use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
 
@@ -510,6 +511,7 @@ fn add_ask(state: &mut StateMachine, moved: MovedAsk, effects: &mut Vec<Effect>)
         late,
         queue: VecDeque::new(),
         queue_bytes: 0,
+        priority: Priority::Normal,
     };
     for (idx, moved) in (0..).zip(items) {
         let HashedKey { topic, hash: key_hash } = moved.key;

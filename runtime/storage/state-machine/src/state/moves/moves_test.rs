@@ -38,6 +38,7 @@ use tidings_types::layout::transfer::{
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::ownership::Role;
+use tidings_types::priority::Priority;
 use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
@@ -488,6 +489,7 @@ fn an_ask_gets_its_answer_from_the_cell_that_it_has_left() {
         n_requests: 1,
         deadline_ms: 1_000,
         origin: None,
+        priority: Priority::Normal,
         context: b"",
         id: "ask",
         kind: "tidings.answers.t.v1",
@@ -495,7 +497,7 @@ fn an_ask_gets_its_answer_from_the_cell_that_it_has_left() {
         headers: &[],
         queued: &[],
     };
-    let place = Some(AskPlace { number: 1, idx: 0 });
+    let place = Some(AskPlace { number: 1, idx: 0, priority: Priority::Normal });
     let headers =
         ReplyAddress { group: "group", caller: None, asked_ms: 0, ask: place }.before(&[]);
     let request = single_event(TOPIC, &NewEvent { headers: &headers, ..event(STAYING, "id") });
