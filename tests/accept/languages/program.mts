@@ -263,7 +263,8 @@ const Settle = event({
   data: Keyed.extend({ ticket: z.custom<Ticket<number>>(isTicket), nights: z.int() }),
 });
 
-const hotels = service("hotels").on(Stay, ({ hotel }, cx) => {
+const hotels = service("hotels", { cancellable: true }).on(Stay, async ({ hotel }, cx) => {
+  if (hotel.startsWith("busy")) await toil(hotel);
   const [word = ""] = hotel.split("-");
   if (word === "skipped") throw new Skip("the hotel is unknown");
   if (word === "closed") throw new Fatal("closed for the winter");
@@ -341,7 +342,12 @@ const Browse = event({
   reply: z.array(z.string()),
 });
 
-const trips = service("trips", { state: z.array(Summary), initial: () => [] })
+const trips = service("trips", {
+  state: z.array(Summary),
+  initial: () => [],
+  cancellable: true,
+  priority: "high",
+})
   .on(Journey, (journey, cx) => {
     const ticket = cx.ticket("10m");
     const stays = journey.hotels.map((hotel) => ({ hotel }));
@@ -433,6 +439,7 @@ const Export = event({
   reply: z.string(),
 });
 const Archive = event({ topic: "exports", type: "archive.v1", key: "key", data: Keyed });
+const Parcel = event({ topic: "exports", type: "parcel.v1", key: "key", data: Keyed });
 const Receipt = z.object({ key: z.string() });
 
 async function doExport({ key, action }: DataOf<typeof Export>, cx: Cx): Promise<string> {
@@ -457,8 +464,24 @@ async function doExport({ key, action }: DataOf<typeof Export>, cx: Cx): Promise
   return receipt.key;
 }
 
+async function sendParcel(_: unknown, cx: Cx): Promise<void> {
+  await cx.step("charge", (key) => charge(cx.eventId, key));
+  try {
+    await cx.step("print", (key) => print(cx, key));
+  } catch (error) {
+    await cx.step("reimburse", () => reimburse(cx.eventId));
+    throw error;
+  }
+}
+
+async function reimburse(id: string): Promise<void> {
+  if (existsSync(`jam-${id}`)) throw new Fatal("the bank rejects our key");
+  note(id, "reimbursed");
+}
+
 const exporter = service("exports", { timeout: "10m" })
   .on(Export, doExport, { retry: { first: "10ms", last: "20ms", attempts: 2 }, cancellable: true })
+  .on(Parcel, sendParcel, { cancellable: true })
   .on(Archive, work);
 
 async function charge(id: string, key: string): Promise<z.output<typeof Receipt>> {
@@ -525,10 +548,17 @@ const mails = service("mails", { workers: 1 })
 
 const chores = service("chores", { state: z.int(), initial: () => 0, workers: 1 })
   .on(Chore, ({ key }, cx) => {
-    if (key === "chore-0") cx.setTimer("alarm", "200ms");
+    if (key === "chore-0" || key === "endless") cx.setTimer("alarm", "200ms");
     return toil(cx.eventId);
   })
-  .onTimer("alarm", () => toil("chore-alarm"));
+  .onTimer(
+    "alarm",
+    (cx) => {
+      if (cx.key !== "endless") return toil("chore-alarm");
+      throw cx.attempt <= 21 ? new Error("down") : new RetryIn("1s", "not yet");
+    },
+    { retry: { first: "1ms", last: "1ms" }, waitLimit: "1ms" },
+  );
 
 const metered = service("metered", { limit: { perMinute: 40 } }).onAny("metered", work);
 

@@ -340,8 +340,10 @@ class Settle(tidings.Event, topic="trips", type="settle.v1", key="key"):
 hotels = Service("hotels")
 
 
-@hotels.on
+@hotels.on(cancellable=True)
 async def stay(request: Stay, cx: Cx) -> int | Ticket[int]:
+    if request.hotel.startswith("busy"):
+        await toil(request.hotel)
     match request.hotel.split("-")[0]:
         case "later" | "relayed":
             ticket = cx.ticket(request, within=600, services=["trips"])
@@ -446,7 +448,7 @@ class Browse(tidings.Request[list[str]], topic="trips", type="browse.v1", key="r
 trips = Service("trips", state=list[Summary])
 
 
-@trips.on
+@trips.on(cancellable=True, priority="high")
 async def journey(request: Journey, cx: Cx[list[Summary]]) -> Ticket[Summary]:
     ticket = cx.ticket(request, within=600)
     stays = [Stay(hotel=hotel) for hotel in request.hotels]
@@ -533,6 +535,10 @@ class Archive(tidings.Event, topic="exports", type="archive.v1", key="key"):
     key: str
 
 
+class Parcel(tidings.Event, topic="exports", type="parcel.v1", key="key"):
+    key: str
+
+
 class Receipt(BaseModel):
     key: str
 
@@ -566,6 +572,23 @@ async def export(request: Export, cx: Cx) -> str:
 @exports.on
 async def archive(_: Archive, cx: Cx) -> None:
     await work(cx)
+
+
+@exports.on(cancellable=True)
+async def parcel(_: Parcel, cx: Cx) -> None:
+    id = cx.event_id
+    await cx.step("charge", lambda key: charge(id, key), returns=Receipt)
+    try:
+        await cx.step("print", lambda key: print_out(id, key))
+    except tidings.StepFailed:
+        await cx.step("reimburse", lambda _: reimburse(id))
+        raise
+
+
+async def reimburse(id: str) -> None:
+    if os.path.exists(f"jam-{id}"):
+        raise tidings.Fatal("the bank rejects our key")
+    note(id, "reimbursed")
 
 
 async def charge(id: str, key: str) -> Receipt:
@@ -649,13 +672,15 @@ chores = Service("chores", state=int, workers=1)
 
 @chores.on
 async def do_chore(chore: Chore, cx: Cx[int]) -> None:
-    if chore.key == "chore-0":
+    if chore.key in ("chore-0", "endless"):
         cx.set_timer("alarm", 0.2)
     await toil(cx.event_id)
 
 
-@chores.timer("alarm")
+@chores.timer("alarm", retry=Retry(first=0.001, last=0.001), wait_limit=0.001)
 async def alarm(cx: Cx[int]) -> None:
+    if cx.key == "endless":
+        raise OSError("down") if cx.attempt <= 21 else tidings.RetryIn(1, "not yet")
     await toil("chore-alarm")
 
 

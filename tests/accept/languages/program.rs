@@ -545,12 +545,15 @@ impl Service for Hotels {
     const NAME: &'static str = "hotels";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::stay)
+        plan.on(Self::stay.cancellable())
     }
 }
 
 impl Hotels {
     async fn stay(&mut self, Stay { hotel }: Stay, cx: &mut Cx) -> Handled<Reply<usize>> {
+        if hotel.starts_with("busy") {
+            toil(&hotel).await?;
+        }
         let ticket: Ticket<usize> = match hotel.split('-').next().unwrap_or_default() {
             "later" | "relayed" => cx.ticket_for(["trips"], 10.mins()),
             "hasty" => cx.ticket_for(["trips"], 0.secs()),
@@ -683,7 +686,10 @@ impl Service for Trips {
     const NAME: &'static str = "trips";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        let plan = plan.on(Self::journey).on(Self::answered).on(Self::settle);
+        let plan = plan
+            .on(Self::journey.cancellable().priority(Priority::High))
+            .on(Self::answered)
+            .on(Self::settle);
         plan.on(Self::donate).on(Self::browse)
     }
 }
@@ -840,6 +846,12 @@ struct Archive {
     key: String,
 }
 
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "exports", type = "parcel.v1", key = key)]
+struct Parcel {
+    key: String,
+}
+
 #[derive(Serialize, Deserialize)]
 struct Receipt {
     key: String,
@@ -853,7 +865,7 @@ impl Service for Exports {
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=20.millis()).attempts(2);
         let plan = plan.on(Self::export.retry(retry).timeout(10.mins()).cancellable());
-        plan.on(Self::archive.timeout(10.mins()))
+        plan.on(Self::archive.timeout(10.mins())).on(Self::parcel.timeout(10.mins()).cancellable())
     }
 }
 
@@ -886,6 +898,16 @@ impl Exports {
         Ok(receipt.key)
     }
 
+    async fn parcel(&mut self, _: Parcel, cx: &mut Cx) -> Handled {
+        let id = cx.event_id();
+        cx.step("charge", |key| charge(id, key)).await?;
+        let printed = cx.step("print", |key| print(id, key)).await;
+        if printed.is_err() {
+            cx.step("reimburse", |_| reimburse(id)).await?;
+        }
+        printed
+    }
+
     async fn archive(&mut self, _: Archive, cx: &mut Cx) -> Handled {
         work(cx).await
     }
@@ -894,6 +916,14 @@ impl Exports {
 async fn charge(id: &str, key: String) -> Handled<Receipt> {
     note(id, &format!("charge {key}"));
     Ok(Receipt { key })
+}
+
+async fn reimburse(id: &str) -> Handled {
+    if Path::new(&format!("jam-{id}")).exists() {
+        return Err(Failure::fatal("the bank rejects our key"));
+    }
+    note(id, "reimbursed");
+    Ok(())
 }
 
 async fn insure(id: &str, key: String) -> Handled<String> {
@@ -913,6 +943,7 @@ async fn print(id: &str, key: String) -> Handled {
 fn summary_of(Cancelled { outcome, count, refused, is_outbox_behind, .. }: Cancelled) -> String {
     let outcome = match outcome {
         CancelOutcome::Cancelled => "cancelled",
+        CancelOutcome::Cancelling => "cancelling",
         CancelOutcome::TooLate => "too_late",
         CancelOutcome::OutboxBehind => "outbox_behind",
     };
@@ -1002,7 +1033,8 @@ impl Service for Chores {
     const NAME: &'static str = "chores";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on(Self::chore).on(Self::alarm)
+        let retry = Retry::exponential(1.millis()..=1.millis());
+        plan.workers(1).on(Self::chore).on(Self::alarm.retry(retry).wait_limit(1.millis()))
     }
 }
 
@@ -1012,14 +1044,20 @@ impl Stateful for Chores {
 
 impl Chores {
     async fn chore(&mut self, _: &mut u32, chore: Chore, cx: &mut StateCx) -> Handled {
-        if chore.key == "chore-0" {
+        if chore.key == "chore-0" || chore.key == "endless" {
             cx.set_timer("alarm", 200.millis());
         }
         toil(cx.event_id()).await
     }
 
-    async fn alarm(&mut self, _: &mut u32, _: Timer, _: &mut Cx) -> Handled {
-        toil("chore-alarm").await
+    async fn alarm(&mut self, _: &mut u32, _: Timer, cx: &mut Cx) -> Handled {
+        if cx.key() != b"endless" {
+            toil("chore-alarm").await
+        } else if cx.attempt() <= 21 {
+            Err(Failure::retryable("down"))
+        } else {
+            Err(Failure::retryable_in(1.secs(), "not yet"))
+        }
     }
 }
 

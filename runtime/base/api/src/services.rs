@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::backlog::BacklogInfo;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
+use crate::side_effects::SideEffectInfo;
 use crate::state::KeyedStateInfo;
 use crate::supervisors::{SupervisorState, WorkersState};
 
@@ -164,6 +165,8 @@ pub struct ForgetInfo {
     pub waiting_events: u64,
     /// All unsettled events of the service, including events that the leader has not read.
     pub lag: u64,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
     /// Only counted; nothing was changed.
     pub dry_run: bool,
 }
@@ -261,12 +264,18 @@ pub struct SeekInfo {
     pub redelivers: u64,
     /// Events from `to` on that were acknowledged before. They emit nothing, unless their type had no handler then.
     pub silent: u64,
+    /// Cancelled events, which stay cancelled and are not delivered.
+    pub cancelled: u64,
+    /// Events so old that the service has forgotten whether they were cancelled. They are delivered.
+    pub forgotten: u64,
     /// Unsettled events that are skipped.
     pub skips: u64,
     /// Events from `to` on that are not delivered, because they were compacted or erased.
     pub missing: u64,
     /// Dead letters that are discarded, because their events are redelivered.
     pub discards_dead_letters: u64,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
     /// Only computed; nothing was changed.
     pub dry_run: bool,
     /// The asked cell, to which `from` and `to` belong. Absent if the cluster is no cell.
@@ -355,4 +364,24 @@ pub struct RemoveServiceQuery {
     /// Only checks, and changes nothing.
     #[serde(default)]
     pub dry_run: bool,
+}
+
+/// A removed service, as it was before.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemovedServiceInfo {
+    #[serde(flatten)]
+    pub service: ServiceInfo,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
+}
+
+/// A removed subscription, as it was before.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemovedSubscriptionInfo {
+    #[serde(flatten)]
+    pub subscription: SubscriptionInfo,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
 }

@@ -9,6 +9,8 @@ use tidings_types::layout::row::{Row, RowTimer};
 use crate::asks::AskInfo;
 use crate::entries::MapInfo;
 use crate::fields::{is_false, null_as_default};
+use crate::open_enum::open_enum;
+use crate::side_effects::SideEffectInfo;
 use crate::text::time_text;
 
 /// The keyed state of a stateful service, in total.
@@ -105,6 +107,19 @@ pub struct TimerInfo {
     pub name: Option<String>,
     /// When it fires or has fired, RFC 3339.
     pub due_at: String,
+    /// Why a key still has this timer after its time. Only set for a single key that is read with `with_asks`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<TimerState>,
+}
+
+open_enum! {
+    /// The state of a timer whose time has passed.
+    pub enum TimerState {
+        /// Its handler has not succeeded: its event is waiting, retrying or paused, or was discarded.
+        Overdue = "overdue",
+        /// Its event is a dead letter, so it fires again only after a redrive.
+        Dead = "dead",
+    }
 }
 
 /// A page of the keys of a service, in the order of their bytes.
@@ -151,6 +166,8 @@ pub struct ResetInfo {
     pub deletes_keys: u64,
     /// Dead letters and redriven events that are discarded.
     pub discards_dead_letters: u64,
+    /// Everything else that the command discards.
+    pub also_discards: Vec<SideEffectInfo>,
     /// The topics of the service, without its timer topic.
     pub topics: Vec<ResetTopicInfo>,
     /// Fired timers that retention has deleted. If an event sets such a timer again, it fires and emits again.
@@ -167,10 +184,14 @@ pub struct ResetInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResetTopicInfo {
     pub topic: String,
-    /// Retained events, all of which are delivered.
+    /// Retained events that are delivered.
     pub delivers: u64,
     /// Those of them that were acknowledged before. They emit nothing, unless their type had no handler then.
     pub silent: u64,
+    /// Cancelled events, which stay cancelled and are not delivered.
+    pub cancelled: u64,
+    /// Events so old that the service has forgotten whether they were cancelled. They are delivered.
+    pub forgotten: u64,
     /// Events that retention, compaction or an erasure has removed. The new state lacks their effects.
     pub missing: u64,
 }
@@ -250,7 +271,7 @@ pub struct KeyPageQuery {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {
-    /// Lets events that were handled before emit and ask again, and their timers fire again.
+    /// Lets events that were handled before emit again, and their timers fire again.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
     /// Only checks, and changes nothing.
@@ -283,6 +304,7 @@ impl TimerInfo {
             key: String::from_utf8_lossy(key).into_owned(),
             name: (name != RowTimer::EXPIRY).then_some(name),
             due_at: time_text(due_ms),
+            state: None,
         }
     }
 }

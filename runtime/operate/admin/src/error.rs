@@ -275,23 +275,31 @@ pub enum SeekError {
     /// A reset can neither repeat the emitted events nor leave them out.
     #[error(
         "service {group} cannot be reset: it must not emit again, because it handles its own events, and it cannot \
-         leave out what it emits, because it asks other services or no longer knows which events it has handled; \
+         leave out what it emits, because it no longer knows which events it has handled; \
          repair single keys instead: `tidings state set --help`"
     )]
     CannotBeReset { group: String },
-    /// A replay without emitted events would get no answers.
+    /// A replay would send the group's requests again.
     #[error(
-        "service {group} asks other services, and their earlier answers are not kept; with --emit-again it sends its \
-         requests and all its events a second time; otherwise repair single keys: `tidings state set --help`"
+        "service {group} uses asks, so it cannot replay handled events, even with --emit-again: answers are not kept, \
+         and every request would take effect twice; pause the service and repair its keys instead: see \
+         `tidings state set --help`, and \"Repair a service that asks\" in the book"
     )]
     Asks { group: String },
     /// The group no longer knows which of the events must be silent.
     #[error(
-        "service {group} has had more dead letters and cancellations than it can remember, so it no longer knows \
-         which events it has handled before {topic}@{below}; move it to that offset or a later one, or let all \
-         events emit a second time with --emit-again"
+        "service {group} no longer knows which events it handled before {topic}@{below}, because it left that topic \
+         or had too many dead letters and cancellations; seek to that offset or a later one, or let all events emit a \
+         second time with --emit-again"
     )]
     HandledEventsForgotten { group: String, topic: String, below: u64 },
+    /// A reset would repeat the timers that fired before their keys moved to this cell.
+    #[error(
+        "service {group} has keys that moved here from another cell, and a reset would fire their old timers again; \
+         let all events and timers emit a second time with --emit-again, or repair single keys: \
+         `tidings state set --help`"
+    )]
+    MovedTimers { group: String },
     /// A timer fires once, so its event must not be skipped.
     #[error(
         "{topic} has the fired timers of service {group}, which a seek could lose; move its other topics"
@@ -324,6 +332,7 @@ impl SeekError {
             | Self::CannotBeReset { .. }
             | Self::Asks { .. }
             | Self::HandledEventsForgotten { .. }
+            | Self::MovedTimers { .. }
             | Self::TimerTopic { .. }
             | Self::CellsRefuse { .. }
             | Self::CellsNotMoved { .. }

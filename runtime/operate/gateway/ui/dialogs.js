@@ -319,6 +319,9 @@ export function openCancel(group, { topic, offset }, key) {
     if (result.is_outbox_behind) {
       return `${count(cancelled, 'event')} cancelled in ${group}. An outbox is behind, and its rows were not cancelled. Try again once it has caught up.`;
     }
+    if (outcome === 'cancelling') {
+      return `${count(cancelled, 'event')} cancelled in ${group}. A handler with steps compensates first.`;
+    }
     return outcome === 'too_late'
       ? `Too late: ${group} had already finished with ${isWholeKey ? 'this key' : where}.`
       : `${count(cancelled, 'event')} cancelled in ${group}.${wasRunning ? ' A handler may have done a part of its work.' : ''}`;
@@ -338,7 +341,7 @@ export function openCancel(group, { topic, offset }, key) {
       h('h2', `Cancel ${where} in ${group}?`),
       h(
         'p',
-        'A running handler is interrupted, and what it has done so far stays done. The event does not become a dead letter, so it cannot be redriven. Other services still get it.',
+        'A running handler is interrupted, and what it has done so far stays done. A handler with steps runs again to compensate. The event does not become a dead letter, so it cannot be redriven. Other services still get it.',
       ),
       canNameKey
         ? h(
@@ -393,6 +396,20 @@ function emitsText(silent, emits) {
     : '';
 }
 
+/** @param {Api.SideEffect[]} effects */
+function sideEffectsText(effects) {
+  const parts = effects.map((it) => `${it.kind.replaceAll('_', ' ')} (${number(it.count)})`);
+  return parts.length ? ` Also discards: ${parts.join(', ')}.` : '';
+}
+
+/** @param {Partial<Api.Seek | Api.ResetTopic>} replay */
+function cancelledText({ topic, cancelled, forgotten }) {
+  const kept = cancelled ? ` ${count(cancelled, 'event')} of ${topic} will stay cancelled.` : '';
+  return forgotten
+    ? `${kept} ${count(forgotten, 'old event')} of ${topic} will run even if cancelled.`
+    : kept;
+}
+
 function openReset(group, emits) {
   const send = (body) =>
     request('POST', `/v1/services/${group}/state/reset`, { ...body, ...emits.fields });
@@ -408,15 +425,21 @@ function openReset(group, emits) {
   countAndConfirm(
     send,
     {},
-    ({ deletes_keys: keys, discards_dead_letters: dead, missing_timers: timers, topics }) => ({
+    ({
+      deletes_keys: keys,
+      discards_dead_letters: dead,
+      missing_timers: timers,
+      also_discards: effects,
+      topics,
+    }) => ({
       title: `Reset the state of ${group}?`,
-      text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}. The state is built anew from ${count(
+      text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}.${sideEffectsText(effects)} The state is built anew from ${count(
         sum(topics, (it) => it.delivers),
         'event',
       )}.${emitsText(
         sum(topics, (it) => it.silent),
         emits,
-      )}${topics.map(ofTopic).join('')}${ofTimers(timers)} This cannot be undone.`,
+      )}${topics.map(cancelledText).join('')}${topics.map(ofTopic).join('')}${ofTimers(timers)} This cannot be undone.`,
       line: `tidings service seek ${group} --reset-state${emits.flag}`,
       label: 'Reset',
       isBad: true,
@@ -475,13 +498,23 @@ export function openSeek(group) {
     );
   };
   /** @param {OrProblem<Api.Seek>} seek */
-  const effectText = ({ problem, redelivers, silent, skips }) =>
-    problem?.detail ??
-    (redelivers
-      ? `Redelivers ${count(redelivers, 'event')}.${emitsText(silent, form.emits)}`
-      : skips
-        ? `Skips ${count(skips, 'pending event')}.`
-        : 'The service is there already.');
+  const effectText = ({
+    problem,
+    redelivers,
+    silent,
+    skips,
+    discards_dead_letters: dead,
+    also_discards: effects,
+  }) => {
+    if (problem) return problem.detail;
+    let text = '';
+    if (redelivers)
+      text += `Redelivers ${count(redelivers, 'event')}.${emitsText(silent, form.emits)}`;
+    text += cancelledText(form.effect);
+    if (skips) text += ` Skips ${count(skips, 'pending event')}.`;
+    if (dead) text += ` Deletes ${count(dead, 'dead letter')}.`;
+    return (text + sideEffectsText(effects)).trim() || 'The service is there already.';
+  };
   const onsubmit = onSubmit(() =>
     run(
       post(path, { ...body(), keep_state: appliesTwice() }),
@@ -583,10 +616,15 @@ export function openRetention({ name, retention }) {
     return h('label', label, h('input', { value: form[key], placeholder, oninput }));
   };
   /** @param {OrProblem<Api.TopicChange>} change */
-  const effectText = ({ problem, expired_events: events, expired_bytes: size }) =>
+  const effectText = ({
+    problem,
+    expired_events: events,
+    expired_bytes: size,
+    also_discards: effects,
+  }) =>
     problem?.detail ??
     (events
-      ? `Deletes ${count(events, 'event')} (${bytes(size)}) now. This cannot be undone.`
+      ? `Deletes ${count(events, 'event')} (${bytes(size)}) now.${sideEffectsText(effects)} This cannot be undone.`
       : 'Deletes no event now.');
   const onsubmit = onSubmit(() =>
     run(

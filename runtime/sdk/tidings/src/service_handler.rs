@@ -51,7 +51,9 @@ pub(crate) fn new_handler(
                 WorkerContext::new(context, plan.hooks.first().cloned(), handles_timers);
             #[cfg(feature = "postgres")]
             let worker_context = worker_context.with_database(
-                plan.database().map(|find| find(&*service).for_service(plan.name, plan.workers)),
+                plan.database
+                    .as_ref()
+                    .map(|find| find(&*service).for_service(plan.name, plan.workers)),
             );
             Ok(Box::new(ServiceHandler { service, stop, plan, worker_context }) as Box<dyn Handler>)
         })
@@ -83,6 +85,7 @@ impl ServiceHandler {
         while let Some(mut delivery) = next {
             if let Some(error) = delivery.given_up.take() {
                 let result = Box::pin(self.react(events, delivery, error)).await;
+                self.worker_context.context.blocking_calls.finished().await;
                 next = events.finish(result);
                 continue;
             }
@@ -151,6 +154,7 @@ async fn run_same_type(
             }
             ErasedSingle::Expiry => run_stateful::expire(events, &delivery),
         };
+        worker_context.context.blocking_calls.finished().await;
         delivery = events.finish(result)?;
         let is_same_type =
             is_newest_version && delivery.topic == topic && delivery.event.is_kind(kind);

@@ -70,6 +70,9 @@ export interface WithinOptions extends EventFields {
   within: object;
 }
 
+/** When a scheduled event is published. */
+export type ScheduleTime = { at: Date; delay?: never } | { delay: Duration; at?: never };
+
 /** A stored event. */
 export interface Published {
   id: string;
@@ -91,14 +94,15 @@ export interface Scheduled {
 export interface Cancelled {
   /**
    * With `too_late`, nothing was cancelled, for example because the handler had finished. With `outbox_behind`, nothing
-   * was cancelled and the event may still be in an outbox.
+   * was cancelled and the event may still be in an outbox. With `cancelling`, an event has recorded steps, and stays
+   * unsettled while its handler compensates. If that handler succeeds instead, its result is committed.
    */
-  outcome: "cancelled" | "too_late" | "outbox_behind";
+  outcome: "cancelled" | "cancelling" | "too_late" | "outbox_behind";
   /** The number of cancelled events. */
   count: number;
   /** Whether a handler was interrupted. It may have had some of its effects. */
   wasRunning: boolean;
-  /** The number of events of the key that stay, because their handlers are not `cancellable`. */
+  /** The number of the key's events and of open ask requests that go on, because they are not `cancellable`. */
   refused: number;
   /**
    * An outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the cancellation once it has
@@ -110,6 +114,8 @@ export interface Cancelled {
 export interface CancelOptions extends CallOptions {
   /** The topic of an id. With a key, only the events of this topic are cancelled. */
   topic?: string | undefined;
+  /** Settles events with steps at once, without their compensation. Only an operator of the service may set it. */
+  force?: boolean | undefined;
   /** Spares one event, such as the newer job that replaces the others. */
   except?: Pick<Published, "topic" | "offset"> | undefined;
 }
@@ -194,16 +200,9 @@ export class Client {
     options: PublishOptions | WithinOptions = {},
   ): Promise<Published | string> {
     const event = encodeEvent(type, data, options);
-    if (!("within" in options)) {
-      const publication = this.#prepare(type, [event], options);
-      return publishedOf(publication, await this.#store(publication));
-    }
-    event.id ??= newEventId();
-    injectTrace(event);
-    await outbox.write(options.within, outbox.toRows([event]));
-    this.#registry.offerUntilAnswered(type);
-    await this.#registry.waitBriefly();
-    return event.id;
+    if ("within" in options) return this.#writeToOutbox(type, event, options.within);
+    const publication = this.#prepare(type, [event], options);
+    return publishedOf(publication, await this.#store(publication));
   }
 
   /** Publishes any JSON or bytes to any topic. Only the node checks it. */
@@ -233,13 +232,35 @@ export class Client {
     });
   }
 
-  /** Stores an event that is published `at` a time or after a `delay`. Restarts neither lose nor repeat it. */
-  async schedule<Data extends Schema>(
+  /**
+   * Writes a scheduled event into the outbox, and returns its id. It is scheduled if the transaction commits. A `delay`
+   * counts from this call, by this machine's clock.
+   *
+   * @throws {TransactionError} if `within` is in no transaction, or its database has no outbox.
+   */
+  schedule<Data extends Schema>(
     type: EventType<Data>,
     data: Input<Data>,
-    options: PublishOptions & ({ at: Date; delay?: never } | { delay: Duration; at?: never }),
-  ): Promise<Scheduled> {
+    options: WithinOptions & ScheduleTime,
+  ): Promise<string>;
+  /** Stores an event that is published `at` a time or after a `delay`. Restarts neither lose nor repeat it. */
+  schedule<Data extends Schema>(
+    type: EventType<Data>,
+    data: Input<Data>,
+    options: PublishOptions & ScheduleTime,
+  ): Promise<Scheduled>;
+  async schedule(
+    type: EventType,
+    data: unknown,
+    options: (PublishOptions | WithinOptions) & ScheduleTime,
+  ): Promise<Scheduled | string> {
     const event = encodeEvent(type, data, options);
+    if ("within" in options) {
+      event.deliver_at = (
+        options.at ?? new Date(this.nowMs() + millis(options.delay))
+      ).toISOString();
+      return this.#writeToOutbox(type, event, options.within);
+    }
     event.deliver_at = options.at ? options.at.toISOString() : `${millis(options.delay)}ms`;
     const publication = this.#prepare(type, [event], options);
     const { deliver_at, duplicate = false } = await this.#store(publication);
@@ -283,6 +304,7 @@ export class Client {
   /**
    * Cancels a published event for one service, which then settles it without a handler and without a dead letter. If
    * its handler runs, `cx.signal` is aborted and its result does not count. A repeat is harmless.
+   * An event with recorded steps runs again so that its handler can compensate, and the outcome is `cancelling`.
    *
    * ```ts
    * const job = await client.publish(Export, { user: "ann" });
@@ -508,6 +530,20 @@ export class Client {
   /** Runs before states or entries are read. */
   protected async beforeRead(): Promise<void> {}
 
+  /** The time from which a delay in the outbox counts. */
+  protected nowMs(): number {
+    return Date.now();
+  }
+
+  async #writeToOutbox(type: EventType, event: NewEvent, within: object): Promise<string> {
+    event.id ??= newEventId();
+    injectTrace(event);
+    await outbox.write(within, outbox.toRows([event]));
+    this.#registry.offerUntilAnswered(type);
+    await this.#registry.waitBriefly();
+    return event.id;
+  }
+
   #deadline({ timeout }: CallOptions): number {
     return monotonicMs() + (optionalMillis(timeout) ?? this.transport.settings.timeoutMs);
   }
@@ -515,8 +551,9 @@ export class Client {
   async #cancel(service: ServiceRef, target: object, options: CancelOptions): Promise<Cancelled> {
     const except = options.except && { topic: options.except.topic, offset: options.except.offset };
     const path = route`/v1/services/${nameOf(service)}/cancellations`;
+    const body = stringify({ ...target, except, force: options.force });
     const response = await this.#send<CancelResponse>(
-      { method: "POST", path, body: stringify({ ...target, except }), signal: options.signal },
+      { method: "POST", path, body, signal: options.signal },
       this.#deadline(options),
     );
     return {
@@ -529,7 +566,8 @@ export class Client {
   }
 
   #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {
-    if ("within" in options) throw new TypeError("only publish takes the option within");
+    if ("within" in options)
+      throw new TypeError("only publish and schedule take the option within");
     const ids: string[] = [];
     let body = "";
     for (const event of events) {

@@ -37,6 +37,7 @@ mod support_test;
 mod versions_test;
 
 pub use apply::ApplyError;
+pub use apply::dry_run::Inventory;
 pub use state::StateMachine;
 pub use state::access::queries::AccessQueries;
 pub use state::access::table::{Credentials, Instance};
@@ -75,5 +76,7 @@ pub use state::retention::queries::{Expired, HeldBack, RetentionQueries};
 pub use state::scheduled::table::{Schedule, ScheduledTotals};
 pub use state::sources::table::{Source, Sources};
 pub use state::steps::queries::{StepLoad, StepQueries};
-pub use state::subscriptions::queries::{EventState, RetryingEventView, SubscriptionQueries};
+pub use state::subscriptions::queries::{
+    EventState, RetryingEventView, StuckWork, SubscriptionQueries,
+};
 pub use state::topics::queries::{TopicQueries, TopicView};

@@ -230,6 +230,10 @@ pub enum ReplayMark {
     Forgotten,
     /// It was handled before, and a running replay has yet to deliver it.
     Silent,
+    /// It was settled without a success, but its dead letter may have been redriven at another offset.
+    InDoubt,
+    /// It was cancelled, so no replay delivers it.
+    Cancelled,
 }
 
 /// What a cell knows of the answer to a settled request.
@@ -250,6 +254,7 @@ pub struct OpenDelivery {
     /// Its times are wall times, because each cell has its own cluster time.
     pub failures: FailureRecord,
     pub message: String,
+    pub is_cancelling: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -188,11 +188,15 @@ impl<R> NodeProcess<R> {
         mut message: ToLeader,
         out: &mut Vec<NodeOutput<R>>,
     ) {
-        self.check_successes(&mut message);
+        self.check_successes(now, &mut message);
+        let missed = self.missed_interruptions(&message);
         match self.dispatch(now, |it, now| it.member_message(now, member, session, message)) {
             Ok(None) => {}
             Ok(Some(sent)) => self.reply_to_ping(now, member, session, sent),
             Err(reason) => out.push(Output::CloseLink { peer: member, reason }.into()),
+        }
+        if !missed.is_empty() {
+            self.dispatch(now, |it, now| it.apply_effects(now, &missed));
         }
     }
 

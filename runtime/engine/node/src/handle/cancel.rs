@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_actors::cluster::{CancelError, CancelRequest, CancelTarget, Cancelled, SparedEvent};
+use tidings_actors::cluster::{
+    CancelError, CancelOutcome, CancelRequest, CancelTarget, Cancelled, SparedEvent,
+};
 use tidings_actors::error::CommandError;
 use tidings_state_machine::{CancellableHandlers, EventState, StateMachine, SubscriptionView};
 use tidings_types::effect::CommandReply;
@@ -22,11 +24,10 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Event, only_event};
-use tidings_types::layout::row::RowTimer;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::CellFilter;
-use tidings_types::timer::{EXPIRY_TYPE, FiredTimer, TIMER_TYPE};
+use tidings_types::timer::{EXPIRY_TYPE, timer_of};
 
 use crate::error::ReadError;
 use crate::handle::parts::ServerParts;
@@ -137,8 +138,9 @@ impl ServerParts {
         }
         // A settled event needs no entry, so no caller can fill the log with requests that change nothing.
         let is_cancelled_already = move |state: &StateMachine| {
-            let is_settled =
-                state.subscriptions().event_state(group, at.topic, offset) == EventState::Settled;
+            let is_settled = state.subscriptions().event_state(group, at.topic, offset)
+                == EventState::Settled
+                && !state.cancellations().awaits_asks(group, at);
             is_settled.then(|| state.cancellations().of_event(group, at).is_some())
         };
         if let Some(is_cancelled) = self.query(is_cancelled_already).await? {
@@ -148,6 +150,7 @@ impl ServerParts {
         let command = CancelEvents {
             group,
             by: request.by.clone(),
+            is_forced: request.is_forced && request.is_operator,
             key_hash: event.key_hash,
             timer_key: Bytes::copy_from_slice(event.key()),
             events: Vec::new(),
@@ -176,6 +179,7 @@ impl ServerParts {
         let command = CancelEvents {
             group: scope.group,
             by: request.by.clone(),
+            is_forced: request.is_forced && request.is_operator,
             key_hash: key_hash(key.as_bytes(), ""),
             timer_key: Bytes::copy_from_slice(key.as_bytes()),
             events: Vec::new(),
@@ -209,8 +213,17 @@ impl ServerParts {
                 }
             }
         }
+        // This comes last, because an event can be handled and ask during the search.
+        for (at, event) in self.awaiting_asks(scope.group, command.key_hash).await? {
+            if let Some(topic) = scope.topics.iter().find(|topic| topic.span.topic == at.topic)
+                && at.offset < topic.span.end
+                && found.iter().all(|it| it.event != at)
+            {
+                found.extend(select(topic, at.offset, &event));
+            }
+        }
         self.commit_cancellations(&command, &mut found, &mut result).await?;
-        result.refused = n_refused;
+        result.refused += n_refused;
         Ok(result)
     }
 
@@ -231,8 +244,12 @@ impl ServerParts {
             }
             let reply = self.run_repeatable(Command::Cancel(command)).await;
             match reply.map_err(CancelError::unfinished)? {
-                CommandReply::Cancelled { n_events, was_running } => {
-                    result.add_events(n_events.into(), was_running);
+                CommandReply::Cancelled(counts) => {
+                    result.add_events(counts.n_events.into(), counts.was_running);
+                    result.refused += u64::from(counts.n_refused);
+                    if counts.n_cancelling > 0 {
+                        result.outcome = CancelOutcome::Cancelling;
+                    }
                 }
                 _ => return Err(CancelError::unfinished(CommandError::Unknown)),
             }
@@ -291,6 +308,21 @@ impl ServerParts {
             self.read_unsettled(&mut unread, visit).await?;
         }
         Ok(found)
+    }
+
+    /// The handled events of a key that wait for their asks.
+    async fn awaiting_asks(
+        &self,
+        group: GroupId,
+        key_hash: u64,
+    ) -> Result<Vec<(TopicOffset, Event)>, CancelError> {
+        let mut events = Vec::new();
+        for at in
+            self.query(move |state| state.cancellations().awaiting_asks(group, key_hash)).await?
+        {
+            events.extend(self.event_of_group(group, at).await?.map(|event| (at, event)));
+        }
+        Ok(events)
     }
 
     /// The redriven events of a key that the group has not settled.
@@ -477,10 +509,7 @@ impl ReadTopic {
 
     /// An event of this topic as a part of a command.
     fn cancelled(&self, offset: Offset, event: &Event) -> CancelledEvent {
-        let is_timer =
-            self.name.is_timer_topic() && (event.is_kind(TIMER_TYPE) || event.is_kind(EXPIRY_TYPE));
-        let fired = is_timer.then(|| serde_json::from_slice::<FiredTimer>(event.payload()).ok());
-        let timer = fired.flatten().map(|it| Box::new(RowTimer::from(it)));
+        let timer = timer_of(event).filter(|_| self.name.is_timer_topic()).map(Box::new);
         CancelledEvent {
             event: TopicOffset::new(self.span.topic, offset),
             is_running: false,

@@ -313,9 +313,17 @@ impl Cells<'_> {
         for other in others.values() {
             sum.redelivers += other.redelivers;
             sum.silent += other.silent;
+            sum.cancelled += other.cancelled;
+            sum.forgotten += other.forgotten;
             sum.skips += other.skips;
             sum.missing += other.missing;
             sum.discards_dead_letters += other.discards_dead_letters;
+            for effect in &other.also_discards {
+                match sum.also_discards.iter_mut().find(|known| known.kind == effect.kind) {
+                    Some(known) => known.count += effect.count,
+                    None => sum.also_discards.push(effect.clone()),
+                }
+            }
         }
         SeekInfo { cells: self.with_own_cell(others), ..sum }
     }

@@ -11,13 +11,13 @@ use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::{SilenceRefused, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, ReplayEmits};
-use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tokio::time::sleep;
 
 use crate::admin::Admin;
 use crate::dead_letters::rows::{CONFLICTS_MAX, too_many_conflicts};
+use crate::dry_run::{self, run_or_preview, service_side_effects};
 use crate::error::{FindError, SeekError};
 use crate::rpcs::seek_terms::{SeekOptions, SeekTo};
 
@@ -133,17 +133,20 @@ impl Seeks<'_> {
         let (group, preview) = self.preview_reset(name, emits).await?;
         // Counting can read many events, so it comes before delivery is on hold.
         let ResetEvents { topics, missing_timers } = self.reset_events(name, emits).await?;
+        let command = Command::ResetState { group, emits };
         if dry_run {
-            return Ok(ResetInfo { topics, missing_timers, dry_run, ..preview });
+            let also_discards =
+                service_side_effects(dry_run::preview(self.node, &command, true).await?);
+            return Ok(ResetInfo { also_discards, topics, missing_timers, dry_run, ..preview });
         }
         let admin = self.admin.shared();
         let name = name.clone();
         self.run_to_end(async move {
             let _hold = admin.seeks().hold_delivery(group, &name).await?;
             let (_, done) = admin.seeks().preview_reset(&name, emits).await?;
-            let command = Command::ResetState { group, emits };
-            admin.node.run(command).await.map_err(FindError::from)?;
-            Ok(ResetInfo { topics, missing_timers, ..done })
+            let also_discards =
+                service_side_effects(run_or_preview(&admin.node, command, false).await?);
+            Ok(ResetInfo { also_discards, topics, missing_timers, ..done })
         })
         .await
     }
@@ -166,9 +169,9 @@ impl Seeks<'_> {
         let gaps = self.count_gaps(context, to).await?;
         // A seek that needs the consent of the operator is refused before it interrupts delivery.
         if dry_run || context.is_stateful {
-            let (preview, _) = self.preview(context, &seek, to).await?;
+            let (preview, _) = self.preview(context, &seek, to, dry_run).await?;
             if dry_run {
-                return Ok(gaps.add_to(SeekInfo { dry_run, ..preview }));
+                return Ok(gaps.add_to(preview));
             }
         }
         let admin = self.admin.shared();
@@ -199,11 +202,7 @@ impl Seeks<'_> {
         let context = self.context(seek).await?;
         let to = self.offset_of(context, &seek.topic, seek.to).await?;
         for _ in 0..CONFLICTS_MAX {
-            let (preview, dead_letters) = self.preview(context, seek, to).await?;
-            let topic = context.topic;
-            let &Seek { keeps_state, emits, .. } = seek;
-            let command =
-                Command::Seek { group: context.group, topic, to, dead_letters, keeps_state, emits };
+            let (preview, command) = self.preview(context, seek, to, false).await?;
             if self.admin.dead_letters().run_unless_changed(command).await?.is_some() {
                 return Ok(preview);
             }
@@ -266,13 +265,14 @@ impl Seeks<'_> {
         }
     }
 
-    /// The effect of a seek, and the dead letters that it deletes.
+    /// The effect of a seek, and its command.
     async fn preview(
         self,
         context: SeekContext,
         seek: &Seek,
         to: Offset,
-    ) -> Result<(SeekInfo, DeadLetterCount), SeekError> {
+        dry_run: bool,
+    ) -> Result<(SeekInfo, Command), SeekError> {
         let SeekContext { group, topic, start, end, ack_floor, is_stateful } = context;
         let count = self
             .admin
@@ -288,14 +288,19 @@ impl Seeks<'_> {
             let n_before = to.get().saturating_sub(start.get());
             (settled(to..end), n_before.saturating_sub(settled(start..to)), n_dead_letters)
         };
-        let (redelivers, skips, discards_dead_letters) =
+        let (n_settled, skips, discards_dead_letters) =
             self.node.read_state(query).await.map_err(FindError::from)?;
+        let target = TopicOffset::new(topic, to);
+        let (cancelled, forgotten) = self.count_cancelled(group, target).await?;
+        let redelivers = n_settled.saturating_sub(cancelled);
         if is_stateful && redelivers > 0 && !seek.keeps_state {
             let group = seek.group.to_string();
             return Err(SeekError::AppliesTwice { group, n_events: redelivers });
         }
-        let target = TopicOffset::new(topic, to);
         let silent = self.count_silent(group, &seek.group, &seek.topic, target, seek.emits).await?;
+        let &Seek { keeps_state, emits, .. } = seek;
+        let command = Command::Seek { group, topic, to, dead_letters: count, keeps_state, emits };
+        let discarded = dry_run::preview(self.node, &command, dry_run).await?;
         let topic = seek.topic.to_string();
         let from = ack_floor.get();
         let to = to.get();
@@ -307,12 +312,15 @@ impl Seeks<'_> {
             to,
             redelivers,
             silent,
+            cancelled,
+            forgotten,
             skips,
             missing: 0,
             discards_dead_letters,
-            dry_run: false,
+            also_discards: service_side_effects(discarded),
+            dry_run,
         };
-        Ok((info, count))
+        Ok((info, command))
     }
 
     async fn preview_reset(
@@ -324,20 +332,14 @@ impl Seeks<'_> {
         let totals =
             group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
         let id = group.id;
-        let query = move |state: &StateMachine| state.groups().handles_own_events(id);
-        if self.node.read_state(query).await.map_err(FindError::from)? {
-            let query = move |state: &StateMachine| state.replays().can_replay_all(id);
-            if !self.node.read_state(query).await.map_err(FindError::from)? {
-                return Err(SeekError::CannotBeReset { group: name.to_string() });
-            }
-            if emits == ReplayEmits::Again {
-                return Err(SeekError::HandlesOwnEvents { group: name.to_string() });
-            }
-        }
+        let service = name.to_string();
+        let query = move |state: &StateMachine| check_reset(state, id, service, emits);
+        self.node.read_state(query).await.map_err(FindError::from)??;
         let info = ResetInfo {
             cell: self.admin.cells().number_if_cell(),
             deletes_keys: totals.n_keys,
             discards_dead_letters: (group.n_dead + group.n_redriven) as u64,
+            also_discards: Vec::new(),
             topics: Vec::new(),
             missing_timers: 0,
             dry_run: false,
@@ -366,14 +368,29 @@ impl Seeks<'_> {
             }
             let n_gaps = self.reader.count_gaps(topic.id, topic.start..topic.end).await;
             let n_gaps = n_gaps.map_err(FindError::from)?;
+            let (cancelled, forgotten) = self.count_cancelled(group.id, start).await?;
             events.topics.push(ResetTopicInfo {
                 topic: topic.name.to_string(),
-                delivers: topic.end.since(topic.start).saturating_sub(n_gaps),
+                delivers: topic.end.since(topic.start).saturating_sub(n_gaps + cancelled),
+                cancelled,
+                forgotten,
                 silent: n_silent.saturating_sub(n_gaps),
                 missing: topic.start.get() + n_gaps,
             });
         }
         Ok(events)
+    }
+
+    /// The events from `to` on that stay cancelled, and those whose cancellations may be forgotten.
+    async fn count_cancelled(
+        self,
+        group: GroupId,
+        to: TopicOffset,
+    ) -> Result<(u64, u64), FindError> {
+        let query = move |state: &StateMachine| {
+            (state.replays().n_cancelled(group, to), state.replays().n_forgotten(group, to))
+        };
+        Ok(self.node.read_state(query).await?)
     }
 
     /// The offsets from `to` on whose events would emit nothing after a seek there.
@@ -420,4 +437,30 @@ impl Seeks<'_> {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Rejects the resets that no single topic is to blame for.
+fn check_reset(
+    state: &StateMachine,
+    id: GroupId,
+    group: String,
+    emits: ReplayEmits,
+) -> Result<(), SeekError> {
+    let silent_replay = state.replays().check_full_replay(id, ReplayEmits::Once);
+    if silent_replay == Err(SilenceRefused::Asks) {
+        return Err(SeekError::Asks { group });
+    }
+    let lacks_timers = state.replays().lacks_moved_timers(id);
+    if state.groups().handles_own_events(id) {
+        if silent_replay.is_err() || lacks_timers {
+            return Err(SeekError::CannotBeReset { group });
+        }
+        if emits == ReplayEmits::Again {
+            return Err(SeekError::HandlesOwnEvents { group });
+        }
+    }
+    if lacks_timers && emits == ReplayEmits::Once {
+        return Err(SeekError::MovedTimers { group });
+    }
+    Ok(())
 }

@@ -87,10 +87,7 @@ class Client:
     ) -> Published | str:
         """Publishes an event; see `AsyncClient.publish`."""
         if within is not ...:
-            publication = Publication(event, id, headers)
-            self._call(lambda client: client._schemas.offer(type(event)))
-            publication.write_blocking(within)
-            return publication.id
+            return self._write(Publication(event, id, headers), type(event), within)
         return self._call(lambda client: client.publish(event, id=id, headers=headers))
 
     def publish_all(
@@ -103,6 +100,7 @@ class Client:
         """Publishes all events or none; see `AsyncClient.publish_all`."""
         return self._call(lambda client: client.publish_all(events, ids=ids, headers=headers))
 
+    @overload
     def schedule(
         self,
         event: Event | RawEvent,
@@ -110,25 +108,60 @@ class Client:
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Scheduled:
+    ) -> Scheduled: ...
+
+    @overload
+    def schedule(
+        self,
+        event: Event | RawEvent,
+        when: datetime | Duration,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: BlockingTransaction,
+    ) -> str: ...
+
+    def schedule(
+        self,
+        event: Event | RawEvent,
+        when: datetime | Duration,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> Scheduled | str:
         """Stores an event that is published later; see `AsyncClient.schedule`."""
+        if within is not ...:
+            return self._write(Publication(event, id, headers, when), type(event), within)
         return self._call(lambda client: client.schedule(event, when, id=id, headers=headers))
+
+    def _write(self, publication: Publication, model: type, within: object) -> str:
+        self._call(lambda client: client._schemas.offer(model))
+        publication.write_blocking(within)
+        return publication.id
 
     def cancel(self, id: str, *, topic: str | None = None) -> Cancelled:
         """Deletes a scheduled event; see `AsyncClient.cancel`."""
         return self._call(lambda client: client.cancel(id, topic=topic))
 
     def cancel_event(
-        self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
+        self,
+        service: str | ServiceRef,
+        event: EventRef | str,
+        *,
+        topic: str | None = None,
+        force: bool = False,
     ) -> Cancelled:
         """Cancels an event for one service; see `AsyncClient.cancel_event`."""
-        return self._call(lambda client: client.cancel_event(service, event, topic=topic))
+        return self._call(
+            lambda client: client.cancel_event(service, event, topic=topic, force=force)
+        )
 
     def cancel_key(
-        self, service: str | ServiceRef, key: Key, *, topic: str | None = None
+        self, service: str | ServiceRef, key: Key, *, topic: str | None = None, force: bool = False
     ) -> Cancelled:
         """Cancels the unsettled events of a key; see `AsyncClient.cancel_key`."""
-        return self._call(lambda client: client.cancel_key(service, key, topic=topic))
+        return self._call(lambda client: client.cancel_key(service, key, topic=topic, force=force))
 
     def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
         return self._call(lambda client: client._cancel(service, request))

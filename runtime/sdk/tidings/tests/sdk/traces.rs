@@ -31,12 +31,12 @@ impl<const REACTS: bool> Service for Mailer<REACTS> {
 
 impl<const REACTS: bool> Mailer<REACTS> {
     async fn send(&mut self, mail: Mail, cx: &mut Cx) -> Handled {
-        let sent = "x".parse::<u8>().map_err(|cause| NotSent(cx.attempt(), cause));
+        let send = || "x".parse::<u8>().map_err(|cause| NotSent(cx.attempt(), cause));
         match mail.fault.as_str() {
-            "error" => sent?,
-            "fatal" => sent.fatal()?,
+            "error" => send()?,
+            "fatal" => send().fatal()?,
             "long" => return Err(Failure::fatal("x".repeat(100_000))),
-            "step" => cx.step("send", |_| async { sent }).await?,
+            "step" => cx.step("send", |_| async { send() }).await?,
             _ => break_down(),
         };
         Ok(())

@@ -35,7 +35,7 @@ use crate::state::keyed_state::large_states::LargeStates;
 use crate::state::keyed_state::totals::StateTotals;
 use crate::state::subscriptions::{check_emitted, emit_records};
 use crate::state::topics::append::{append_records, check_records};
-use crate::state::{StateMachine, asks};
+use crate::state::{StateMachine, asks, cancellations};
 
 /// Applies a section of key transactions that starts at `at` in its entry's data. A refused transaction has
 /// no effect: the leader sees that its events are still open.
@@ -67,6 +67,9 @@ pub(crate) fn apply_key_transactions(
             continue;
         };
         let KeyTransaction { key, events, write, emitted: sections } = transaction;
+        if emitted.iter().any(Records::is_ask) {
+            note_repeated_asks(state, group, &events);
+        }
         let n_bytes = |section: &Bytes| EMITTED_HEADER_BYTES + section.len();
         let mut start = end - sections.iter().map(n_bytes).sum::<usize>();
         for (records, section) in emitted.iter().zip(sections) {
@@ -157,6 +160,18 @@ fn without_repeats(
     (events.len() == 1).then_some(emitted)
 }
 
+/// Reports replayed events that ask. That happens if a version with asks is deployed after the seek.
+fn note_repeated_asks(state: &mut StateMachine, group: GroupId, events: &[SettledEvent]) {
+    let Ok(found) = group_mut(&mut state.groups, group) else { return };
+    for &SettledEvent { position, type_hash, .. } in events {
+        if let Some(subscription) = found.subscriptions.get_mut(&position.topic)
+            && subscription.marks.is_silent(position.offset, type_hash)
+        {
+            subscription.marks.note_repeat(state.wall_ms);
+        }
+    }
+}
+
 /// Whether the group will get one of these events, and has a handler for it.
 pub(crate) fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
     let reader = state
@@ -215,7 +230,11 @@ pub(crate) fn fire_timers(
         return Err(Refused::Malformed);
     }
     let first = state.topics.end(records.topic);
+    let n_before = effects.len();
     append_records(state, section.at, &records, None, effects);
+    cancellations::cancel_repeated_timers(state, group, &records, first, effects);
+    // The leader must learn of a cancelled timer before it can deliver the event.
+    effects.split_at_mut(n_before).1.sort_by_key(|it| !matches!(it, Effect::Cancelled { .. }));
     let found = group_mut(&mut state.groups, group).expect("just found");
     if let Some(subscription) = found.subscriptions.get_mut(&records.topic) {
         subscription.note_fired(&records, first);
@@ -235,8 +254,9 @@ pub(crate) fn check_seek(
 ) -> Result<(), Refused> {
     let is_stateful = state.groups.get(&group).is_some_and(|found| found.state.is_some());
     let end = state.topics.end(topic);
+    let n_cancelled = state.replays().n_cancelled(group, TopicOffset::new(topic, to));
     match state.subscriptions().n_settled(group, topic, to.min(end)..end) {
-        Some(1..) if is_stateful => Err(Refused::AppliesTwice),
+        Some(n_settled) if is_stateful && n_settled > n_cancelled => Err(Refused::AppliesTwice),
         _ => Ok(()),
     }
 }
@@ -264,7 +284,13 @@ pub(crate) fn reset_state(
     }
     for topic in found.subscriptions.keys().copied().collect::<Vec<_>>() {
         let retained = topics.get(topic).expect("a topic that is read cannot be removed");
-        found.drop_steps(topic, quota, |_, _| true);
+        // A cancelling event needs its steps for its compensation.
+        let mut cancelling =
+            found.steps.events_in(TopicOffset::range(topic, Offset::ZERO..retained.end));
+        cancelling.retain(|&event| found.steps.is_cancelling(event));
+        found.drop_steps(topic, quota, |offset, is_redriven| {
+            is_redriven || cancelling.binary_search(&TopicOffset { topic, offset }).is_err()
+        });
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
         let to = if topic == timer_topic && emits_again { retained.end } else { retained.start };
         found.seek(TopicOffset::new(topic, to), emits, topics, quota).expect("the offset exists");
@@ -282,15 +308,17 @@ pub(crate) fn reset_state(
     Ok(CommandReply::Done)
 }
 
-/// Checks that a reset which emits again does not feed the group itself, and that any other reset can be silent.
+/// Checks that a reset which emits again does not feed the group itself, and that its replay is allowed.
 fn check_reset(state: &StateMachine, group: GroupId, emits: ReplayEmits) -> Result<(), Refused> {
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
-    let is_sound = if emits == ReplayEmits::Again {
-        !found.handles_own_events
-    } else {
-        state.replays().can_replay_all(group)
+    let applies_twice = match emits {
+        ReplayEmits::Once => state.replays().lacks_moved_timers(group),
+        ReplayEmits::Again => found.handles_own_events,
     };
-    if is_sound { Ok(()) } else { Err(Refused::AppliesTwice) }
+    if applies_twice {
+        return Err(Refused::AppliesTwice);
+    }
+    state.replays().check_full_replay(group, emits).map_err(|_| Refused::AppliesTwice)
 }
 
 /// Deletes all rows, entries and timers of a group.

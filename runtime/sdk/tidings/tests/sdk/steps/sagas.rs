@@ -168,7 +168,7 @@ async fn wait_until_only_paused(cluster: &TestCluster) -> BTreeSet<u64> {
         sleep(5.secs()).await;
         let admin = cluster.node(cluster.leader().await).admin();
         let status = admin.health().status().await.unwrap();
-        let info = status.services.iter().find(|it| it.name == "agency").unwrap();
+        let info = admin.groups().get(&service).await.unwrap();
         if info.lag == info.paused_events {
             let has_problem = status.problems.iter().any(|it| it.kind == ProblemKind::PausedKeys);
             assert_eq!(has_problem, info.lag > 0, "{:?}", status.problems);

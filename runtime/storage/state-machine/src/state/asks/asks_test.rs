@@ -11,10 +11,14 @@ use tidings_types::effect::{Effect, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId, TypeHash};
+use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::ask_rows::AskRow;
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason, ReplayEmits};
+use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
+use tidings_types::layout::command::{
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
+};
 use tidings_types::layout::complete_ask::{AskDiscard, KeysRow};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::entry::SectionKind;
@@ -25,13 +29,14 @@ use tidings_types::layout::reply::Reply;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::priority::Priority;
 use tidings_types::store::{StoreWrite, Table};
 use tidings_types::ticket::{Ticket, request_identity};
 
 use crate::naive_test::records;
 use crate::state::asks::table::BYTES_MAX;
-use crate::support_test::{apply, create_group};
-use crate::{Rejection, StateMachine};
+use crate::support_test::{apply, create_group, filters};
+use crate::{Inventory, Rejection, StateMachine};
 
 const ORDERS: GroupId = GroupId::new(1);
 const STOCK: GroupId = GroupId::new(2);
@@ -65,6 +70,8 @@ fn sections(asked: &str, direct: &[&str], queued: &[&str]) -> Vec<Bytes> {
         number: 1,
         n_requests: (direct.len() + queued.len()) as u32,
         deadline_ms: DEADLINE_MS,
+        origin: Some(at(INPUT, 0)),
+        priority: Priority::Normal,
         context: b"7",
         id: "ask",
         kind: "tidings.answers.t.v1",
@@ -80,7 +87,7 @@ fn sections(asked: &str, direct: &[&str], queued: &[&str]) -> Vec<Bytes> {
 fn requests(group: &str, first: u32, keys: &[&str]) -> Bytes {
     let mut records = RecordsBuilder::with_capacity(0);
     for (idx, key) in (first..).zip(keys) {
-        let ask = Some(AskPlace { number: 1, idx });
+        let ask = Some(AskPlace { number: 1, idx, priority: Priority::Normal });
         let headers = ReplyAddress { group, caller: None, asked_ms: 0, ask }.before(&[]);
         records.push(&NewEvent { key: key.as_bytes(), headers: &headers, ..EVENT });
     }
@@ -153,7 +160,8 @@ impl Cluster {
     fn commit(&mut self, key: &'static str, offset: u64, emitted: Vec<Bytes>) {
         let events = vec![SettledEvent::handled(at(INPUT, offset), TypeHash::default())];
         let transactions = vec![KeyTransaction { key: key.into(), events, write: None, emitted }];
-        let section = KeyTransactions { group: ORDERS, epoch: GroupEpoch::FIRST, transactions };
+        let epoch = self.state.groups[&ORDERS].epoch;
+        let section = KeyTransactions { group: ORDERS, epoch, transactions };
         self.apply(SectionKind::KeyTransactions, &section.encode());
     }
 
@@ -564,4 +572,66 @@ fn a_snapshot_of_the_open_asks_can_be_searched_while_the_state_changes() {
     cluster.reply(0, "0");
     let snapshots = [before, cluster.state.asks().open()];
     assert_eq!(snapshots.map(|it| it.of_key(ORDERS, b"order")[0].n_answered), [0, 1]);
+}
+
+#[test]
+fn an_ask_from_a_replayed_event_is_reported() {
+    let mut cluster = Cluster::new();
+    cluster.commit("order", 0, Vec::new());
+    cluster.run(Command::ResetState { group: ORDERS, emits: ReplayEmits::Once });
+    cluster.commit("order", 1, sections("stock", &["a"], &[]));
+    assert_eq!(cluster.state.replays().repeating(0), []);
+    cluster.commit("order", 0, sections("stock", &["a"], &[]));
+    assert_eq!(cluster.state.replays().repeating(0).len(), 1);
+}
+
+#[test]
+fn a_request_to_a_missing_service_is_unavailable_and_is_not_stored() {
+    let mut cluster = Cluster::new();
+    cluster.commit("order", 0, sections("stok", &["a"], &[]));
+    assert_eq!((cluster.answer(0), cluster.n_due(0)), (Some(Answer::Unavailable), 1));
+    assert_eq!(cluster.state.topics.end(REQUESTS), Offset::ZERO);
+}
+
+#[test]
+fn a_dry_run_counts_discarded_asks_and_requests() {
+    let cluster = Cluster::with_ask(&["a", "b"], &[]);
+    let dry_run = |command| cluster.state.clone().dry_run(&command).unwrap();
+    let requests = Inventory { n_open_requests: 2, ..Inventory::default() };
+    let reset = Command::ResetState { group: ORDERS, emits: ReplayEmits::Again };
+    assert_eq!(dry_run(reset), Inventory { n_asks: 1, ..requests });
+    let unsubscribe = Command::Unsubscribe { group: STOCK, topic: REQUESTS };
+    assert_eq!(dry_run(unsubscribe), Inventory { n_unhandled_events: 2, ..requests });
+}
+
+#[test]
+fn a_cancellation_answers_the_appended_and_the_queued_requests() {
+    let mut cluster = Cluster::new();
+    let handled = filters("stock", ["t.v1"]);
+    cluster.run(Command::CreateGroup {
+        name: GroupName::new("stock").unwrap(),
+        topics: Vec::new(),
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(handled.clone()),
+        credential: None,
+    });
+    cluster.run(Command::DeclareCancellable {
+        group: STOCK,
+        cancellable: handled.clone(),
+        handled,
+    });
+    cluster.commit("order", 0, sections("stock", &["a"], &["b"]));
+    cluster.run(Command::Cancel(CancelEvents {
+        group: ORDERS,
+        by: None,
+        is_forced: false,
+        key_hash: key_hash(b"order", ""),
+        timer_key: Bytes::new(),
+        events: vec![CancelledEvent { event: at(INPUT, 0), is_running: false, timer: None }],
+    }));
+    let ask = cluster.state.asks.iter().next().unwrap();
+    assert_eq!((ask.n_awaited, ask.queue.len()), (0, 0));
+    assert!(cluster.state.cancellations().of_event(STOCK, at(REQUESTS, 0)).is_some());
+    assert_eq!(cluster.state.replays().n_cancelled(ORDERS, at(INPUT, 0)), 1);
+    cluster.deliver(None).unwrap();
 }

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::ask::is_answers_type;
 use tidings_types::cell::SENDER_GROUP;
 use tidings_types::effect::{
     Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, RemovalCount,
@@ -22,6 +23,8 @@ use tidings_types::layout::acks::{
 use tidings_types::layout::command::{PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
+use tidings_types::layout::row::RowTimer;
+use tidings_types::limits::GROUP_SHARED_SUBSCRIPTIONS_MAX;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
@@ -33,6 +36,7 @@ use crate::state::disk::balances::Balances;
 use crate::state::groups::quota::Quota;
 use crate::state::keyed_state::large_states::LargeStates;
 use crate::state::keyed_state::totals::StateTotals;
+use crate::state::replays::marks::DroppedMarks;
 use crate::state::steps::table::StepTable;
 use crate::state::subscriptions::cursor::Cursor;
 use crate::state::subscriptions::exceptions::Exceptions;
@@ -89,6 +93,8 @@ pub(crate) struct Group {
     /// The positions on topics that a pattern no longer reaches, or that a stateful group no longer reads. A new
     /// subscription continues there, so that no event is handled twice.
     pub(crate) left_topics: BTreeMap<TopicId, Cursor>,
+    /// How far it had handled the topics that it no longer reads. Unlike their positions, this survives a reset.
+    pub(crate) dropped_marks: BTreeMap<TopicId, DroppedMarks>,
     /// Whether a stateful group has emitted an event that it handles itself. A reset that emits again would apply
     /// that event twice: as it is in the log, and as it is emitted again.
     pub(crate) handles_own_events: bool,
@@ -120,6 +126,7 @@ impl Group {
             state_bytes_max: None,
             balances: Balances::default(),
             left_topics: BTreeMap::new(),
+            dropped_marks: BTreeMap::new(),
             handles_own_events: false,
             steps: StepTable::default(),
             cancellations: Cancellations::default(),
@@ -138,7 +145,10 @@ impl Group {
         let n_skipped = floor.get() - cursor.n_acked_in(Offset::ZERO..floor);
         let exceptions = Exceptions::unknown(cursor.clone());
         cursor.ack(Offset::ZERO..floor);
-        let mut subscription = Subscription::new(cursor);
+        let mut subscription = Subscription::new(cursor.clone());
+        if let Some(dropped) = self.dropped_marks.remove(&topic) {
+            subscription.marks.rejoin(dropped, &cursor);
+        }
         subscription.exceptions = exceptions;
         self.subscriptions.insert(topic, subscription);
         n_skipped
@@ -153,7 +163,8 @@ impl Group {
     }
 
     /// Counts the gaps that the leader is about to settle, without those that a repeated proposal has settled before.
-    /// Returns whether they are the first gaps of this subscription.
+    /// Returns whether they are the subscription's first gaps, and the group needed their events. A stateless group that
+    /// starts on a compacted topic only wants each key's newest event.
     pub(crate) fn count_gaps(&mut self, topic: TopicId, gaps: &[AckRange]) -> bool {
         let Some(subscription) = self.subscriptions.get_mut(&topic) else { return false };
         let n_before = subscription.missing.n_gaps;
@@ -162,7 +173,9 @@ impl Group {
             let n_new = len - subscription.cursor().n_acked_in(gap.start..gap.start.plus(len));
             subscription.missing.n_gaps = subscription.missing.n_gaps.saturating_add(n_new);
         }
-        n_before == 0 && subscription.missing.n_gaps > 0
+        let MissingEvents { n_gaps, unprotected_until, .. } = subscription.missing;
+        let were_waiting = gaps.iter().any(|gap| gap.start < unprotected_until);
+        n_before == 0 && n_gaps > 0 && (were_waiting || self.state.is_some())
     }
 
     /// Stops reading a topic, and keeps the position and the dead letters. Outcomes of its events no longer count.
@@ -170,6 +183,13 @@ impl Group {
         let Some(mut subscription) = self.subscriptions.remove(&topic) else { return };
         self.matched_topics.remove(&topic);
         self.left_topics.insert(topic, subscription.cursor().clone());
+        let dropped = subscription.marks.dropped(subscription.cursor());
+        if dropped.end > Offset::ZERO {
+            if self.dropped_marks.len() >= GROUP_SHARED_SUBSCRIPTIONS_MAX {
+                self.dropped_marks.pop_first();
+            }
+            self.dropped_marks.insert(topic, dropped);
+        }
         // The seek releases the quota of the subscription's failures.
         subscription.seek(Offset::ZERO, quota);
         self.drop_steps(topic, quota, |_, is_redriven| !is_redriven);
@@ -468,7 +488,15 @@ impl Group {
         quota: &mut Quota,
     ) -> Result<FailureRecord, OutcomeRefused> {
         self.check(topic, failed_attempt.offset, failed_attempt.epoch, topics)?;
-        Ok(self.record_failure(topic, failed_attempt, now_ms, quota))
+        let mut failures = self.record_failure(topic, failed_attempt, now_ms, quota);
+        // The compensation must not wait for the backoff of an attempt that missed the cancellation.
+        let offset = failed_attempt.offset;
+        if self.steps.note_cancellation_seen(TopicOffset { topic, offset })
+            && self.retry_now(topic, offset)
+        {
+            failures = self.failures_of(topic, offset);
+        }
+        Ok(failures)
     }
 
     /// Records a failed attempt on an event that is not settled.
@@ -589,6 +617,7 @@ impl Group {
         }
         // A copy, because the event keeps its steps if its dead letter is refused.
         dead_letter.steps = self.steps.of(TopicOffset { topic, offset }).to_vec();
+        dead_letter.is_cancelling = self.steps.is_cancelling(TopicOffset { topic, offset });
         let row =
             self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;
         let is_timer = self.timer_topic(topics) == Some(topic);
@@ -630,14 +659,52 @@ impl Group {
         if to == start {
             // The group reaches each gap again.
             subscription.missing.n_gaps = 0;
+            subscription.missing.unprotected_until = Offset::ZERO;
         }
         // An event that stays unsettled keeps its steps. Those of a redriven event may belong to an edited payload.
         self.drop_steps(topic, quota, |offset, is_redriven| (offset >= to) == is_redriven);
-        self.cancellations.forget(|it| it.event.topic == topic && it.event.offset >= to);
+        self.keep_cancelled(topic, to, quota);
         self.dead_letters.settle(topic, to..Offset::new(u64::MAX), quota);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
         Ok(())
+    }
+
+    /// Whether some version of its service handles answers to asks.
+    pub(crate) fn asks(&self) -> bool {
+        self.filters.iter().any(|filter| is_answers_type(filter.kind()))
+    }
+
+    /// Settles the cancelled events again after a seek to `to`. Those that still have steps go on with their compensation.
+    fn keep_cancelled(&mut self, topic: TopicId, to: Offset, quota: &mut Quota) {
+        let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
+        let mut cancelled = subscription.marks.cancelled_from(to);
+        for event in self.steps.events_in(TopicOffset::range(topic, to..Offset::new(u64::MAX))) {
+            cancelled.remove(event.offset..event.offset.next());
+        }
+        for events in cancelled.spans() {
+            subscription.exceptions.set_all(events.clone(), Exception::Cancelled);
+            subscription.settle(events, quota);
+        }
+        self.cancellations.forget(|it| {
+            it.event.topic == topic
+                && it.event.offset >= to
+                && !subscription.marks.is_cancelled(it.event.offset)
+        });
+    }
+
+    /// Keeps replays from delivering an event, which is this timer of a key if it is one.
+    pub(crate) fn note_cancelled(
+        &mut self,
+        event: TopicOffset,
+        key_hash: u64,
+        timer: Option<&RowTimer>,
+    ) {
+        let Some(subscription) = self.subscriptions.get_mut(&event.topic) else { return };
+        subscription.marks.note_cancelled(event.offset);
+        if let Some(timer) = timer {
+            subscription.marks.note_cancelled_timer(event.offset, key_hash, timer);
+        }
     }
 
     /// The topic to which its timers fire, if it is stateful.
@@ -728,6 +795,7 @@ impl Group {
                     || self.check_open(topic, offset, topics).is_ok()
             })
             && self.left_topics.iter().all(|(&topic, cursor)| cursor.is_sound(topics.end(topic)))
+            && self.dropped_marks.iter().all(|(&topic, marks)| marks.end <= topics.end(topic))
             && self.matched_topics.iter().all(|topic| self.subscriptions.contains_key(topic))
     }
 }

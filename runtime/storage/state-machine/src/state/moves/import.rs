@@ -23,6 +23,7 @@ use tidings_types::layout::transfer::{
 use tidings_types::limits::ALL_STEPS_BYTES_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::Role;
+use tidings_types::priority::Priority;
 use tidings_types::step::{StepRefused, steps_bytes};
 use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
 
@@ -38,6 +39,7 @@ use crate::state::moves::common::{
 use crate::state::moves::table::{Incoming, IncomingPhase};
 use crate::state::requests::remote;
 use crate::state::requests::table::{AskId, Asker, Request, ReturnAddress, Stage};
+use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::subscription::Subscription;
 use crate::state::topics::append::{append_moved, check_records};
 use crate::state::{StateMachine, dead_letters};
@@ -289,6 +291,7 @@ fn append(
                 });
             let found = group_mut(&mut state.groups, group).expect("it reads the topic");
             let subscription = found.subscriptions.get_mut(&topic).expect("it reads the topic");
+            subscription.marks.moved_until = first.plus(records.n_events.into());
             let mark_of = |idx: u32| of_section.get(&idx)?.fate.marks.get(&group).copied();
             adopt_marks(subscription, records, first, mark_of, &offsets);
             if is_unknown_to_sender && records.n_events > 0 {
@@ -382,7 +385,7 @@ fn resume(
     }
     let Fate { open, is_awaited, answer, dead_letter, .. } = fate;
     let TopicOffset { topic, offset } = position;
-    for OpenDelivery { group, failures, message } in open {
+    for OpenDelivery { group, failures, message, is_cancelling } in open {
         let steps = incoming_mut(state).steps.remove(&(group, source)).unwrap_or_default();
         let Ok(found) = group_mut(&mut state.groups, group) else { continue };
         let subscription = found.subscriptions.get_mut(&topic);
@@ -396,6 +399,10 @@ fn resume(
         }
         for step in steps {
             found.steps.add(position, event.key_hash, step, &mut state.quota);
+        }
+        if is_cancelling {
+            found.steps.set_cancelling(position, Cancelling::Seen);
+            found.note_cancelled(position, event.key_hash, None);
         }
     }
     if is_awaited {
@@ -494,6 +501,7 @@ fn add_ask(state: &mut StateMachine, moved: MovedAsk, effects: &mut Vec<Effect>)
         group,
         key: HashedKey { topic, hash: key_hash(&key, "") },
         made_at: state.applied,
+        origin: None,
         stored_bytes: stored_bytes as usize,
         items: Vec::with_capacity(items.len()),
         event: EventTemplate { id: event_id, kind, key, headers },
@@ -503,6 +511,7 @@ fn add_ask(state: &mut StateMachine, moved: MovedAsk, effects: &mut Vec<Effect>)
         late,
         queue: VecDeque::new(),
         queue_bytes: 0,
+        priority: Priority::Normal,
     };
     for (idx, moved) in (0..).zip(items) {
         let HashedKey { topic, hash: key_hash } = moved.key;
@@ -523,7 +532,13 @@ fn add_ask(state: &mut StateMachine, moved: MovedAsk, effects: &mut Vec<Effect>)
             stage = ItemStage::Open(offset);
             kept.n_awaited += 1;
         }
-        kept.items.push(Item { group: moved.awaited.unwrap_or_default(), topic, key_hash, stage });
+        kept.items.push(Item {
+            group: moved.awaited.unwrap_or_default(),
+            topic,
+            key_hash,
+            stage,
+            is_cancellable: false,
+        });
     }
     state.asks.adopt(kept);
     complete::store_if_complete(state, ask, effects);

@@ -33,21 +33,25 @@ use tidings_types::layout::records::{RecordsBuilder, single_event};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::layout::transfer::{
     CleanStep, ExportStep, ImportStep, MoveCommand, MovedEvents, PlacedFate, Rank, Record,
-    RowChanges, TakenEvent,
+    ReplayMark, RowChanges, TakenEvent,
 };
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::ownership::Role;
+use tidings_types::priority::Priority;
 use tidings_types::retention::TopicRetention;
 use tidings_types::step::{Step, StepHistory, StepRecord, StepResult};
 use tidings_types::store::{MoveTable, StoreWrite, Table};
+use tidings_types::timer::TIMER_TYPE;
 use tidings_types::version::ClusterVersion;
 
 use crate::state::StateMachine;
 use crate::state::cells::link::MIRROR_CURSORS_MAX;
 use crate::state::groups::table::group_mut;
 use crate::state::subscriptions::queries::EventState;
-use crate::support_test::{GROUP, TOPIC, apply, create_group, event_state, filters};
+use crate::support_test::{
+    GROUP, TOPIC, add_dead_letter, apply, create_group, event_state, filters, redrive,
+};
 
 const TIMERS: TopicId = TopicId::new(2);
 /// A key of the partition 0, which moves, and one of the partition 1, which stays.
@@ -377,11 +381,11 @@ fn an_open_event_goes_on_in_the_new_cell_only() {
 fn an_event_that_has_never_succeeded_emits_in_a_replay_in_the_new_cell() {
     let mut old = TestCell::new(1);
     old.publish(&event(MOVING, "handled"));
-    old.publish(&event(MOVING, "cancelled"));
+    old.publish(&event(MOVING, "dead"));
     old.ack(0);
     group_mut(&mut old.state.groups, GROUP).unwrap().settle_unhandled(
         at(1),
-        Exception::Cancelled,
+        Exception::DeadLettered,
         &mut old.state.quota,
     );
 
@@ -390,6 +394,16 @@ fn an_event_that_has_never_succeeded_emits_in_a_replay_in_the_new_cell() {
         new.state.replays().n_silent_after_seek(GROUP, at(offset), ReplayEmits::Once)
     });
     assert_eq!(n_silent, [Ok(1), Ok(0)]);
+}
+
+#[test]
+fn a_cancelled_event_stays_cancelled_in_the_new_cell() {
+    let mut old = TestCell::new(1);
+    old.publish(&event(MOVING, "cancelled"));
+    let found = group_mut(&mut old.state.groups, GROUP).unwrap();
+    found.settle_unhandled(at(0), Exception::Cancelled, &mut old.state.quota);
+    found.note_cancelled(at(0), 0, None);
+    assert_eq!(move_with(&mut old, &[0]).state.replays().n_cancelled(GROUP, at(0)), 1);
 }
 
 #[test]
@@ -425,6 +439,41 @@ fn running_replay_stays_silent_in_the_new_cell() {
 }
 
 #[test]
+fn a_reset_that_would_repeat_timers_from_the_old_cell_is_refused() {
+    let mut old = TestCell::new(1);
+    old.publish(&event(MOVING, "handled"));
+    old.ack(0);
+    let mut new = move_with(&mut old, &[0]);
+    new.state.link.moves.incoming = None;
+    let reset = |emits| Command::ResetState { group: GROUP, emits };
+    assert_eq!(new.run(reset(ReplayEmits::Once)), Ok(()));
+
+    let group = group_mut(&mut new.state.groups, GROUP).unwrap();
+    group.filters = filters("tidings.timers.group", [TIMER_TYPE]).into();
+    assert_eq!(new.run(reset(ReplayEmits::Once)), Err(Refused::AppliesTwice));
+    assert_eq!(new.run(reset(ReplayEmits::Again)), Ok(()));
+}
+
+#[test]
+fn replaying_a_dead_letter_that_was_redriven_after_its_move_is_reported() {
+    let mut old = TestCell::new(1);
+    old.publish(&event(MOVING, "id"));
+    let row = add_dead_letter(&mut old.state, 0, &single_event(TOPIC, &event(MOVING, "id")));
+    redrive(&mut old.state, GROUP, &[row.unwrap()]).unwrap();
+    let mut new = move_with(&mut old, &[0]);
+    // The redriven dead letter arrives before its event.
+    new.ack(0);
+    let type_hash = TypeHash::of("t.v1");
+    let fate = new.state.moves().settled_fate(at(1), type_hash);
+    assert_eq!(fate.marks[&GROUP], ReplayMark::InDoubt);
+
+    replay_from_start(&mut new.state);
+    assert_eq!(new.state.replays().repeating(0), []);
+    group_mut(&mut new.state.groups, GROUP).unwrap().note_success(at(1), type_hash, 1);
+    assert_eq!(new.state.replays().repeating(0).len(), 1);
+}
+
+#[test]
 fn a_caller_gets_the_answer_of_the_new_cell() {
     let mut old = TestCell::new(1);
     let headers = ReplyAddress { group: "group", caller: None, asked_ms: 0, ask: None }.before(&[]);
@@ -446,6 +495,8 @@ fn an_ask_gets_its_answer_from_the_cell_that_it_has_left() {
         number: 1,
         n_requests: 1,
         deadline_ms: 1_000,
+        origin: None,
+        priority: Priority::Normal,
         context: b"",
         id: "ask",
         kind: "tidings.answers.t.v1",
@@ -453,7 +504,7 @@ fn an_ask_gets_its_answer_from_the_cell_that_it_has_left() {
         headers: &[],
         queued: &[],
     };
-    let place = Some(AskPlace { number: 1, idx: 0 });
+    let place = Some(AskPlace { number: 1, idx: 0, priority: Priority::Normal });
     let headers =
         ReplyAddress { group: "group", caller: None, asked_ms: 0, ask: place }.before(&[]);
     let request = single_event(TOPIC, &NewEvent { headers: &headers, ..event(STAYING, "id") });

@@ -1,9 +1,9 @@
 //! Queries about what a seek would replay.
 
-use tidings_types::ask::is_answers_type;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::timer::TIMER_TYPE;
 
 use crate::state::StateMachine;
 use crate::state::replays::marks::{RepeatingReplay, SilenceRefused};
@@ -24,50 +24,83 @@ impl ReplayQueries<'_> {
     /// The number of offsets from `to` on whose events would be silent after a seek there, unless they were ignored.
     ///
     /// # Errors
-    /// If that seek needs another choice of the operator.
+    /// If that seek would repeat requests, or repeat emitted events against the operator's choice.
     pub fn n_silent_after_seek(
         self,
         group: GroupId,
         TopicOffset { topic, offset: to }: TopicOffset,
         emits: ReplayEmits,
     ) -> Result<u64, SilenceRefused> {
-        if emits == ReplayEmits::Again {
-            return Ok(0);
-        }
         let Some(found) = self.state.groups.get(&group) else { return Ok(0) };
         let Some(subscription) = found.subscriptions.get(&topic) else { return Ok(0) };
         // The seek itself refuses an offset that the topic does not have.
         let retained = self.state.topics.get(topic).filter(|it| (it.start..=it.end).contains(&to));
         let Some(retained) = retained else { return Ok(0) };
         let marks = subscription.marks.after_seek(subscription.cursor(), retained.start, to, emits);
+        let n_handled = marks.n_handled_in(to..retained.end);
+        if n_handled > 0 && found.asks() {
+            return Err(SilenceRefused::Asks);
+        }
+        if emits == ReplayEmits::Again {
+            return Ok(0);
+        }
         if to < marks.known_from() {
             return Err(SilenceRefused::Forgotten { below: marks.known_from() });
         }
-        let n_silent = marks.n_handled_in(to..retained.end);
-        if n_silent > 0 && found.filters.iter().any(|filter| is_answers_type(filter.kind())) {
-            return Err(SilenceRefused::Asks);
+        Ok(n_handled)
+    }
+
+    /// Checks a replay of all the group's topics from their start.
+    ///
+    /// # Errors
+    /// As [`Self::n_silent_after_seek`].
+    pub fn check_full_replay(
+        self,
+        group: GroupId,
+        emits: ReplayEmits,
+    ) -> Result<(), SilenceRefused> {
+        let Some(found) = self.state.groups.get(&group) else { return Ok(()) };
+        for &topic in found.subscriptions.keys() {
+            let start = self.state.topics.get(topic).map_or(Offset::ZERO, |topic| topic.start);
+            self.n_silent_after_seek(group, TopicOffset::new(topic, start), emits)?;
         }
-        Ok(n_silent)
+        Ok(())
     }
 
-    /// Whether a seek to the start of each topic of the group can be silent.
-    pub fn can_replay_all(self, group: GroupId) -> bool {
-        let mut topics =
-            self.state.groups.get(&group).into_iter().flat_map(|it| it.subscriptions.keys());
-        topics.all(|&topic| {
-            let start = self.state.topics.get(topic).map_or(Offset::ZERO, |it| it.start);
-            self.n_silent_after_seek(group, TopicOffset::new(topic, start), ReplayEmits::Once)
-                .is_ok()
-        })
+    /// Whether a reset could repeat timers that fired in another cell. Events move with their keys, but fired timers do
+    /// not.
+    pub fn lacks_moved_timers(self, group: GroupId) -> bool {
+        let Some(found) = self.state.groups.get(&group) else { return false };
+        let has_moved_events = found.subscriptions.iter().any(|(&topic, subscription)| {
+            self.state
+                .topics
+                .get(topic)
+                .is_some_and(|topic| topic.start < subscription.marks.moved_until)
+        });
+        has_moved_events && found.filters.iter().any(|filter| filter.kind() == TIMER_TYPE)
     }
 
-    /// The replays that have let events emit again since this wall time, because their marks were forgotten.
+    /// The number of settled events from `from` on that no replay delivers, because they are cancelled.
+    pub fn n_cancelled(self, group: GroupId, from: TopicOffset) -> u64 {
+        let found = self.state.groups.get(&group).and_then(|it| it.subscriptions.get(&from.topic));
+        let Some(subscription) = found else { return 0 };
+        let cancelled = subscription.marks.cancelled_from(from.offset);
+        cancelled.spans().map(|events| subscription.cursor().n_acked_in(events)).sum()
+    }
+
+    /// The number of events from `from` on that a replay delivers even if they were cancelled, because their marks are
+    /// forgotten.
+    pub fn n_forgotten(self, group: GroupId, from: TopicOffset) -> u64 {
+        let found = self.state.groups.get(&group).and_then(|it| it.subscriptions.get(&from.topic));
+        found.map_or(0, |it| it.marks.known_from().get().saturating_sub(from.offset.get()))
+    }
+
+    /// The replays that have let events emit again since this wall time, against the operator's choice.
     pub fn repeating(self, since_ms: u64) -> Vec<RepeatingReplay> {
         let replays = self.state.groups.iter().flat_map(|(&group, found)| {
             found.subscriptions.iter().filter_map(move |(&topic, subscription)| {
                 subscription.marks.repeated_ms().filter(|&wall_ms| wall_ms >= since_ms)?;
-                let below = TopicOffset::new(topic, subscription.marks.known_from());
-                Some(RepeatingReplay { group, below })
+                Some(RepeatingReplay { group, topic })
             })
         });
         replays.collect()

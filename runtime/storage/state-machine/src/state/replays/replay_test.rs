@@ -9,6 +9,7 @@ use tidings_types::layout::command::{Command, DeadLetter, DeadReason, ReplayEmit
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::transaction::Transaction;
+use tidings_types::layout::transfer::ReplayMark;
 use tidings_types::limits::{ALL_REPLAY_MARKS_MAX, REPLAY_TYPES_MAX, UNHANDLED_RANGES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
@@ -92,6 +93,7 @@ fn cancel(state: &mut StateMachine, offset: u64) {
     let events = CancelEvents {
         group: GROUP,
         by: None,
+        is_forced: false,
         key_hash: 0,
         timer_key: Bytes::new(),
         events: vec![CancelledEvent { event: at(offset), is_running: false, timer: None }],
@@ -115,8 +117,22 @@ fn only_events_that_have_succeeded_are_silent() {
     assert_eq!(state.replays().n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(3));
     seek(&mut state, 0, ReplayEmits::Once).unwrap();
     let mut state = StateMachine::decode(&state.encode()).unwrap();
-    let emits = [0, 1, 2, 3, 4, 5, 6].map(|offset| handle(&mut state, offset));
-    assert_eq!(emits, [false, true, true, false, true, true, false]);
+    let emits = [0, 1, 3, 5, 6].map(|offset| handle(&mut state, offset));
+    assert_eq!(emits, [false, true, false, true, false]);
+}
+
+#[test]
+fn cancelled_events_stay_settled_through_any_seek() {
+    let mut state = with_events(3);
+    cancel(&mut state, 0);
+    cancel(&mut state, 2);
+    for emits in [ReplayEmits::Once, ReplayEmits::Again, ReplayEmits::Once] {
+        seek(&mut state, 0, emits).unwrap();
+        let settled = [0, 1, 2].map(|offset| event_state(&state, offset) == EventState::Settled);
+        assert_eq!(settled, [true, false, true]);
+        assert_eq!(state.replays().n_cancelled(GROUP, at(0)), 2);
+        assert_eq!(state.replays().n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(0));
+    }
 }
 
 #[test]
@@ -167,7 +183,7 @@ fn silent_seek_is_refused_where_the_marks_are_forgotten() {
     }
     let found = group_mut(&mut state.groups, GROUP).unwrap();
     for number in 0..n_ranges {
-        found.settle_unhandled(at(2 * number + 1), Exception::Cancelled, &mut state.quota);
+        found.settle_unhandled(at(2 * number + 1), Exception::DeadLettered, &mut state.quota);
     }
     ack(&mut state, 0, n_events as u32);
 
@@ -182,6 +198,47 @@ fn silent_seek_is_refused_where_the_marks_are_forgotten() {
     );
     assert_eq!(seek(&mut state, 0, ReplayEmits::Once), Err(Refused::AppliesTwice));
     seek(&mut state, 0, ReplayEmits::Again).unwrap();
+}
+
+#[test]
+fn silent_seek_is_refused_for_events_from_before_leaving_the_topic() {
+    let mut state = with_events(3);
+    assert!(handle(&mut state, 1));
+    group_mut(&mut state.groups, GROUP).unwrap().leave_topic(TOPIC, &mut state.quota);
+    create_group(&mut state, "group", &names("topic", 1)).unwrap();
+    assert!(handle(&mut state, 0) && handle(&mut state, 2));
+    assert_eq!(state.replays().repeating(0), []);
+
+    assert_eq!(seek(&mut state, 0, ReplayEmits::Once), Err(Refused::AppliesTwice));
+    seek(&mut state, 2, ReplayEmits::Once).unwrap();
+    assert!(!handle(&mut state, 2));
+}
+
+#[test]
+fn repeats_after_unsubscribing_and_returning_are_reported() {
+    let mut state = with_events(2);
+    assert!(handle(&mut state, 0));
+    command(&mut state, Command::Unsubscribe { group: GROUP, topic: TOPIC }).unwrap();
+    let mut state = StateMachine::decode(&state.encode()).unwrap();
+    create_group(&mut state, "group", &names("topic", 1)).unwrap();
+    assert!(handle(&mut state, 1));
+    assert_eq!(state.replays().repeating(0), []);
+    assert!(handle(&mut state, 0));
+    assert_eq!(state.replays().repeating(0).len(), 1);
+}
+
+#[test]
+fn silent_event_that_moves_into_an_emitting_replay_is_reported() {
+    let mut state = with_events(2);
+    assert!(handle(&mut state, 0));
+    seek(&mut state, 0, ReplayEmits::Again).unwrap();
+    let group = group_mut(&mut state.groups, GROUP).unwrap();
+    let subscription = group.subscriptions.get_mut(&TOPIC).unwrap();
+    subscription.adopt_mark(Offset::new(1), TypeHash::default(), ReplayMark::Silent);
+    assert!(handle(&mut state, 0));
+    assert_eq!(state.replays().repeating(0), []);
+    assert!(handle(&mut state, 1));
+    assert_eq!(state.replays().repeating(0).len(), 1);
 }
 
 /// Acks events whose type has no handler.
@@ -260,7 +317,7 @@ fn marks_of_all_groups_are_limited_together() {
     for group in Vec::from_iter(state.groups.keys().copied()) {
         let found = group_mut(&mut state.groups, group).unwrap();
         for number in 0..n_ranges {
-            found.settle_unhandled(at(2 * number + 1), Exception::Cancelled, &mut state.quota);
+            found.settle_unhandled(at(2 * number + 1), Exception::DeadLettered, &mut state.quota);
         }
     }
     assert_eq!(state.replays().n_silent_after_seek(GROUP, at(0), ReplayEmits::Once), Ok(0));

@@ -106,7 +106,11 @@ impl<'a> StepQueries<'a> {
             event: published.as_ref().map_or(identity, event_identity),
             discarded_ms: found.dead_letters.steps_discarded_ms(event),
         };
-        Ok(OpenSteps { key_prefix: prefix.text(), steps, is_cancelling: false })
+        Ok(OpenSteps {
+            key_prefix: prefix.text(),
+            steps,
+            is_cancelling: found.steps.is_cancelling(event),
+        })
     }
 
     /// Checks that a step can be recorded now. Returns the reply if an earlier record with its name stands.

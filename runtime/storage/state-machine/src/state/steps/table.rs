@@ -48,6 +48,16 @@ struct EventSteps {
     key_hash: u64,
     /// At least one step, oldest first.
     steps: Vec<Step>,
+    cancelling: Option<Cancelling>,
+}
+
+/// The stage of a cancelled event that stays unsettled, so that its handler can compensate for its steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Cancelling {
+    /// An attempt from before the cancellation may still run.
+    Unseen,
+    /// Every attempt learns of it when it opens its steps.
+    Seen,
 }
 
 impl From<StoredTable> for StepTable {
@@ -69,6 +79,30 @@ impl StepTable {
     /// The steps of an event, oldest first.
     pub(crate) fn of(&self, event: TopicOffset) -> &[Step] {
         self.events.get(&event).map(|found| found.steps.as_slice()).unwrap_or_default()
+    }
+
+    pub(crate) fn cancelling(&self, event: TopicOffset) -> Option<Cancelling> {
+        self.events.get(&event)?.cancelling
+    }
+
+    pub(crate) fn is_cancelling(&self, event: TopicOffset) -> bool {
+        self.cancelling(event).is_some()
+    }
+
+    /// Marks an event as cancelling for as long as it has steps.
+    pub(crate) fn set_cancelling(&mut self, event: TopicOffset, stage: Cancelling) {
+        if let Some(found) = self.events.get_mut(&event) {
+            Arc::make_mut(found).cancelling = Some(stage);
+        }
+    }
+
+    /// Notes that no attempt from before the cancellation runs any more. Returns whether that is news.
+    pub(crate) fn note_cancellation_seen(&mut self, event: TopicOffset) -> bool {
+        let was_unseen = self.cancelling(event) == Some(Cancelling::Unseen);
+        if was_unseen {
+            self.set_cancelling(event, Cancelling::Seen);
+        }
+        was_unseen
     }
 
     /// The events with steps, each with the hash of its key.
@@ -121,6 +155,7 @@ impl StepTable {
     /// # Panics
     /// If the memory of all groups has no capacity for it.
     pub(crate) fn add(&mut self, event: TopicOffset, key_hash: u64, step: Step, quota: &mut Quota) {
+        let cancelling = self.cancelling(event);
         let mut steps = self.take(event, quota);
         match steps.iter_mut().find(|earlier| earlier.name == step.name) {
             Some(earlier) => *earlier = step,
@@ -130,7 +165,7 @@ impl StepTable {
         assert!(quota.reserve_steps(n_bytes), "checked by the caller");
         self.n_bytes += n_bytes;
         self.by_size.insert((n_bytes, event));
-        self.events.insert(event, Arc::new(EventSteps { key_hash, steps }));
+        self.events.insert(event, Arc::new(EventSteps { key_hash, steps, cancelling }));
     }
 
     /// Makes an event's failures permanent, because a compensation may be starting.

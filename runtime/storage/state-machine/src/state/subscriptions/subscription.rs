@@ -38,6 +38,8 @@ pub(crate) struct MissingEvents {
     pub(crate) n_deleted: u64,
     /// The events that were compacted or erased.
     pub(crate) n_gaps: u64,
+    /// Events below this offset waited while the group could not read the topic, so nothing held back their compaction.
+    pub(crate) unprotected_until: Offset,
 }
 
 /// The failed attempts on one event.
@@ -127,9 +129,10 @@ impl Subscription {
             return Some(exception);
         }
         match self.marks.mark_of(offset, type_hash, &self.cursor)? {
-            ReplayMark::Unhandled => Some(Exception::NeverDelivered),
+            ReplayMark::Unhandled | ReplayMark::InDoubt => Some(Exception::NeverDelivered),
             ReplayMark::Ignored => Some(Exception::Ignored),
             ReplayMark::Forgotten => Some(Exception::Unknown),
+            ReplayMark::Cancelled => Some(Exception::Cancelled),
             ReplayMark::Silent => None,
         }
     }
