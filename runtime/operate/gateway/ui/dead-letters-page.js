@@ -150,7 +150,7 @@ function stepsChoice(nSteps) {
     option(
       'keep',
       'Keep the steps.',
-      'Their calls are not repeated, and their results stay those of the old payload.',
+      'Successful steps keep their results for the old payload. A failed step runs again, unless the handler has acted on its failure.',
     ),
     option(
       'discard',

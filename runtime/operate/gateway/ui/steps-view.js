@@ -11,7 +11,10 @@ const PAUSE_MS_MIN = 1000;
 /** The width that is left of such a pause, as a share of the time of all steps. */
 const PAUSE_SHARE = 0.04;
 
-/** @typedef {Partial<Api.Step> & { isRunning?: boolean }} Step */
+/** The text colour for each state of a step. */
+const TONES = { retrying: 'warn', interrupted: 'warn', failed: 'bad' };
+
+/** @typedef {Partial<Omit<Api.Step, 'state'>> & { state: Api.Step['state'] | 'interrupted' }} Step */
 
 let showsAllSteps = false;
 addEventListener('hashchange', () => {
@@ -59,21 +62,8 @@ export const stackView = (trace) =>
  * The recorded steps of an entry in the `services` of a delivery history, or of a dead letter, and the running step.
  * @param {Partial<Api.ServiceDelivery>} delivery
  */
-export function stepsView({
-  steps = [],
-  step,
-  step_started_ms: startedMs,
-  since_ms: sinceMs,
-  duration_ms: ranMs,
-}) {
-  /** @type {Step[]} */
-  const all = [...steps];
-  if (step && !steps.some(({ name }) => name === step)) {
-    // If a client does not report the start, the bar covers the time since the last record.
-    const start = startedMs ?? Math.max(sinceMs, ...steps.map(endOf));
-    const ms = Math.max(0, sinceMs + ranMs - start);
-    all.push({ name: step, started_ms: start, duration_ms: ms, isRunning: true });
-  }
+export function stepsView(delivery) {
+  const all = currentSteps(delivery);
   if (!all.length) return null;
   all.sort((a, b) => a.started_ms - b.started_ms);
   const shown = showsAllSteps ? all : all.slice(-STEPS_SHOWN);
@@ -87,7 +77,7 @@ export function stepsView({
     { key: 'steps' },
     h(
       'header',
-      h('b', `${count(steps.length, 'step')} recorded`),
+      h('b', count(all.length, 'step')),
       h(
         'span.soft.small',
         h('span', clock(shown[0].started_ms)),
@@ -108,6 +98,37 @@ export function stepsView({
       stepRow(bar, span),
     ]),
   );
+}
+
+/**
+ * Combines the records with what the handler is doing now.
+ * @param {Partial<Api.ServiceDelivery>} delivery
+ * @returns {Step[]}
+ */
+function currentSteps(delivery) {
+  const { steps = [], step: name, since_ms: sinceMs } = delivery;
+  const isLive = delivery.state === 'running';
+  /** @type {(step: Partial<Step>, startedMs: number) => Step} */
+  const running = (step, startedMs) => ({
+    ...step,
+    state: 'running',
+    started_ms: startedMs,
+    duration_ms: Math.max(0, sinceMs + delivery.duration_ms - startedMs),
+  });
+  // If a client does not report the start, the bar covers the time since the last record.
+  const startedMs = delivery.step_started_ms ?? Math.max(sinceMs, ...steps.map(endOf));
+  /** @type {Step[]} */
+  const all = steps.map((step) => {
+    if (step.state !== 'running' && step.state !== 'retrying') return step;
+    if (step.name === name) return running(step, startedMs);
+    if (step.state === 'retrying')
+      // Nothing retries the steps of a dead letter, a paused key or a settled event.
+      return isLive || delivery.next_attempt_at ? step : { ...step, state: 'failed' };
+    if (isLive && step.attempt === delivery.attempt) return running(step, step.started_ms);
+    return { ...step, state: 'interrupted', outcome_unknown: true };
+  });
+  if (name && !steps.some((step) => step.name === name)) all.push(running({ name }, startedMs));
+  return all;
 }
 
 /** @param {Step} step */
@@ -136,8 +157,8 @@ function layOut(steps) {
 
 /** @param {{ step: Step, from: number }} bar */
 function stepRow({ step, from }, span) {
-  const { name, result, error, isRunning, attempt, duration_ms: ms } = step;
-  const hasFailed = error !== undefined;
+  const { name, result, error, state, duration_ms: ms } = step;
+  const tone = TONES[state] ?? 'soft';
   const style = { left: `${(from / span) * 100}%`, width: `${(ms / span) * 100}%` };
   const outcome = error ?? (result === undefined ? '' : compact(result));
   return h(
@@ -146,21 +167,27 @@ function stepRow({ step, from }, span) {
     h(
       'summary',
       h('span.cut', { title: name }, printable(name)),
-      h(
-        'span.time',
-        h('i.attempt', { class: isRunning ? 'running' : hasFailed ? 'failed' : '', style }),
-      ),
-      h('span', { class: hasFailed ? 'bad' : 'soft' }, isRunning ? 'running' : runTime(ms)),
-      outcome
-        ? h('span.code.cut', { class: hasFailed ? 'bad' : 'soft' }, outcome.slice(0, 200))
-        : null,
+      h('span.time', h('i.attempt', { class: state, style })),
+      h('span', { class: tone }, state === 'succeeded' ? runTime(ms) : state),
+      outcome ? h('span.code.cut', { class: tone }, outcome.slice(0, 200)) : null,
     ),
-    h(
-      'p.soft',
-      isRunning
-        ? 'Its result is not recorded yet.'
-        : `Started at ${clock(step.started_ms, true)}, in attempt ${number(attempt)}.`,
-    ),
+    h('p.soft', describe(step)),
     outcome ? h('pre', { tabindex: 0 }, error ?? indent(result)) : null,
   );
+}
+
+/** @param {Step} step */
+function describe(step) {
+  if (step.state === 'running') return 'Its result is not recorded yet.';
+  const started = step.calls > 1 ? 'The last recorded call started' : 'Started';
+  const sentences = [
+    `${started} at ${clock(step.started_ms, true)}, in attempt ${number(step.attempt)}.`,
+  ];
+  if (step.failing_since_ms) sentences.push(`It first failed at ${clock(step.failing_since_ms)}.`);
+  if (step.state === 'retrying' && step.retry_at_ms)
+    sentences.push(`The next call is due at ${clock(step.retry_at_ms)}.`);
+  if (step.state !== 'succeeded' && step.outcome_unknown)
+    sentences.push('Its outcome is unknown: a call may have taken effect.');
+  if (step.handled) sentences.push('The handler has acted on this failure, so a redrive keeps it.');
+  return sentences.join(' ');
 }

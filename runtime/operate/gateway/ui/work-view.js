@@ -217,9 +217,9 @@ function detailsOf({
   const line = (text, tone) => h('div.cut', { class: tone, title: text }, text);
   const recorded = nSteps ? `${count(nSteps, 'step')} recorded` : '';
   const last = steps?.length && state !== 'done' ? `, the last is ${steps.at(-1).name}` : '';
-  const stepText = step
-    ? [`in step ${step}`, recorded].filter(Boolean).join(' · ')
-    : recorded + last;
+  const failing = state === 'done' ? null : steps?.findLast((it) => it.state === 'retrying');
+  const current = step ? `in step ${step}` : failing && `step ${failing.name} has failed`;
+  const stepText = current ? [current, recorded].filter(Boolean).join(' · ') : recorded + last;
   return [
     progress ? progressView(progress) : null,
     error ? line(error, state === 'dead' ? 'code bad' : 'code warn') : null,
