@@ -18,6 +18,7 @@
 //! | `latecomer` | it cancels events that are not stored, and writes the results |
 //! | `customer` | it cancels exports, and writes the results |
 //! | `office` | it runs only `mails`, `chores` and `metered`, which have a priority, a timer and a rate |
+//! | `merchant` | it runs only `checkouts` and `payouts`, whose steps fail on demand |
 //! | any other | nothing special |
 
 mod asks;
@@ -37,6 +38,7 @@ mod restarts;
 mod scheduled;
 mod shared;
 mod state;
+mod steps;
 mod tickets;
 mod values;
 
@@ -73,6 +75,11 @@ in_each_language!("acceptance", shared:
     cases_of_two_processes,
     cases_of_two_languages,
     cases_of_long_work,
+    cases_of_failing_steps,
+);
+
+in_each_language!("acceptance", steps:
+    a_deploy_never_triggers_a_compensation,
 );
 
 in_each_language!("acceptance", restarts:
@@ -122,6 +129,10 @@ mod slow {
         steps_outlast_the_kill_of_the_leader,
         a_graceful_restart_of_a_lone_node_ends_no_job,
         graceful_restarts_of_three_nodes_end_no_job,
+    );
+
+    in_each_language!("slow", steps:
+        step_attempts_survive_a_crash,
     );
 
     in_each_language!("slow", blame:

@@ -21,7 +21,7 @@ const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --con
     --consume ledger=ledger --consume mirror=rows --publish copies --publish jobs \
     --consume newcomer=news --consume cache=prices --consume limited=calls --publish results --publish accounts \
     --consume trips=trips --consume hotels=hotels --consume shelves=shelves \
-    --publish trips --publish hotels --publish shelves \
+    --publish trips --publish hotels --publish shelves --consume checkouts=checkouts --consume payouts=payouts \
     --consume exports=exports --consume mails=mails --consume chores=chores --consume metered=metered";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

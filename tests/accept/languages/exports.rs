@@ -66,10 +66,14 @@ pub(super) fn wait_for_work(
     })
 }
 
-/// Checks the first two steps in a dead letter or a history.
+/// Checks the two finished steps in a dead letter or a history.
 #[track_caller]
 pub(super) fn check_records(it: &Deployment, id: &str, steps: &Value) {
-    let [charge, insure] = items(steps) else { panic!("{id} has the steps {steps}") };
+    let finished: Vec<_> = items(steps)
+        .iter()
+        .filter(|step| step["state"] != "running" && step["state"] != "retrying")
+        .collect();
+    let [charge, insure] = finished[..] else { panic!("{id} has the steps {steps}") };
     assert_eq!([&charge["name"], &charge["input_hash"]], ["charge", INPUT_HASH]);
     assert_eq!(charge["result"], json!({"key": noted(it, id, "charge ")[0]}));
     assert_eq!([&insure["name"], &insure["error"]], ["insure", "no cover"]);

@@ -1,7 +1,7 @@
 // The program of the shared cases in TypeScript; `languages.rs` describes it.
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { appendFileSync, existsSync } from "node:fs";
+import { appendFileSync, existsSync, readFileSync, rmSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
   AskedByHandler,
@@ -539,11 +539,68 @@ const chores = service("chores", { state: z.int(), initial: () => 0, workers: 1 
 
 const metered = service("metered", { limit: { perMinute: 40 } }).onAny("metered", work);
 
+const Checkout = event({ topic: "checkouts", type: "checkout.v1", key: "key", data: Action });
+const Payout = event({ topic: "payouts", type: "payout.v1", key: "key", data: Action });
+
+const callApi = (cx: Cx, name: string) => async (key: string) => {
+  const { eventId: id, signal } = cx;
+  note(id, `call ${name} ${key}`);
+  const file = `status-${id}-${name}`;
+  const status = existsSync(file) ? readFileSync(file, "utf8") : "";
+  if (status === "503 once") rmSync(file);
+  if (status.startsWith("503")) throw new Error("503");
+  if (status === "401") throw new Fatal("401");
+  while (existsSync(`hold-${id}-${name}`)) await sleep(5, null, { signal });
+  note(id, `did ${name}`);
+};
+
+const checkouts = service("checkouts").on(Checkout, async ({ action }, cx) => {
+  const id = cx.eventId;
+  await cx.step("charge", callApi(cx, "charge"));
+  const ship = callApi(cx, "ship");
+  const twice = { attempts: 2, backoff: { first: 100, last: 100 } };
+  try {
+    if (action === "two_attempts") await cx.step("ship", ship, twice);
+    else if (action === "deadline") await cx.step("ship", ship, { retryFor: "300ms" });
+    else if (action === "timeout") await cx.step("ship", ship, { ...twice, timeout: "100ms" });
+    else if (action === "with_mail")
+      await Promise.all([cx.step("mail", callApi(cx, "mail")), cx.step("ship", ship)]);
+    else await cx.step("ship", ship);
+  } catch (error) {
+    const isUnknown = error instanceof StepFailed && error.outcomeUnknown;
+    note(id, isUnknown ? "caught an unknown outcome" : "caught a failure");
+    await cx.step("refund", callApi(cx, "refund"));
+    throw error;
+  }
+  await cx.step("confirm", callApi(cx, "confirm"));
+});
+
+const Paid = map("paid", { name: "integer", value: z.int() });
+
+const payouts = service("payouts", { state: z.int(), initial: () => 0 }).on(
+  Payout,
+  async ({ key, action }, cx) => {
+    function mistake(): unknown {
+      if (action === "write_map") cx.map(Paid).set(1, 950);
+      else if (action === "write_state") cx.state += 950;
+      else if (action === "set_expiry") cx.expireIn("1h");
+      else if (action === "emit_event") cx.emit(Done, { key, text: "paid" });
+      else return new Map([["tea", 19]]);
+      return null;
+    }
+    await cx.step("pay", callApi(cx, "pay"));
+    if (action) await cx.step(action, mistake).catch(() => note(cx.eventId, "caught a failure"));
+    await cx.step("confirm", callApi(cx, "confirm"));
+    cx.state += 950;
+  },
+);
+
 if (NAME === "caller") await call(new Client());
 else if (NAME === "waiter") await wait(new Client());
 else if (NAME === "customer") await withdraw(new Client());
 else if (NAME === "exporter") await run(exporter);
 else if (NAME === "office") await run(mails, chores, metered);
+else if (NAME === "merchant") await run(checkouts, payouts);
 else if (NAME === "hog") await run(hog);
 else if (NAME === "asker") await run(trips);
 else if (NAME === "asked") await run(hotels, shelves);

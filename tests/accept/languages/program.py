@@ -9,6 +9,9 @@ import time
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
+from decimal import Decimal
+from functools import partial
+from pathlib import Path
 
 from pydantic import BaseModel, Field
 
@@ -665,6 +668,89 @@ metered = Service("metered", limit=Limit(per_minute=40))
 metered.on_any("metered")(record)
 
 
+class Checkout(tidings.Event, topic="checkouts", type="checkout.v1", key="key"):
+    key: str
+    action: str
+
+
+class Payout(tidings.Event, topic="payouts", type="payout.v1", key="key"):
+    key: str
+    action: str
+
+
+async def call_api(id: str, name: str, key: str) -> None:
+    note(id, f"call {name} {key}")
+    file = Path(f"status-{id}-{name}")
+    status = file.read_text() if file.exists() else ""
+    if status == "503 once":
+        file.unlink()
+    if status.startswith("503"):
+        raise ConnectionError("503")
+    if status == "401":
+        raise tidings.Fatal("401")
+    await stay_while_held(f"{id}-{name}")
+    note(id, f"did {name}")
+
+
+checkouts = Service("checkouts")
+
+
+@checkouts.on
+async def checkout(order: Checkout, cx: Cx) -> None:
+    id = cx.event_id
+    await cx.step("charge", partial(call_api, id, "charge"))
+    ship = partial(call_api, id, "ship")
+    try:
+        match order.action:
+            case "two_attempts":
+                await cx.step("ship", ship, attempts=2, backoff=(0.1, 0.1))
+            case "deadline":
+                await cx.step("ship", ship, retry_for=0.3)
+            case "timeout":
+                await cx.step("ship", ship, attempts=2, backoff=(0.1, 0.1), timeout=0.1)
+            case "with_mail":
+                mail = partial(call_api, id, "mail")
+                await asyncio.gather(cx.step("mail", mail), cx.step("ship", ship))
+            case _:
+                await cx.step("ship", ship)
+    except Exception as error:
+        is_unknown = isinstance(error, tidings.StepFailed) and error.outcome_unknown
+        note(id, "caught an unknown outcome" if is_unknown else "caught a failure")
+        await cx.step("refund", partial(call_api, id, "refund"))
+        raise
+    await cx.step("confirm", partial(call_api, id, "confirm"))
+
+
+PAID = tidings.Map("paid", int, int)
+payouts = Service("payouts", state=int)
+
+
+@payouts.on
+async def pay_out(payout: Payout, cx: Cx[int]) -> None:
+    async def mistake(_: str) -> Decimal | None:
+        match payout.action:
+            case "write_map":
+                cx.map(PAID).set(1, 950)
+            case "write_state":
+                cx.state += 950
+            case "set_expiry":
+                cx.expire_in(3600)
+            case "emit_event":
+                cx.emit(Done(key=payout.key, text="paid"))
+            case _:
+                return Decimal(19)
+        return None
+
+    await cx.step("pay", partial(call_api, cx.event_id, "pay"))
+    if payout.action:
+        try:
+            await cx.step(payout.action, mistake)
+        except Exception:
+            note(cx.event_id, "caught a failure")
+    await cx.step("confirm", partial(call_api, cx.event_id, "confirm"))
+    cx.state += 950
+
+
 if NAME == "caller":
     with tidings.Client() as client:
         call(client)
@@ -685,6 +771,8 @@ elif NAME == "exporter":
     tidings.run(exports)
 elif NAME == "office":
     tidings.run(mails, chores, metered)
+elif NAME == "merchant":
+    tidings.run(checkouts, payouts)
 elif NAME == "hog":
     tidings.run(hog)
 elif NAME == "asker":

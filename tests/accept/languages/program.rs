@@ -27,6 +27,7 @@ pub(crate) fn add_to(node: Node) -> Node {
         "customer" => return node.task("customer", Restart::Temporary, withdraw),
         "exporter" => return node.service(|| Exports),
         "office" => return node.service(|| Mailer).service(|| Chores).service(|| Metered),
+        "merchant" => return node.service(|| Checkouts).service(|| Payouts),
         "canary" => node.service(|| Accounts::<2>),
         _ => node.service(|| Accounts::<1>),
     };
@@ -1037,5 +1038,113 @@ impl Service for Metered {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.limit(Limit::per_minute(40)).on_any("metered", record::<Self>)
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "checkouts", type = "checkout.v1", key = key)]
+struct Checkout {
+    key: String,
+    action: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "payouts", type = "payout.v1", key = key)]
+struct Payout {
+    key: String,
+    action: String,
+}
+
+async fn call_api(id: &str, name: &str, key: String) -> Handled {
+    note(id, &format!("call {name} {key}"));
+    let file = format!("status-{id}-{name}");
+    let status = std::fs::read_to_string(&file).unwrap_or_default();
+    if status == "503 once" {
+        std::fs::remove_file(&file)?;
+    }
+    if status.starts_with("503") {
+        return Err(Failure::retryable("503"));
+    }
+    if status == "401" {
+        return Err(Failure::fatal("401"));
+    }
+    stay_while_held(&format!("{id}-{name}")).await;
+    note(id, &format!("did {name}"));
+    Ok(())
+}
+
+struct Checkouts;
+
+impl Service for Checkouts {
+    const NAME: &'static str = "checkouts";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::checkout)
+    }
+}
+
+impl Checkouts {
+    async fn checkout(&mut self, Checkout { action, .. }: Checkout, cx: &mut Cx) -> Handled {
+        let id = cx.event_id();
+        cx.step("charge", |key| call_api(id, "charge", key)).await?;
+        let ship = cx.step("ship", |key| call_api(id, "ship", key));
+        let delay = 100.millis();
+        let shipped = match action.as_str() {
+            "two_attempts" => ship.attempts(2).backoff(delay, delay).await,
+            "deadline" => ship.retry_for(300.millis()).await,
+            "timeout" => ship.attempts(2).backoff(delay, delay).timeout(100.millis()).await,
+            "with_mail" => {
+                let mail = cx.step("mail", |key| call_api(id, "mail", key));
+                tokio::try_join!(mail, ship).map(drop)
+            }
+            _ => ship.await,
+        };
+        if let Err(failure) = shipped {
+            let is_unknown = failure.step_failed().is_some_and(|failed| failed.is_outcome_unknown);
+            note(id, if is_unknown { "caught an unknown outcome" } else { "caught a failure" });
+            cx.step("refund", |key| call_api(id, "refund", key)).await?;
+            return Err(failure);
+        }
+        cx.step("confirm", |key| call_api(id, "confirm", key)).await
+    }
+}
+
+const PAID: Map<u32, u32> = Map::new("paid");
+
+struct Payouts;
+
+impl Service for Payouts {
+    const NAME: &'static str = "payouts";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::pay_out)
+    }
+}
+
+impl Stateful for Payouts {
+    type State = u32;
+}
+
+impl Payouts {
+    async fn pay_out(&mut self, cents: &mut u32, payout: Payout, cx: &mut StateCx) -> Handled {
+        let id = cx.event_id();
+        let action = payout.action.as_str();
+        cx.step("pay", |key| call_api(id, "pay", key)).await?;
+        if !action.is_empty() {
+            let paid = tokio::sync::Mutex::new(cx.map(PAID));
+            let mistake = cx.step(action, |_| async {
+                if action == "write_map" {
+                    paid.lock().await.insert(&1, &950);
+                    return Handled::Ok(None);
+                }
+                Ok(Some(Line { text: String::new(), fragile: Some(500) }))
+            });
+            if mistake.await.is_err() {
+                note(id, "caught a failure");
+            }
+        }
+        cx.step("confirm", |key| call_api(id, "confirm", key)).await?;
+        *cents += 950;
+        Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::deployment::{Deployment, Language};
 use super::{
     asks, blame, cancellations, exports, handlers, hosts, maps, operations, priorities, requests,
-    scheduled, state, tickets, values,
+    scheduled, state, steps, tickets, values,
 };
 
 type Case = (&'static str, fn(&Deployment));
@@ -91,6 +91,19 @@ const LONG_WORK: &[Case] = cases![
     priorities::a_rate_can_be_given_for_a_minute,
 ];
 
+/// These cases share a node and the process `merchant`.
+const FAILING_STEPS: &[Case] = cases![
+    steps::a_503_is_retried_without_a_refund,
+    steps::an_exhausted_retry_policy_triggers_the_refund,
+    steps::a_timed_out_step_has_an_unknown_outcome,
+    steps::a_sibling_step_finishes_before_the_retry_or_the_refund,
+    steps::a_redrive_retries_only_the_failed_step,
+    steps::a_redrive_never_ships_once_the_refund_has_started,
+    steps::retrying_a_paused_key_retries_only_the_failed_step,
+    steps::a_write_inside_a_step_is_rejected,
+    steps::a_result_that_does_not_round_trip_is_rejected,
+];
+
 const LARGE_ASKS: &[Case] = cases![asks::a_large_ask_is_read_in_pages,];
 
 pub(super) fn cases_of_one_process(language: Language) {
@@ -126,6 +139,12 @@ pub(super) fn cases_of_long_work(language: Language) {
     let deployment = Deployment::on_one_node(language);
     let _processes = deployment.start(["exporter", "office"]);
     run_all(&deployment, LONG_WORK);
+}
+
+pub(super) fn cases_of_failing_steps(language: Language) {
+    let deployment = Deployment::on_one_node(language);
+    let _processes = deployment.start(["merchant"]);
+    run_all(&deployment, FAILING_STEPS);
 }
 
 /// Goes on after a failure, and names all cases that have failed.

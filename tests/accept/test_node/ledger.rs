@@ -94,8 +94,9 @@ impl Ledger {
         cx.db().execute(BOOK, &[&Self::NAME, &name]).await?;
         cx.emit(Booked { name: name.clone() });
         if end == "step" {
-            let db = cx.db();
-            cx.step("count", |_| db.batch_execute("select nextval('step_calls')")).await?;
+            // A step cannot use the handler's transaction.
+            let client = self.0.pool().get().await.unavailable()?;
+            cx.step("count", |_| client.batch_execute("select nextval('step_calls')")).await?;
         }
         let result = cx.db().batch_execute(&sql).await;
         match end.as_str() {
