@@ -33,7 +33,7 @@ fn tips(error: &clap::Error, root: &Command, words: &[String]) -> Vec<String> {
     if let Some(flag) = wrong.strip_prefix("--") {
         return flag_tips(command, &path, flag);
     }
-    // Brokers and the HTTP API have this word for a service.
+    // Brokers call a service a group.
     if wrong == "group" && path == "tidings" {
         return vec!["try `tidings service`".to_owned()];
     }
