@@ -22,6 +22,7 @@ struct Bill {
 #[derive(Serialize, Deserialize, Clone, Copy, Debug)]
 enum Action {
     ChargeInStep,
+    ChargeWithBackoff,
     ChargeInTimer,
     FatalTimer,
     /// Runs a step, and then leaves a result that cannot be stored while the bank is down.
@@ -61,8 +62,12 @@ impl Billing {
             Action::ChargeInTimer => cx.set_timer("charge", 1.millis()),
             Action::FatalTimer => cx.set_timer("fatal", 1.millis()),
             Action::ChargeInStep => {
-                cx.step("reserve", |_| async { Handled::Ok(()) }).await?;
                 cx.step("charge", |_| async { self.charge() }).await?;
+                *n_charges += 1;
+            }
+            Action::ChargeWithBackoff => {
+                let charge = cx.step("charge", |_| async { self.charge() });
+                charge.backoff(10.secs(), 10.secs()).await?;
                 *n_charges += 1;
             }
             Action::Unstorable => {
@@ -133,12 +138,13 @@ fn billing() -> GroupName {
 
 #[tokio::test(start_paused = true)]
 async fn steps_and_timers_outlast_twenty_attempts_and_become_a_problem() {
-    let outage = Outage::start(&[Action::ChargeInStep, Action::ChargeInTimer]).await;
+    let actions = [Action::ChargeInStep, Action::ChargeWithBackoff, Action::ChargeInTimer];
+    let outage = Outage::start(&actions).await;
     sleep(30.secs()).await;
     assert_eq!(outage.problem(ProblemKind::StuckWork).await, None);
     sleep(160.secs()).await;
     let problem = outage.problem(ProblemKind::StuckWork).await.unwrap();
-    assert!(problem.starts_with("2 events") && problem.contains("the bank is down"), "{problem}");
+    assert!(problem.starts_with("3 events") && problem.contains("the bank is down"), "{problem}");
     assert_eq!(outage.problem(ProblemKind::PausedKeys).await, None);
     outage.end_with_one_charge_each().await;
 }

@@ -126,6 +126,10 @@ impl SubscriptionQueries<'_> {
                 return false;
             }
             let steps = group.steps.of(event);
+            // A step's own retry policy uses none of the event's attempts.
+            if steps.iter().any(|it| !it.result.is_finished() && it.history.n_failures > 1) {
+                return true;
+            }
             // A handler that asks to wait uses no attempts, and one failure may precede a long, healthy run.
             let n_failures = failures.attempts.saturating_sub(failures.n_uncounted);
             n_failures > 1 && (Some(event.topic) == timer_topic || !steps.is_empty())
