@@ -224,7 +224,7 @@ suite("long jobs", () => {
 
     const cancelled = await node.cancelEvent(jobs, job);
     assert.deepEqual(cancelled, {
-      outcome: "cancelled",
+      outcome: "cancelling",
       count: 1,
       wasRunning: true,
       refused: 0,
