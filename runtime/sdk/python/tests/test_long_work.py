@@ -85,7 +85,7 @@ async def test_a_running_job_shows_its_progress_and_can_be_cancelled(
                 break
             await asyncio.sleep(0.05)
     assert items[0]["progress"] == {"done": 3, "total": 10, "message": "copying"}
-    cancelled = await node.cancel_event(service, "slow", topic="jobs")
+    cancelled = await node.cancel_event(service, "slow", topic="jobs", force=True)
     assert cancelled == tidings.Cancelled("cancelled", 1, was_running=True)
     with pytest.raises(tidings.AskCancelled):
         await asking

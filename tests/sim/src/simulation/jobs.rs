@@ -106,10 +106,9 @@ impl Simulation {
             let (ending, takes_us) = self.handler_ending(at, key.group, &delivery);
             return self.end_steps(at, key, delivery, ending, takes_us);
         };
-        // Half of the cancelling jobs end as a compensation does. The others run to their usual end.
-        if self.cancellations.is_cancelling(GroupEvent::of(key.group, &delivery))
-            && self.rng.percent(50)
-        {
+        // A cancelling job may give up before any step. That settles it as cancelled if it has a cancelled step.
+        let is_cancelling = self.cancellations.is_cancelling(GroupEvent::of(key.group, &delivery));
+        if is_cancelling && self.rng.percent(50) {
             let message = "the event was cancelled".to_owned();
             let result =
                 DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message, trace: None };
@@ -126,7 +125,9 @@ impl Simulation {
             name: name.to_owned(),
             input_hash: Some(delivery.offset.get()),
             // The handler catches a final failure.
-            result: if self.rng.percent(10) {
+            result: if is_cancelling {
+                StepResult::Cancelled
+            } else if self.rng.percent(10) {
                 StepResult::Failed(number)
             } else {
                 StepResult::Value(number.into())

@@ -38,7 +38,7 @@ impl<R> NodeProcess<R> {
         result: &mut DeliveryResult,
     ) {
         if let DeliveryResult::GiveUp { reason: DeadReason::Fatal, message, .. } = result
-            && self.replica.state().cancellations().is_cancelling(group, event)
+            && self.replica.state().cancellations().has_compensated(group, event)
         {
             let message = mem::take(message);
             *result =

@@ -71,6 +71,7 @@ fn a_publisher_cancels_only_the_events_of_a_cancellable_handler() {
     assert_eq!(cancel(&web, key).json(), refused);
 
     post_ok(&node, LEASE, &lease_request(true, 0));
+    assert_eq!(cancel(&web, r#"{"key":"ann","force":true}"#).status, 403);
     let spare = r#"{"key":"ann","except":{"topic":"users","offset":1}}"#;
     assert_eq!(cancel(&web, spare).json()["cancelled"], 1);
     wait_for_group(&node, "lag", &json!(2));

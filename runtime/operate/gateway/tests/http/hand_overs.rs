@@ -160,3 +160,29 @@ fn a_client_learns_that_a_held_event_is_cancelled_and_then_frees_its_key() {
     other["wait_ms"] = 30_000.into();
     assert_eq!(event(&node.post(LEASE, &other.to_string()).json()), json!([1, 1, false]));
 }
+
+#[test]
+fn a_held_job_that_starts_cancelling_is_interrupted_when_it_resumes() {
+    let node = served();
+    publish(&node, &["ann"]);
+    let place = json!({"topic": "users", "offset": 0});
+    let steps_of = |lease: &Value| format!("/v1/leases/{}/steps", lease["lease"].as_str().unwrap());
+    let open = |node: &Served, lease: &Value| {
+        node.post(&format!("{}/open", steps_of(lease)), &place.to_string()).json()
+    };
+    let first = lease(&node, &request("a"));
+    open(&node, &first);
+    let mut record = place.clone();
+    record["step"] = json!({"name": "charge", "result": 1, "started_ms": 1, "duration_ms": 1});
+    assert_eq!(node.post(&steps_of(&first), &record.to_string()).status, 200);
+
+    let node = node.restart();
+    let cancelled = node.post("/v1/services/mail/cancellations", &place.to_string());
+    assert_eq!(cancelled.json()["outcome"], "cancelling");
+    let resumed = lease(&node, &request("a"));
+    assert_eq!(event(&resumed), json!([0, 1, true]));
+    let is_told = || report(&node, &resumed, &json!({})).json()["cancelled"] == json!([place]);
+    assert!((0..6_000).any(|_| is_told() || pause()));
+    ack(&node, &resumed, 7);
+    assert_eq!(open(&node, &lease(&node, &request("a")))["cancelling"], true);
+}

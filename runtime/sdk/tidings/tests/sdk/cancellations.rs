@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test's helper may panic")]
 
 mod asks;
+mod steps;
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   open ── without steps, or forced ──────────────────────────────▶ cancelled
-//!     └── with steps ──▶ cancelling ── fatal error, or forced ─────────┘
+//!     └── with steps ──▶ cancelling ── compensated, or forced ─────────┘
 //!                           ├── success ──▶ handled
 //!                           └── any other failure ──▶ retried, paused or dead-lettered, and still cancelling
 //! ```

@@ -60,7 +60,7 @@ pub(crate) fn apply_dead_letter(
     // A fatal error is how a handler ends its compensation.
     if dead_letter.reason == DeadReason::Fatal
         && let Some(found) = state.groups.get(&group)
-        && found.steps.is_cancelling(position)
+        && found.steps.has_compensated(position)
         && found.check(topic, offset, epoch, &state.topics).is_ok()
         && let Some(event) = only_event(records.clone())
     {

@@ -39,6 +39,9 @@ pub(crate) fn record_step(
     if matches!(step.result, StepResult::Running { is_after_failure: true }) {
         found.steps.mark_failures_handled(event);
     }
+    if step.result == StepResult::Cancelled {
+        found.steps.note_cancellation_seen(event);
+    }
     let is_progress = step.result.is_finished();
     found.steps.add(event, key_hash, step, &mut state.quota);
     if is_progress

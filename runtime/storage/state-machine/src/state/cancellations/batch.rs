@@ -64,6 +64,11 @@ impl Batch {
     pub(super) fn settle(&mut self, state: &mut StateMachine, target: Target) {
         let event = target.event;
         let found = group_mut(&mut state.groups, self.group).expect("it has the event");
+        let mut record = self.record(&target, state.wall_ms);
+        if found.steps.is_cancelling(event) {
+            let first_caller = found.cancellations.take_pending(event);
+            record.by = record.by.or(first_caller);
+        }
         let mut steps = found.take_steps(event, &mut state.quota);
         // A redriven event can be older than its topic's retention.
         if is_trimmed(event, &state.topics) {
@@ -71,7 +76,7 @@ impl Batch {
         }
         found.settle_unhandled(event, Exception::Cancelled, &mut state.quota);
         found.note_cancelled(event, target.key_hash, target.row_timer());
-        found.cancellations.add(Cancellation { steps, ..self.record(&target, state.wall_ms) });
+        found.cancellations.add(Cancellation { steps, ..record });
         self.settled.push(event);
         self.timers.extend(target.timer);
     }

@@ -153,6 +153,12 @@ fn give_up(state: &mut StateMachine, reason: DeadReason) -> Option<DeadLetterRow
     })
 }
 
+fn record(state: &mut StateMachine, name: &str, result: StepResult) {
+    let mut record = charge(0);
+    record.step = Step { name: name.to_owned(), result, ..record.step };
+    command(state, Command::RecordStep(record)).unwrap();
+}
+
 fn pause(state: &mut StateMachine) {
     let failure = FailedAttempt {
         offset: Offset::ZERO,
@@ -183,13 +189,28 @@ fn is_paused(state: &StateMachine) -> bool {
 fn a_cancelling_event_is_cancelled_by_a_fatal_error_and_handled_by_a_success() {
     let mut state = with_cancelling_event();
     assert!(remembered(&state).is_empty());
+    record(&mut state, "ship", StepResult::Cancelled);
+    assert!(!state.cancellations().is_unseen(GROUP, at(0)));
     assert_eq!(give_up(&mut state, DeadReason::Fatal), None);
-    assert_eq!(state.cancellations().of_event(GROUP, at(0)).unwrap().steps.len(), 1);
+    assert_eq!(state.cancellations().of_event(GROUP, at(0)).unwrap().steps.len(), 2);
 
     let mut state = with_cancelling_event();
     ack(&mut state, 0, 1);
     let too_late = CommandReply::Cancelled(CancelCounts::default());
     assert_eq!(command(&mut state, cancel([0])), Ok(too_late));
+}
+
+#[test]
+fn a_fatal_error_before_or_inside_the_compensation_makes_a_dead_letter() {
+    assert!(give_up(&mut with_cancelling_event(), DeadReason::Fatal).is_some());
+    for refund in
+        [StepResult::Running { is_after_failure: true }, StepResult::Failed("401".to_owned())]
+    {
+        let mut state = with_cancelling_event();
+        record(&mut state, "ship", StepResult::Cancelled);
+        record(&mut state, "refund", refund);
+        assert!(give_up(&mut state, DeadReason::Fatal).unwrap().is_cancelling);
+    }
 }
 
 #[test]

@@ -28,6 +28,11 @@ impl<'a> CancellationQueries<'a> {
         self.state.groups.get(&group).is_some_and(|found| found.steps.is_cancelling(event))
     }
 
+    /// Whether a fatal error would now settle an event as cancelled, instead of as a dead letter.
+    pub fn has_compensated(self, group: GroupId, event: TopicOffset) -> bool {
+        self.state.groups.get(&group).is_some_and(|found| found.steps.has_compensated(event))
+    }
+
     /// Whether an event is cancelling, and its running attempt may have started before the cancellation.
     pub fn is_unseen(self, group: GroupId, event: TopicOffset) -> bool {
         let stage = self.state.groups.get(&group).and_then(|found| found.steps.cancelling(event));

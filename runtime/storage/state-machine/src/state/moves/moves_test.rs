@@ -48,6 +48,7 @@ use tidings_types::version::ClusterVersion;
 use crate::state::StateMachine;
 use crate::state::cells::link::MIRROR_CURSORS_MAX;
 use crate::state::groups::table::group_mut;
+use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::queries::EventState;
 use crate::support_test::{
     GROUP, TOPIC, add_dead_letter, apply, create_group, event_state, filters, redrive,
@@ -209,6 +210,13 @@ impl TestCell {
         self.run(Command::RecordStep(record)).unwrap();
     }
 
+    fn set_cancelling(&mut self, event: TopicOffset) {
+        group_mut(&mut self.state.groups, GROUP)
+            .unwrap()
+            .steps
+            .set_cancelling(event, Cancelling::Seen);
+    }
+
     fn start(&mut self) -> Offer {
         let offer = self.state.moves().offer_of(2, &[0].into()).unwrap();
         self.run_move(MoveCommand::Start { to: 2, partitions: [0].into(), n_bytes: 0 }).unwrap();
@@ -365,11 +373,13 @@ fn an_open_event_goes_on_in_the_new_cell_only() {
         are_gaps: false,
     };
     old.apply(SectionKind::Acks, &acks.encode());
+    old.set_cancelling(at(1));
     let before = event_state(&old.state, 1);
 
     let mut new = move_with(&mut old, &[1, 0]);
     assert_eq!([0, 1].map(|offset| event_state(&new.state, offset)), [EventState::Settled, before]);
     assert_eq!(new.state.steps().of_event(GROUP, at(1)).len(), 1);
+    assert!(new.state.cancellations().is_cancelling(GROUP, at(1)));
     new.publish(&event(MOVING, "settled"));
     assert_eq!(new.state.topics().end(TOPIC), Offset::new(2), "the ids have moved along");
 
@@ -542,8 +552,10 @@ fn a_redriven_event_moves_with_its_steps() {
     let row = DeadLetterRow::parse(&old.table(Table::DeadLetters(GROUP))[0].1).unwrap();
     let read_at = old.state.applied();
     old.run(Command::Redrive { group: GROUP, read_at, dead_letters: vec![row] }).unwrap();
+    old.set_cancelling(at(0));
 
     let new = move_with(&mut old, &[]);
+    assert!(new.state.cancellations().is_cancelling(GROUP, at(0)));
     let states = [&old, &new].map(|cell| event_state(&cell.state, 0));
     assert_eq!(states, [EventState::Settled, EventState::Redriven]);
     assert_eq!(new.state.steps().of_event(GROUP, at(0)).len(), 1);

@@ -89,6 +89,24 @@ impl StepTable {
         self.cancelling(event).is_some()
     }
 
+    /// Whether a cancelling event's handler has seen the cancellation or a failure, and no compensation step has failed
+    /// or been left running. Any other fatal error needs an operator, so it must become a dead letter.
+    pub(crate) fn has_compensated(&self, event: TopicOffset) -> bool {
+        if !self.is_cancelling(event) {
+            return false;
+        }
+        let mut has_seen_failure = false;
+        for step in self.of(event) {
+            match step.result {
+                StepResult::Failed(_) if !step.history.is_handled => return false,
+                StepResult::Running { is_after_failure: true } => return false,
+                StepResult::Failed(_) | StepResult::Cancelled => has_seen_failure = true,
+                StepResult::Value(_) | StepResult::Running { .. } | StepResult::Retrying(_) => {}
+            }
+        }
+        has_seen_failure
+    }
+
     /// Marks an event as cancelling for as long as it has steps.
     pub(crate) fn set_cancelling(&mut self, event: TopicOffset, stage: Cancelling) {
         if let Some(found) = self.events.get_mut(&event) {

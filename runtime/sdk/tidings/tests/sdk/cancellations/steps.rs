@@ -1,0 +1,86 @@
+//! A cancelled job with steps compensates exactly once, whichever node leads.
+
+use std::future::pending;
+
+use tidings::prelude::*;
+use tidings::testkit::{TestNode, TestNodeBuilder};
+use tokio::time::sleep;
+
+use super::{Booked, Calls, JOBS};
+
+const CHARGE: u32 = 1;
+const SHIP: u32 = 2;
+const REFUND: u32 = 3;
+const REACTION: u32 = 4;
+
+struct Checkout(Calls);
+
+impl Service for Checkout {
+    const NAME: &'static str = JOBS;
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::booked.timeout(1.hours())).on_dead_letter(Self::react)
+    }
+}
+
+impl Checkout {
+    async fn booked(&mut self, _: Booked, cx: &mut Cx) -> Handled {
+        cx.step("charge", |_| call(&self.0, CHARGE)).await?;
+        let shipped = cx.step("ship", |_| call(&self.0, SHIP)).await;
+        if shipped.is_err() {
+            cx.step("refund", |_| call(&self.0, REFUND)).await?;
+        }
+        shipped
+    }
+
+    async fn react(&mut self, _: Booked, _: &FinalError, _: &mut Cx) -> Handled {
+        call(&self.0, REACTION).await
+    }
+}
+
+async fn call(calls: &Calls, number: u32) -> Handled {
+    calls.add(number);
+    match number {
+        SHIP => pending().await,
+        REFUND => sleep(5.secs()).await,
+        _ => {}
+    }
+    Ok(())
+}
+
+fn checkout(calls: &Calls) -> TestNodeBuilder {
+    let calls = calls.clone();
+    TestNode::builder().service(move || Checkout(calls.clone()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_compensation_survives_a_failover_and_runs_no_reaction() {
+    let calls = Calls::default();
+    let mut cluster = TestNode::builder().start_cluster(3).await;
+    let worker = cluster.create_credential("worker", &["jobs=jobs"], &[]).await;
+    let _instance = cluster.start_instance(&worker, checkout(&calls)).await.unwrap();
+    let job = cluster.publish(Booked { key: "ann".to_owned() }).await;
+    calls.wait_for(SHIP).await;
+    let leader = cluster.leader().await;
+    let cancelled = cluster.node(leader).cancel_event(JOBS, &job).await;
+    assert_eq!(cancelled.outcome, CancelOutcome::Cancelling);
+    calls.wait_for(REFUND).await;
+    cluster.crash(leader).await;
+
+    cluster.wait_until_settled(JOBS).await;
+    assert_eq!(calls.all(), [CHARGE, SHIP, REFUND]);
+    assert!(cluster.dead_letters().await.is_empty());
+}
+
+#[tokio::test]
+async fn an_operator_can_end_a_running_compensation() {
+    let calls = Calls::default();
+    let node = checkout(&calls).start().await;
+    let job = node.publish(Booked { key: "ann".to_owned() }).await;
+    calls.wait_for(SHIP).await;
+    node.cancel_event(JOBS, &job).await;
+    calls.wait_for(REFUND).await;
+    assert_eq!(node.cancel_event(JOBS, &job).await.outcome, CancelOutcome::Cancelling);
+    let forced = node.force_cancel_event(JOBS, &job).await;
+    assert_eq!((forced.outcome, forced.was_running), (CancelOutcome::Cancelled, true));
+}
