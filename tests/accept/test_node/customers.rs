@@ -65,7 +65,7 @@ impl Customers {
             "step" => {
                 let reversed: String = address.chars().rev().collect();
                 let _: String =
-                    cx.step("look up", |_| async move { Ok::<_, Failure>(reversed) }).await?;
+                    cx.step("look up", |_| async { Ok::<_, Failure>(reversed.clone()) }).await?;
                 Err("the courier is away".to_owned())?;
             }
             "entry" => {
