@@ -225,7 +225,9 @@ enum Urgency {
 
 const fn urgency(reason: &Failure) -> Urgency {
     match reason.action() {
-        FailureAction::Unstorable | FailureAction::Fatal => Urgency::BrokenRule,
+        FailureAction::Unstorable | FailureAction::Fatal | FailureAction::StepFailed => {
+            Urgency::BrokenRule
+        }
         FailureAction::RetryIn(delay) | FailureAction::RetryStep(delay) => Urgency::Delayed(delay),
         FailureAction::Retry
         | FailureAction::Unavailable

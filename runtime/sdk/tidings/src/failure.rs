@@ -85,8 +85,10 @@ pub(crate) enum FailureAction {
     WaitForCapacity,
     Unavailable,
     Fatal,
-    /// tidings rejects the handler's result, or a step's failure was not handled. Unlike after `Fatal`, the key may pause.
+    /// tidings rejects the handler's result. Unlike after `Fatal`, the key may pause.
     Unstorable,
+    /// A step's final failure. The key may pause, unless the handler has compensated.
+    StepFailed,
     Skip,
 }
 
@@ -132,7 +134,10 @@ impl Failure {
 
     /// Whether the event is not retried: it becomes a dead letter, or pauses its key.
     pub const fn is_fatal(&self) -> bool {
-        matches!(self.action, FailureAction::Fatal | FailureAction::Unstorable)
+        matches!(
+            self.action,
+            FailureAction::Fatal | FailureAction::Unstorable | FailureAction::StepFailed
+        )
     }
 
     /// The details of a step's recorded failure, if this is one. See [the example](crate::step#failures).
@@ -146,7 +151,7 @@ impl Failure {
         let mut origin = cause.unwrap_or_else(|| message.as_str().into()).origin;
         origin.step_failed = Some(failed);
         Self {
-            action: FailureAction::Unstorable,
+            action: FailureAction::StepFailed,
             message,
             #[cfg(feature = "postgres")]
             sql_state: None,
@@ -272,7 +277,7 @@ impl fmt::Debug for Failure {
             }
             FailureAction::WaitForCapacity => write!(f, "wait for capacity: {self}"),
             FailureAction::Unavailable => write!(f, "unavailable: {self}"),
-            FailureAction::Fatal => write!(f, "fatal: {self}"),
+            FailureAction::Fatal | FailureAction::StepFailed => write!(f, "fatal: {self}"),
             FailureAction::Unstorable => write!(f, "unstorable: {self}"),
             FailureAction::Skip => write!(f, "skip: {self}"),
         }

@@ -204,6 +204,7 @@ impl WorkerContext {
         let result = match failure.action() {
             FailureAction::Fatal => events.fatal(delivery, message),
             FailureAction::Unstorable => events.unstorable(delivery, message),
+            FailureAction::StepFailed => events.step_failed(delivery, message),
             FailureAction::Retry => events.failed(delivery, FailureClass::Error, message),
             FailureAction::RetryIn(after) => events.retry_in(delivery, after, message),
             FailureAction::RetryStep(after) => WorkerEvents::retry_step(after, message),

@@ -40,6 +40,8 @@ pub enum FailureClass {
     Unavailable = 7,
     /// The service's state has no capacity for the handler's asks, which is no fault of the event.
     StateFull = 8,
+    /// The handler did not handle a step's final failure, which every further attempt would replay.
+    StepFailed = 9,
 }
 
 impl FailureClass {
@@ -53,6 +55,7 @@ impl FailureClass {
             6 => Some(Self::UnreadableState),
             7 => Some(Self::Unavailable),
             8 => Some(Self::StateFull),
+            9 => Some(Self::StepFailed),
             _ => None,
         }
     }
@@ -67,6 +70,7 @@ impl FailureClass {
             Self::UnreadableState => "unreadable_state",
             Self::Unavailable => "unavailable",
             Self::StateFull => "state_full",
+            Self::StepFailed => "step_failed",
             Self::ProcessCrashed => "process_crashed",
         }
     }

@@ -387,6 +387,13 @@ impl WorkerEvents {
         )
     }
 
+    /// Result of a handler that passed on a step's final failure without compensating: a paused key or a dead letter,
+    /// as the policy says.
+    pub fn step_failed(&self, delivery: &Delivery, message: String) -> DeliveryResult {
+        let delivery = self.renewed(delivery);
+        self.parts.stop_retrying(&delivery, DeadReason::Fatal, FailureClass::StepFailed, message)
+    }
+
     /// Result of an event that does not fit the type of its handler: a dead letter or a paused key, as the policy
     /// says. A tombstone is skipped, because it has nothing to decode.
     pub fn undecodable(&self, delivery: &Delivery, message: String) -> DeliveryResult {

@@ -220,6 +220,8 @@ pub enum Outcome {
     RetryIn(Duration, String),
     /// As `RetryIn`, but limited by a step's policy instead of the wait limit.
     StepRetry(Duration, String),
+    /// The handler did not handle a step's final failure.
+    StepFailed(String),
     Timeout(String),
     /// The emitted events cannot be stored now.
     WaitForCapacity(String),
@@ -227,7 +229,7 @@ pub enum Outcome {
     Unavailable(String),
     DeadLetter(String),
     Undecodable(String),
-    /// The state, an emitted event or the reply can never be stored, or a step's failure was not handled.
+    /// The state, an emitted event or the reply can never be stored.
     Unstorable(String),
     UnreadableState(String),
     /// The event was not started, and is delivered again without a failed attempt.

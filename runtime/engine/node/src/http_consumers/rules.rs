@@ -103,6 +103,7 @@ impl Rules<'_> {
             Outcome::Retry(error) => policy().failed(delivery, FailureClass::Error, error),
             Outcome::RetryIn(delay, error) => policy().retry_in(delivery, delay, error),
             Outcome::StepRetry(delay, error) => WorkerEvents::retry_step(delay, error),
+            Outcome::StepFailed(error) => policy().step_failed(delivery, error),
             Outcome::Timeout(error) => policy().failed(delivery, FailureClass::Timeout, error),
             Outcome::WaitForCapacity(error) => WorkerEvents::wait_for_capacity(delivery, error),
             Outcome::Unavailable(error) => WorkerEvents::unavailable(delivery, error),

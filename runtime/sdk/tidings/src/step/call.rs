@@ -79,7 +79,7 @@ impl CallSteps {
         let Err(failure) = handled else { return handled };
         // A handler that compensates and then passes the failure on has decided on a dead letter.
         if let Some(failed) = failure.step_failed()
-            && failure.is_fatal()
+            && failure.action() == FailureAction::StepFailed
             && (failed.is_cancelled || !self.usage.lock().unhandled.contains(&failed.name))
         {
             return Err(failure.with_action(FailureAction::Fatal));

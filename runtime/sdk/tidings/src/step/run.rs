@@ -240,8 +240,7 @@ impl<'a> PlannedStep<'a> {
             FailureAction::Retry => self.decide(history, CallError::Ordinary),
             FailureAction::Unavailable => self.decide(history, CallError::Unavailable),
             FailureAction::RetryIn(delay) => self.decide(history, CallError::RetryIn(delay)),
-            FailureAction::Fatal => StepDecision::Fail,
-            FailureAction::Unstorable if failure.step_failed().is_some() => StepDecision::Fail,
+            FailureAction::Fatal | FailureAction::StepFailed => StepDecision::Fail,
             FailureAction::Unstorable
             | FailureAction::RetryStep(_)
             | FailureAction::WaitForCapacity

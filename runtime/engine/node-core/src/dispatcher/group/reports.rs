@@ -197,6 +197,8 @@ impl GroupDispatcher {
                 });
                 return false;
             }
+            // Only an operator's retry of the paused event clears the failure, so a breaker must not hold it back.
+            DeliveryResult::Retry { class: FailureClass::StepFailed, .. } => return true,
             // No handler ran, and the crashes have used their attempts already.
             DeliveryResult::Retry { class: FailureClass::ProcessCrashed, .. } => return false,
             DeliveryResult::Retry { after, class, message } => {

@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::{NodeInternals, RetrySelection};
+use tidings_types::name::GroupName;
+use tokio::time::sleep;
 
 use super::{Order, World, order};
 
@@ -75,4 +78,28 @@ async fn earlier_events_of_a_key_are_committed_before_a_step() {
         let account = node.state::<Tab>("ann").await.unwrap();
         assert_eq!(account.receipts, ["50 cents", "100 cents", "150 cents"]);
     }
+}
+
+/// An expired API key fails every charge. Ten keys are enough to open a circuit breaker.
+#[tokio::test(start_paused = true)]
+async fn unhandled_failures_pause_all_their_keys_until_one_retry() {
+    let builder = TestNode::builder().service_with(|context: ServiceContext| {
+        std::future::ready(Ok(Tab {
+            world: Arc::default(),
+            publisher: context.publisher().clone(),
+        }))
+    });
+    let node = builder.start().await;
+    node.fail_step("charge").fatal().times(10);
+    for buyer in 0..10 {
+        node.publish(order(&buyer.to_string(), 0)).await;
+    }
+    sleep(10.secs()).await;
+    let tab = GroupName::new("tab").unwrap();
+    assert_eq!(node.admin().groups().get(&tab).await.unwrap().paused_events, 10);
+
+    assert_eq!(node.admin().groups().retry_now(&tab, RetrySelection::All).await, Ok(10));
+    node.wait_until_settled("tab").await;
+    assert_eq!(node.step_calls("charge"), 20);
+    assert!(node.dead_letters().await.is_empty());
 }
