@@ -236,7 +236,7 @@ fn removal_needs_a_decision(cluster: &Cluster) {
     assert_prints(
         cluster,
         "service rm carts --delete-state --dry-run",
-        "would also discard: timers:",
+        "would also discard:\n  timers:",
     );
     assert_prints(cluster, "service rm carts --delete-state", "with the state of 10 keys");
     assert!(!cluster.printed("topic ls").contains("tidings.timers.carts"));
