@@ -222,6 +222,8 @@ impl<'a> PlannedStep<'a> {
         }
         let Some(limit) = self.options.timeout else { return call(key).await };
         let Ok(returned) = timeout(limit, call(key)).await else {
+            // A compensation must not overlap a call that still runs on its thread.
+            self.context.blocking_calls.finished().await;
             history.is_outcome_unknown = true;
             return Err(format!("the step {:?} timed out after {limit:?}", self.name).into());
         };
