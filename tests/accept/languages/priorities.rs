@@ -44,8 +44,9 @@ pub(super) fn a_request_keeps_the_priority_of_the_asking_event(it: &Deployment) 
     for first in (0..6 * N_BACKLOG).step_by(N_BACKLOG) {
         it.publish("hotels", (first..first + N_BACKLOG).map(stay));
     }
-    let mut journey = event("journey.v1", "hurried", "hurried");
-    journey["data"] = json!({"key": "hurried", "hotels": ["busy-urgent"], "timeout_ms": 600_000});
+    let mut journey = event("journey.v1", "top-priority", "top-priority");
+    journey["data"] =
+        json!({"key": "top-priority", "hotels": ["busy-urgent"], "timeout_ms": 600_000});
     it.handle("trips", [journey]);
     it.cluster.run("service resume hotels");
     let n_ahead = n_ahead_of(it, "busy-urgent", "busy-", "hotels");
