@@ -750,7 +750,7 @@ payouts = Service("payouts", state=int)
 
 @payouts.on
 async def pay_out(payout: Payout, cx: Cx[int]) -> None:
-    async def mistake(_: str) -> Decimal | None:
+    async def mistake(_: str) -> object:
         match payout.action:
             case "write_map":
                 cx.map(PAID).set(1, 950)
