@@ -164,8 +164,11 @@ pub(super) fn a_write_inside_a_step_is_rejected(it: &Deployment) {
     }
 }
 
+/// Five failures in a row must not open the circuit breaker, because each probe would repeat the call.
 pub(super) fn a_result_that_does_not_round_trip_is_rejected(it: &Deployment) {
-    assert_rejected(it, "lossy_result");
+    for n in 1..=5 {
+        assert_rejected(it, &format!("lossy_result_{n}"));
+    }
 }
 
 /// The deploy interrupts the second call of `ship`. For one checkout, that is the step's last attempt.

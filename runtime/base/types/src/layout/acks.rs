@@ -40,7 +40,8 @@ pub enum FailureClass {
     Unavailable = 7,
     /// The service's state has no capacity for the handler's asks, which is no fault of the event.
     StateFull = 8,
-    /// The handler did not handle a step's final failure, which every further attempt would replay.
+    /// The handler did not handle a step's final failure, or a job with steps has a result that cannot be stored.
+    /// Every further attempt would fail in the same way.
     StepFailed = 9,
 }
 

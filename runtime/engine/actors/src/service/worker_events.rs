@@ -379,12 +379,11 @@ impl WorkerEvents {
     /// Result of a handler whose state, emitted events or reply cannot be stored. A retry would not help, and the
     /// author has not chosen a dead letter, so the policy decides between a dead letter and a paused key.
     pub fn unstorable(&self, delivery: &Delivery, message: String) -> DeliveryResult {
-        self.parts.stop_retrying(
-            &self.renewed(delivery),
-            DeadReason::Fatal,
-            FailureClass::Error,
-            message,
-        )
+        let delivery = self.renewed(delivery);
+        // Each probe of a circuit breaker would repeat the call of a step whose result cannot be recorded.
+        let class =
+            if delivery.has_steps() { FailureClass::StepFailed } else { FailureClass::Error };
+        self.parts.stop_retrying(&delivery, DeadReason::Fatal, class, message)
     }
 
     /// Result of a handler that passed on a step's final failure without compensating: a paused key or a dead letter,
