@@ -382,7 +382,7 @@ class Captured(TestCase):
             for _ in range(2):
                 self.assertRaises(ConnectionError, events.deliver, service)
             self.assertEqual(refunds, [])
-            self.assertTrue(client.cancel_event(service, published))
+            self.assertEqual(client.cancel_event(service, published).outcome, "cancelling")
             events.deliver(service)
         self.assertEqual((len(refunds), events.step_calls("ship")), (1, 2))
 

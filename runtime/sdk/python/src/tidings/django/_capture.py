@@ -170,6 +170,7 @@ class CapturedEvents:
         if is_single and not chosen:
             raise Refused(f"{request.topic} has no such event", 404)
         n_cancelled = n_refused = 0
+        is_cancelling = False
         for record in chosen:
             handler = service._plan.find(record.event.topic, record.event.type)
             is_spared = request.spared == TopicOffset(record.event.topic, record.offset)
@@ -177,15 +178,19 @@ class CapturedEvents:
                 continue
             if not handler.options.get("cancellable"):
                 n_refused += 1
-            elif (host := record.hosts.get(service.name)) and host.records:
+            elif service.name in record.cancelled_for:
+                n_cancelled += is_single
+            elif (host := record.hosts.get(service.name)) and host.records and not request.force:
                 # The next `deliver` lets the handler compensate.
                 n_cancelled += is_single or not host.is_cancelling
-                host.is_cancelling = True
-            elif is_single or service.name not in record.cancelled_for:
+                host.is_cancelling = is_cancelling = True
+            else:
                 record.cancelled_for.add(service.name)
                 n_cancelled += 1
         if is_single and n_refused:
             raise Refused(f"this handler of {service.name} is not cancellable", 403)
+        if is_cancelling:
+            return Cancelled("cancelling", n_cancelled, False, n_refused)
         return Cancelled("cancelled" if n_cancelled else "too_late", n_cancelled, False, n_refused)
 
     def _call(self, service: Service[Any], record: _Record) -> Outcome:
