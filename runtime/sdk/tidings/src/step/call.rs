@@ -137,11 +137,8 @@ impl CallSteps {
         self.earlier.get_or_try_init(open).await
     }
 
-    /// Checks that a new outermost step may start. Inner steps always may, so that their parents can finish.
+    /// Checks that neither a dropped step nor a drain keeps a new outermost step from starting.
     pub(super) fn admit(&self, earlier: &EarlierSteps) -> Handled {
-        if let Some(suspension) = self.active.suspension() {
-            return Err(suspension);
-        }
         let mut usage = self.usage.lock();
         // A later attempt might see that step succeed, and so contradict this one.
         if let Some(name) = &usage.dropped {

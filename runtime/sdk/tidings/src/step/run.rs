@@ -15,6 +15,7 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::STEP_RESULT_BYTES_MAX;
 use tidings_types::seam::SplitMix;
 use tidings_types::step::{Step, StepHistory, StepResult, step_key};
+use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::active_steps::ActiveStep;
@@ -122,13 +123,19 @@ impl<'a> PlannedStep<'a> {
         let Self { steps, name, .. } = self;
         let input_hash = self.input_hash()?;
         steps.use_name(name)?;
+        // Steps that start together all run, even if one fails while the others still wait for the journal.
+        let suspension = steps.active.suspension();
         let earlier = steps.open().await?;
         let previous = earlier.by_name.get(name);
         if let Some(record) = previous.filter(|record| record.result.is_finished()) {
             check_input(record, input_hash)?;
             return Ok(Finished { record: record.clone(), cause: None });
         }
+        // Inner steps always run, so that their parents can finish.
         if active.is_outermost() {
+            if let Some(reason) = suspension {
+                return Err(reason);
+            }
             steps.admit(earlier)?;
         }
         let record = Step {
@@ -179,6 +186,8 @@ impl<'a> PlannedStep<'a> {
         }
         let wait_ms = record.history.retry_at_ms.take().unwrap_or(0).saturating_sub(self.now_ms());
         if wait_ms > RETRY_TOLERANCE_MS {
+            // Siblings that are due start first.
+            yield_now().await;
             let error = previous.and_then(|it| it.result.error()).unwrap_or_default();
             let action = FailureAction::RetryStep(Duration::from_millis(wait_ms));
             return Err(Failure::from(error).with_action(action));
