@@ -286,13 +286,13 @@ test("outages use no attempts, name their causes, and end no process", async (t)
   await assertUnavailable(node, /cannot connect/).finally(server.start);
   await server.run("alter table tidings.inbox rename to missing");
   await assertUnavailable(node, /tidings bridge outbox-sql/);
-  await server.run("alter table tidings.missing rename to inbox");
   const disconnect = () =>
     server.run(`select pg_terminate_backend(pid, 10000) from pg_stat_activity
       where backend_type = 'client backend' and pid <> pg_backend_pid()`);
   // The sessions keep this setting, like connections that lead to a former primary.
   await server.run("alter role postgres set default_transaction_read_only = on");
   await disconnect();
+  await server.run("begin read write; alter table tidings.missing rename to inbox; commit");
   await assertUnavailable(node, /read-only/).finally(() =>
     server.run("begin read write; alter role postgres reset all; commit"),
   );

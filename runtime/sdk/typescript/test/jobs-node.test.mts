@@ -238,14 +238,18 @@ suite("long jobs", () => {
 
   test("the cancellation of a key reaches its waiting events, and their callers", async () => {
     const { Own, jobs, started } = await startJobs("exports");
+    const nRenders = node.stepCalls("render");
     const asked = assert.rejects(node.ask(jobs, Own, { key: "a", by: 1 }), {
       outcome: "cancelled",
     });
-    await until(() => started.length === 1);
+    await until(() => node.stepCalls("render") > nRenders);
     await node.publish(Own, { key: "a", by: 2 });
     assert.equal((await node.cancelKey(jobs, "a")).count, 2);
     await asked;
-    assert.deepEqual([await node.state(jobs, "a"), started.length], [undefined, 1]);
+    assert.equal(await node.state(jobs, "a"), undefined);
+    // The running job returns once to compensate, and the waiting job never starts.
+    const offsets = started.map(({ offset }) => offset);
+    assert.deepEqual([offsets, node.stepCalls("render")], [[0, 0], nRenders + 1]);
   });
 
   test("a key can be given as a number", async () => {
