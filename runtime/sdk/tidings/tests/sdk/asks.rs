@@ -109,7 +109,9 @@ impl Service for Orders {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.millis()..=1.millis()).attempts(2);
-        plan.on(Self::place.retry(retry)).on(Self::answered).on_dead_letter(Self::given_up)
+        plan.on(Self::place.retry(retry))
+            .on(Self::answered.on_max_attempts(DeadLetter))
+            .on_dead_letter(Self::given_up)
     }
 }
 
