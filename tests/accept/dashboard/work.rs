@@ -99,6 +99,7 @@ fn a_cancelled_job_frees_its_key(browser: &mut Browser) {
     browser.wait_for_text("tidings event cancel exports@0 --service exporter");
     browser.click("dialog button", "Cancel the event");
     browser.wait_for_text("Cancelled at");
+    wait_for_one(browser, ".timeline details", &["zip", "cancelled", "may have taken effect"]);
 
     go_to(browser, "services/exporter");
     wait_for_one(browser, ".work tr", &["cancelled", "exports@0"]);

@@ -14,7 +14,7 @@ const PAUSE_SHARE = 0.04;
 /** The text colour for each state of a step. */
 const TONES = { retrying: 'warn', interrupted: 'warn', failed: 'bad' };
 
-/** @typedef {Partial<Omit<Api.Step, 'state'>> & { state: Api.Step['state'] | 'interrupted' }} Step */
+/** @typedef {Partial<Omit<Api.Step, 'state'>> & { state?: Api.Step['state'] | 'interrupted' }} Step */
 
 let showsAllSteps = false;
 addEventListener('hashchange', () => {
@@ -179,6 +179,8 @@ function stepRow({ step, from }, span) {
 /** @param {Step} step */
 function describe(step) {
   if (step.state === 'running') return 'Its result is not recorded yet.';
+  if (step.state === 'cancelled')
+    return `Cancelled at ${clock(step.started_ms, true)}. An interrupted call may have taken effect.`;
   const started = step.calls > 1 ? 'The last recorded call started' : 'Started';
   const sentences = [
     `${started} at ${clock(step.started_ms, true)}, in attempt ${number(step.attempt)}.`,
