@@ -71,7 +71,7 @@ fn place_of(code: &str) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn a_trace_has_the_causes_and_the_line_of_the_last_attempt() {
-    for (fault, attempt, code) in [("error", 2, "sent?"), ("fatal", 1, "sent.fatal()?")] {
+    for (fault, attempt, code) in [("error", 2, "send()?"), ("fatal", 1, "send().fatal()?")] {
         let trace = trace(&failed::<false>(fault).await).await;
         let causes =
             format!("attempt {attempt} has sent nothing\ncaused by: invalid digit found in string");
@@ -111,5 +111,5 @@ async fn a_trace_is_kept_after_a_reaction_a_crash_and_a_redrive() {
     let group = GroupName::new("mailer").unwrap();
     assert_eq!(node.admin().dead_letters().redrive(&group, DeadLetterSelection::All).await, Ok(1));
     node.wait_until_settled("mailer").await;
-    assert!(trace(&node).await.contains(&place_of("sent?")));
+    assert!(trace(&node).await.contains(&place_of("send()?")));
 }
