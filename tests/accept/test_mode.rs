@@ -116,7 +116,8 @@ fn the_node_ignores_settings_and_ends_with_its_input_without_a_trace() {
     assert_eq!(node.publish("a")["offset"], 0);
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "the data and the clock");
     drop(node.child.stdin.take());
-    assert!(eventually(secs(60), || node.child.try_wait().unwrap().ok_or("it runs")).success());
+    let status = eventually(secs(60), || node.child.try_wait().unwrap().ok_or("it runs"));
+    assert!(status.success(), "{status}");
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
 }
 

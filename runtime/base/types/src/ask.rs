@@ -10,7 +10,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::answer::Answer;
-use crate::layout::records::Event;
 use crate::offset::TopicOffset;
 
 /// Begins the type of each event with answers.
@@ -44,14 +43,6 @@ pub struct EndedAsk {
     /// The [origin](crate::layout::ask::NewAsk::origin) of the ask, if a cancellation could reach it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<TopicOffset>,
-}
-
-/// The origin of the asks that the handler of this event makes. So a cancellation finds any round of asks.
-pub fn origin_of(event: &Event, position: TopicOffset) -> Option<TopicOffset> {
-    if !is_answers_type(event.kind()) {
-        return Some(position);
-    }
-    serde_json::from_slice::<EndedAsk>(event.payload()).ok()?.origin
 }
 
 /// The answers for which one event stands.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::failure::{Failure, FailureAction};
 
@@ -41,7 +41,7 @@ pub(crate) struct ActiveSteps {
 struct State {
     steps: Vec<Activity>,
     next_id: u64,
-    probed_at: Option<Instant>,
+    n_probes: u64,
     /// Why the attempt is suspended. It overrides whatever the handler returns.
     suspension: Option<Failure>,
 }
@@ -131,11 +131,12 @@ impl State {
     }
 
     /// Wakes all steps. One that was not polled since the previous probe would never finish.
-    fn probe(&mut self, now: Instant) {
-        if self.probed_at.is_some_and(|probed_at| now < probed_at + PROBE_INTERVAL) {
+    fn probe(&mut self, n_probes_before_wait: u64) {
+        // Another waiting step may have probed just now.
+        if self.n_probes > n_probes_before_wait {
             return;
         }
-        self.probed_at = Some(now);
+        self.n_probes += 1;
         for step in &mut self.steps {
             match step.waker.take() {
                 Some(waker) => waker.wake(),
@@ -201,8 +202,9 @@ impl ActiveStep<'_> {
             if state.lock().is_quiet_for(self.depth) {
                 return;
             }
+            let n_probes = state.lock().n_probes;
             if timeout(PROBE_INTERVAL, change).await.is_err() {
-                state.lock().probe(Instant::now());
+                state.lock().probe(n_probes);
             }
         }
     }

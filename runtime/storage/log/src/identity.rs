@@ -232,7 +232,7 @@ mod tests {
         golden.extend([7; 16]);
         [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));
-        assert_eq!(bytes[..4], *b"TDG2");
+        assert_eq!(bytes[..4], *b"TDG3");
         assert_eq!(bytes[8..], golden);
 
         let with_format = |format: u8, len: usize| {

@@ -20,7 +20,7 @@ use bytes::{BufMut, Bytes};
 
 use super::byte_reader::{ByteReader, Malformed};
 use super::records::{Event, RECORDS_HEADER_BYTES, Records, RecordsBuilder};
-use crate::ask::is_answers_type;
+use crate::ask::{EndedAsk, is_answers_type};
 use crate::event::NewEvent;
 use crate::id::{ProducerId, Sequence, TopicId};
 use crate::limits::ASK_CONTEXT_BYTES_MAX;
@@ -221,4 +221,12 @@ fn read_name(reader: &mut ByteReader) -> Result<String, Malformed> {
     let n_bytes = reader.u8()?;
     let name = String::from_utf8(reader.bytes(n_bytes.into())?.into());
     name.map_err(|_| reader.malformed("a name is not UTF-8"))
+}
+
+/// The origin of the asks that the handler of this event makes. So a cancellation finds any round of asks.
+pub fn origin_of(event: &Event, position: TopicOffset) -> Option<TopicOffset> {
+    if !is_answers_type(event.kind()) {
+        return Some(position);
+    }
+    serde_json::from_slice::<EndedAsk>(event.payload()).ok()?.origin
 }

@@ -1,5 +1,6 @@
-//! A property of sagas: under random step failures, crashes, deploys and cancellations, each one ends fully done, fully
-//! compensated, or paused with a problem in the status.
+//! A property test of sagas under random step failures, crashes, deploys and cancellations.
+//!
+//! Each saga must end fully done, fully compensated, or paused with a problem in the status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
