@@ -85,8 +85,17 @@ impl Socket {
         self.0.get_mut().write_all(bytes).unwrap();
     }
 
-    /// The first byte and the payload of the next frame.
+    /// The first byte and the payload of the next frame. It skips the pings that a slow test gets.
     pub(crate) fn read_frame(&mut self) -> (u8, Vec<u8>) {
+        loop {
+            let (kind, payload) = self.read_any_frame();
+            if kind != PING {
+                return (kind, payload);
+            }
+        }
+    }
+
+    fn read_any_frame(&mut self) -> (u8, Vec<u8>) {
         let [first_byte, length] = self.read_array();
         let n_bytes = match length {
             126 => u16::from_be_bytes(self.read_array()).into(),
