@@ -145,11 +145,12 @@ impl State {
         }
     }
 
-    /// Whether a waiting step at this depth may continue. Deeper ones go first, since their parents are not finished.
-    fn is_quiet_for(&self, depth: usize) -> bool {
+    /// Whether a waiting step may continue. Deeper ones go first, since their parents are not finished. Others go in
+    /// the order in which they started, so that a replay sees the same failure first.
+    fn is_quiet_for(&self, waiter: &ActiveStep<'_>) -> bool {
         for step in self.steps.iter().filter(|step| !step.is_parked) {
             let is_in_the_way = if step.is_waiting {
-                step.depth > depth
+                step.depth > waiter.depth || (step.depth == waiter.depth && step.id < waiter.id)
             } else {
                 !self.steps.iter().any(|child| child.parent == Some(step.id))
             };
@@ -199,7 +200,7 @@ impl ActiveStep<'_> {
             // Siblings that the handler has not polled yet start now.
             yield_now().await;
             let change = changed.notified();
-            if state.lock().is_quiet_for(self.depth) {
+            if state.lock().is_quiet_for(self) {
                 return;
             }
             let n_probes = state.lock().n_probes;

@@ -206,3 +206,23 @@ async fn the_handlers_own_timeout_cannot_start_a_compensation() {
     .await;
     settled.assert_done(&["ship", "ship"]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_sees_the_same_one_of_two_failures() {
+    async fn fail_after(seconds: u64) -> Handled {
+        sleep(seconds.secs()).await;
+        Err(Failure::fatal("sold out"))
+    }
+
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            let flight = cx.step("flight", |_| fail_after(1));
+            let hotel = cx.step("hotel", |_| fail_after(2));
+            let failure = tokio::try_join!(flight, hotel).unwrap_err();
+            world.note(failure.step_failed().unwrap().name.as_str());
+            world.fail_once()
+        })
+    })
+    .await;
+    settled.assert_done(&["flight", "flight"]).await;
+}
