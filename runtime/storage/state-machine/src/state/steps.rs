@@ -69,8 +69,10 @@ pub(crate) fn end_steps(
         if found.dead_letters.is_redriven(event.topic, event.offset) {
             continue;
         }
+        // A success outruns the cancellation, unless the handler saw it. A replay would then do the cancelled work.
         if !is_dead
             && found.steps.is_cancelling(event)
+            && found.steps.of(event).iter().all(|step| step.result != StepResult::Cancelled)
             && let Some(subscription) = found.subscriptions.get_mut(&event.topic)
         {
             subscription.marks.clear_cancelled(event.offset);

@@ -270,6 +270,15 @@ fn a_replay_restarts_a_cancelling_event_only_if_it_has_succeeded() {
     assert!(matches!(event_state(&state, 0), EventState::Waiting { .. }));
 }
 
+#[test]
+fn a_replay_skips_an_event_whose_handler_caught_its_cancellation() {
+    let mut state = with_cancelling_event();
+    record(&mut state, "pay", StepResult::Cancelled);
+    ack(&mut state, 0, 1);
+    replay(&mut state);
+    assert_eq!(event_state(&state, 0), EventState::Settled);
+}
+
 /// No later event of the key may start beside a handler that has yet to be interrupted.
 #[test]
 fn a_cancelled_event_is_handed_over_and_a_handled_event_is_not() {

@@ -278,6 +278,7 @@ impl ReplayMarks {
     pub(crate) fn clear_cancelled(&mut self, offset: Offset) {
         if self.is_cancelled(offset) {
             self.cancelled.remove(offset..offset.next());
+            self.cancelled_timers.retain(|_, cancelled| *cancelled != offset);
         }
     }
 
@@ -481,6 +482,7 @@ impl ReplayMarks {
                 None => {
                     let end = self.sets().map(Cursor::end).max().unwrap_or(self.known_from);
                     self.forget_below(end);
+                    self.cancelled_timers.clear();
                     assert!(self.types.is_empty(), "no type differs once all is forgotten");
                 }
             }
