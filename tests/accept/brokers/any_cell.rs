@@ -129,11 +129,11 @@ pub(super) fn assert_any_cell_answers(kind: Kind) {
     one.release(of_two);
     two.assert_lines(of_one, &["answer Ok(7)"]);
 
-    // Without the cancellation, the failing event would hold up the next one.
+    // The failing event would hold up the next one. It fails after its last step, so only force ends it.
     two.folder.write("blocked", "");
     one.send_errand(of_two, "try");
     two.wait_for_text("service show errands", "blocked in attempt");
-    let cancelled = one.run(&format!("event cancel --service errands --key {of_two}"));
+    let cancelled = one.run(&format!("event cancel --service errands --key {of_two} --force"));
     assert_eq!(cancelled["cancelled"], 1, "{cancelled}");
     one.send_errand(of_two, json!({ "note": "last" }));
     one.assert_lines(of_two, &["first", "last"]);

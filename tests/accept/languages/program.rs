@@ -1165,7 +1165,7 @@ impl Payouts {
             let paid = tokio::sync::Mutex::new(cx.map(PAID));
             let mistake = cx.step(action, |_| async {
                 if action == "write_map" {
-                    paid.lock().await.insert(&1, &950);
+                    paid.lock().await.insert(1, &950);
                     return Handled::Ok(None);
                 }
                 Ok(Some(Line { text: String::new(), fragile: Some(500) }))
