@@ -46,7 +46,7 @@ pub(super) fn a_failed_compensation_is_a_dead_letter_whose_redrive_finishes_it(i
     let dead_letter = eventually(PATIENCE, || it.dead_letter("owed").ok_or("no dead letter"));
     assert_eq!(it.get("/v1/events/owed?topic=exports")["services"][0]["is_cancelling"], true);
     drop(jam);
-    it.cluster.run(&format!("dead redrive exports exports@{}", dead_letter["offset"]));
+    it.cluster.run(&format!("dead redrive exports exports@{}", dead_letter["event"]["offset"]));
     assert_eq!(calls_until_cancelled(it, "owed"), [1, 1, 1]);
 }
 
