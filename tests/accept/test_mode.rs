@@ -136,7 +136,10 @@ fn a_daily_timer_fires_thirty_times_in_thirty_days() {
     let times = node.serve(&stateful(), set_timer, || {
         node.publish("a");
         let began = Instant::now();
-        node.advance(30 * DAY_MS);
+        // On a busy machine, a single request for the whole month would time out.
+        for _ in 0..15 {
+            node.advance(2 * DAY_MS);
+        }
         println!("30 days took {:?}", began.elapsed());
     });
     assert_eq!(hours_between(&times), [24; 30]);
