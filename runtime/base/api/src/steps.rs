@@ -8,7 +8,7 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 use tidings_types::step::{Step, StepResult};
 
-use crate::fields::present;
+use crate::fields::{null_as_default, present};
 use crate::open_enum::open_enum;
 
 open_enum! {
@@ -177,10 +177,10 @@ pub struct NewStep {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub calls: Option<u32>,
     /// The failed calls that count against the step's retry policy.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub failures: u32,
     /// Whether a call timed out or was interrupted, so that it may have taken effect.
-    #[serde(default, skip_serializing_if = "Not::not")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
     pub outcome_unknown: bool,
     /// When a call first failed, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -189,7 +189,7 @@ pub struct NewStep {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at_ms: Option<u64>,
     /// Set this for a `running` step if the handler has seen a failure. It marks all recorded failures as `handled`.
-    #[serde(default, skip_serializing_if = "Not::not")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
     pub after_failure: bool,
 }
 
