@@ -1,14 +1,12 @@
 //! Steps: the results that handlers record, and the requests with which consumers open and record them.
 
-use std::ops::Not;
-
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 use tidings_types::step::{Step, StepResult};
 
-use crate::fields::{null_as_default, present};
+use crate::fields::{is_false, null_as_default, present};
 use crate::open_enum::open_enum;
 
 open_enum! {
@@ -54,7 +52,7 @@ pub struct StepInfo {
     #[serde(default)]
     pub failures: u32,
     /// Whether a call timed out or was interrupted, so that it may have taken effect.
-    #[serde(default, skip_serializing_if = "Not::not")]
+    #[serde(default, skip_serializing_if = "is_false")]
     pub outcome_unknown: bool,
     /// When a call first failed, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -63,7 +61,7 @@ pub struct StepInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at_ms: Option<u64>,
     /// Whether another step started after the handler saw this failure. A redrive then keeps the failure.
-    #[serde(default, skip_serializing_if = "Not::not")]
+    #[serde(default, skip_serializing_if = "is_false")]
     pub handled: bool,
 }
 
@@ -134,7 +132,7 @@ pub struct OpenStepsInfo {
     pub now_ms: u64,
     /// Whether the event is being cancelled. The next unfinished step is then recorded as `cancelled`, unless the
     /// handler has seen a failure.
-    #[serde(default, skip_serializing_if = "Not::not")]
+    #[serde(default, skip_serializing_if = "is_false")]
     pub cancelling: bool,
 }
 
@@ -180,7 +178,7 @@ pub struct NewStep {
     #[serde(default, deserialize_with = "null_as_default")]
     pub failures: u32,
     /// Whether a call timed out or was interrupted, so that it may have taken effect.
-    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
     pub outcome_unknown: bool,
     /// When a call first failed, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -189,7 +187,7 @@ pub struct NewStep {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at_ms: Option<u64>,
     /// Set this for a `running` step if the handler has seen a failure. It marks all recorded failures as `handled`.
-    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Not::not")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
     pub after_failure: bool,
 }
 

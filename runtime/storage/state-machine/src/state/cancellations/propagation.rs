@@ -1,6 +1,6 @@
 //! Propagates a cancellation from a handled event to the open requests of its asks, and on to their asks.
 //!
-//! A handled event counts as cancelled only if some request below it is. Otherwise all its work goes on, and its caller
+//! A handled event counts as cancelled only if some request below it is. Otherwise all its work continues, and its caller
 //! must get the real result. The asks still end with their answers, so their handlers can compensate.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ struct AskingEvent {
     parent: Option<usize>,
 }
 
-/// Cancels the requests below a handled event, and returns the number of open requests that go on.
+/// Cancels the requests below a handled event, and returns the number of open requests that keep running.
 pub(super) fn cancel_asks(
     state: &mut StateMachine,
     group: GroupId,

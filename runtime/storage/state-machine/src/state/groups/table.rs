@@ -675,7 +675,7 @@ impl Group {
         self.filters.iter().any(|filter| is_answers_type(filter.kind()))
     }
 
-    /// Settles the cancelled events again after a seek to `to`. Those that still have steps go on with their compensation.
+    /// Settles the cancelled events again after a seek to `to`. Those that still have steps continue their compensation.
     fn keep_cancelled(&mut self, topic: TopicId, to: Offset, quota: &mut Quota) {
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
         let mut cancelled = subscription.marks.cancelled_from(to);
