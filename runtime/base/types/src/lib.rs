@@ -28,6 +28,8 @@ pub mod retention;
 
 pub mod disk_quota;
 
+pub mod fair_quota;
+
 pub mod retry;
 
 pub mod stack_trace;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tidings_types::fair_quota::FairQuota;
 use tidings_types::id::{GroupId, NodeId, Token};
 use tidings_types::limits::PROPOSED_STEP_BYTES_MAX;
 use tidings_types::offset::TopicOffset;
@@ -25,13 +26,12 @@ pub(super) struct StepCalls {
 }
 
 impl StepCalls {
-    /// Reserves capacity for a record, within half of the capacity that other groups leave. The first record of a group always
-    /// has capacity.
+    /// Reserves capacity for a record within the group's fair quota. A group's first record always fits.
     pub(super) fn reserve(&mut self, group: GroupId, n_bytes: usize) -> bool {
         let all_bytes: usize = self.proposed_bytes.values().sum();
         let own_bytes = self.proposed_bytes.entry(group).or_default();
-        let quota_bytes = PROPOSED_STEP_BYTES_MAX.saturating_sub(all_bytes - *own_bytes) / 2;
-        let has_capacity = *own_bytes == 0 || *own_bytes + n_bytes <= quota_bytes;
+        let quota = FairQuota::new(PROPOSED_STEP_BYTES_MAX, all_bytes, *own_bytes);
+        let has_capacity = *own_bytes == 0 || quota.admits(n_bytes);
         if has_capacity {
             *own_bytes += n_bytes;
         }

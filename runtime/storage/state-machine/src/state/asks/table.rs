@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::fair_quota::FairQuota;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::ALL_ASKS_BYTES_MAX;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
@@ -127,8 +128,8 @@ impl AskTable {
     /// The bytes from which a group may make no further ask. A handler that works for another ask has more capacity,
     /// because its answer frees the capacity of that ask. Groups that ask each other would otherwise wait for each other.
     pub(crate) fn quota_bytes(&self, group: GroupId, is_asked: bool) -> usize {
-        let n_left = BYTES_MAX.saturating_sub(self.n_bytes.sum() - self.n_bytes.of(&group));
-        if is_asked { n_left / 4 * 3 } else { n_left / 2 }
+        let quota = FairQuota::new(BYTES_MAX, self.n_bytes.sum(), self.n_bytes.of(&group));
+        if is_asked { quota.burst_bytes() } else { quota.quota_bytes() }
     }
 
     /// Whether a group may make a further ask. The last ask may exceed the quota, so that a large ask does not wait

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
 use tidings_types::erasure::ErasureScope;
+use tidings_types::fair_quota::FairQuota;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::RequestName;
 use tidings_types::limits::{ALL_REQUESTS_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX};
@@ -217,17 +218,16 @@ impl RequestTable {
         let n_new = request_bytes(caller, None);
         let caller = caller.map(Arc::from);
         let of_group = self.open_bytes_by_group.of(&(caller.clone(), group));
-        let has_capacity =
-            of_group + *n_added_bytes + n_new <= self.open_bytes_max(&caller, of_group);
+        let has_capacity = self.quota(&caller, of_group).admits(*n_added_bytes + n_new);
         *n_added_bytes += if has_capacity { n_new } else { 0 };
         has_capacity
     }
 
-    /// The capacity of a caller for open requests to a group, to which it has `of_group` bytes of them.
-    fn open_bytes_max(&self, caller: &Caller, of_group: usize) -> usize {
+    /// A caller's quota for open requests to one group, which already take `of_group` bytes.
+    fn quota(&self, caller: &Caller, of_group: usize) -> FairQuota {
         let of_caller = self.open_bytes.of(caller);
-        let caller_max = OPEN_BYTES_MAX.saturating_sub(self.open_bytes.sum() - of_caller) / 2;
-        caller_max.saturating_sub(of_caller - of_group) / 2
+        let caller_quota = FairQuota::new(OPEN_BYTES_MAX, self.open_bytes.sum(), of_caller);
+        FairQuota::new(caller_quota.quota_bytes(), of_caller, of_group)
     }
 
     /// The open requests of each caller to each group. `name_of` gives the name of a group.
@@ -238,7 +238,7 @@ impl RequestTable {
                 group: name_of(*group)?,
                 caller: caller.as_deref().map(str::to_owned),
                 n_open: (n_bytes / each_bytes) as u64,
-                n_open_max: (self.open_bytes_max(caller, n_bytes) / each_bytes) as u64,
+                n_open_max: (self.quota(caller, n_bytes).quota_bytes() / each_bytes) as u64,
             })
         });
         loads.collect()
