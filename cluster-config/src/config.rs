@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::cell::{Cell, Partitioner};
 use tidings_types::id::NodeId;
 use tidings_types::limits::{
-    DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
+    DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, STEP_HISTORY, WIPE_WITHIN,
 };
 use tidings_types::name::CredentialName;
 use tidings_types::version::ClusterVersion;
@@ -249,6 +249,9 @@ pub struct RetentionConfig {
     /// The time in which the bytes of an erasure leave the files of a node. A wipe begins after half of it.
     #[serde(with = "value")]
     pub wipe_within: Duration,
+    /// How long the steps of finished jobs stay readable, if the disk has space for them.
+    #[serde(with = "value")]
+    pub step_history: Duration,
 }
 
 /// Logging of the process.
@@ -787,6 +790,7 @@ impl Default for RetentionConfig {
             idle_service: week,
             archive_after: Duration::from_secs(3_600),
             wipe_within: WIPE_WITHIN,
+            step_history: STEP_HISTORY,
         }
     }
 }

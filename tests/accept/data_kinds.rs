@@ -148,7 +148,7 @@ fn case(kind: DataKind) -> Case {
             plant: Shop::record_step,
             read: |sample| format!("event show {}", sample.id()),
             content: Content::Address,
-            limit: Limit::Memory,
+            limit: Limit::Quota("state of customers"),
         },
     }
 }

@@ -64,6 +64,8 @@ impl Customers {
             "fail" => Err(format!("cannot reach {address}"))?,
             "step" => {
                 let reversed: String = address.chars().rev().collect();
+                // The padding makes the result a row of the store.
+                let reversed = format!("{reversed:99}");
                 let _: String =
                     cx.step("look up", |_| async { Ok::<_, Failure>(reversed.clone()) }).await?;
                 Err("the courier is away".to_owned())?;

@@ -236,7 +236,7 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         added_at: LogIndex::ZERO,
         records: batch(1, 0, 1),
         original: None,
-        steps: Vec::new(),
+        journal: None,
         steps_discarded_ms: 0,
         is_cancelling: false,
         trace: None,

@@ -33,13 +33,17 @@ pub struct StepInfo {
     /// The first 16 hex digits of SHA-256 of the step's input as canonical JSON, if it has an input.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input_hash: Option<String>,
-    /// The value of a step that has succeeded: any JSON of at most 256 KiB, including `null`.
+    /// The value of a step that has succeeded: any JSON of at most 1 MiB, including `null`.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,
     /// The text of its final or latest failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// Present if `result` is omitted or `error` is truncated: their full size in bytes. A job shows its latest 8 MiB
+    /// of results, or 64 KiB in a list of dead letters. Handlers always get whole results.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted_bytes: Option<u64>,
     /// When its latest call started, in milliseconds since 1970.
     pub started_ms: u64,
     pub duration_ms: u64,
@@ -83,6 +87,7 @@ impl StepInfo {
             input_hash: None,
             result: None,
             error: None,
+            omitted_bytes: None,
             started_ms: step.started_ms,
             duration_ms: step.duration_ms,
             attempt: step.attempt,
@@ -118,6 +123,9 @@ pub struct OpenStepsRequest {
     pub topic: TopicName,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub offset: Offset,
+    /// The `next_step` of the previous page. The default is the first page.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub from_step: u16,
 }
 
 /// The recorded steps of a leased event.
@@ -126,8 +134,11 @@ pub struct OpenStepsRequest {
 pub struct OpenStepsInfo {
     /// The idempotency key of a step is the first 32 hex digits of SHA-256 of this text, a line feed and its name.
     pub key_prefix: String,
-    /// The steps, oldest first.
+    /// One page of the steps, oldest first: about 1 MiB, and at least one step if any remain.
     pub steps: Vec<StepInfo>,
+    /// Present if there are more steps. Repeat the request with this value as `from_step` before running any step.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_step: Option<u16>,
     /// The cluster's time in milliseconds since 1970, for `retry_at_ms` and `failing_since_ms`.
     pub now_ms: u64,
     /// Whether the event is being cancelled. The next unfinished step is then recorded as `cancelled`, unless the
@@ -158,7 +169,7 @@ pub struct NewStep {
     /// The first 16 hex digits of SHA-256 of the step's input as canonical JSON, if it has an input.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input_hash: Option<String>,
-    /// The value of a step that has succeeded: any JSON of at most 256 KiB. The default is `null`.
+    /// The value of a step that has succeeded: any JSON of at most 1 MiB. The default is `null`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,

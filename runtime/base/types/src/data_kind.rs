@@ -61,7 +61,7 @@ data_kinds! {
     Timers = "timers",
     /// The last errors of services, instances, bridges and webhooks. They are only in memory.
     ErrorTexts = "error_texts",
-    /// The results that handlers have recorded for unsettled events. A dead letter takes the steps of its event along.
+    /// The step results of unsettled events, dead letters and recently finished jobs.
     Steps = "steps",
 }
 
@@ -89,6 +89,7 @@ impl DataKind {
             Table::Entries(_) => Self::Entries,
             Table::Asks(_) => Self::Asks,
             Table::Timers(_) => Self::Timers,
+            Table::Steps(_) => Self::Steps,
             Table::DeadLetters(_) => Self::DeadLetters,
             Table::Scheduled(_) | Table::ScheduledIds(_) => Self::ScheduledEvents,
         }

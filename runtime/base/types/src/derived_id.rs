@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use uuid::{Builder, Uuid};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -16,7 +17,7 @@ use crate::event::{ID_BYTES, id_time_ms};
 use crate::layout::headers::{CAUSE, HEX, KAFKA_KEY, KEY_ENCODING, SOURCE};
 use crate::layout::records::Event;
 use crate::layout::row::RowTimer;
-use crate::step::EventIdentity;
+use crate::step::{EventIdentity, EventTag};
 use crate::timer::TIMER_TYPE;
 
 /// The ids of the events that one handler call emits.
@@ -66,6 +67,18 @@ impl DerivedIds {
 /// for which a publisher has used the same id.
 pub fn event_identity(event: &Event) -> EventIdentity {
     EventIdentity(DerivedIds::new("", "", event).seed.to_le_bytes())
+}
+
+/// The tag under which an event's steps are stored.
+pub fn event_tag(event: &Event) -> EventTag {
+    let has_key = !event.key().is_empty();
+    let id = event.id().as_bytes();
+    EventTag {
+        time_ms: event.time_ms,
+        id_hash: hash(0, &[id]) as u32,
+        has_key,
+        partition_key: Bytes::copy_from_slice(if has_key { event.key() } else { id }),
+    }
 }
 
 /// The [`RowTimer::token`] of the timers that `group` sets while it handles the event `cause` of `topic`.

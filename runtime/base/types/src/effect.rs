@@ -125,9 +125,6 @@ pub enum Effect {
     AskDeferred { group: GroupId, key_hash: u64 },
     /// A new step has renewed the attempts of an event that had failed or crashed before. No crash counts any more.
     AttemptsRenewed { group: GroupId, event: TopicOffset, failures: FailureRecord },
-    /// An event with these steps is settled, also as a dead letter. It follows [`Effect::Settled`]. An erasure ends
-    /// steps without this effect.
-    StepsEnded { group: GroupId, event: TopicOffset, steps: Arc<[Step]> },
     /// Events were cancelled, and these timers must leave their rows. [`Effect::Settled`] follows for the same events.
     Cancelled { group: GroupId, events: Vec<TopicOffset>, timers: Vec<CancelledTimer> },
     /// These events are cancelling, and their running attempts do not know it. They stay unsettled.

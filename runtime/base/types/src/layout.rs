@@ -45,6 +45,7 @@ pub mod row;
 
 pub mod entry_change;
 
+pub mod journal;
 pub mod key_transactions;
 
 pub mod scheduled;

@@ -471,32 +471,42 @@ const _: () = assert!(
 /// Longest name of a step.
 pub const STEP_NAME_BYTES_MAX: usize = 128;
 /// Largest result of a step as JSON, and longest text of a failed step.
-pub const STEP_RESULT_BYTES_MAX: usize = 256 * KIB;
+pub const STEP_RESULT_BYTES_MAX: usize = MIB;
+/// A result or error text up to this size stays in memory, because a row would cost more.
+pub const STEP_INLINE_BYTES_MAX: usize = 64;
 /// Steps of one event.
 pub const EVENT_STEPS_MAX: usize = 1_000;
-/// The names and results of the steps of one event.
-pub const EVENT_STEPS_BYTES_MAX: usize = MIB;
+/// The size of one page of an event's steps, unless its first step is larger.
+pub const STEP_PAGE_BYTES: usize = MIB;
+/// The memory that an event's journal takes besides its key and its steps.
+pub const JOURNAL_OVERHEAD_BYTES: usize = 128;
 /// The memory that a step takes besides its name and its result.
 pub const STEP_OVERHEAD_BYTES: usize = 128;
-/// An event together with the memory of its steps. It limits only the steps of events above 300 KiB.
+/// The memory of the largest step, whose result is a row.
+pub const STEP_OUTLINE_BYTES_MAX: usize =
+    STEP_OVERHEAD_BYTES + STEP_NAME_BYTES_MAX + STEP_INLINE_BYTES_MAX;
+/// How long the steps of settled events stay readable by default.
+pub const STEP_HISTORY: Duration = Duration::from_secs(24 * 3_600);
+/// An event together with the memory of its steps. Only an edited dead letter, which has two payloads, can exceed it.
 pub const EVENT_WITH_STEPS_BYTES_MAX: usize = DEAD_LETTER_BYTES_MAX - 32 * KIB;
-/// The memory of the steps of all groups. They are part of the checkpoint.
+/// The memory of the steps of all groups, without their result rows. They are part of the checkpoint.
 pub const ALL_STEPS_BYTES_MAX: usize = 128 * MIB;
 /// Bytes of steps that are on their way between one process and the leader. Further handlers wait.
 pub const PROCESS_STEP_BYTES_MAX: usize = 8 * MIB;
-/// Bytes of steps that a leader has proposed and not applied. Each group has a quota of them.
+/// Bytes of steps that a leader is reading, or has proposed and not applied. Each group has a quota of them.
 pub const PROPOSED_STEP_BYTES_MAX: usize = 4 * MIB;
 
 const _: () = assert!(
-    EVENT_STEPS_BYTES_MAX + EVENT_STEPS_MAX * STEP_OVERHEAD_BYTES <= ENTRY_BYTES_MAX,
-    "the steps of an event must fit into one reply"
+    STEP_RESULT_BYTES_MAX + 4 * KIB <= ENTRY_BYTES_MAX && STEP_PAGE_BYTES <= ENTRY_BYTES_MAX,
+    "a step must fit into a log entry, and a page of steps into a reply"
 );
 const _: () = assert!(
-    SECTION_BYTES_MAX + STEP_RESULT_BYTES_MAX + 2 * KIB <= EVENT_WITH_STEPS_BYTES_MAX,
-    "the largest event must have capacity for the largest step"
+    SECTION_BYTES_MAX + EVENT_STEPS_MAX * STEP_OUTLINE_BYTES_MAX + 4 * KIB
+        <= EVENT_WITH_STEPS_BYTES_MAX,
+    "the largest event must have capacity for all its steps"
 );
 const _: () = assert!(
-    EVENT_STEPS_BYTES_MAX <= PROCESS_STEP_BYTES_MAX
+    ENTRY_BYTES_MAX <= PROCESS_STEP_BYTES_MAX
         && 2 * PROCESS_STEP_BYTES_MAX as u64 <= LINK_UNCONFIRMED_BYTES_MAX,
     "the steps of many handlers must not end a link"
 );

@@ -13,10 +13,8 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::id::GroupId;
-use crate::limits::STEP_OVERHEAD_BYTES;
-pub use crate::limits::{
-    EVENT_STEPS_BYTES_MAX, EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX,
-};
+pub use crate::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX};
+use crate::limits::{STEP_INLINE_BYTES_MAX, STEP_OVERHEAD_BYTES};
 use crate::offset::TopicOffset;
 use crate::retry::RetryClass;
 
@@ -77,8 +75,10 @@ pub enum StepResult {
 pub struct OpenSteps {
     /// The first argument of [`step_key`].
     pub key_prefix: String,
-    /// The recorded steps, oldest first.
+    /// One page of the recorded steps, oldest first.
     pub steps: Vec<Step>,
+    /// The number of the first step on the next page; `None` on the last page.
+    pub next_step: Option<u16>,
     /// Whether the event is being cancelled, so that its next step must fail.
     pub is_cancelling: bool,
 }
@@ -97,13 +97,13 @@ pub struct StepRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StepAction {
     /// Asks for the [`OpenSteps`], once the earlier events of the key are committed. It needs no entry in the log.
-    Open { identity: EventIdentity },
-    /// Records a step, unless its name has a record that it does not [replace](Step::replaces).
-    Record {
-        step: Step,
-        /// The size of the event, which shares a dead letter with its steps.
-        event_bytes: u32,
+    Open {
+        identity: EventIdentity,
+        /// The number of the page's first step, from 0.
+        from_step: u16,
     },
+    /// Records a step, unless its name has a record that it does not [replace](Step::replaces).
+    Record { step: Step, tag: EventTag },
 }
 
 /// A step of an attempt that the leader has checked, as the log stores it.
@@ -113,9 +113,26 @@ pub struct StepRecord {
     pub event: TopicOffset,
     /// The hash of the event's key, by which an erasure finds the step.
     pub key_hash: u64,
-    /// As in [`StepAction::Record`].
-    pub event_bytes: u32,
+    pub tag: EventTag,
     pub step: Step,
+}
+
+/// Locates an event's journal in the store. Neither a move to another cell nor an edited payload changes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventTag {
+    /// The publisher's wall time, in milliseconds since 1970.
+    pub time_ms: u64,
+    pub id_hash: u32,
+    pub has_key: bool,
+    /// The event's key, or its ID if it has no key.
+    pub partition_key: Bytes,
+}
+
+impl EventTag {
+    /// The event's key, which is empty if it has none.
+    pub fn key(&self) -> &[u8] {
+        if self.has_key { &self.partition_key } else { &[] }
+    }
 }
 
 /// A hash of an event that is the same for each of its copies; see [`event_identity`](crate::derived_id::event_identity).
@@ -141,8 +158,7 @@ pub enum StepRefused {
     #[error("this attempt no longer counts: its event is settled, or is delivered again")]
     Fenced,
     #[error(
-        "the steps of the service have used up their memory quota; capacity returns when its events with steps \
-         are settled"
+        "the service's steps have used up their memory or disk quota; capacity returns as its jobs finish"
     )]
     NoCapacity,
     #[error("the name of a step must have 1 to {STEP_NAME_BYTES_MAX} bytes")]
@@ -151,19 +167,30 @@ pub enum StepRefused {
     ResultTooLarge { n_bytes: u64 },
     #[error("an event can have {EVENT_STEPS_MAX} steps")]
     TooMany,
-    #[error("the steps of the event would have {n_bytes} bytes; its limit is {n_bytes_max}")]
+    #[error(
+        "the event's original payload, its edited payload and its steps would take {n_bytes} bytes in a dead letter; \
+         the limit is {n_bytes_max}"
+    )]
     TooLarge { n_bytes: u64, n_bytes_max: u64 },
+    /// The caller opens the steps from this number to get the record that counts.
+    #[error("the step already has another record")]
+    AlreadyRecorded { number: u16 },
+    #[error(
+        "the leader cannot read the step results; `tidings status` shows whether its store is corrupted"
+    )]
+    Unreadable,
 }
 
 impl Step {
-    /// The size of its name and its result, which counts towards [`EVENT_STEPS_BYTES_MAX`].
-    pub fn content_bytes(&self) -> usize {
-        self.name.len() + self.result.as_bytes().len()
-    }
-
     /// The memory that it takes, which is at least its encoded size.
     pub fn n_bytes(&self) -> usize {
-        STEP_OVERHEAD_BYTES + self.content_bytes()
+        STEP_OVERHEAD_BYTES + self.name.len() + self.result.as_bytes().len()
+    }
+
+    /// The size of the row that its result or error text needs; 0 if that is small enough to stay in memory.
+    pub fn row_bytes(&self) -> usize {
+        let n_bytes = self.result.as_bytes().len();
+        if n_bytes > STEP_INLINE_BYTES_MAX { n_bytes } else { 0 }
     }
 
     /// Whether this record replaces an earlier one with its name. Finished records are final, and a delayed copy of an
@@ -214,11 +241,6 @@ impl Step {
     }
 }
 
-/// The sum of [`Step::n_bytes`].
-pub fn steps_bytes(steps: &[Step]) -> usize {
-    steps.iter().map(Step::n_bytes).sum()
-}
-
 impl StepResult {
     /// Whether handler code may see this outcome.
     pub const fn is_finished(&self) -> bool {
@@ -264,8 +286,9 @@ impl StepRefused {
     /// Whether the caller may retry.
     pub const fn retry(self) -> RetryClass {
         match self {
-            Self::NoCapacity => RetryClass::SameRequest,
+            Self::NoCapacity | Self::Unreadable => RetryClass::SameRequest,
             Self::Fenced
+            | Self::AlreadyRecorded { .. }
             | Self::BadName
             | Self::ResultTooLarge { .. }
             | Self::TooMany
@@ -332,7 +355,6 @@ fn digest(parts: &[&[u8]]) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec;
 
     #[test]
     fn keys_and_hashes_have_their_golden_values() {
@@ -350,28 +372,5 @@ mod tests {
         assert_eq!(canonical(&serde_json::from_str(json).unwrap()), expected);
         assert_eq!(input_hash(json.as_bytes()), input_hash(expected.as_bytes()));
         assert_ne!(input_hash(b"1"), input_hash(br#""1""#));
-    }
-
-    /// The sizes of checkpoints and of dead letters are limited through this number.
-    #[test]
-    fn the_size_of_a_step_covers_its_record() {
-        let step = Step {
-            name: "charge".to_owned(),
-            input_hash: Some(1),
-            result: StepResult::Value("7".into()),
-            started_ms: 2,
-            duration_ms: 3,
-            attempt: 4,
-            history: StepHistory {
-                failing_since_ms: Some(7),
-                retry_at_ms: Some(8),
-                ..StepHistory::default()
-            },
-        };
-        let n_bytes = step.n_bytes();
-        let event = TopicOffset::new(crate::id::TopicId::new(1), crate::offset::Offset::ZERO);
-        let record =
-            StepRecord { group: GroupId::new(1), event, key_hash: 5, event_bytes: 6, step };
-        assert!(codec::encoded_bytes(&record) <= n_bytes);
     }
 }

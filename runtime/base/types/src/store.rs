@@ -28,6 +28,8 @@ pub enum Table {
     Asks(GroupId),
     /// Data of partitions that are [moving](crate::layout::transfer) between cells.
     Move(MoveTable),
+    /// The step results of a group, and the [journals](crate::layout::journal) of its settled events.
+    Steps(GroupId),
 }
 
 /// The tables of a move. They are empty at other times, and no erasure runs while they have rows.
@@ -53,6 +55,7 @@ impl Table {
             Self::Entries(group) => (6, group.get()),
             Self::Asks(group) => (7, group.get()),
             Self::Move(table) => (8, table as u32),
+            Self::Steps(group) => (9, group.get()),
         };
         let [a, b, c, d] = owner.to_be_bytes();
         [kind, a, b, c, d]

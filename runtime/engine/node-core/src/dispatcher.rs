@@ -593,7 +593,6 @@ impl Dispatcher {
             | Effect::TicketClosed { .. }
             | Effect::AnswerArrived { .. }
             | Effect::CellChanged
-            | Effect::StepsEnded { .. }
             | Effect::TicketMissed { .. }
             | Effect::Purge { .. } => {}
         }

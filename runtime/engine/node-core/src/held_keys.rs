@@ -19,6 +19,10 @@ impl HeldKeys {
         self.0.extend(is_on_hold.then(|| Arc::clone(scope)));
     }
 
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether a key is held in any topic. Delivery keeps the order of a key across topics.
     pub(crate) fn contains(&self, key_hash: u64) -> bool {
         self.0.iter().any(|scope| scope.has_key_hash(key_hash))

@@ -12,6 +12,7 @@ mod answerer;
 #[cfg(test)]
 mod answerer_test;
 pub(crate) mod job;
+mod journal_sweeper;
 mod releaser;
 #[cfg(test)]
 mod releaser_test;
@@ -28,6 +29,7 @@ use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, TICK};
 
 use crate::jobs::answerer::Answerer;
 use crate::jobs::job::{Job, JobContext, JobOutput, JobWork};
+use crate::jobs::journal_sweeper::JournalSweeper;
 use crate::jobs::releaser::Releaser;
 use crate::jobs::sweeper::Sweeper;
 use crate::jobs::ticker::Ticker;
@@ -40,6 +42,7 @@ const READ_BACK_OFF: Duration = Duration::from_secs(1);
 pub(crate) enum JobId {
     Answerer,
     Sweeper,
+    JournalSweeper,
     Releaser,
     Ticker,
 }
@@ -48,6 +51,7 @@ pub(crate) enum JobId {
 pub(crate) struct JobRunner {
     answerer: Slot<Answerer>,
     sweeper: Slot<Sweeper>,
+    journal_sweeper: Slot<JournalSweeper>,
     releaser: Slot<Releaser>,
     ticker: Slot<Ticker>,
 }
@@ -75,6 +79,7 @@ impl JobRunner {
     pub(crate) fn restart(&mut self, state: &StateMachine) {
         self.answerer.restart(Answerer::default());
         self.sweeper.restart(Sweeper::new(state));
+        self.journal_sweeper.restart(JournalSweeper::default());
         self.releaser.restart(Releaser::new(state));
         self.ticker.restart(Ticker::default());
     }
@@ -90,8 +95,8 @@ impl JobRunner {
 
     /// The time until any job has work; zero while a read or a proposal is in flight.
     pub(crate) fn next_work(&self, cx: &JobContext<'_>) -> Option<Duration> {
-        let slots: [&Slot<dyn Job>; 4] =
-            [&self.answerer, &self.sweeper, &self.releaser, &self.ticker];
+        let slots: [&Slot<dyn Job>; 5] =
+            [&self.answerer, &self.sweeper, &self.journal_sweeper, &self.releaser, &self.ticker];
         if slots.iter().any(|slot| slot.is_busy()) {
             return Some(Duration::ZERO);
         }
@@ -128,6 +133,7 @@ impl JobRunner {
         let id = match read {
             JobRead::Scheduled(_) => JobId::Releaser,
             JobRead::Asks(_) => JobId::Sweeper,
+            JobRead::Journals(_) => JobId::JournalSweeper,
         };
         if mem::take(&mut self.slot(id).read) != ReadState::Running {
             return;
@@ -147,6 +153,10 @@ impl JobRunner {
             JobRead::Asks(Some(found)) => self.sweeper.job.propose(cx, found, out),
             // Only that group backs off, so that one corrupt table does not slow down the others.
             JobRead::Asks(None) => self.sweeper.job.finish(cx, JobWork::Sweep, failure, out),
+            JobRead::Journals(Some(found)) => self.journal_sweeper.job.propose(cx, found, out),
+            JobRead::Journals(None) => {
+                self.journal_sweeper.job.finish(cx, JobWork::SweepJournals, failure, out);
+            }
         }
         self.slot(id).n_proposals += out.proposals.len();
     }
@@ -162,6 +172,7 @@ impl JobRunner {
         let id = match work {
             JobWork::Release => JobId::Releaser,
             JobWork::Sweep => JobId::Sweeper,
+            JobWork::SweepJournals => JobId::JournalSweeper,
             JobWork::Cron => JobId::Ticker,
             JobWork::ExpireTickets | JobWork::DeliverAnswers(_) | JobWork::SendRequests(_) => {
                 JobId::Answerer
@@ -181,6 +192,7 @@ impl JobRunner {
         match id {
             JobId::Answerer => &mut self.answerer,
             JobId::Sweeper => &mut self.sweeper,
+            JobId::JournalSweeper => &mut self.journal_sweeper,
             JobId::Releaser => &mut self.releaser,
             JobId::Ticker => &mut self.ticker,
         }

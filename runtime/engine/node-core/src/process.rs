@@ -307,6 +307,7 @@ impl<R> NodeProcess<R> {
                 Done::Replica(input, _) => self.turn_replica(now, input, out),
                 Done::StoreRead(result) => self.end_read(Work::StoreRead(result)),
                 Done::EventsRead(read, result) => self.end_read(Work::EventsRead(read, result)),
+                Done::StepsRead(token, page) => self.end_step_read(now, token, page, out),
                 Done::JobRead(read) => {
                     self.call_jobs(now, out, |jobs, cx, out| jobs.end_read(read, cx, out));
                 }
@@ -400,6 +401,7 @@ impl<R> NodeProcess<R> {
             self.run_job(now, JobId::Answerer, out);
             if self.proposals.is_empty() {
                 self.run_job(now, JobId::Sweeper, out);
+                self.run_job(now, JobId::JournalSweeper, out);
                 return self.run_job(now, JobId::Releaser, out);
             }
             let proposals = mem::take(&mut self.proposals);

@@ -6,17 +6,21 @@ pub mod scheduled;
 
 pub mod complete_asks;
 
+pub mod journals;
+
 mod in_memory;
 
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Reader};
 use tidings_replica::{self as replica, DiskTask, DiskTaskResult, WipeError, Written};
 use tidings_store::{Store, StoreError};
-use tidings_types::id::{GroupId, TopicId};
+use tidings_types::id::{GroupId, Token, TopicId};
 use tidings_types::offset::Offset;
+use tidings_types::step::OpenSteps;
 use tracing::error;
 
 use crate::task::complete_asks::{AskRead, FoundAsks};
+use crate::task::journals::{FoundJournals, JournalSweep, StepRead};
 pub(crate) use crate::task::keyed_state::StoreResult;
 pub use crate::task::keyed_state::{StoreQuery, StoreRead};
 use crate::task::scheduled::{Found, ScheduleRead};
@@ -34,6 +38,10 @@ pub enum Task {
     ReadScheduled(ScheduleRead),
     /// Read the complete asks whose events may be settled.
     ReadAsks(AskRead),
+    /// Read the step results that an attempt replays.
+    ReadSteps(Box<StepRead>),
+    /// Find the ended journals that can be discarded.
+    SweepJournals(JournalSweep),
 }
 
 /// A request of the dispatcher for events of a topic. Each request has exactly one result.
@@ -67,6 +75,8 @@ pub(crate) enum Done {
     Replica(replica::Input, Option<Written>),
     EventsRead(EventRead, ReadResult),
     StoreRead(StoreResult),
+    /// `None` if the read failed.
+    StepsRead(Token, Option<Box<OpenSteps>>),
     JobRead(JobRead),
 }
 
@@ -75,6 +85,7 @@ pub(crate) enum Done {
 pub(crate) enum JobRead {
     Scheduled(Option<Found>),
     Asks(Option<FoundAsks>),
+    Journals(Option<FoundJournals>),
 }
 
 impl TaskResult {
@@ -92,7 +103,9 @@ impl TaskResult {
                 )
             ) | Done::EventsRead(_, ReadResult::Failed(_))
                 | Done::StoreRead(StoreResult { rows: Err(_), .. })
-                | Done::JobRead(JobRead::Scheduled(None) | JobRead::Asks(None))
+                | Done::JobRead(
+                    JobRead::Scheduled(None) | JobRead::Asks(None) | JobRead::Journals(None)
+                )
         )
     }
 
@@ -112,7 +125,9 @@ impl TaskResult {
     pub const fn written(&self) -> Option<&Written> {
         match &self.0 {
             Done::Replica(_, written) => written.as_ref(),
-            Done::EventsRead(..) | Done::StoreRead(_) | Done::JobRead(_) => None,
+            Done::EventsRead(..) | Done::StoreRead(_) | Done::StepsRead(..) | Done::JobRead(_) => {
+                None
+            }
         }
     }
 }
@@ -153,6 +168,25 @@ impl Task {
                     error!(%error, "cannot read the asks that are complete; trying again");
                 }
                 Done::JobRead(JobRead::Asks(found.ok()))
+            }
+            Self::ReadSteps(read) => {
+                let token = read.token;
+                let page = read.run(store);
+                if let Err(error) = &page
+                    && !reader.is_corrupted()
+                {
+                    error!(%error, "cannot read step results; the event will be retried");
+                }
+                Done::StepsRead(token, page.ok().flatten().map(Box::new))
+            }
+            Self::SweepJournals(sweep) => {
+                let found = sweep.run(store);
+                if let Err(error) = &found
+                    && !reader.is_corrupted()
+                {
+                    error!(%error, "cannot read the step history; trying again");
+                }
+                Done::JobRead(JobRead::Journals(found.ok()))
             }
         })
     }

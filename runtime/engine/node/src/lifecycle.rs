@@ -51,7 +51,7 @@ use tidings_types::cron::ScheduleRefused;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{
-    DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
+    DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, STEP_HISTORY, WIPE_WITHIN,
 };
 use tidings_types::name::TopicName;
 use tidings_types::retention::Retention;
@@ -115,6 +115,8 @@ pub struct NodeOptions {
     pub retention: Retention,
     /// The time in which the bytes of an erasure should leave the files.
     pub wipe_within: Duration,
+    /// How long the steps of finished jobs stay readable, if the disk has space for them.
+    pub step_history: Duration,
     /// How often the node checks all its files.
     pub scrub_interval: Duration,
     /// Is told of the activity of the node.
@@ -177,6 +179,7 @@ impl NodeOptions {
             store_memory_bytes: None,
             retention: Retention::FOREVER,
             wipe_within: WIPE_WITHIN,
+            step_history: STEP_HISTORY,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             observer: Arc::new(()),
             start_problem: watch::Sender::new(None),
@@ -690,6 +693,7 @@ fn open(
         gathers_sections: true,
         retention: options.retention,
         wipe_within: options.wipe_within,
+        step_history: options.step_history,
         version_max: options.version_max,
         flush_bytes,
         buffer_bytes_max,

@@ -13,7 +13,7 @@ pub(crate) mod bulk;
 use std::collections::BTreeSet;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{DeadLetterInfo, EventInfo, StepInfo, StepsChoice, time_text};
+use tidings_api::{DeadLetterInfo, EventInfo, StepsChoice, time_text};
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::Refused;
 use tidings_types::event::NewEvent;
@@ -29,6 +29,7 @@ use tidings_types::offset::{EventPosition, GroupEpoch, LogIndex};
 use crate::dead_letters::handle::DeadLetters;
 use crate::dead_letters::rows::{CONFLICTS_MAX, Scope, too_many_conflicts};
 use crate::error::{EditError, FindError};
+use crate::steps;
 use crate::topics::topic_of;
 
 /// A dead letter as it was read from the store.
@@ -53,6 +54,7 @@ impl DeadLetters<'_> {
         let FoundDeadLetter { group: id, row, .. } =
             self.find_dead_letter(group, topic, position).await?;
         self.info_with_attempts(id, group, row)
+            .await?
             .ok_or_else(|| no_dead_letter(group, topic, position))
     }
 
@@ -97,7 +99,7 @@ impl DeadLetters<'_> {
             let mut row = row.edited(records);
             match steps {
                 Some(StepsChoice::Discard) => row.discard_steps(self.node.wall_ms()),
-                None if !row.steps.is_empty() => return Err(EditError::HasSteps),
+                None if row.journal.is_some() => return Err(EditError::HasSteps),
                 Some(StepsChoice::Keep) | None => {}
             }
             // The leader would refuse such a command without saying why.
@@ -109,7 +111,7 @@ impl DeadLetters<'_> {
                 Command::EditDeadLetter { group: id, read_at, n_bytes_before, edited: row.clone() };
             if self.run_unless_changed(edit).await?.is_some() {
                 // It may have been redriven since, so it is not read again.
-                return Ok(self.info_with_attempts(id, group, row).ok_or_else(missing)?);
+                return Ok(self.info_with_attempts(id, group, row).await?.ok_or_else(missing)?);
             }
         }
         Err(too_many_conflicts().into())
@@ -191,25 +193,36 @@ impl DeadLetters<'_> {
         self.node.read_state(query).await
     }
 
-    fn info_with_attempts(
+    async fn info_with_attempts(
         self,
         id: GroupId,
         group: &GroupName,
         row: DeadLetterRow,
-    ) -> Option<DeadLetterInfo> {
+    ) -> Result<Option<DeadLetterInfo>, FindError> {
         let attempt_history = self.admin.deliveries().recent_attempts(id, row.topic, row.offset);
-        Some(DeadLetterInfo { attempt_history, ..self.dead_letter_info(group, row)? })
+        let info = self.dead_letter_info(id, group, row, steps::SHOWN_BYTES_MAX).await?;
+        Ok(info.map(|info| DeadLetterInfo { attempt_history, ..info }))
     }
 
-    fn dead_letter_info(
+    /// A dead letter with up to `result_bytes` of its step results.
+    async fn dead_letter_info(
         self,
+        id: GroupId,
         group: &GroupName,
         dead_letter: DeadLetterRow,
-    ) -> Option<DeadLetterInfo> {
-        let event = only_event(dead_letter.records)?;
+        result_bytes: usize,
+    ) -> Result<Option<DeadLetterInfo>, FindError> {
+        let Some(event) = only_event(dead_letter.records) else { return Ok(None) };
+        let steps = match dead_letter.journal {
+            Some(journal) => {
+                steps::with_results(self.admin, id, dead_letter.topic, journal, result_bytes)
+                    .await?
+            }
+            None => Vec::new(),
+        };
         let original = dead_letter.original.and_then(only_event);
         let position = event.position(dead_letter.offset);
-        Some(DeadLetterInfo {
+        Ok(Some(DeadLetterInfo {
             service: group.to_string(),
             topic: self.reader.topic_text(dead_letter.topic),
             reason: dead_letter.reason.into(),
@@ -220,8 +233,8 @@ impl DeadLetters<'_> {
             event: EventInfo::new(position, &event),
             original: original.map(|event| EventInfo::new(position, &event)),
             attempt_history: Vec::new(),
-            steps: dead_letter.steps.iter().map(StepInfo::new).collect(),
-        })
+            steps,
+        }))
     }
 }
 

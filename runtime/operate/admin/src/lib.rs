@@ -25,6 +25,7 @@ mod schedules;
 mod schemas;
 mod services;
 mod status;
+mod steps;
 mod topics;
 mod work;
 

@@ -19,7 +19,6 @@ use tracing::{info, warn};
 
 use crate::metrics::{AttemptMetrics, MissedTicketLabel, OutcomeLabel};
 use crate::recorder::deliveries::{Deliveries, GroupRecord, Pause, PauseCause, operator_pause};
-use crate::recorder::ended_steps::EndedSteps;
 use crate::recorder::incidents::Incidents;
 use crate::recorder::missed_tickets::{REASONS, reason_label};
 use crate::recorder::recent_attempts::{AttemptRecord, RecentAttempts};
@@ -28,7 +27,6 @@ use crate::recorder::recent_durations::RecentDurations;
 pub(crate) mod cycles;
 pub(crate) mod deliveries;
 pub(crate) mod emitted_duplicates;
-pub(crate) mod ended_steps;
 pub(crate) mod incidents;
 pub(crate) mod missed_tickets;
 pub(crate) mod recent_attempts;
@@ -42,7 +40,6 @@ pub(crate) mod waiting_events;
 pub struct Recorder {
     pub(crate) deliveries: Mutex<Deliveries>,
     pub(crate) attempts: RecentAttempts,
-    pub(crate) ended_steps: EndedSteps,
     pub(crate) incidents: Incidents,
     /// The durations of recent syncs of the log.
     pub(crate) syncs: Mutex<RecentDurations>,
@@ -114,9 +111,6 @@ impl Recorder {
             }
             Effect::TicketMissed { group, why } => {
                 self.ticket_missed(group, group_text(group), why, clock.now())
-            }
-            Effect::StepsEnded { group, event, ref steps } => {
-                self.ended_steps.record(group, event, steps)
             }
             Effect::GroupRemoved { group } => self.remove_group(group),
             Effect::Paused { group, is_paused: true } => {

@@ -14,7 +14,9 @@ use tidings_api::{AttemptOutcome, WorkCounts, WorkInfo, WorkList, WorkPart, Work
 use tidings_node::error::ReadError;
 use tidings_node_core::work::UnsettledEvent;
 use tidings_state_machine::{EventState, GroupView, StateMachine};
+use tidings_types::derived_id::event_tag;
 use tidings_types::id::GroupId;
+use tidings_types::layout::journal::Journal;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
@@ -25,6 +27,7 @@ use tidings_types::store::KeyRange;
 use crate::dead_letters::rows::Scope;
 use crate::error::FindError;
 use crate::recorder::recent_attempts::AttemptRecord;
+use crate::steps;
 use crate::work::facts::{RunningAttempt, step_times};
 use crate::work::handle::Work;
 
@@ -184,7 +187,7 @@ impl Work<'_> {
             item.info.attempt = Some(row.attempts).filter(|&attempts| attempts > 0);
             item.info.ended_ms = Some(row.dead_at_ms);
             item.info.error = Some(row.message).filter(|error| !error.is_empty());
-            item.set_steps(&row.steps);
+            item.set_steps(row.journal.as_ref().map(Journal::outlines).unwrap_or_default());
             items.push(item);
         }
         self.add_last_attempts(group, &mut items);
@@ -207,26 +210,21 @@ impl Work<'_> {
             };
             let done: Vec<_> = attempts.into_iter().filter(is_done).collect();
             let cancellations = state.cancellations().of_group(group).take(limit);
-            let cancelled: Vec<_> =
-                cancellations.map(|it| (it.event, it.cancelled_ms, it.steps.clone())).collect();
+            let cancelled: Vec<_> = cancellations.map(|it| (it.event, it.cancelled_ms)).collect();
             (done, cancelled)
         };
         let (done, cancelled) = self.node.read_state(query).await?;
-        let events = done.iter().map(AttemptRecord::event).collect();
-        let steps = self.recorder.ended_steps.of(group, events);
         let mut items = Vec::new();
         for attempt in done {
             if let Some(mut item) = self.read_item(group, attempt.event(), WorkState::Done).await? {
                 item.set_attempt(&attempt);
-                item.set_steps(steps.get(&attempt.event()).map(Vec::as_slice).unwrap_or_default());
                 items.push(item);
             }
         }
         let mut cancelled_items = Vec::new();
-        for (event, cancelled_ms, steps) in cancelled {
+        for (event, cancelled_ms) in cancelled {
             if let Some(mut item) = self.read_item(group, event, WorkState::Cancelled).await? {
                 item.info.ended_ms = Some(cancelled_ms);
-                item.set_steps(&steps);
                 cancelled_items.push(item);
             }
         }
@@ -255,7 +253,16 @@ impl Work<'_> {
             }
             Err(error) => return Err(error.into()),
         };
-        Ok(event.map(|event| self.work_item(address, &event, state)))
+        let Some(event) = event else { return Ok(None) };
+        let is_settled = matches!(state, WorkState::Done | WorkState::Cancelled);
+        let mut item = self.work_item(address, &event, state);
+        if is_settled
+            && let Some(journal) =
+                steps::find_in_history(self.admin, group, topic, event_tag(&event)).await?
+        {
+            item.set_steps(journal.outlines());
+        }
+        Ok(Some(item))
     }
 
     fn work_item(self, address: TopicOffset, event: &Event, state: WorkState) -> Item {

@@ -1,7 +1,7 @@
 // How far a job has come: its progress, its steps on a time line, and the stack trace of its failure.
 
 import { h } from './dom.js';
-import { clock, count, number, printable, runTime, sum } from './format.js';
+import { bytes, clock, count, number, printable, runTime, sum } from './format.js';
 import { compact, indent } from './json.js';
 import { update } from './store.js';
 
@@ -173,6 +173,9 @@ function stepRow({ step, from }, span) {
     ),
     h('p.soft', describe(step)),
     outcome ? h('pre', { tabindex: 0 }, error ?? indent(result)) : null,
+    step.omitted_bytes
+      ? h('p.soft', `The full ${error ? 'error' : 'result'} (${bytes(step.omitted_bytes)}) is not shown here.`)
+      : null,
   );
 }
 

@@ -77,6 +77,7 @@ impl Server {
             store_memory_bytes: (store_memory_bytes > 0).then_some(store_memory_bytes),
             retention: Retention { age, bytes, idle_service, archive_after },
             wipe_within,
+            step_history: config.retention.step_history,
             scrub_interval: config.node.scrub_interval,
             observer: Arc::<Recorder>::clone(&recorder),
             start_problem: self.start_problem.clone(),

@@ -177,7 +177,7 @@
 //! - A name does not have 1 to 128 bytes, or one attempt uses it twice.
 //! - The event would have more than 1,000 steps.
 //! - A step was recorded with another [input](Step::input), or its recorded result does not fit its type.
-//! - A result does not round-trip through JSON or exceeds 256 KiB, or the results of the event exceed 1 MiB. The call has then
+//! - A result does not round-trip through JSON or exceeds 1 MiB. The call has then
 //!   had its effect, and the error says so.
 //!
 //! If the cluster cannot take a step now, the attempt fails without being counted.

@@ -122,6 +122,7 @@ fn need_of(command: &Command) -> Need {
         | Command::GiveUpEvents { .. }
         | Command::Erase { .. }
         | Command::DiscardAsks { .. }
+        | Command::DiscardJournals { .. }
         | Command::DiscardDeadLetters { .. } => Need::Relief,
         _ => Need::Control,
     }
@@ -215,7 +216,10 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
                 return is_bulk.then_some((Writer::Mover, true));
             }
             Command::AddDeadLetter { dead_letter, .. } => (dead_letter.group, true),
+            // Even a small result becomes a row when its job finishes.
+            Command::RecordStep(record) => (record.group, true),
             Command::FireTimers { group, .. }
+            | Command::DiscardJournals { group, .. }
             | Command::Redrive { group, .. }
             | Command::EditDeadLetter { group, .. }
             | Command::DiscardDeadLetters { group, .. } => (group, true),

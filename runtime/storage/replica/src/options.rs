@@ -5,8 +5,8 @@ use std::time::Duration;
 use tidings_types::disk_quota::QuotaLimits;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{
-    SHARD_UNCOMMITTED_BYTES_MAX, STORE_BUFFER_BYTES_MAX, STORE_CACHE_BYTES, STORE_FLUSH_BYTES,
-    TAIL_PINNED_BYTES_MAX, WIPE_WITHIN,
+    SHARD_UNCOMMITTED_BYTES_MAX, STEP_HISTORY, STORE_BUFFER_BYTES_MAX, STORE_CACHE_BYTES,
+    STORE_FLUSH_BYTES, TAIL_PINNED_BYTES_MAX, WIPE_WITHIN,
 };
 use tidings_types::retention::Retention;
 use tidings_types::version::ClusterVersion;
@@ -40,6 +40,8 @@ pub struct ReplicaOptions {
     pub retention: Retention,
     /// The time in which the bytes of an erasure should leave the files. A wipe begins after half of it.
     pub wipe_within: Duration,
+    /// How long the steps of finished jobs stay readable, if the disk has space for them.
+    pub step_history: Duration,
     /// The highest cluster version to which this node agrees.
     pub version_max: ClusterVersion,
     /// The size at which the write buffer of the store is flushed.
@@ -105,6 +107,7 @@ impl ReplicaOptions {
             gathers_sections: false,
             retention,
             wipe_within: WIPE_WITHIN,
+            step_history: STEP_HISTORY,
             version_max: ClusterVersion::NEWEST,
             flush_bytes,
             buffer_bytes_max,

@@ -84,6 +84,7 @@ pub struct Replica {
     /// The quotas that this leader has proposed. No other quotas are proposed until these are applied or lost.
     proposed_quotas: Option<DiskQuotas>,
     quota_limits: fn(u64) -> QuotaLimits,
+    step_history: Duration,
     checkpoints: CheckpointSchedule,
     checkpoint_repair: CheckpointRepair,
     flushes: FlushSchedule,
@@ -159,6 +160,7 @@ impl Replica {
             quotas_due: Default::default(),
             proposed_quotas: None,
             quota_limits: options.quota_limits,
+            step_history: options.step_history,
             checkpoints,
             checkpoint_repair: CheckpointRepair::default(),
             flushes: FlushSchedule::new(options.flush_bytes, options.timeouts),

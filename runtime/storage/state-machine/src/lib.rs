@@ -75,7 +75,7 @@ pub use state::restore::retractions::{Missed, Retractions};
 pub use state::retention::queries::{Expired, HeldBack, RetentionQueries};
 pub use state::scheduled::table::{Schedule, ScheduledTotals};
 pub use state::sources::table::{Source, Sources};
-pub use state::steps::queries::{StepLoad, StepQueries};
+pub use state::steps::queries::{EndedLoad, StepLoad, StepQueries};
 pub use state::subscriptions::queries::{
     EventState, RetryingEventView, StuckWork, SubscriptionQueries,
 };

@@ -721,7 +721,7 @@ fn made_up(topic: u32) -> DeadLetterRow {
         added_at: LogIndex::ZERO,
         records: plain_records(1_000 + topic, 1),
         original: None,
-        steps: Vec::new(),
+        journal: None,
         steps_discarded_ms: 0,
         is_cancelling: false,
         trace: None,

@@ -547,6 +547,7 @@ impl Model {
             Command::ExpireTickets { .. }
             | Command::DeliverAnswers { .. }
             | Command::DiscardAsks { .. }
+            | Command::DiscardJournals { .. }
             | Command::SendRequests { .. } => {
                 unreachable!("the model has no requests; `asks_test.rs` covers tickets and asks")
             }
@@ -1222,7 +1223,7 @@ impl Model {
             added_at,
             records,
             original,
-            steps: Vec::new(),
+            journal: None,
             steps_discarded_ms: 0,
             is_cancelling: false,
             trace: None,

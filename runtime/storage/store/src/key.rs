@@ -45,6 +45,7 @@ impl TableKey {
         let tables = [
             Table::State(group),
             Table::Timers(group),
+            Table::Steps(group),
             Table::DeadLetters(group),
             Table::Scheduled(topic),
             Table::ScheduledIds(topic),

@@ -18,6 +18,7 @@ use crate::cells::bank::{Account, GUEST, TOPICS};
 use crate::cells::cluster::Cluster;
 use crate::cells::ledger::Ledger;
 use crate::cells::world::World;
+use crate::check::jobs::check_step_rows;
 use crate::failure::RunFailure;
 
 type Verdict = Result<(), RunFailure>;
@@ -235,6 +236,9 @@ fn check_rows(cluster: &Cluster) -> Verdict {
             format!("cell {number} has rows in {table:?}")
         })?;
     }
+    let step_rows = log.rows(Table::Steps(bank)).map(|(key, row)| (key.clone(), row.clone()));
+    let steps = check_step_rows(step_rows, log.state.steps().disk_bytes(bank));
+    ensure(steps.is_ok(), "I58", || format!("cell {number} has {steps:?}"))?;
     let group = log.state.group_by_id(bank).expect("each cell has the bank");
     let n_dead = n_rows(Table::DeadLetters(bank));
     ensure(group.state == Some(counted) && group.n_dead as u64 == n_dead, "I58", || {

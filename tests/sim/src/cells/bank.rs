@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::answer::Answer;
 use tidings_types::ask::{AskedRequest, EndedAsk, answers_type, is_answers_type};
 use tidings_types::codec;
+use tidings_types::derived_id::event_tag;
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::event::{NewEvent, TIMER_TYPE};
 use tidings_types::id::TypeHash;
@@ -25,6 +26,7 @@ use tidings_types::layout::records::{Event, single_event};
 use tidings_types::layout::reply::{Reply, ticket_of};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::layout::transaction::Transaction;
+use tidings_types::limits::STEP_INLINE_BYTES_MAX;
 use tidings_types::offset::TopicOffset;
 use tidings_types::priority::Priority;
 use tidings_types::step::{Step, StepHistory, StepRecord, StepResult};
@@ -337,15 +339,15 @@ impl Attempt<'_> {
             let step = Step {
                 name: id.to_owned(),
                 input_hash: None,
-                result: StepResult::Value("1".into()),
+                result: StepResult::Value("1".repeat(STEP_INLINE_BYTES_MAX + 1).into()),
                 started_ms: self.env.wall_ms(),
                 duration_ms: 1,
                 attempt: self.n_failures + 1,
                 history: StepHistory::default(),
             };
             let key_hash = self.event.key_hash;
-            let event_bytes = self.event.encoded_bytes() as u32;
-            let record = StepRecord { group, event: self.position, key_hash, event_bytes, step };
+            let tag = event_tag(self.event);
+            let record = StepRecord { group, event: self.position, key_hash, tag, step };
             return Some(Command::RecordStep(record).into());
         }
         if self.n_failures > 0 {

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use tidings_types::layout::journal::{EndedJournal, JournalKey, RowKind};
 use tidings_types::step::{OpenSteps, Step, StepResult};
 
 use crate::workers::GroupEvent;
@@ -92,6 +94,37 @@ impl Jobs {
             None => Ok(()),
         }
     }
+}
+
+/// Checks the step rows of a group without unsettled events: each ended journal has its results, each result has its
+/// journal, and together they have the size that the state has counted.
+pub(crate) fn check_step_rows(
+    rows: impl IntoIterator<Item = (Bytes, Bytes)>,
+    counted_bytes: u64,
+) -> Result<(), String> {
+    let mut results: BTreeMap<_, _> = rows.into_iter().collect();
+    let mut disk_bytes = 0;
+    for (key, value) in results.split_off(&RowKind::all_ended().start) {
+        let topic = JournalKey::parse(&key).map_err(|why| why.to_string())?.topic;
+        let journal = EndedJournal::parse(&value).map_err(|why| why.to_string())?.journal;
+        disk_bytes += journal.disk_bytes();
+        for number in 0..journal.outlines().len() as u16 {
+            if journal.row_bytes(number).is_none() {
+                continue;
+            }
+            let value = results.remove(&journal.key(topic, RowKind::Result { number }).encode());
+            if journal.step(number, value).is_none() {
+                return Err(format!("no result for step {number} of {journal:?}"));
+            }
+        }
+    }
+    if let Some(key) = results.keys().next() {
+        return Err(format!("a step result without a journal: {:?}", JournalKey::parse(key)));
+    }
+    if disk_bytes != counted_bytes {
+        return Err(format!("{disk_bytes} bytes of journals, but counts {counted_bytes}"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -305,9 +305,11 @@ impl Simulation {
                 self.count_reload(group.get(), topic.get(), from.get());
                 100 + self.rng.below(4 * MS)
             }
-            Task::ReadStore(_) | Task::ReadScheduled(_) | Task::ReadAsks(_) => {
-                100 + self.rng.below(4 * MS)
-            }
+            Task::ReadStore(_)
+            | Task::ReadScheduled(_)
+            | Task::ReadAsks(_)
+            | Task::ReadSteps(_)
+            | Task::SweepJournals(_) => 100 + self.rng.below(4 * MS),
         };
         self.schedule(at, delay, ProcessEvent::Read(task));
     }

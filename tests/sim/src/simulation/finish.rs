@@ -4,6 +4,7 @@ use bytes::Bytes;
 use tidings_checker::history::HistoryEvent;
 use tidings_core::Leader;
 use tidings_log::Block;
+use tidings_node_core::task::journals::read_step;
 use tidings_replica::Replica;
 use tidings_state_machine::GroupView;
 use tidings_store::StoreError;
@@ -14,6 +15,7 @@ use tidings_types::layout::records::Records;
 use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table};
 
+use crate::check::jobs::check_step_rows;
 use crate::event_queue::SimEvent;
 use crate::node::{Node, Store};
 use crate::payload;
@@ -216,7 +218,7 @@ impl Simulation {
         self.is_done = true;
     }
 
-    /// Checks that a replica has steps only in its dead letters, once all events are settled.
+    /// Checks that a replica has steps only in its dead letters and its history, once all events are settled.
     fn check_jobs_ended(&self, at: usize) -> Result<(), String> {
         let replica = self.node(at).replica().filter(|_| self.plan.workload.job_percent > 0);
         let Some(replica) = replica else { return Ok(()) };
@@ -230,8 +232,20 @@ impl Simulation {
         for group in replica.state().groups().all() {
             for row in dead_letters(replica, &group).map_err(|why| why.to_string())? {
                 let event = GroupEvent { group: group.id, topic: row.topic, offset: row.offset };
-                self.jobs.check_dead_letter(event, &row.steps)?;
+                let mut steps = Vec::new();
+                if let Some(journal) = &row.journal {
+                    for number in 0..journal.outlines().len() as u16 {
+                        let read = read_step(replica.store(), group.id, row.topic, journal, number);
+                        steps.extend(read.map_err(|why| why.to_string())?);
+                    }
+                }
+                self.jobs.check_dead_letter(event, &steps)?;
             }
+            let table = Table::Steps(group.id);
+            let page = replica.store().scan(table, &KeyRange::ALL, usize::MAX, usize::MAX);
+            let rows = page.map_err(|why| why.to_string())?.value.rows;
+            check_step_rows(rows, replica.state().steps().disk_bytes(group.id))
+                .map_err(|what| format!("I51: {} has {what}", self.id(at)))?;
         }
         Ok(())
     }

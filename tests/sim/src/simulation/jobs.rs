@@ -11,7 +11,7 @@ use std::mem;
 
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_core::{CommandFailure, CommandResult, Input};
-use tidings_types::derived_id::event_identity;
+use tidings_types::derived_id::{event_identity, event_tag};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::FailureClass;
@@ -54,7 +54,10 @@ impl Simulation {
             n_confirmed: self.jobs.confirmed(GroupEvent::of(key.group, delivery)).len(),
             unhandled: Vec::new(),
             n_calls: 1,
-            request: Some(StepAction::Open { identity: event_identity(&delivery.event) }),
+            request: Some(StepAction::Open {
+                identity: event_identity(&delivery.event),
+                from_step: 0,
+            }),
         };
         let now = self.mono(at);
         let Some(worker) = self.worker(at, key) else { return };
@@ -85,7 +88,7 @@ impl Simulation {
             return self.send_input(at, Input::Request { request: request.into(), reply });
         }
         let history = StepHistory { n_calls: job.n_calls, ..StepHistory::default() };
-        let event_bytes = delivery.event.encoded_bytes() as u32;
+        let tag = event_tag(&delivery.event);
         if let Some(&name) = job.names.last()
             && !job.unhandled.is_empty()
         {
@@ -98,7 +101,7 @@ impl Simulation {
                 attempt: delivery.attempt,
                 history,
             };
-            job.request = Some(StepAction::Record { step, event_bytes });
+            job.request = Some(StepAction::Record { step, tag });
             return self.continue_job(at, key, run);
         }
         let n_confirmed = job.n_confirmed;
@@ -120,7 +123,9 @@ impl Simulation {
         self.check_call(key.group, &delivery, name, n_confirmed);
         let is_slow = !self.is_calm && self.rng.percent(15);
         let takes_us = self.rng.below(if is_slow { 150 * MS } else { 2 * MS });
-        let number = self.rng.number().to_string();
+        // Most results need a row, and the others stay in memory.
+        let number = self.rng.number();
+        let number = number.max(1).to_string().repeat(1 + number as usize % 8);
         let step = Step {
             name: name.to_owned(),
             input_hash: Some(delivery.offset.get()),
@@ -138,7 +143,7 @@ impl Simulation {
             history,
         };
         let Some((job, _)) = self.job(at, key, run) else { return };
-        job.request = Some(StepAction::Record { step, event_bytes });
+        job.request = Some(StepAction::Record { step, tag });
         self.schedule(at, takes_us, ProcessEvent::Job { worker: key, run });
     }
 

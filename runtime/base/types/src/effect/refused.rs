@@ -247,6 +247,9 @@ pub enum Refused {
     /// The leader has to look at the asks again.
     #[error("an ask has changed after the leader has read it")]
     AskChanged,
+    /// The proposer has to read the journals again.
+    #[error("the step history changed after it was read")]
+    JournalsChanged,
     #[error(transparent)]
     Step(#[from] StepRefused),
     #[error(
@@ -332,6 +335,7 @@ impl Refused {
             | Self::NoSuchOffset { .. }
             | Self::ScheduleChanged
             | Self::AskChanged
+            | Self::JournalsChanged
             | Self::CellChanged
             | Self::SourceMoved { .. }
             | Self::NoSuchType

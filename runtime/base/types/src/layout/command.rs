@@ -32,6 +32,7 @@ use crate::filter::EventFilters;
 use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::layout::cell_command::CellCommand;
+use crate::layout::journal::EndedJournalRef;
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::retention::{ArchivedSize, Retention, TopicRetention};
@@ -364,6 +365,10 @@ pub enum Command {
     // Corruption
     /// Gives up events of which no node has a good copy. Each replica that cannot read them puts gaps in their place.
     GiveUpEvents { topic: TopicId, offsets: Vec<Range<Offset>> },
+
+    // Step history
+    /// Deletes ended journals with their result rows. Refused if the group has lost one after the entry `read_at`.
+    DiscardJournals { group: GroupId, read_at: LogIndex, journals: Vec<EndedJournalRef> },
 }
 
 /// A party that has a [quota](crate::quota) of the topics. The order is persisted.
@@ -549,6 +554,7 @@ impl Command {
             | Self::DiscardDeadLetters { .. }
             | Self::SetDeadLetterQuota { .. }
             | Self::RecordStep(_)
+            | Self::DiscardJournals { .. }
             | Self::FireTimers { .. }
             | Self::SetStateLimit { .. }
             | Self::ResetState { .. }
@@ -663,6 +669,7 @@ impl Command {
             | Self::DiscardDeadLetters { .. }
             | Self::SetDeadLetterQuota { .. }
             | Self::RecordStep(_)
+            | Self::DiscardJournals { .. }
             | Self::SetStateLimit { .. }
             | Self::ResetState { .. }
             | Self::ChangeCron(ScheduleChange::Store { .. } | ScheduleChange::Remove { .. })
@@ -727,7 +734,7 @@ mod tests {
             added_at: read_at,
             records: vec![5].into(),
             original: None,
-            steps: Vec::new(),
+            journal: None,
             steps_discarded_ms: 0,
             is_cancelling: false,
             trace: None,

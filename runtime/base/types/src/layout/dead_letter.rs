@@ -14,13 +14,13 @@ use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::Malformed;
+use super::journal::Journal;
 use super::records::only_event;
 use crate::codec;
 use crate::id::TopicId;
-use crate::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_OVERHEAD_BYTES};
+use crate::limits::DEAD_LETTER_OVERHEAD_BYTES;
 use crate::offset::{EventPosition, LogIndex, Offset};
 use crate::stack_trace::StackTrace;
-use crate::step::{Step, steps_bytes};
 use crate::store::{KeyRange, successor};
 
 const KEY_BYTES: usize = 24;
@@ -53,7 +53,7 @@ pub struct DeadLetterRow {
     /// The section as it was published, if an operator has edited the payload.
     pub original: Option<Bytes>,
     /// The steps that its handler has recorded. A redrive does not repeat their calls.
-    pub steps: Vec<Step>,
+    pub journal: Option<Journal>,
     /// When an operator has last discarded its steps, in milliseconds of wall time; 0 if never. The
     /// [idempotency keys](crate::step::KeyPrefix) of its steps derive from it.
     pub steps_discarded_ms: u64,
@@ -172,20 +172,18 @@ impl DeadLetterRow {
     /// The quota that it holds, which is at least its encoded size.
     pub fn n_bytes(&self) -> u64 {
         let trace_bytes = self.trace.as_ref().map_or(0, StackTrace::n_bytes);
-        let further_bytes = steps_bytes(&self.steps) + trace_bytes;
+        let further_bytes = self.journal_bytes() + trace_bytes;
         quota_bytes(&self.records, self.original.as_ref()) + further_bytes as u64
     }
 
     /// Deletes its steps at this wall time, so that a redrive makes their calls with new idempotency keys.
     pub fn discard_steps(&mut self, wall_ms: u64) {
-        self.steps.clear();
+        self.journal = None;
         self.steps_discarded_ms = wall_ms.max(self.steps_discarded_ms.saturating_add(1));
     }
 
-    /// Drops the newest steps until a command can redrive it. That does nothing, unless an instance has understated
-    /// the size of the event when it recorded them.
-    pub fn cut_steps(&mut self) {
-        while self.n_bytes() > DEAD_LETTER_BYTES_MAX as u64 && self.steps.pop().is_some() {}
+    fn journal_bytes(&self) -> usize {
+        self.journal.as_ref().map_or(0, Journal::n_bytes)
     }
 
     /// The dead letter with another records section. It keeps the section that was published.
@@ -209,7 +207,7 @@ impl DeadLetterRow {
 pub fn n_with_capacity_for_steps(rows: &[DeadLetterRow], n_bytes_max: usize) -> usize {
     let mut n_bytes = 0;
     let fits = |row: &&DeadLetterRow| {
-        n_bytes += steps_bytes(&row.steps);
+        n_bytes += row.journal_bytes();
         n_bytes <= n_bytes_max
     };
     rows.iter().take_while(fits).count()
@@ -278,7 +276,7 @@ mod tests {
             added_at: LogIndex::new(6),
             records: Bytes::from_static(b"r"),
             original: None,
-            steps: Vec::new(),
+            journal: None,
             steps_discarded_ms: 0,
             is_cancelling: false,
             trace: None,

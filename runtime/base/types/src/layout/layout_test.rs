@@ -265,7 +265,7 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
                 added_at,
                 records,
                 original,
-                steps: Vec::new(),
+                journal: None,
                 steps_discarded_ms: 0,
                 is_cancelling: false,
                 trace,
@@ -380,7 +380,13 @@ fn step_records() -> impl Strategy<Value = Command> {
                 history: StepHistory::default(),
             };
             let event = TopicOffset { topic, offset };
-            Command::RecordStep(StepRecord { group, event, key_hash, event_bytes: 3, step })
+            Command::RecordStep(StepRecord {
+                group,
+                event,
+                key_hash,
+                tag: Default::default(),
+                step,
+            })
         },
     )
 }
@@ -480,6 +486,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::HandOver { .. } => 50,
         Command::EndHandOver { .. } => 51,
         Command::GiveUpEvents { .. } => 52,
+        Command::DiscardJournals { .. } => 53,
     }
 }
 

@@ -22,11 +22,11 @@ use crate::layout::cancellation::CancelledTimer;
 use crate::layout::complete_ask::HashedKey;
 use crate::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use crate::layout::entry_change::EntryTotals;
+use crate::layout::journal::{EndedJournalRef, Journal, JournalKey};
 use crate::layout::records::{Event, only_event, single_event};
 use crate::layout::row::{Row, RowTimer, row_bytes};
 use crate::name::ScheduleName;
 use crate::offset::{LogIndex, TopicOffset};
-use crate::step::Step;
 use crate::store::{MoveTable, StoreWrite, Table};
 
 /// The size up to which a row of the journal, a message or a command takes further items. A larger item is alone.
@@ -107,6 +107,8 @@ pub enum CleanStep {
 pub struct RowChanges {
     pub writes: Vec<StoreWrite>,
     pub replaced: BTreeMap<GroupId, RowTotals>,
+    /// The ended journals that they replace or delete.
+    pub replaced_journals: Vec<(GroupId, EndedJournalRef)>,
 }
 
 impl RowTotals {
@@ -154,6 +156,13 @@ impl Selection<'_> {
     pub fn for_receiver(&self, write: &StoreWrite) -> Option<StoreWrite> {
         let table = write.table();
         let key = write.first_key();
+        if let Table::Steps(group) = table {
+            let JournalKey { topic, id, .. } = JournalKey::parse(key).ok()?;
+            let moves = self.catalog.groups.contains_key(&group)
+                && self.catalog.topics.contains_key(&topic)
+                && self.has_key(&id.event.partition_key);
+            return moves.then(|| write.clone());
+        }
         let (Table::State(group)
         | Table::Entries(group)
         | Table::Timers(group)
@@ -321,12 +330,12 @@ pub enum Record {
         group: GroupId,
         timer: CancelledTimer,
     },
-    /// The steps of an event of this key, which follows in a later record.
+    /// The steps of an event of this key, which follows in a later record. Their result rows were copied earlier.
     Steps {
         group: GroupId,
         key: Bytes,
         event: TopicOffset,
-        steps: Vec<Step>,
+        journal: Journal,
     },
     Event(MovedEvent),
     Ask(MovedAsk),

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tidings_core::worker_batches::{Delivery, RunningEvent};
-use tidings_types::derived_id::event_identity;
+use tidings_types::derived_id::{event_identity, event_tag};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::cut_message;
-use tidings_types::limits::{EVENT_STEPS_BYTES_MAX, STEP_OVERHEAD_BYTES};
+use tidings_types::limits::{STEP_OVERHEAD_BYTES, STEP_PAGE_BYTES};
 use tidings_types::offset::TopicOffset;
 pub use tidings_types::step::OpenSteps;
 use tidings_types::step::{Step, StepAction, StepRefused, StepRequest};
@@ -38,7 +38,7 @@ pub enum StepLogError {
     /// The attempt no longer counts.
     #[error("{}", StepRefused::Fenced)]
     Fenced,
-    /// The steps of the group have used up their memory.
+    /// The steps of the group have used up their memory or disk quota.
     #[error("{0}")]
     NoCapacity(String),
     /// The step exceeds a fixed limit, so it can never be recorded.
@@ -54,6 +54,7 @@ impl From<StepRefused> for StepLogError {
         match refused {
             StepRefused::Fenced => Self::Fenced,
             StepRefused::NoCapacity => Self::NoCapacity(refused.to_string()),
+            StepRefused::AlreadyRecorded { .. } | StepRefused::Unreadable => unavailable(&refused),
             StepRefused::BadName
             | StepRefused::ResultTooLarge { .. }
             | StepRefused::TooMany
@@ -94,7 +95,14 @@ impl StepLog {
             }
         });
         let patience = self.patience(&running);
-        self.client(running).open(patience).await
+        let client = self.client(running);
+        let mut opened = client.open(0, patience).await?;
+        while let Some(from_step) = opened.next_step {
+            let page = client.open(from_step, self.patience(&self.running()?)).await?;
+            opened.steps.extend(page.steps);
+            opened.next_step = page.next_step;
+        }
+        Ok(opened)
     }
 
     /// Commits a step, and returns the step of its name that counts. A newly finished step makes this attempt the first
@@ -179,15 +187,19 @@ impl StepClient {
         Self { process, group, delivery }
     }
 
-    /// Returns the recorded steps. The process must have reported the earlier events of the batch.
+    /// Returns a page of the recorded steps. The process must have reported the earlier events of the batch.
     ///
     /// # Errors
     /// If the leader refuses, or has not replied within `patience`.
-    pub async fn open(&self, patience: Duration) -> Result<OpenSteps, StepLogError> {
-        let action = StepAction::Open { identity: event_identity(&self.delivery.event) };
+    pub async fn open(
+        &self,
+        from_step: u16,
+        patience: Duration,
+    ) -> Result<OpenSteps, StepLogError> {
+        let action = StepAction::Open { identity: event_identity(&self.delivery.event), from_step };
         let has_steps = self.delivery.has_steps();
-        let reply_bytes = if has_steps { EVENT_STEPS_BYTES_MAX } else { STEP_OVERHEAD_BYTES };
-        match self.ask(action, reply_bytes, patience).await? {
+        let reply_bytes = if has_steps { STEP_PAGE_BYTES } else { STEP_OVERHEAD_BYTES };
+        match self.ask(action, reply_bytes, patience).await?? {
             CommandReply::StepsOpened(opened) => Ok(*opened),
             _ => Err(unavailable(&CommandError::Unknown)),
         }
@@ -205,10 +217,15 @@ impl StepClient {
         // A larger step might not fit into a message.
         step.check()?;
         let n_bytes = step.n_bytes();
-        let event_bytes = self.delivery.event.encoded_bytes() as u32;
-        match self.ask(StepAction::Record { step, event_bytes }, n_bytes, patience).await? {
-            CommandReply::StepRecorded { earlier } => Ok(earlier.map(|step| *step)),
-            _ => Err(unavailable(&CommandError::Unknown)),
+        let tag = event_tag(&self.delivery.event);
+        match self.ask(StepAction::Record { step, tag }, n_bytes, patience).await? {
+            Ok(CommandReply::StepRecorded { earlier }) => Ok(earlier.map(|step| *step)),
+            Ok(_) => Err(unavailable(&CommandError::Unknown)),
+            Err(StepRefused::AlreadyRecorded { number }) => {
+                let earlier = self.open(number, patience).await?.steps.into_iter().next();
+                earlier.map(Some).ok_or(StepLogError::Fenced)
+            }
+            Err(refused) => Err(refused.into()),
         }
     }
 
@@ -218,13 +235,13 @@ impl StepClient {
         attempt > 1 && earlier.is_none_or(|step| step.attempt == attempt)
     }
 
-    /// Sends a request that takes about `n_bytes` on the link, until it has a reply.
+    /// Sends a request that takes about `n_bytes` on the link, until the leader replies or refuses it.
     async fn ask(
         &self,
         action: StepAction,
         n_bytes: usize,
         patience: Duration,
-    ) -> Result<CommandReply, StepLogError> {
+    ) -> Result<Result<CommandReply, StepRefused>, StepLogError> {
         let Self { process, group, delivery } = self;
         let request = StepRequest {
             group: *group,
@@ -237,9 +254,9 @@ impl StepClient {
             let _permit = permit.expect("the semaphore is never closed");
             loop {
                 match process.pubsub().run(request.clone()).await {
-                    Ok(reply) => return Ok(reply),
+                    Ok(reply) => return Ok(Ok(reply)),
                     Err(CommandError::Refused(Refused::Step(refused))) => {
-                        return Err(StepLogError::from(refused));
+                        return Ok(Err(refused));
                     }
                     Err(
                         error @ (CommandError::Refused(_) | CommandError::Call(CallError::Stopped)),

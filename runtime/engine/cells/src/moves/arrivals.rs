@@ -9,6 +9,7 @@ use tidings_types::cell::moves::{Catalog, Translation};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::headers;
+use tidings_types::layout::journal::JournalKey;
 use tidings_types::layout::records::{RecordsBuilder, with_topic};
 use tidings_types::layout::transfer::{
     Fate, MovedEvent, MovedEvents, PlacedFate, Record, key_of_row,
@@ -95,6 +96,9 @@ impl Arrivals {
         if source == Table::Move(MoveTable::Staged) {
             return Some(write);
         }
+        if let Table::Steps(group) = source {
+            return self.step_write(group, write);
+        }
         let key = key_of_row(source, write.first_key())?;
         let (StoreWrite::Put { table, .. }
         | StoreWrite::Delete { table, .. }
@@ -105,6 +109,23 @@ impl Arrivals {
         *group = self.group(*group)?;
         let is_wanted = self.has_key(&key) && !self.erased.has_state(*group, &key);
         is_wanted.then_some(write)
+    }
+
+    fn step_write(&self, group: GroupId, write: StoreWrite) -> Option<StoreWrite> {
+        let table = Table::Steps(self.group(group)?);
+        let mut key = JournalKey::parse(write.first_key()).ok()?;
+        key.topic = self.topic(key.topic)?;
+        let partition_key = &key.id.event.partition_key;
+        if !self.has_key(partition_key) || self.erased.has_event(key.topic, partition_key) {
+            return None;
+        }
+        Some(match write {
+            StoreWrite::Put { value, .. } => StoreWrite::Put { table, key: key.encode(), value },
+            StoreWrite::Delete { .. } => StoreWrite::Delete { table, key: key.encode() },
+            StoreWrite::DeleteRange { .. } => {
+                StoreWrite::DeleteRange { table, keys: key.result_keys() }
+            }
+        })
     }
 
     pub(super) fn record(&self, mut record: Record) -> Option<Record> {

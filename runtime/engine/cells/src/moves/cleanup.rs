@@ -6,6 +6,7 @@ use tidings_types::cell::moves::Catalog;
 use tidings_types::cell::partition_key;
 use tidings_types::id::GroupId;
 use tidings_types::layout::dead_letter::DeadLetterRow;
+use tidings_types::layout::journal::{EndedJournalRef, JournalKey};
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::transfer::{
     BATCH_BYTES, CleanStep, MoveCommand, RowChanges, key_of_row,
@@ -47,6 +48,7 @@ async fn clean(link: &CellLink) -> Result<(), MoveError> {
             cleaning.delete_rows(table(group)).await?;
         }
         cleaning.delete_dead_letters(&catalog, group).await?;
+        cleaning.delete_steps(&catalog, group).await?;
     }
     cleaning.step(CleanStep::Done(cleaning.partitions.clone())).await
 }
@@ -78,6 +80,28 @@ impl Cleaning<'_> {
                 }
                 if let Table::State(group) = table {
                     changes.replaced.entry(group).or_default().add_row(&key, &value);
+                }
+                changes.writes.push(StoreWrite::Delete { table, key });
+            }
+            if !changes.writes.is_empty() {
+                self.step(CleanStep::Rows(changes)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_steps(&mut self, catalog: &Catalog, group: GroupId) -> Result<(), MoveError> {
+        let table = Table::Steps(group);
+        let mut pages = Pages::new(table, KeyRange::ALL);
+        while let Some(rows) = pages.next(self.link).await? {
+            let mut changes = RowChanges::default();
+            for (key, value) in rows {
+                let Ok(JournalKey { topic, id, .. }) = JournalKey::parse(&key) else { continue };
+                if !catalog.topics.contains_key(&topic) || !self.has_key(&id.event.partition_key) {
+                    continue;
+                }
+                if let Ok(Some(ended)) = EndedJournalRef::of_row(&key, &value) {
+                    changes.replaced_journals.push((group, ended));
                 }
                 changes.writes.push(StoreWrite::Delete { table, key });
             }

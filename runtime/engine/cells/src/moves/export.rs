@@ -200,7 +200,9 @@ impl<'a> Export<'a> {
     async fn copy(&mut self) -> Result<(), MoveError> {
         let outgoing = Arc::clone(&self.outgoing);
         for &group in outgoing.catalog.groups.keys() {
-            for table in [Table::State, Table::Entries, Table::Timers, Table::DeadLetters] {
+            for table in
+                [Table::State, Table::Entries, Table::Timers, Table::Steps, Table::DeadLetters]
+            {
                 self.copy_table(table(group)).await?;
             }
         }

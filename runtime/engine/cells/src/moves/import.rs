@@ -11,7 +11,7 @@ use tidings_state_machine::{Incoming, IncomingPhase, StateMachine};
 use tidings_types::cell::Channel;
 use tidings_types::cell::moves::{MoveLoad, MoveRefused, Offer, Release};
 use tidings_types::codec;
-use tidings_types::id::GroupId;
+use tidings_types::layout::journal::{EndedJournalRef, RowKind};
 use tidings_types::layout::transfer::{
     ImportStep, MoveCommand, MovedEvents, Record, RowChanges, batches,
 };
@@ -358,26 +358,35 @@ async fn current(link: &CellLink) -> Result<Option<CurrentImport>, MoveError> {
     Ok(link.read(query).await?)
 }
 
-/// Adds up the keyed state that writes replace, which the state machine cannot read.
+/// Adds up the keyed state and the ended journals that writes replace, which the state machine cannot read.
 async fn measure(link: &CellLink, writes: Vec<StoreWrite>) -> Result<RowChanges, MoveError> {
-    let mut keys = BTreeMap::<GroupId, BTreeSet<Bytes>>::new();
+    let mut keys = BTreeMap::<Table, BTreeSet<Bytes>>::new();
     let mut changes = RowChanges::default();
+    let ended_journals = RowKind::all_ended();
     // Only the last write of a row matters.
     for write in writes.into_iter().rev() {
-        if let Table::State(group) = write.table()
-            && !keys.entry(group).or_default().insert(write.first_key().clone())
-        {
-            continue;
+        let is_counted = match write.table() {
+            Table::State(_) => true,
+            Table::Steps(_) => ended_journals.contains(write.first_key()),
+            _ => false,
+        };
+        if !is_counted || keys.entry(write.table()).or_default().insert(write.first_key().clone()) {
+            changes.writes.push(write);
         }
-        changes.writes.push(write);
     }
     changes.writes.reverse();
-    for (group, keys) in keys {
+    for (table, keys) in keys {
         let keys: Vec<_> = keys.into_iter().collect();
-        let rows = link.host.get_rows(Table::State(group), keys.clone()).await?;
-        let replaced = changes.replaced.entry(group).or_default();
+        let rows = link.host.get_rows(table, keys.clone()).await?;
         for (key, row) in keys.iter().zip(rows) {
-            replaced.add_row(key, &row.unwrap_or_default());
+            let Some(row) = row else { continue };
+            if let Table::State(group) = table {
+                changes.replaced.entry(group).or_default().add_row(key, &row);
+            } else if let Table::Steps(group) = table
+                && let Ok(Some(ended)) = EndedJournalRef::of_row(key, &row)
+            {
+                changes.replaced_journals.push((group, ended));
+            }
         }
     }
     Ok(changes)

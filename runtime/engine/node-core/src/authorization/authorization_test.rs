@@ -228,14 +228,15 @@ fn steps_are_json_of_an_own_group_and_never_bypass_the_leader() {
         history: StepHistory::default(),
     };
     let request = |group, json| {
-        let action = StepAction::Record { step: step(json), event_bytes: 9 };
+        let action = StepAction::Record { step: step(json), tag: Default::default() };
         StepRequest { group, event, attempt: 1, action }
     };
     assert_eq!(cluster.run(request(OWN, "7")), None);
     assert!(matches!(cluster.run(request(FOREIGN, "7")), Some(Refused::Forbidden(_))));
     let malformed = Message::Request { id: Token::new(1), request: request(OWN, "{").into() };
     assert_eq!(cluster.send(malformed), Err(BadMessage::InvalidStep));
-    let record = StepRecord { group: OWN, event, key_hash: 0, event_bytes: 9, step: step("7") };
+    let record =
+        StepRecord { group: OWN, event, key_hash: 0, tag: Default::default(), step: step("7") };
     assert_eq!(cluster.run(Command::RecordStep(record)), Some(Forbidden::Command.into()));
 }
 

@@ -100,7 +100,9 @@ impl Job for Answerer {
                 }
             }
             JobWork::SendRequests(ask) => _ = self.sending.remove(&ask),
-            JobWork::Release | JobWork::Sweep | JobWork::Cron => unreachable!("another job's work"),
+            JobWork::Release | JobWork::Sweep | JobWork::SweepJournals | JobWork::Cron => {
+                unreachable!("another job's work")
+            }
         }
         self.seen = None;
         if failure.is_some() {

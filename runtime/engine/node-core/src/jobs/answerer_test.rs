@@ -179,6 +179,7 @@ impl Leader {
     ) -> (T, JobOutput) {
         let now = TurnTime { mono: Duration::from_millis(self.wall_ms), wall_ms: self.wall_ms };
         let cx = JobContext {
+            step_history: Default::default(),
             now,
             state: &self.state,
             dispatcher: &self.dispatcher,

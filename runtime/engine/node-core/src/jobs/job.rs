@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidings_core::{CommandFailure, CommandResult};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::Token;
+use tidings_types::layout::journal::HistoryLimit;
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::seam::TurnTime;
 
@@ -37,6 +38,7 @@ pub(crate) struct JobContext<'a> {
     pub(crate) dispatcher: &'a Dispatcher,
     /// How many bytes of new events the log accepts from a job at once; 0 while the disk is full.
     pub(crate) append_bytes_max: usize,
+    pub(crate) step_history: HistoryLimit,
 }
 
 impl JobContext<'_> {
@@ -60,6 +62,7 @@ pub(crate) struct JobOutput {
 pub(crate) enum JobWork {
     Release,
     Sweep,
+    SweepJournals,
     Cron,
     ExpireTickets,
     /// The answer events of these asks.

@@ -96,6 +96,12 @@ impl Delivery {
             DiskSpace::Available => replica.uncommitted_bytes_max() / 8,
             DiskSpace::PublishPaused | DiskSpace::DeliveryPaused => 0,
         };
-        JobContext { now, state: replica.state(), dispatcher: &self.dispatcher, append_bytes_max }
+        JobContext {
+            now,
+            state: replica.state(),
+            dispatcher: &self.dispatcher,
+            append_bytes_max,
+            step_history: replica.step_history_limit(),
+        }
     }
 }

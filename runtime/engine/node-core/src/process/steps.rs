@@ -1,4 +1,4 @@
-//! The leader's side of steps: it checks the attempt, answers openings from its state, and proposes records.
+//! The leader's side of steps: it checks the attempt, answers openings from its state and its store, and proposes records.
 //!
 //! A request is delivery work, so it follows the reports and the resume that its process has sent before. An opening
 //! waits until the earlier events of its key are committed, because a step may rest on their state.
@@ -11,18 +11,23 @@ use std::mem;
 use tidings_core::session::ToMember;
 use tidings_core::{CommandFailure, CommandResult};
 use tidings_replica::Input as ReplicaInput;
-use tidings_types::effect::CommandReply;
-use tidings_types::id::Token;
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::id::{GroupId, Token};
+use tidings_types::key;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
+use tidings_types::limits::{KEY_BYTES_MAX, STEP_PAGE_BYTES};
+use tidings_types::offset::TopicOffset;
 use tidings_types::seam::TurnTime;
-use tidings_types::step::{Step, StepAction, StepRecord, StepRefused, StepRequest};
+use tidings_types::step::{OpenSteps, Step, StepAction, StepRecord, StepRefused, StepRequest};
 
 use crate::dispatcher::{AttemptState, EarlierEvents};
 use crate::output::NodeOutput;
 use crate::process::NodeProcess;
 use crate::process::requests::Requester;
 use crate::process::step_calls::StepCall;
+use crate::task::Task;
+use crate::task::journals::StepRead;
 
 impl<R> NodeProcess<R> {
     /// Answers a call, proposes its record, or lets its opening wait.
@@ -60,18 +65,80 @@ impl<R> NodeProcess<R> {
             StepAction::Open { .. } if earlier == EarlierEvents::Repeated => {
                 Some(refusal(StepRefused::Fenced))
             }
-            StepAction::Open { identity } => {
-                let opened = state.steps().open(group, event, identity);
-                Some(opened.map_or_else(refusal, |it| Ok(CommandReply::StepsOpened(Box::new(it)))))
+            StepAction::Open { identity, from_step } => {
+                match state.steps().open(group, event, identity) {
+                    Ok(reply) => self.read_page(token, group, event, from_step, reply, out),
+                    Err(refused) => Some(refusal(refused)),
+                }
             }
-            StepAction::Record { step, event_bytes } => {
+            // Erasures and moves find the rows by this key, so a process must not choose another one.
+            StepAction::Record { tag, .. }
+                if tag.partition_key.len() > KEY_BYTES_MAX
+                    || key::key_hash(&tag.partition_key, "") != key_hash =>
+            {
+                Some(Err(CommandFailure::Refused(Refused::Malformed)))
+            }
+            StepAction::Record { step, tag } => {
                 let step = Step { attempt, ..step };
-                self.propose_step(token, StepRecord { group, event, key_hash, event_bytes, step })
+                self.propose_step(token, StepRecord { group, event, key_hash, tag, step })
             }
         };
         if let Some(result) = result {
             self.reply(now, token, result, out);
         }
+    }
+
+    /// Starts reading a page of steps for the reply to an opening. Returns the result instead if that needs no read.
+    fn read_page(
+        &mut self,
+        caller: Token,
+        group: GroupId,
+        event: TopicOffset,
+        from_step: u16,
+        mut reply: OpenSteps,
+        out: &mut Vec<NodeOutput<R>>,
+    ) -> Option<CommandResult> {
+        let Some(journal) = self.replica.state().steps().journal(group, event) else {
+            return Some(Ok(CommandReply::StepsOpened(Box::new(reply))));
+        };
+        let mut numbers = from_step..from_step;
+        let mut n_bytes = 0;
+        for outline in journal.outlines().iter().skip(from_step.into()) {
+            let step_bytes = outline.n_bytes() + journal.row_bytes(numbers.end).unwrap_or(0);
+            if n_bytes > 0 && n_bytes + step_bytes > STEP_PAGE_BYTES {
+                reply.next_step = Some(numbers.end);
+                break;
+            }
+            n_bytes += step_bytes;
+            numbers.end += 1;
+        }
+        let in_memory: Option<Vec<_>> = numbers.clone().map(|it| journal.step(it, None)).collect();
+        if let Some(steps) = in_memory {
+            return Some(Ok(CommandReply::StepsOpened(Box::new(OpenSteps { steps, ..reply }))));
+        }
+        if !self.steps.reserve(group, n_bytes) {
+            return Some(Err(CommandFailure::NotProposed));
+        }
+        let token = self.requests.issue_for(Requester::Step { caller, group, n_bytes });
+        let journal = journal.clone();
+        let read = StepRead { token, group, topic: event.topic, journal, numbers, reply };
+        out.push(NodeOutput::Run(Task::ReadSteps(Box::new(read))));
+        None
+    }
+
+    /// Answers an opening with the page that was read.
+    pub(super) fn end_step_read(
+        &mut self,
+        now: TurnTime,
+        token: Token,
+        page: Option<Box<OpenSteps>>,
+        out: &mut Vec<NodeOutput<R>>,
+    ) {
+        let result = match page {
+            Some(page) => Ok(CommandReply::StepsOpened(page)),
+            None => refusal(StepRefused::Unreadable),
+        };
+        self.reply(now, token, result, out);
     }
 
     /// Proposes a record. Returns its result instead if that needs no entry.

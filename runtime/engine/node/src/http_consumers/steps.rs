@@ -21,7 +21,7 @@ use crate::http_consumers::{Leases, hand_over};
 /// How long a request waits for the leader. Its client then repeats it, which extends the lease again.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The requests that wait for the leader. A reply can have all steps of an event, so copies of one small request must
+/// The requests that wait for the leader. A reply can have a whole page of steps, so copies of one small request must
 /// not wait side by side.
 #[derive(Debug, Default)]
 pub(super) struct StepRequests(Mutex<BTreeSet<RequestKey>>);
@@ -69,18 +69,19 @@ impl Drop for WaitingRequest<'_> {
 }
 
 impl Leases {
-    /// Opens the steps of a leased event, and extends its lease. The later events of its run count as released.
+    /// Returns a page of a leased event's steps, and extends its lease. The later events of its run count as released.
     ///
     /// # Errors
     /// No step may run.
     pub async fn open_steps(
         &self,
         event: &LeasedEventRef,
+        from_step: u16,
         holder: Option<&Secret>,
     ) -> Result<OpenSteps, LeaseError> {
         let client = self.step_client(event, StepPurpose::Open, holder).await?;
         let _waiting = self.step_requests.admit(RequestKey::new(event, None))?;
-        self.unless_handed_over(event, client.open(PATIENCE).await).await
+        self.unless_handed_over(event, client.open(from_step, PATIENCE).await).await
     }
 
     /// Commits a step of a leased event, and extends its lease. Returns the step that counts instead, if its name has

@@ -87,7 +87,12 @@ impl DiskWork {
             );
         let is_read = matches!(
             task,
-            Task::ReadEvents(_) | Task::ReadStore(_) | Task::ReadScheduled(_) | Task::ReadAsks(_)
+            Task::ReadEvents(_)
+                | Task::ReadStore(_)
+                | Task::ReadScheduled(_)
+                | Task::ReadAsks(_)
+                | Task::ReadSteps(_)
+                | Task::SweepJournals(_)
         );
         let storage = Arc::clone(&self.storage);
         let replica = Arc::clone(&self.replica);

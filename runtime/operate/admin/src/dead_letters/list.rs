@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidings_api::DeadLetterInfo;
 use tidings_state_machine::GroupView;
 use tidings_types::layout::dead_letter::DeadLetterKey;
+use tidings_types::layout::journal::Journal;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
@@ -12,6 +13,7 @@ use crate::dead_letters::handle::DeadLetters;
 use crate::dead_letters::rows::Scope;
 use crate::dead_letters::selection::DeadLetterFilter;
 use crate::error::FindError;
+use crate::steps::LISTED_BYTES_MAX;
 
 /// The target size of a page. A page ends with the dead letter that passes this size.
 const PAGE_BYTES: u64 = 4 << 20;
@@ -63,8 +65,10 @@ impl DeadLetters<'_> {
             let mut after = None;
             loop {
                 let chunk = self.read_chunk(group.id, &scope, after).await?;
-                let rows = chunk.rows.into_iter();
-                found.extend(rows.filter_map(|row| self.dead_letter_info(&group.name, row)));
+                for row in chunk.rows {
+                    let info = self.dead_letter_info(group.id, &group.name, row, LISTED_BYTES_MAX);
+                    found.extend(info.await?);
+                }
                 after = chunk.next;
                 if after.is_none() {
                     break;
@@ -144,8 +148,10 @@ impl DeadLetters<'_> {
                 }
                 search.passed = Some(row.key());
                 if is_match {
-                    search.n_bytes += row.n_bytes();
-                    search.page.dead_letters.extend(self.dead_letter_info(&group.name, row));
+                    let result_bytes = row.journal.as_ref().map_or(0, Journal::result_bytes);
+                    search.n_bytes += row.n_bytes() + result_bytes.min(LISTED_BYTES_MAX) as u64;
+                    let info = self.dead_letter_info(group.id, &group.name, row, LISTED_BYTES_MAX);
+                    search.page.dead_letters.extend(info.await?);
                 }
             }
             after = chunk.next;

@@ -72,7 +72,7 @@ mod tests {
             added_at: LogIndex::ZERO,
             records: Bytes::new(),
             original: None,
-            steps: Vec::new(),
+            journal: None,
             steps_discarded_ms: 0,
             is_cancelling: false,
             trace: None,

@@ -1,7 +1,9 @@
 //! Counts the rows of an erasure in the store, and removes them unless it is a dry run.
 //!
-//! Only state has an index by key. Scheduled events, dead letters and the keys of complete asks are searched page by page.
+//! Only state has an index by key. Scheduled events, dead letters, ended journals and the keys of complete asks are
+//! searched page by page.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
@@ -18,6 +20,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::complete_ask::{AskDiscard, KeysRow};
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::layout::entry_change::EntryTotals;
+use tidings_types::layout::journal::{EndedJournalRef, JournalKey, RowKind};
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::Row;
 use tidings_types::layout::scheduled::ScheduledRef;
@@ -88,6 +91,53 @@ impl Eraser {
             self.take_complete_asks(group, cut).await?;
         }
         Ok(())
+    }
+
+    /// Takes the step history of the keys, and the step results of their dead letters.
+    pub(super) async fn take_all_ended_journals(
+        &self,
+        cut: &StateMachine,
+    ) -> Result<(), FindError> {
+        let keys: BTreeSet<_> = self.request.keys.iter().map(String::as_bytes).collect();
+        for group in cut.steps().ended_loads().into_iter().map(|load| load.group) {
+            let mut next = Some(RowKind::all_ended().start);
+            while let Some(rows) = self.next_page(Table::Steps(group), &mut next).await? {
+                let mut found = Vec::new();
+                for (key, _) in rows {
+                    let JournalKey { topic, id, .. } =
+                        JournalKey::parse(&key).map_err(unreadable)?;
+                    // History outlives a removed topic, which no erasure can name.
+                    let has_topic = self.scope.has_topic(topic) || cut.topic(topic).is_none();
+                    if has_topic && keys.contains(id.event.key()) {
+                        self.count(Found::in_subscription(DataKind::Steps, topic, group), 1);
+                        found.push(key);
+                    }
+                }
+                if !found.is_empty() && !self.request.dry_run {
+                    self.discard_journals(group, found).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards the ended journals with these row keys, and reads them again after a conflict.
+    async fn discard_journals(&self, group: GroupId, keys: Vec<Bytes>) -> Result<(), FindError> {
+        let deadline = self.admin.node.now() + PATIENCE;
+        loop {
+            let Read { applied: read_at, value } =
+                self.get(Table::Steps(group), keys.clone()).await?;
+            let mut journals = Vec::new();
+            for (key, row) in keys.iter().zip(value) {
+                let Some(row) = row else { continue };
+                journals.extend(EndedJournalRef::of_row(key, &row).map_err(unreadable)?);
+            }
+            match self.run(Command::DiscardJournals { group, read_at, journals }).await {
+                Err(FindError::Command(CommandError::Refused(Refused::JournalsChanged)))
+                    if self.admin.node.now() < deadline => {}
+                result => return result.map(drop),
+            }
+        }
     }
 
     async fn take_states(

@@ -177,8 +177,11 @@ impl Eraser {
                         self.count(Found::in_subscription(kind, topic, group), 1);
                     }
                 }
-                // Steps end with their events, which the cut has settled. Only a dry run finds any.
-                DataKind::Steps => self.count_steps(cut),
+                DataKind::Steps => {
+                    // The cut has settled the events, so only a dry run finds any of these.
+                    self.count_steps(cut);
+                    self.take_all_ended_journals(cut).await?;
+                }
                 DataKind::Asks => {
                     for (group, n_found) in cut.asks().in_scope(&self.scope) {
                         self.count(Found::in_group(kind, group), n_found);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tidings_api::{
     AttemptInfo, DeliveryHistoryInfo, DeliveryState, DuplicateInfo, EventInfo, RelatedEventInfo,
-    ServiceDeliveryInfo, SettledAs, StepInfo, time_text,
+    ServiceDeliveryInfo, SettledAs, time_text,
 };
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
@@ -19,14 +19,15 @@ use tidings_node::storage::reader::{EventReader, StoredEvent};
 use tidings_node_core::work::UnsettledEvent;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::cell::PLACEHOLDER_TYPE;
+use tidings_types::derived_id::event_tag;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::{Exception, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterKey;
+use tidings_types::layout::journal::Journal;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::millis;
-use tidings_types::step::Step;
 
 use crate::admin::Admin;
 use crate::dead_letters::rows;
@@ -35,7 +36,8 @@ use crate::events::search::Cause;
 use crate::recorder::Recorder;
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
 use crate::recorder::recent_attempts::AttemptRecord;
-use crate::work::facts::{RunningAttempt, step_times};
+use crate::steps::{self, SHOWN_BYTES_MAX};
+use crate::work::facts::RunningAttempt;
 
 /// How much earlier than its stored time an event may seem to be handled, because clocks differ.
 const CLOCK_SLACK_MS: u64 = 60_000;
@@ -248,12 +250,11 @@ impl Deliveries<'_> {
         found: &StoredEvent,
         with_steps: bool,
     ) -> Result<Vec<ServiceDeliveryInfo>, FindError> {
-        let event = TopicOffset::new(found.topic, found.offset);
         let stored = found.clone();
         let recorded = self.node.read_state(move |state| recorded(state, &stored)).await?;
         let attempts = self.attempts_on(found);
         let mut groups = Vec::with_capacity(recorded.len());
-        for Recorded { group, name, state, settled_as, mut steps, is_cancelling, cancelled } in
+        for Recorded { group, name, state, settled_as, mut journal, is_cancelling, cancelled } in
             recorded
         {
             let mut info = self.group_delivery_info(name, &state, attempts_of(group, &attempts));
@@ -265,7 +266,6 @@ impl Deliveries<'_> {
                 info.settled_as = Some(SettledAs::Cancelled);
                 info.cancelled_at = Some(time_text(cancelled.at_ms));
                 info.cancelled_by = cancelled.by;
-                steps = cancelled.steps;
             } else if state == EventState::Settled {
                 let position = found.event.position(found.offset);
                 let key = DeadLetterKey { topic: found.topic, position, offset: found.offset };
@@ -274,14 +274,24 @@ impl Deliveries<'_> {
                     info.is_cancelling = dead_letter.is_cancelling;
                     info.settled_as = None;
                     info.error = Some(dead_letter.message).filter(|error| !error.is_empty());
-                    steps = dead_letter.steps;
-                } else if with_steps {
-                    let ended = self.recorder.ended_steps.of(group, [event].into());
-                    info.steps = ended.values().flatten().map(step_times).collect();
+                    journal = dead_letter.journal;
                 }
             }
             if with_steps {
-                info.steps.extend(steps.iter().map(StepInfo::new));
+                if state == EventState::Settled && info.state != DeliveryState::Dead {
+                    let tag = event_tag(&found.event);
+                    journal = steps::find_in_history(self.admin, group, found.topic, tag).await?;
+                }
+                if let Some(journal) = journal {
+                    info.steps = steps::with_results(
+                        self.admin,
+                        group,
+                        found.topic,
+                        journal,
+                        SHOWN_BYTES_MAX,
+                    )
+                    .await?;
+                }
             }
             let duplicates =
                 self.recorder.deliveries.lock().of(group).duplicates.caused_by(found.event.id());
@@ -470,7 +480,7 @@ struct Recorded {
     name: String,
     state: EventState,
     settled_as: Option<SettledAs>,
-    steps: Vec<Step>,
+    journal: Option<Journal>,
     is_cancelling: bool,
     cancelled: Option<Cancelled>,
 }
@@ -478,7 +488,6 @@ struct Recorded {
 struct Cancelled {
     at_ms: u64,
     by: Option<String>,
-    steps: Vec<Step>,
 }
 
 fn recorded(state: &StateMachine, stored: &StoredEvent) -> Vec<Recorded> {
@@ -493,12 +502,11 @@ fn recorded(state: &StateMachine, stored: &StoredEvent) -> Vec<Recorded> {
                 _ => None,
             },
             state: event_state,
-            steps: state.steps().of_event(group, event).to_vec(),
+            journal: state.steps().journal(group, event).cloned(),
             is_cancelling: state.cancellations().is_cancelling(group, event),
             cancelled: state.cancellations().of_event(group, event).map(|it| Cancelled {
                 at_ms: it.cancelled_ms,
                 by: it.by.as_ref().map(|name| name.as_str().to_owned()),
-                steps: it.steps.clone(),
             }),
         })
     };

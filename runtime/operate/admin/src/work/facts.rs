@@ -16,7 +16,6 @@ use tidings_types::offset::TopicOffset;
 use tidings_types::step::Step;
 
 use crate::error::FindError;
-use crate::recorder::ended_steps::without_result;
 use crate::view::backlog::wait_info;
 use crate::work::handle::Work;
 
@@ -140,5 +139,5 @@ fn cause_info(cause: &WaitCause) -> WaitInfo {
 
 /// The name and the times of a step.
 pub(crate) fn step_times(step: &Step) -> StepInfo {
-    StepInfo { result: None, ..StepInfo::new(&without_result(step)) }
+    StepInfo::without_result(step)
 }

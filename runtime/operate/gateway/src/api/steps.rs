@@ -21,13 +21,14 @@ pub(crate) async fn open(api: Api, call: Call<OpenSteps>) -> ApiResult<OpenSteps
     let lease: LeaseId = call.path.lease.parse()?;
     let caller = call.request.caller();
     let clearance = call.request.identity().clear_group(&lease.group)?;
-    let OpenStepsRequest { topic, offset } = api.read_json(call.request).await?;
+    let OpenStepsRequest { topic, offset, from_step } = api.read_json(call.request).await?;
     let event = LeasedEventRef { lease, topic, offset };
-    let opened = api.leases().open_steps(&event, caller.secret()).await?;
+    let opened = api.leases().open_steps(&event, from_step, caller.secret()).await?;
     let steps = opened.steps.iter().map(StepInfo::new).collect();
     let info = OpenStepsInfo {
         key_prefix: opened.key_prefix,
         steps,
+        next_step: opened.next_step,
         now_ms: api.handle().wall_ms(),
         cancelling: opened.is_cancelling,
     };

@@ -7,6 +7,7 @@ mod peers;
 mod recovery;
 mod sagas;
 mod stateful;
+mod storage;
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};

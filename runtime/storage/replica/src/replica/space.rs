@@ -8,6 +8,7 @@ use std::time::Duration;
 use tidings_log::DiskSpace;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
+use tidings_types::layout::journal::HistoryLimit;
 use tidings_types::limits::{
     CHECKPOINT_EVERY_BYTES, CHECKPOINT_INTERVAL, DISK_LOW_BYTES, DUPLICATE_WINDOW_BYTES_MAX,
 };
@@ -29,6 +30,8 @@ const QUOTAS_CHECK_BYTES: u64 = 1 << 20;
 /// store, and the spare space does not show them before they are applied. So commands that add rows wait while this
 /// fraction of the spare space is not committed.
 const UNCOMMITTED_FRACTION: u64 = 16;
+/// The fraction of the spare space that step history may take. It shrinks long before any other data has to wait.
+const STEP_HISTORY_FRACTION: u64 = 4;
 /// The time between two commands with archived sizes, if many topics have shrunk.
 const SHRINK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -36,6 +39,14 @@ impl Replica {
     /// The bytes by which the state of a group may grow. Only a leader knows that.
     pub fn state_capacity_bytes(&self, group: GroupId) -> u64 {
         self.state().disk().state_capacity_bytes(group, self.majority.spare_bytes)
+    }
+
+    /// How much step history the cluster may keep. Only a leader knows that.
+    pub fn step_history_limit(&self) -> HistoryLimit {
+        // A log without a file descriptor has no spare bytes, although its disk is not full.
+        let spare_bytes =
+            if self.reader.lacks_descriptor() { u64::MAX } else { self.spare_bytes() };
+        HistoryLimit { age: self.step_history, n_bytes: spare_bytes / STEP_HISTORY_FRACTION }
     }
 
     /// Reserves the space that remembered ids add to the next checkpoint, and to a step of a purge.

@@ -194,6 +194,9 @@ fn execute(
             effects.push(Effect::Discarded { group });
             Ok(CommandReply::Done)
         }
+        Command::DiscardJournals { group, read_at, journals } => {
+            steps::discard_journals(state, group, read_at, &journals, effects)
+        }
         Command::RecordStep(record) => steps::record_step(state, record, effects),
         Command::FireTimers { group, index_keys, records } => {
             keyed_state::fire_timers(state, group, index_keys, records, effects)
@@ -278,6 +281,7 @@ fn execute(
         }
         Command::SetDiskQuotas(quotas) => {
             burst_allowance::set_disk_quotas(state, quotas);
+            steps::follow_disk_quotas(state);
             Ok(CommandReply::Done)
         }
         Command::ExpireTickets { wall_ms } => {

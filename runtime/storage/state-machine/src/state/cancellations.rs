@@ -30,10 +30,8 @@ use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::timer::timer_of;
 
 use crate::state::StateMachine;
-use crate::state::cancellations::batch::{Batch, Target, is_trimmed};
-use crate::state::cancellations::table::Cancellation;
-use crate::state::groups::table::{Groups, group_mut};
-use crate::state::topics::table::Topics;
+use crate::state::cancellations::batch::{Batch, Target};
+use crate::state::groups::table::group_mut;
 
 /// Cancels the events that are still open, or that wait for their asks.
 ///
@@ -163,13 +161,5 @@ pub(crate) fn declare(
 pub(crate) fn erase(state: &mut StateMachine, scope: &ErasureScope) {
     for found in state.groups.values_mut().filter(|it| !it.cancellations.is_empty()) {
         Arc::make_mut(found).cancellations.erase(scope);
-    }
-}
-
-/// Drops the steps of the cancelled events that retention has deleted, because their results are data of these events.
-pub(crate) fn trim(groups: &mut Groups, topics: &Topics) {
-    let has_expired = |it: &Cancellation| !it.steps.is_empty() && is_trimmed(it.event, topics);
-    for found in groups.values_mut().filter(|it| it.cancellations.latest().any(has_expired)) {
-        Arc::make_mut(found).cancellations.forget_steps(has_expired);
     }
 }

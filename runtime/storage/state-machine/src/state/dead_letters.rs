@@ -6,7 +6,7 @@ pub(crate) mod queries;
 pub(crate) mod table;
 
 use std::collections::BTreeSet;
-use std::{mem, slice};
+use std::slice;
 
 use bytes::Bytes;
 use tidings_types::answer::Answer;
@@ -31,7 +31,7 @@ use crate::state::groups::table::group_mut;
 use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::{check_emitted, emit_records, settled};
 use crate::state::topics::append::check_records;
-use crate::state::{StateMachine, cancellations, requests};
+use crate::state::{StateMachine, cancellations, requests, steps};
 
 /// The dead letters that a group may have on a full disk. One bad event would otherwise hold back the retention that
 /// frees the disk.
@@ -80,7 +80,7 @@ pub(crate) fn apply_dead_letter(
         added_at: state.applied,
         records,
         original: None,
-        steps: Vec::new(),
+        journal: None,
         steps_discarded_ms: 0,
         is_cancelling: false,
         trace: dead_letter.trace,
@@ -100,6 +100,7 @@ pub(crate) fn apply_dead_letter(
     match added {
         Ok(row) => {
             effects.extend([settled(group, topic, offset, true), put(group, &row)]);
+            steps::keep_for_dead_letter(group, &mut found.ended_journals, &row, effects);
             let answer = Answer::DeadLetter(row.message.as_str().into());
             requests::answer_settled(state, group, topic, offset..offset.next(), &answer, effects);
         }
@@ -158,7 +159,10 @@ pub(crate) fn redrive(
     dead_letters.check_read(read_at)?;
     check_rows(dead_letters, rows.iter().map(|row| TopicOffset::new(row.topic, row.offset)))?;
     rows.truncate(dead_letters.redrive_capacity(&state.quota).n_fitting(&rows));
-    rows.truncate(n_with_capacity_for_steps(&rows, found.steps.free_bytes(&state.quota)));
+    rows.truncate(n_with_capacity_for_steps(
+        &rows,
+        found.steps.memory_quota(&state.quota).free_bytes(),
+    ));
     let n_redriven = rows.len() as u32;
     let mut without_steps = Vec::new();
     for mut row in rows {
@@ -166,8 +170,15 @@ pub(crate) fn redrive(
         effects.push(delete(group, row.key()));
         let event = TopicOffset::new(row.topic, row.offset);
         let key_hash = only_event(row.records.clone()).map_or(0, |it| it.key_hash);
-        for step in mem::take(&mut row.steps) {
-            found.steps.add(event, key_hash, step, &mut state.quota);
+        steps::take_from_dead_letter(
+            group,
+            &mut found.ended_journals,
+            &row,
+            state.applied,
+            effects,
+        );
+        if let Some(journal) = row.journal.take() {
+            found.steps.insert(event, key_hash, journal, &mut state.quota);
         }
         found.steps.redrive(event);
         if row.is_cancelling && found.steps.of(event).is_empty() {

@@ -17,7 +17,7 @@ use tidings_types::offset::{LogIndex, TopicOffset};
 use crate::state::groups::table::group_mut;
 use crate::state::requests::{self, remote};
 use crate::state::subscriptions::settled;
-use crate::state::{StateMachine, asks, cancellations};
+use crate::state::{StateMachine, asks, cancellations, steps};
 
 /// Settles events in all groups that have not settled them.
 pub(crate) fn skip(
@@ -30,8 +30,9 @@ pub(crate) fn skip(
         for &TopicOffset { topic, offset } in events {
             if group.check_open(topic, offset, topics).is_ok() {
                 let found = Arc::make_mut(group);
-                // No effect may have them.
-                found.take_steps(TopicOffset { topic, offset }, quota);
+                if let Some(journal) = found.steps.take(TopicOffset { topic, offset }, quota) {
+                    steps::delete_results(id, topic, &journal, effects);
+                }
                 found.note_exception(TopicOffset { topic, offset }, Exception::Cancelled);
                 found.settle(topic, offset..offset.next(), quota);
                 effects.push(settled(id, topic, offset, false));
@@ -74,8 +75,8 @@ pub(crate) fn drop_redriven(
 ) -> usize {
     let redriven = state.dead_letters().redriven_in(scope);
     for &(group, TopicOffset { topic, offset }) in &redriven {
+        steps::erase(state, group, TopicOffset { topic, offset }, effects);
         let found = group_mut(&mut state.groups, group).expect("it has the event");
-        found.take_steps(TopicOffset { topic, offset }, &mut state.quota);
         found.drop_redriven(topic, offset, &mut state.quota);
         effects.push(settled(group, topic, offset, false));
     }

@@ -310,8 +310,9 @@ pub(crate) fn remove_group(
     for found in groups.values() {
         assert!(found.is_sound(topics, quota), "the other groups need no more quota than before");
     }
-    let table = Table::DeadLetters(group);
-    effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
+    for table in [Table::DeadLetters(group), Table::Steps(group)] {
+        effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
+    }
     effects.push(Effect::GroupRemoved { group });
     if timer_topic.is_some() {
         delete_state(group, effects);

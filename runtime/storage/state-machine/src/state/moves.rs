@@ -176,6 +176,9 @@ pub(crate) fn check_command(state: &StateMachine, command: &Command) -> Result<(
         Command::SendRequests { .. } if state.topics.is_ownership_in_doubt => {
             Err(Refused::AskChanged)
         }
+        &Command::DiscardJournals { group, .. } if state.moves().changes_rows_of(group) => {
+            Err(MoveRefused::Moving.into())
+        }
         &Command::DiscardAsks { group, .. } if has_taken_answers(state, group) => {
             Err(Refused::AskChanged)
         }

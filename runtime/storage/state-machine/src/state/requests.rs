@@ -184,21 +184,17 @@ pub(crate) fn follow_effects(state: &mut StateMachine, first: usize, effects: &m
         match effects.get(idx) {
             Some(&Effect::Settled { group, topic, range, dead }) => {
                 let offsets = range.start..range.start.plus(range.len.into());
-                steps::end_steps(
-                    state,
-                    group,
-                    TopicOffset::range(topic, offsets.clone()),
-                    dead,
-                    effects,
-                );
+                steps::end_steps(state, group, TopicOffset::range(topic, offsets.clone()), effects);
                 if !dead {
                     answer_settled(state, group, topic, offsets, &Answer::NoReply, effects);
                 }
             }
             Some(Effect::GroupChanged(snapshot) | Effect::SeekApplied(snapshot)) => {
                 let group = snapshot.group;
+                steps::archive_ended(state, group, effects);
                 answer_passed_over(state, group, effects);
             }
+            Some(&Effect::Cancelled { group, .. }) => steps::archive_ended(state, group, effects),
             Some(&Effect::GroupRemoved { group }) => forget_group(state, group, effects),
             _ => {}
         }

@@ -14,10 +14,10 @@ use tidings_types::id::GroupId;
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::retention::Retention;
 
+use crate::state::StateMachine;
 use crate::state::disk::burst_allowance;
 use crate::state::groups::quota::Quota;
 use crate::state::groups::table::Group;
-use crate::state::{StateMachine, cancellations};
 
 /// Deletes the events that have expired.
 pub(crate) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mut Vec<Effect>) {
@@ -29,7 +29,6 @@ pub(crate) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mu
         }
     }
     expired.iter().for_each(|(&topic, expired)| topics.move_start(topic, expired.end));
-    cancellations::trim(groups, topics);
     for (&topic, expired) in &expired {
         burst_allowance::repay_burst_allowances(state, topic, expired.n_bytes);
     }

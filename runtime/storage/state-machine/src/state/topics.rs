@@ -92,7 +92,7 @@ pub(crate) fn remove_topic(
     for group in state.groups.values_mut().filter(|it| it.dropped_marks.contains_key(&topic)) {
         Arc::make_mut(group).dropped_marks.remove(&topic);
     }
-    // These records have the results of steps, and no erasure can name the topic any more.
+    // These records have the hashes of keys, and no erasure can name the topic any more.
     for group in state.groups.values_mut().filter(|it| !it.cancellations.is_empty()) {
         Arc::make_mut(group).cancellations.forget(|it| it.event.topic == topic);
     }

@@ -274,7 +274,7 @@ fn step_line(step: &StepInfo) -> String {
     let (verb, text) = match error {
         Some(error) if step.handled => ("was handled after failing with", error.as_str()),
         Some(error) => ("failed with", error.as_str()),
-        None => ("returned", result.as_ref().map_or("", |json| json.get())),
+        None => ("returned", result.as_ref().map_or("a large result", |json| json.get())),
     };
     let shown: String = text.chars().take(MESSAGE_CHARS_SHOWN).collect();
     let rest = if shown.len() < text.len() { "…" } else { "" };

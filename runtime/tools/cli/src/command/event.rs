@@ -195,7 +195,10 @@ fn step_line(step: &StepInfo) -> String {
         }
         (Some(error), _) => format!("failed in {time}: {}", excerpt(error)),
         (None, Some(result)) => format!("done in {time}: {}", excerpt(result.get())),
-        (None, None) => format!("done in {time}"),
+        (None, None) => match step.omitted_bytes {
+            Some(n_bytes) => format!("done in {time}: {n_bytes} bytes, not shown"),
+            None => format!("done in {time}"),
+        },
     };
     printable(&format!("{at}  step {}  {end}", step.name))
 }

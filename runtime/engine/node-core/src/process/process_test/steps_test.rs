@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome};
 use tidings_core::{CommandFailure, CommandResult, Input, Output, member};
+use tidings_types::derived_id::event_tag;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::GroupId;
 use tidings_types::step::{
@@ -15,7 +16,7 @@ use crate::dispatcher::AttemptState;
 use crate::output::NodeOutput;
 
 const GROUP: GroupId = GroupId::new(1);
-const OPEN: StepAction = StepAction::Open { identity: EventIdentity([0; 16]) };
+const OPEN: StepAction = StepAction::Open { identity: EventIdentity([0; 16]), from_step: 0 };
 const FENCED: CommandResult = Err(CommandFailure::Refused(Refused::Step(StepRefused::Fenced)));
 
 /// A node whose worker has got the first of these events, which have the same key.
@@ -55,7 +56,7 @@ fn ask(node: &mut Node, request: StepRequest) -> CommandResult {
     node.reply().unwrap().1
 }
 
-fn record() -> StepAction {
+fn record(delivery: &Delivery) -> StepAction {
     let step = Step {
         name: "charge".to_owned(),
         input_hash: None,
@@ -65,7 +66,7 @@ fn record() -> StepAction {
         attempt: 1,
         history: StepHistory::default(),
     };
-    StepAction::Record { step, event_bytes: 9 }
+    StepAction::Record { step, tag: event_tag(&delivery.event) }
 }
 
 #[test]
@@ -76,11 +77,12 @@ fn only_the_attempt_in_flight_records_and_the_next_one_finds_its_step() {
     assert!(!first.has_steps());
     let applied = node.process.replica().state().applied();
     assert!(ask(&mut node, request(first, OPEN)).is_ok());
-    assert_eq!(ask(&mut node, StepRequest { attempt: 2, ..request(first, record()) }), FENCED);
-    let of_peer = node.process.delivery.dispatcher.attempt_state(PEER, &request(first, record()));
+    assert_eq!(ask(&mut node, StepRequest { attempt: 2, ..request(first, record(first)) }), FENCED);
+    let of_peer =
+        node.process.delivery.dispatcher.attempt_state(PEER, &request(first, record(first)));
     assert_eq!(of_peer, AttemptState::Fenced);
     for _ in 0..2 {
-        let recorded = ask(&mut node, request(first, record()));
+        let recorded = ask(&mut node, request(first, record(first)));
         assert_eq!(recorded, Ok(CommandReply::StepRecorded { earlier: None }));
     }
     assert_eq!(node.process.replica().state().applied(), applied.next(), "one entry is enough");
@@ -104,5 +106,16 @@ fn an_opening_waits_for_the_earlier_event_of_its_key_and_hurries_its_ack() {
     assert!(is_unsettled(&node));
     assert!(ask(&mut node, request(&second[0], OPEN)).is_ok());
     assert!(!is_unsettled(&node));
-    assert_eq!(ask(&mut node, request(&first[0], record())), FENCED);
+    assert_eq!(ask(&mut node, request(&first[0], record(&first[0]))), FENCED);
+}
+
+#[test]
+fn a_step_cannot_be_stored_under_another_key() {
+    let mut node = node_with(1);
+    let (_, deliveries) = next_batch(&mut node);
+    let mut action = record(&deliveries[0]);
+    let StepAction::Record { tag, .. } = &mut action else { unreachable!() };
+    tag.partition_key = "somebody else".into();
+    let refused = Err(CommandFailure::Refused(Refused::Malformed));
+    assert_eq!(ask(&mut node, request(&deliveries[0], action)), refused);
 }

@@ -97,7 +97,9 @@ async fn book_order(client: &Client<'_>, attempt: &Attempt) -> Option<Value> {
     match Order::deserialize(&event["data"]).unwrap() {
         Order::Plain => {}
         Order::Job => {
-            let result = client.step(attempt, client.model.unique("charge").into()).await?;
+            // The result is long enough to be a row of the store.
+            let charge = client.model.unique("charge").repeat(9);
+            let result = client.step(attempt, charge.into()).await?;
             let earlier =
                 client.model.step_results.borrow_mut().insert(id.to_owned(), result.clone());
             assert!(earlier.is_none_or(|it| it == result), "{id} lost its step result");

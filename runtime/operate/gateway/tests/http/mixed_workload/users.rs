@@ -165,7 +165,7 @@ impl Users<'_> {
         for order in [Order::Poison, Order::Timer, Order::Ask, Order::Job, Order::Plain] {
             self.publish(&key, order).await;
         }
-        self.cluster.pause(0..6_000).await;
+        self.cluster.pause(0..15_000).await;
         erase(self.cluster, &key).await;
     }
 

@@ -2,9 +2,7 @@
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
-use tidings_types::limits::{
-    EVENT_STEPS_BYTES_MAX, EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX,
-};
+use tidings_types::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX};
 
 use super::{Order, Settled, gives, order};
 
@@ -74,18 +72,18 @@ async fn a_result_that_is_too_large_makes_a_dead_letter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn results_that_are_too_large_together_make_a_dead_letter() {
-    let settled = Settled::after(|_, _, cx| {
+async fn results_that_need_several_pages_are_replayed() {
+    let settled = Settled::after(|world, _, cx| {
         Box::pin(async move {
-            for n in 1..=9 {
-                let part = "x".repeat(EVENT_STEPS_BYTES_MAX * 2 / 11);
-                cx.step(format!("part-{n}"), |_| gives(part.clone())).await?;
+            for n in 1..=3 {
+                let part = n.to_string().repeat(STEP_RESULT_BYTES_MAX / 2);
+                assert!(cx.step(format!("part-{n}"), |_| gives(part.clone())).await? == part);
             }
-            Ok(())
+            world.fail_once()
         })
     })
     .await;
-    settled.assert_dead("the step \"part-6\" has run and its effect has happened", 1).await;
+    assert_eq!(settled.calls(), ["part-1 1", "part-2 1", "part-3 1"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,7 +16,6 @@ use tidings_types::offset::{Offset, TopicOffset};
 use crate::state::cancellations::table::Cancellation;
 use crate::state::groups::table::{Groups, group_mut};
 use crate::state::steps::table::Cancelling;
-use crate::state::topics::table::Topics;
 use crate::state::{StateMachine, requests};
 
 /// An event to cancel.
@@ -69,14 +68,10 @@ impl Batch {
             let first_caller = found.cancellations.take_pending(event);
             record.by = record.by.or(first_caller);
         }
-        let mut steps = found.take_steps(event, &mut state.quota);
-        // A redriven event can be older than its topic's retention.
-        if is_trimmed(event, &state.topics) {
-            steps = Vec::new();
-        }
+        found.steps.end(event, &mut state.quota);
         found.settle_unhandled(event, Exception::Cancelled, &mut state.quota);
         found.note_cancelled(event, target.key_hash, target.row_timer());
-        found.cancellations.add(Cancellation { steps, ..record });
+        found.cancellations.add(record);
         self.settled.push(event);
         self.timers.extend(target.timer);
     }
@@ -99,7 +94,7 @@ impl Batch {
     fn record(&self, target: &Target, cancelled_ms: u64) -> Cancellation {
         let &Target { event, key_hash, .. } = target;
         let by = self.by.clone();
-        Cancellation { event, cancelled_ms, by, key_hash, steps: Vec::new(), is_pending: false }
+        Cancellation { event, cancelled_ms, by, key_hash, is_pending: false }
     }
 
     pub(super) fn finish(self, state: &mut StateMachine, effects: &mut Vec<Effect>) {
@@ -120,10 +115,6 @@ impl Batch {
             }
         }
     }
-}
-
-pub(super) fn is_trimmed(event: TopicOffset, topics: &Topics) -> bool {
-    topics.get(event.topic).is_some_and(|topic| event.offset < topic.start)
 }
 
 /// Keeps timers for the next leader, as far as there is capacity. The present leader gets all of them as an effect.

@@ -16,7 +16,6 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::GROUP_CANCELLATIONS_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
-use tidings_types::retention::Retention;
 use tidings_types::step::{Step, StepHistory, StepRecord, StepRefused, StepResult};
 use tidings_types::store::StoreWrite;
 
@@ -80,43 +79,17 @@ fn charge(offset: u64) -> StepRecord {
         attempt: 1,
         history: StepHistory::default(),
     };
-    StepRecord { group: GROUP, event: at(offset), key_hash: 7, event_bytes: 9, step }
-}
-
-#[test]
-fn the_steps_of_a_cancelled_event_end_with_its_retention() {
-    let mut state = with_events(2);
-    let n_steps = |state: &StateMachine, offset| {
-        state.cancellations().of_event(GROUP, at(offset)).unwrap().steps.len()
-    };
-    for offset in [0, 1] {
-        command(&mut state, Command::RecordStep(charge(offset))).unwrap();
-    }
-    command(&mut state, force(0)).unwrap();
-    let event = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
-    let row = add_dead_letter(&mut state, 1, &event).unwrap();
-    assert_eq!(n_steps(&state, 0), 1);
-
-    command(&mut state, Command::Trim { retention: Retention::NONE }).unwrap();
-    assert_eq!(n_steps(&state, 0), 0);
-
-    // No further trim follows in a quiet topic.
-    redrive(&mut state, GROUP, &[row]).unwrap();
-    assert_eq!(state.steps().of_event(GROUP, at(1)).len(), 1);
-    command(&mut state, force(1)).unwrap();
-    assert_eq!(n_steps(&state, 1), 0);
-    assert!(StateMachine::decode(&state.encode()).unwrap() == state);
+    StepRecord { group: GROUP, event: at(offset), key_hash: 7, tag: Default::default(), step }
 }
 
 #[test]
 fn a_forced_cancellation_takes_the_steps_of_its_event_and_fences_further_ones() {
     let mut state = with_events(1);
     let record = charge(0);
-    let step = record.step.clone();
     command(&mut state, Command::RecordStep(record.clone())).unwrap();
     command(&mut state, cancel([0])).unwrap();
     command(&mut state, force(0)).unwrap();
-    assert_eq!(state.cancellations().of_event(GROUP, at(0)).unwrap().steps, [step]);
+    assert_eq!(state.steps().history_hours(GROUP), [0]);
     assert!(!state.steps().has_steps(GROUP));
     assert_eq!(command(&mut state, Command::RecordStep(record)), Err(StepRefused::Fenced.into()));
 }
@@ -192,7 +165,7 @@ fn a_cancelling_event_is_cancelled_by_a_fatal_error_and_handled_by_a_success() {
     record(&mut state, "ship", StepResult::Cancelled);
     assert!(!state.cancellations().is_unseen(GROUP, at(0)));
     assert_eq!(give_up(&mut state, DeadReason::Fatal), None);
-    assert_eq!(state.cancellations().of_event(GROUP, at(0)).unwrap().steps.len(), 2);
+    assert_eq!(state.steps().history_hours(GROUP), [0]);
 
     let mut state = with_cancelling_event();
     ack(&mut state, 0, 1);

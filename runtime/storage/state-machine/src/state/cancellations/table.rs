@@ -17,7 +17,6 @@ use tidings_types::limits::{
 };
 use tidings_types::name::CredentialName;
 use tidings_types::offset::TopicOffset;
-use tidings_types::step::{Step, steps_bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The encoded size of a record or a timer besides its texts, rounded up.
@@ -37,8 +36,6 @@ pub struct Cancellation {
     /// The credential of the caller, if it had one.
     pub by: Option<CredentialName>,
     pub key_hash: u64,
-    /// The steps that its handler had recorded, for as long as the topic retains the event.
-    pub steps: Vec<Step>,
     /// Whether it only remembers the caller until a cancelling event is settled as cancelled.
     pub(crate) is_pending: bool,
 }
@@ -78,7 +75,7 @@ impl CancellableHandlers {
 impl Cancellation {
     fn n_bytes(&self) -> usize {
         let name_bytes = self.by.as_ref().map_or(0, |name| name.as_str().len());
-        FIXED_BYTES + name_bytes + steps_bytes(&self.steps)
+        FIXED_BYTES + name_bytes
     }
 }
 
@@ -124,14 +121,6 @@ impl Cancellations {
     /// Drops the records that are selected.
     pub(crate) fn forget(&mut self, is_selected: impl Fn(&Cancellation) -> bool) {
         self.latest.retain(|it| !is_selected(it));
-        self.n_bytes = self.latest.iter().map(|it| it.n_bytes()).sum();
-    }
-
-    /// Drops the steps of the selected records.
-    pub(crate) fn forget_steps(&mut self, is_selected: impl Fn(&Cancellation) -> bool) {
-        for record in self.latest.iter_mut().filter(|it| is_selected(it)) {
-            Arc::make_mut(record).steps = Vec::new();
-        }
         self.n_bytes = self.latest.iter().map(|it| it.n_bytes()).sum();
     }
 

@@ -135,7 +135,6 @@ impl DeadLetters {
         } else if !self.has_capacity(row.n_bytes()) {
             return None;
         }
-        row.cut_steps();
         let n_bytes = row.n_bytes();
         row.trace = trace.filter(|trace| {
             let n_bytes = n_bytes + trace.n_bytes() as u64;
@@ -146,6 +145,11 @@ impl DeadLetters {
         rows.end = rows.end.max(row.offset.next());
         rows.added_at = row.added_at;
         Some(row)
+    }
+
+    /// The last entry that removed or replaced a row.
+    pub(crate) const fn removed_at(&self) -> LogIndex {
+        self.removed_at
     }
 
     /// Checks that the rows which the store had after the entry `read_at` are still there, unchanged.
@@ -261,7 +265,7 @@ impl DeadLetters {
             added_at: LogIndex::ZERO,
             records: redriving.records.clone(),
             original: redriving.original.clone(),
-            steps: Vec::new(),
+            journal: None,
             steps_discarded_ms: redriving.steps_discarded_ms,
             is_cancelling: false,
             trace: None,

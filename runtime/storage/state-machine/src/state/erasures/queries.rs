@@ -97,11 +97,9 @@ impl<'a> ErasureQueries<'a> {
 
     /// The tables whose rows [`StateMachine::erase_row`] has to see.
     pub fn tables_with_keys(self) -> Vec<Table> {
-        let of_groups = self
-            .state
-            .groups
-            .keys()
-            .flat_map(|&group| [Table::State(group), Table::DeadLetters(group)]);
+        let of_groups = self.state.groups.keys().flat_map(|&group| {
+            [Table::State(group), Table::DeadLetters(group), Table::Steps(group)]
+        });
         let of_groups =
             of_groups.chain(self.state.asks().groups_with_complete_asks().map(Table::Asks));
         of_groups

@@ -28,7 +28,6 @@ use tidings_types::limits::GROUP_SHARED_SUBSCRIPTIONS_MAX;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
-use tidings_types::step::Step;
 
 use crate::state::cancellations::table::Cancellations;
 use crate::state::dead_letters::table::DeadLetters;
@@ -37,6 +36,7 @@ use crate::state::groups::quota::Quota;
 use crate::state::keyed_state::large_states::LargeStates;
 use crate::state::keyed_state::totals::StateTotals;
 use crate::state::replays::marks::DroppedMarks;
+use crate::state::steps::ended::EndedJournals;
 use crate::state::steps::table::StepTable;
 use crate::state::subscriptions::cursor::Cursor;
 use crate::state::subscriptions::exceptions::Exceptions;
@@ -100,6 +100,7 @@ pub(crate) struct Group {
     pub(crate) handles_own_events: bool,
     /// The steps of its unsettled and redriven events.
     pub(crate) steps: StepTable,
+    pub(crate) ended_journals: EndedJournals,
     pub(crate) cancellations: Cancellations,
 }
 
@@ -129,6 +130,7 @@ impl Group {
             dropped_marks: BTreeMap::new(),
             handles_own_events: false,
             steps: StepTable::default(),
+            ended_journals: EndedJournals::default(),
             cancellations: Cancellations::default(),
         }
     }
@@ -438,12 +440,6 @@ impl Group {
         self.clear_poison_events(topic, offset..offset.next(), quota);
     }
 
-    /// Removes the steps of an event that is being settled, and returns them. Steps that nobody takes end with
-    /// [`Effect::Settled`].
-    pub(crate) fn take_steps(&mut self, event: TopicOffset, quota: &mut Quota) -> Vec<Step> {
-        self.steps.take(event, quota)
-    }
-
     /// Drops the steps of some events of a topic. `is_dropped` gets the offset of each, and whether it is redriven.
     pub(crate) fn drop_steps(
         &mut self,
@@ -454,7 +450,7 @@ impl Group {
         let all = TopicOffset::range(topic, Offset::ZERO..Offset::new(u64::MAX));
         for event in self.steps.events_in(all) {
             if is_dropped(event.offset, self.dead_letters.is_redriven(topic, event.offset)) {
-                self.steps.take(event, quota);
+                self.steps.end(event, quota);
             }
         }
     }
@@ -616,10 +612,11 @@ impl Group {
             None => self.check_open(topic, offset, topics)?,
         }
         // A copy, because the event keeps its steps if its dead letter is refused.
-        dead_letter.steps = self.steps.of(TopicOffset { topic, offset }).to_vec();
+        dead_letter.journal = self.steps.journal(TopicOffset { topic, offset }).cloned();
         dead_letter.is_cancelling = self.steps.is_cancelling(TopicOffset { topic, offset });
         let row =
             self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;
+        drop(self.steps.take(TopicOffset { topic, offset }, quota));
         let is_timer = self.timer_topic(topics) == Some(topic);
         let timer = is_timer.then(|| only_event(row.records.clone())).flatten();
         let silent_timer = timer.filter(|event| {

@@ -9,6 +9,7 @@ use tidings_types::effect::{Effect, FailureRecord};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::cell_command::RequestName;
+use tidings_types::layout::journal::EndedJournalRef;
 use tidings_types::layout::transfer::RowChanges;
 use tidings_types::offset::Offset;
 use tidings_types::ownership::Role;
@@ -47,11 +48,16 @@ pub(super) const fn clear(table: MoveTable) -> Effect {
 /// Writes rows, and keeps the totals of their groups exact. It leaves out the rows of groups that are gone.
 pub(super) fn change_rows(
     state: &mut StateMachine,
-    RowChanges { writes, replaced }: RowChanges,
+    RowChanges { writes, replaced, replaced_journals }: RowChanges,
     effects: &mut Vec<Effect>,
 ) {
     let mut added = BTreeMap::<GroupId, RowTotals>::new();
     let no_row = Bytes::new();
+    for (id, journal) in replaced_journals {
+        if let Ok(group) = group_mut(&mut state.groups, id) {
+            group.ended_journals.remove(&journal, state.applied);
+        }
+    }
     for write in writes {
         let table = write.table();
         let key = write.first_key();
@@ -63,6 +69,14 @@ pub(super) fn change_rows(
                 added.entry(id).or_default().add_row(key, row);
             }
             Table::Entries(id) | Table::Timers(id) if state.groups.contains_key(&id) => {}
+            Table::Steps(id) => {
+                let Ok(group) = group_mut(&mut state.groups, id) else { continue };
+                if let StoreWrite::Put { value, .. } = &write
+                    && let Ok(Some(ended)) = EndedJournalRef::of_row(key, value)
+                {
+                    group.ended_journals.add(ended.key.kind, ended.disk_bytes);
+                }
+            }
             Table::Move(MoveTable::Staged) => {}
             _ => continue,
         }

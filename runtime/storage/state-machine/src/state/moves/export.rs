@@ -233,10 +233,9 @@ fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Eff
                 message,
                 is_cancelling,
             });
-            let steps = found.take_steps(position, &mut state.quota);
-            if !steps.is_empty() {
+            if let Some(journal) = found.steps.take(position, &mut state.quota) {
                 let key = Bytes::copy_from_slice(partition_key(event.key(), event.id()));
-                let record = Record::Steps { group, key, event: position, steps };
+                let record = Record::Steps { group, key, event: position, journal };
                 let last = [&[0][..], &group.get().to_be_bytes()].concat();
                 keep(&record, key_with(&last), effects);
             }
@@ -449,7 +448,7 @@ fn take_from_groups(
                 row.filter(|_| event.is_some() && catalog.topics.contains_key(&position.topic));
             let Some(mut row) = row else { continue };
             row.is_cancelling = found.steps.is_cancelling(position);
-            row.steps = found.take_steps(position, &mut state.quota);
+            row.journal = found.steps.take(position, &mut state.quota);
             found.drop_redriven(position.topic, position.offset, &mut state.quota);
             let range = AckRange { start: position.offset, len: 1 };
             effects.push(Effect::MovedAway { group, events: vec![position] });

@@ -15,6 +15,7 @@ use tidings_types::layout::acks::{AckRange, Exception, ack_ranges};
 use tidings_types::layout::cell_command::Note;
 use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::layout::headers::SOURCE;
+use tidings_types::layout::journal::Journal;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::transfer::{
     Fate, ImportStep, KeptAnswer, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate,
@@ -24,7 +25,7 @@ use tidings_types::limits::ALL_STEPS_BYTES_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::Role;
 use tidings_types::priority::Priority;
-use tidings_types::step::{StepRefused, steps_bytes};
+use tidings_types::step::StepRefused;
 use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
 
 use crate::state::asks::complete;
@@ -42,7 +43,7 @@ use crate::state::requests::table::{AskId, Asker, Request, ReturnAddress, Stage}
 use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::subscription::Subscription;
 use crate::state::topics::append::{append_moved, check_records};
-use crate::state::{StateMachine, dead_letters};
+use crate::state::{StateMachine, dead_letters, steps};
 
 /// Begins an attempt for those partitions of an offer whose epochs this cell has not passed.
 pub(super) fn begin(
@@ -180,11 +181,10 @@ pub(super) fn unpack(
         return Err(Refused::CellChanged);
     }
     let new_steps = records.iter().filter_map(|record| match record {
-        Record::Steps { steps, .. } => Some(steps),
+        Record::Steps { journal, .. } => Some(journal),
         _ => None,
     });
-    let step_bytes: usize =
-        incoming.steps.values().chain(new_steps).map(|it| steps_bytes(it)).sum();
+    let step_bytes: usize = incoming.steps.values().chain(new_steps).map(Journal::n_bytes).sum();
     if state.quota.step_bytes() + step_bytes > ALL_STEPS_BYTES_MAX {
         return Err(Refused::Step(StepRefused::NoCapacity));
     }
@@ -226,8 +226,8 @@ fn apply_record(state: &mut StateMachine, record: Record, effects: &mut Vec<Effe
                 found.cancellations.timers.push(timer);
             }
         }
-        Record::Steps { group, event, steps, .. } => {
-            incoming_mut(state).steps.insert((group, event), steps);
+        Record::Steps { group, event, journal, .. } => {
+            incoming_mut(state).steps.insert((group, event), journal);
         }
         Record::Ask(ask) => add_ask(state, ask, effects),
         Record::Schedule { name, next_ms, .. } => state.cron.set_next(&name, next_ms),
@@ -386,10 +386,13 @@ fn resume(
     let Fate { open, is_awaited, answer, dead_letter, .. } = fate;
     let TopicOffset { topic, offset } = position;
     for OpenDelivery { group, failures, message, is_cancelling } in open {
-        let steps = incoming_mut(state).steps.remove(&(group, source)).unwrap_or_default();
+        let journal = incoming_mut(state).steps.remove(&(group, source));
         let Ok(found) = group_mut(&mut state.groups, group) else { continue };
         let subscription = found.subscriptions.get_mut(&topic);
         let Some(subscription) = subscription.filter(|it| !it.cursor().is_acked(offset)) else {
+            if let Some(journal) = &journal {
+                steps::delete_results(group, topic, journal, effects);
+            }
             continue;
         };
         if failures.attempts > 0 && subscription.failed(offset).is_none() {
@@ -397,8 +400,8 @@ fn resume(
             subscription.adopt_failures(offset, failures, &message, &mut state.quota);
             effects.push(Effect::Failed { group, topic, offset, failures });
         }
-        for step in steps {
-            found.steps.add(position, event.key_hash, step, &mut state.quota);
+        if let Some(journal) = journal {
+            found.steps.insert(position, event.key_hash, journal, &mut state.quota);
         }
         if is_cancelling {
             found.steps.set_cancelling(position, Cancelling::Seen);
@@ -472,6 +475,17 @@ fn add_dead_letter(
         subscription.exceptions.set(position.offset, Exception::DeadLettered);
     }
     effects.push(dead_letters::put(group, &row));
+    if !is_redriven {
+        // The row that came with its results still has the old offset.
+        steps::take_from_dead_letter(
+            group,
+            &mut found.ended_journals,
+            &row,
+            state.applied,
+            effects,
+        );
+    }
+    steps::keep_for_dead_letter(group, &mut found.ended_journals, &row, effects);
     if is_redriven {
         // Without capacity, it stays a dead letter.
         let read_at = state.applied;

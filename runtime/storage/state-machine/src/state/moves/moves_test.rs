@@ -206,7 +206,7 @@ impl TestCell {
             attempt: 1,
             history: StepHistory::default(),
         };
-        let record = StepRecord { group: GROUP, event, key_hash: 0, event_bytes: 0, step };
+        let record = StepRecord { group: GROUP, event, key_hash: 0, tag: Default::default(), step };
         self.run(Command::RecordStep(record)).unwrap();
     }
 
@@ -327,7 +327,11 @@ fn imported_rows_count_once_and_leave_after_a_failed_attempt() {
     let table = Table::State(GROUP);
     let put = |replaced| {
         let writes = vec![StoreWrite::Put { table, key: MOVING.into(), value: row() }];
-        ImportStep::Rows(RowChanges { writes, replaced: [(GROUP, replaced)].into() })
+        ImportStep::Rows(RowChanges {
+            replaced_journals: Vec::new(),
+            writes,
+            replaced: [(GROUP, replaced)].into(),
+        })
     };
     new.import(0, put(RowTotals::default())).unwrap();
     assert_eq!(new.import(0, put(RowTotals::default())), Err(Refused::CellChanged));
@@ -338,7 +342,11 @@ fn imported_rows_count_once_and_leave_after_a_failed_attempt() {
 
     new.run_move(MoveCommand::DropImport { attempt: ATTEMPT }).unwrap();
     let writes = vec![StoreWrite::Delete { table, key: MOVING.into() }];
-    let step = CleanStep::Rows(RowChanges { writes, replaced: [(GROUP, of_row)].into() });
+    let step = CleanStep::Rows(RowChanges {
+        replaced_journals: Vec::new(),
+        writes,
+        replaced: [(GROUP, of_row)].into(),
+    });
     let clean = MoveCommand::Clean { revision: 0, step };
     new.run_move(clean.clone()).unwrap();
     assert_eq!(new.run_move(clean), Err(Refused::CellChanged));

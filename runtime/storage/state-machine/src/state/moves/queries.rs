@@ -67,6 +67,12 @@ impl<'a> MoveQueries<'a> {
         if is_calm { Ok(()) } else { Err(MoveRefused::Moving) }
     }
 
+    /// Whether a move is storing rows of a group in this cell, or deleting them.
+    pub fn changes_rows_of(self, group: GroupId) -> bool {
+        self.moves_along(group)
+            && (self.table().incoming.is_some() || !self.vacated_partitions().is_empty())
+    }
+
     /// Checks that the cluster version may rise.
     ///
     /// # Errors

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use tidings_types::cell::LogPlace;
 use tidings_types::cell::moves::{Catalog, Release, Translation};
 use tidings_types::id::GroupId;
+use tidings_types::layout::journal::Journal;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
-use tidings_types::step::Step;
 
 /// The moves of a cell. It has at most one in each direction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +85,7 @@ pub struct Incoming {
     /// The catalog of this cell at the beginning.
     pub catalog: Arc<Catalog>,
     /// The steps whose events have yet to be unpacked, by the old positions of these events.
-    pub(crate) steps: BTreeMap<(GroupId, TopicOffset), Vec<Step>>,
+    pub(crate) steps: BTreeMap<(GroupId, TopicOffset), Journal>,
     /// The new offsets of the events of the asks that have yet to be unpacked.
     pub(crate) ask_events: BTreeMap<u64, Vec<Offset>>,
 }

@@ -13,19 +13,20 @@ use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::GroupId;
 use tidings_types::layout::complete_ask::KeysRow;
 use tidings_types::layout::dead_letter::DeadLetterRow;
+use tidings_types::layout::journal::{EndedJournalRef, JournalKey};
 use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::name::CredentialName;
 use tidings_types::offset::TopicOffset;
-use tidings_types::store::Table;
+use tidings_types::store::{StoreWrite, Table};
 
 use crate::state::asks::{self, complete};
 use crate::state::groups::table::group_mut;
 use crate::state::restore::retractions::Missed;
 use crate::state::{
     StateMachine, access, cancellations, cron, dead_letters, erasures, keyed_state, patterns,
-    requests, scheduled,
+    requests, scheduled, steps,
 };
 
 /// The credentials that have changed after a state.
@@ -105,10 +106,8 @@ impl StateMachine {
                 DataKind::Asks => {
                     erasures.map(|it| asks::erase_asks(self, &it.scope, it.through, effects)).sum()
                 }
-                // They end with their events, for which the caller calls `skip_erased`.
-                DataKind::Steps => {
-                    erasures.map(|it| self.steps().with_steps_in(&it.scope).len()).sum()
-                }
+                // The caller passes the rows of ended journals to `erase_row`.
+                DataKind::Steps => erase_steps(self, missed, effects),
                 DataKind::Schedules => erase_schedules(self, missed, effects),
                 // The caller leaves them out of the archive, and calls `skip_erased`.
                 DataKind::Events | DataKind::TimerEvents | DataKind::RefusalReports => 0,
@@ -134,7 +133,7 @@ impl StateMachine {
 
     /// Settles erased events in all groups, which deletes the errors of their attempts.
     pub fn skip_erased(&mut self, events: &[TopicOffset]) {
-        // The requests and the asks of these events are erased already, so no effect changes a row.
+        // The requests, asks and steps of these events are erased already, so no effect changes a row.
         let mut effects = Vec::new();
         erasures::skip(self, events, &mut effects);
         requests::follow_effects(self, 0, &mut effects);
@@ -167,6 +166,21 @@ impl StateMachine {
                     dead_letters::discard(self, group, read_at, &rows, effects)?;
                 }
                 Ok(is_erased)
+            }
+            Table::Steps(group) => {
+                let JournalKey { topic, id, .. } =
+                    JournalKey::parse(&key).map_err(|_| Refused::Malformed)?;
+                if missed.erasures_of(topic, id.event.key()).next().is_none() {
+                    return Ok(false);
+                }
+                let ended =
+                    EndedJournalRef::of_row(&key, &value).map_err(|_| Refused::Malformed)?;
+                let Some(ended) = ended else {
+                    // Its journal is counted instead, but may be on its way to another cell.
+                    effects.push(Effect::Write(StoreWrite::Delete { table, key }));
+                    return Ok(false);
+                };
+                steps::discard_journals(self, group, read_at, &[ended], effects).map(|_| true)
             }
             Table::Scheduled(topic) => {
                 let (row, event) =
@@ -220,6 +234,17 @@ fn erase_state(
     }
     keyed_state::write_row(group, key, write, &[], effects);
     Ok(true)
+}
+
+fn erase_steps(state: &mut StateMachine, missed: &Missed, effects: &mut Vec<Effect>) -> usize {
+    let mut n_erased = 0;
+    for erasure in &missed.erasures {
+        for (group, event) in state.steps().with_steps_in(&erasure.scope) {
+            steps::erase(state, group, event, effects);
+            n_erased += 1;
+        }
+    }
+    n_erased
 }
 
 fn erase_schedules(state: &mut StateMachine, missed: &Missed, effects: &mut Vec<Effect>) -> usize {

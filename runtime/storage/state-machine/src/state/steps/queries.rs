@@ -4,18 +4,34 @@ use tidings_types::derived_id::event_identity;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::GroupId;
+use tidings_types::layout::journal::Journal;
 use tidings_types::layout::records::only_event;
 use tidings_types::limits::{
-    EVENT_STEPS_BYTES_MAX, EVENT_STEPS_MAX, EVENT_WITH_STEPS_BYTES_MAX, STEP_OVERHEAD_BYTES,
+    EVENT_STEPS_MAX, EVENT_WITH_STEPS_BYTES_MAX, STEP_OUTLINE_BYTES_MAX, STEP_RESULT_BYTES_MAX,
 };
 use tidings_types::name::{GroupName, service_of};
-use tidings_types::offset::TopicOffset;
+use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::step::{EventIdentity, KeyPrefix, OpenSteps, Step, StepRecord, StepRefused};
 
 use crate::state::StateMachine;
 use crate::state::groups::table::Group;
 
-/// The memory that the steps of a group take.
+/// The fraction of a used-up disk quota by which a group's result rows may still grow, so that its jobs can finish.
+const RESERVE_FRACTION: u64 = 16;
+const RESERVE_BYTES_MIN: usize = 8 * STEP_RESULT_BYTES_MAX;
+
+/// The ended journals of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EndedLoad {
+    pub group: GroupId,
+    /// The first hour since 1970 that has history.
+    pub oldest_hour: Option<u32>,
+    pub history_bytes: u64,
+    /// The last entry that removed or edited a dead letter; `None` if no results are kept for dead letters.
+    pub dead_letters_changed_at: Option<LogIndex>,
+}
+
+/// The memory and the disk space that the steps of a group's unsettled events take.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepLoad {
     pub group: GroupName,
@@ -24,6 +40,10 @@ pub struct StepLoad {
     pub n_bytes: u64,
     /// The memory from which on events without steps wait.
     pub quota_bytes: u64,
+    /// The size of the result rows.
+    pub result_bytes: u64,
+    /// Whether events without steps wait for disk space.
+    pub lacks_disk_space: bool,
 }
 
 /// Queries about durable steps.
@@ -39,7 +59,43 @@ impl StateMachine {
 }
 
 impl<'a> StepQueries<'a> {
-    /// The steps of an unsettled or redriven event, oldest first.
+    /// The journal of an unsettled or redriven event.
+    pub fn journal(self, group: GroupId, event: TopicOffset) -> Option<&'a Journal> {
+        self.state.groups.get(&group)?.steps.journal(event)
+    }
+
+    /// The hours since 1970 from which a group has history, newest first.
+    pub fn history_hours(self, group: GroupId) -> Vec<u32> {
+        let Some(found) = self.state.groups.get(&group) else { return Vec::new() };
+        found.ended_journals.hours().rev().map(|(hour, _)| hour).collect()
+    }
+
+    /// The load of each group that has ended journals.
+    pub fn ended_loads(self) -> Vec<EndedLoad> {
+        let mut loads = Vec::new();
+        for (&group, found) in &self.state.groups {
+            let ended = &found.ended_journals;
+            if !ended.is_empty() {
+                loads.push(EndedLoad {
+                    group,
+                    oldest_hour: ended.hours().next().map(|(hour, _)| hour),
+                    history_bytes: ended.hours().map(|(_, n_bytes)| n_bytes).sum(),
+                    dead_letters_changed_at: (ended.dead_letter_bytes() > 0)
+                        .then_some(found.dead_letters.removed_at()),
+                });
+            }
+        }
+        loads
+    }
+
+    /// The disk space that a group's rows are charged, including its history.
+    pub fn disk_bytes(self, group: GroupId) -> u64 {
+        let Some(found) = self.state.groups.get(&group) else { return 0 };
+        let history_bytes: u64 = found.ended_journals.hours().map(|(_, n_bytes)| n_bytes).sum();
+        found.steps.result_bytes() as u64 + found.ended_journals.dead_letter_bytes() + history_bytes
+    }
+
+    /// The [outlines](Journal::outlines) of an unsettled or redriven event's steps, oldest first.
     pub fn of_event(self, group: GroupId, event: TopicOffset) -> &'a [Step] {
         self.state.groups.get(&group).map(|found| found.steps.of(event)).unwrap_or_default()
     }
@@ -61,14 +117,19 @@ impl<'a> StepQueries<'a> {
             group: found.name.clone(),
             n_events: found.steps.n_events() as u64,
             n_bytes: found.steps.n_bytes() as u64,
-            quota_bytes: found.steps.quota_bytes(&self.state.quota) as u64,
+            quota_bytes: found.steps.memory_quota(&self.state.quota).quota_bytes() as u64,
+            result_bytes: found.steps.result_bytes() as u64,
+            lacks_disk_space: !found.steps.reserve_quota(self.reserve_bytes()).admits(1),
         });
         loads.collect()
     }
 
     /// The memory that a group has for the steps of further redriven events.
     pub fn free_bytes(self, group: GroupId) -> usize {
-        self.state.groups.get(&group).map_or(0, |found| found.steps.free_bytes(&self.state.quota))
+        self.state
+            .groups
+            .get(&group)
+            .map_or(0, |found| found.steps.memory_quota(&self.state.quota).free_bytes())
     }
 
     /// The events of these keys and topics that have steps.
@@ -76,7 +137,10 @@ impl<'a> StepQueries<'a> {
         let mut events = Vec::new();
         for (&group, found) in &self.state.groups {
             for (event, key_hash) in found.steps.events() {
-                if scope.has_topic(event.topic) && scope.has_key_hash(key_hash) {
+                if scope.has_topic(event.topic)
+                    && scope.has_key_hash(key_hash)
+                    && found.steps.journal(event).is_some_and(|it| it.id().event.has_key)
+                {
                     events.push((group, event));
                 }
             }
@@ -84,7 +148,8 @@ impl<'a> StepQueries<'a> {
         events
     }
 
-    /// The steps of an event for a handler that has got it with this `identity`.
+    /// Opens the steps of an event that a handler received with this `identity`. The caller adds the page of steps
+    /// from the [journal](Self::journal), which may need the store.
     ///
     /// # Errors
     /// If the event is settled, or if its group has no capacity for its next step.
@@ -95,10 +160,9 @@ impl<'a> StepQueries<'a> {
         identity: EventIdentity,
     ) -> Result<OpenSteps, StepRefused> {
         let found = self.unsettled_in(group, event)?;
-        if !found.steps.may_open(event, &self.state.quota) {
+        if !found.steps.may_open(event, &self.state.quota, self.reserve_bytes()) {
             return Err(StepRefused::NoCapacity);
         }
-        let steps = found.steps.of(event).to_vec();
         let published = found.dead_letters.redriven_original(event).cloned().and_then(only_event);
         let prefix = KeyPrefix {
             service: service_of(found.name.as_str()).0,
@@ -108,7 +172,8 @@ impl<'a> StepQueries<'a> {
         };
         Ok(OpenSteps {
             key_prefix: prefix.text(),
-            steps,
+            steps: Vec::new(),
+            next_step: None,
             is_cancelling: found.steps.is_cancelling(event),
         })
     }
@@ -118,36 +183,44 @@ impl<'a> StepQueries<'a> {
     /// # Errors
     /// If the event is settled, or the step exceeds a limit.
     pub fn check(self, record: &StepRecord) -> Result<Option<CommandReply>, StepRefused> {
-        let &StepRecord { group, event, event_bytes, ref step, .. } = record;
+        let &StepRecord { group, event, ref step, .. } = record;
         let found = self.unsettled_in(group, event)?;
-        let steps = found.steps.of(event);
-        let replaced = steps.iter().find(|it| it.name == step.name);
-        if let Some(first) = replaced
-            && !step.replaces(first)
-        {
-            let earlier = (first != step).then(|| Box::new(first.clone()));
-            return Ok(Some(CommandReply::StepRecorded { earlier }));
+        if let Some(journal) = found.steps.journal(event) {
+            match journal.find(&step.name) {
+                Some((_, earlier)) if step.replaces(earlier) => {}
+                Some(_) if journal.contains(step) => {
+                    return Ok(Some(CommandReply::StepRecorded { earlier: None }));
+                }
+                Some((number, _)) => {
+                    let earlier = journal.step(number, None);
+                    let earlier = earlier.ok_or(StepRefused::AlreadyRecorded { number })?;
+                    return Ok(Some(CommandReply::StepRecorded { earlier: Some(earlier.into()) }));
+                }
+                None if journal.outlines().len() >= EVENT_STEPS_MAX => {
+                    return Err(StepRefused::TooMany);
+                }
+                None => {}
+            }
         }
         step.check()?;
-        let n_steps = steps.len() + usize::from(replaced.is_none());
-        if n_steps > EVENT_STEPS_MAX {
-            return Err(StepRefused::TooMany);
-        }
-        // The event may become a dead letter, which one command must be able to carry.
-        let event_bytes = found.dead_letters.redriven_bytes_of(event).max(event_bytes as usize);
-        let other_bytes = event_bytes + n_steps * STEP_OVERHEAD_BYTES;
-        let n_bytes_max =
-            EVENT_STEPS_BYTES_MAX.min(EVENT_WITH_STEPS_BYTES_MAX.saturating_sub(other_bytes));
-        let others = steps.iter().filter(|it| it.name != step.name);
-        let n_bytes: usize = others.chain([step]).map(Step::content_bytes).sum();
-        if n_bytes > n_bytes_max {
-            let n_bytes_max = n_bytes_max as u64;
+        // The event may become a dead letter again, which one command must be able to carry.
+        let n_bytes = found.dead_letters.redriven_bytes_of(event)
+            + found.steps.journal(event).map_or(0, Journal::n_bytes)
+            + STEP_OUTLINE_BYTES_MAX;
+        if n_bytes > EVENT_WITH_STEPS_BYTES_MAX {
+            let n_bytes_max = EVENT_WITH_STEPS_BYTES_MAX as u64;
             return Err(StepRefused::TooLarge { n_bytes: n_bytes as u64, n_bytes_max });
         }
-        if !found.steps.has_capacity(event, step.n_bytes(), &self.state.quota) {
+        let quota = &self.state.quota;
+        if !found.steps.has_capacity(event, step.row_bytes(), quota, self.reserve_bytes()) {
             return Err(StepRefused::NoCapacity);
         }
         Ok(None)
+    }
+
+    /// The bytes by which a group's result rows may exceed its disk quota.
+    fn reserve_bytes(self) -> usize {
+        RESERVE_BYTES_MIN.max((self.state.disk_quotas.quota_bytes / RESERVE_FRACTION) as usize)
     }
 
     /// The group, if it has yet to settle the event.

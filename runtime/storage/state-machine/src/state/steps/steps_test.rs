@@ -1,7 +1,10 @@
 //! Tests of the life of steps: their records, their limits, dead letters, seeks and erasures.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use tidings_types::derived_id::event_identity;
+use tidings_types::disk_quota::{DiskQuotas, Holder};
 use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::GroupId;
@@ -9,12 +12,17 @@ use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, N
 use tidings_types::layout::command::{Command, PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow, quota_bytes};
 use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::journal::{EndedJournalRef, RowKind};
 use tidings_types::layout::records::{only_event, single_event};
 use tidings_types::limits::{
-    DEAD_LETTER_BYTES_MAX, EVENT_BYTES_MAX, EVENT_STEPS_MAX, STEP_RESULT_BYTES_MAX,
+    ALL_STEPS_BYTES_MAX, DEAD_LETTER_BYTES_MAX, EVENT_BYTES_MAX, EVENT_STEPS_MAX,
+    STEP_RESULT_BYTES_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
-use tidings_types::step::{OpenSteps, Step, StepHistory, StepRecord, StepRefused, StepResult};
+use tidings_types::step::{
+    EventIdentity, OpenSteps, Step, StepHistory, StepRecord, StepRefused, StepResult,
+};
+use tidings_types::store::{StoreWrite, Table};
 
 use crate::state::subscriptions::queries::EventState;
 use crate::state::{StateMachine, steps};
@@ -44,7 +52,7 @@ fn step(name: &str, n_bytes: usize) -> Step {
 }
 
 fn record_of(offset: u64, step: Step) -> StepRecord {
-    StepRecord { group: GROUP, event: at(offset), key_hash: 7, event_bytes: 9, step }
+    StepRecord { group: GROUP, event: at(offset), key_hash: 7, tag: Default::default(), step }
 }
 
 fn record(state: &mut StateMachine, offset: u64, step: Step) -> Result<CommandReply, Refused> {
@@ -87,12 +95,11 @@ fn the_first_record_counts_until_the_event_is_settled() {
     assert_eq!(record(&mut state, 0, step("a", 1)), NEW);
     let earlier = Some(Box::new(step("a", 1)));
     assert_eq!(record(&mut state, 0, step("a", 2)), Ok(CommandReply::StepRecorded { earlier }));
-    assert_eq!(open(&state, 0, b"1").unwrap().steps, [step("a", 1)]);
+    assert_eq!(state.steps().of_event(GROUP, at(0)), [step("a", 1)]);
     assert_survives_a_checkpoint(&state);
 
-    let both = acks(vec![AckRange { start: Offset::ZERO, len: 2 }], Vec::new());
-    let ended = Effect::StepsEnded { group: GROUP, event: at(0), steps: [step("a", 1)].into() };
-    assert_eq!(apply(&mut state, SectionKind::Acks, &both)[1..], [ended]);
+    ack(&mut state, 0, 2);
+    assert_eq!(state.steps().history_hours(GROUP), [0]);
     assert_eq!(record(&mut state, 0, step("b", 1)), FENCED);
     assert!(!state.steps().has_steps(GROUP));
     assert_survives_a_checkpoint(&state);
@@ -138,7 +145,8 @@ fn steps_follow_their_dead_letter_also_with_a_tight_quota() {
     assert_eq!(add_dead_letter(&mut state, 0, &event), Err(OutcomeRefused::DeadLettersFull));
     assert_eq!(state.steps().of_event(GROUP, at(0)), [step("a", 1)]);
 
-    set_quota(&mut state, quota_bytes(&event, None) + step("a", 1).n_bytes() as u64);
+    let journal_bytes = state.steps().journal(GROUP, at(0)).unwrap().n_bytes();
+    set_quota(&mut state, quota_bytes(&event, None) + journal_bytes as u64);
     let row = add_dead_letter(&mut state, 0, &event).unwrap();
     assert!(!state.steps().has_steps(GROUP));
 
@@ -147,7 +155,8 @@ fn steps_follow_their_dead_letter_also_with_a_tight_quota() {
     assert_eq!(record(&mut state, 0, step("b", 1_000)), NEW);
     assert_survives_a_checkpoint(&state);
     let row = add_dead_letter(&mut state, 0, &event).unwrap();
-    assert_eq!(row.steps, [step("a", 1), step("b", 1_000)]);
+    let journal = row.journal.as_ref().unwrap();
+    assert!(journal.contains(&step("a", 1)) && journal.contains(&step("b", 1_000)));
     assert_eq!(state.groups().all().next().unwrap().dead_letter_bytes, row.n_bytes());
 }
 
@@ -191,53 +200,149 @@ fn a_seek_ends_only_the_steps_of_events_that_it_passes() {
     };
     command(&mut state, seek).unwrap();
     assert_eq!([0, 1].map(|offset| state.steps().of_event(GROUP, at(offset)).len()), [0, 1]);
+    assert_eq!(state.steps().history_hours(GROUP), [0]);
     assert_survives_a_checkpoint(&state);
 }
 
+/// The group's step rows, as a store would have them.
+#[derive(Default)]
+struct Rows(BTreeMap<Bytes, Bytes>);
+
+impl Rows {
+    fn apply(&mut self, state: &mut StateMachine, kind: SectionKind, body: &[u8]) {
+        for effect in apply(state, kind, body) {
+            match effect {
+                Effect::Write(write) if write.table() != Table::Steps(GROUP) => {}
+                Effect::Write(StoreWrite::Put { key, value, .. }) => _ = self.0.insert(key, value),
+                Effect::Write(StoreWrite::Delete { key, .. }) => _ = self.0.remove(&key),
+                Effect::Write(StoreWrite::DeleteRange { keys, .. }) => {
+                    self.0.retain(|key, _| !keys.contains(key));
+                }
+                Effect::CommandApplied { reply, .. } => _ = reply.unwrap(),
+                _ => {}
+            }
+        }
+        assert_survives_a_checkpoint(state);
+    }
+
+    fn run(&mut self, state: &mut StateMachine, command: Command) {
+        self.apply(state, SectionKind::Command, &command.encode());
+    }
+
+    fn record(&mut self, state: &mut StateMachine, offset: u64, step: Step) {
+        self.run(state, Command::RecordStep(record_of(offset, step)));
+    }
+
+    fn ack(&mut self, state: &mut StateMachine, offset: u64) {
+        let range = AckRange { start: Offset::new(offset), len: 1 };
+        self.apply(state, SectionKind::Acks, &acks(vec![range], Vec::new()));
+    }
+}
+
+fn use_up_disk_quota() -> Command {
+    let used_up = [Holder::State(GROUP)].into();
+    Command::SetDiskQuotas(DiskQuotas { used_up, ..DiskQuotas::default() })
+}
+
 #[test]
-fn erased_steps_are_in_no_effect_and_do_not_return() {
+fn a_result_is_a_row_that_stays_until_its_history_is_discarded() {
+    let mut state = with_events(2);
+    let mut rows = Rows::default();
+    let empty_bytes = state.encode().len();
+    rows.record(&mut state, 0, step("a", 50_000));
+    rows.record(&mut state, 1, step("a", 70_000));
+    assert!(state.encode().len() < empty_bytes + 1_000);
+    assert!(state.disk().usage().any(|it| it == (Holder::State(GROUP), 120_000)));
+    assert_eq!(record(&mut state, 0, step("a", 50_000)), NEW);
+    let refused = StepRefused::AlreadyRecorded { number: 0 };
+    assert_eq!(record(&mut state, 0, step("a", 1)), Err(refused.into()));
+
+    rows.ack(&mut state, 0);
+    assert_eq!(rows.0.len(), 3);
+    assert!(state.disk().usage().any(|it| it == (Holder::State(GROUP), 70_000)));
+    let ended = rows.0.iter().filter_map(|(key, row)| EndedJournalRef::of_row(key, row).unwrap());
+    let journals = ended.collect();
+    let discard = Command::DiscardJournals { group: GROUP, read_at: state.applied(), journals };
+    rows.run(&mut state, discard.clone());
+    assert_eq!(rows.0.values().map(Bytes::len).collect::<Vec<_>>(), [70_000]);
+    assert_eq!(state.steps().disk_bytes(GROUP), 70_000);
+    assert_eq!(command(&mut state, discard), Err(Refused::JournalsChanged));
+}
+
+#[test]
+fn a_replaced_error_text_and_a_job_beyond_the_disk_quota_leave_no_row() {
     let mut state = with_events(1);
-    record(&mut state, 0, step("a", 1)).unwrap();
-    let skip = Command::SkipEvents { events: vec![at(0)] };
-    let effects = apply(&mut state, SectionKind::Command, &skip.encode());
-    assert!(!effects.iter().any(|it| matches!(it, Effect::StepsEnded { .. })));
+    let mut rows = Rows::default();
+    rows.record(&mut state, 0, call("a", 1, StepResult::Retrying("503".repeat(99))));
+    assert_eq!(rows.0.len(), 1);
+    rows.record(&mut state, 0, step("a", 1));
+    assert!(rows.0.is_empty());
+
+    rows.run(&mut state, use_up_disk_quota());
+    rows.record(&mut state, 0, step("b", 999));
+    rows.ack(&mut state, 0);
+    assert!(rows.0.is_empty());
+    assert_eq!(state.steps().disk_bytes(GROUP), 0);
+}
+
+/// The sweep has seen the journal's row, and then found no dead letter.
+#[test]
+fn a_sweep_cannot_delete_the_results_of_a_redriven_event() {
+    let mut state = with_events(1);
+    record(&mut state, 0, step("a", 999)).unwrap();
+    let row = add_dead_letter(&mut state, 0, &section(b"1")).unwrap();
+    let journal = row.journal.as_ref().unwrap();
+    assert_eq!(state.steps().disk_bytes(GROUP), journal.disk_bytes());
+    let journals = vec![EndedJournalRef::new(journal.key(TOPIC, RowKind::DeadLetter), journal)];
+    let sweep = Command::DiscardJournals { group: GROUP, read_at: state.applied(), journals };
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    assert_eq!(command(&mut state, sweep), Err(Refused::JournalsChanged));
+    assert_eq!(state.steps().disk_bytes(GROUP), 999);
+}
+
+#[test]
+fn erased_steps_leave_no_row_and_do_not_return() {
+    let mut state = with_events(1);
+    let mut rows = Rows::default();
+    rows.record(&mut state, 0, step("a", 999));
+    rows.run(&mut state, Command::SkipEvents { events: vec![at(0)] });
+    assert!(rows.0.is_empty());
     assert_eq!(record(&mut state, 0, step("a", 1)), FENCED);
     assert!(!state.steps().has_steps(GROUP));
 }
 
 #[test]
-fn the_steps_of_an_event_are_limited() {
-    let mut state = with_events(3);
+fn the_largest_event_with_the_most_steps_fits_into_a_dead_letter() {
+    let mut state = with_events(2);
     for number in 0..EVENT_STEPS_MAX {
-        assert_eq!(record(&mut state, 0, step(&number.to_string(), 1)), NEW);
+        let failed = StepResult::Failed("x".repeat(99));
+        assert_eq!(record(&mut state, 0, call(&format!("{number:0128}"), 1, failed)), NEW);
     }
     assert_eq!(record(&mut state, 0, step("a", 1)), Err(StepRefused::TooMany.into()));
     assert_eq!(record(&mut state, 1, step("", 1)), Err(StepRefused::BadName.into()));
-
-    let large = |name| step(name, STEP_RESULT_BYTES_MAX);
-    let mut n_recorded = |offset, event_bytes: usize| {
-        let fits = |&name: &&'static str| {
-            let record =
-                StepRecord { event_bytes: event_bytes as u32, ..record_of(offset, large(name)) };
-            command(&mut state, Command::RecordStep(record)).is_ok()
-        };
-        ["a", "b", "c", "d"].into_iter().take_while(fits).count()
-    };
-    assert_eq!([n_recorded(1, 9), n_recorded(2, EVENT_BYTES_MAX)], [3, 1]);
-
-    // An instance that understates the size of its event must not leave a row that nobody can read.
-    let row = add_dead_letter(&mut state, 1, &section(&vec![0; EVENT_BYTES_MAX - 99])).unwrap();
+    let row = add_dead_letter(&mut state, 0, &section(&vec![0; EVENT_BYTES_MAX - 99])).unwrap();
     assert!(row.n_bytes() <= DEAD_LETTER_BYTES_MAX as u64);
 }
 
 #[test]
-fn a_lack_of_capacity_stops_new_events_first_and_never_all_events() {
+fn a_lack_of_memory_stops_new_events_first_and_never_all_events() {
     let mut state = with_events(999);
+    // Other groups have taken most of the memory.
+    assert!(state.quota.reserve_steps(ALL_STEPS_BYTES_MAX - 100_000));
+    assert_staggered_limits(state, step("a", 1));
+}
+
+#[test]
+fn a_lack_of_disk_space_stops_new_events_first_and_never_all_events() {
+    let mut state = with_events(999);
+    command(&mut state, use_up_disk_quota()).unwrap();
+    assert_staggered_limits(state, step("a", STEP_RESULT_BYTES_MAX / 4));
+}
+
+fn assert_staggered_limits(mut state: StateMachine, each: Step) {
     create_group(&mut state, "other", &names("topic", 1)).unwrap();
-    // These steps share their memory, and are not encoded.
-    let large = step("a", STEP_RESULT_BYTES_MAX);
     let add = |state: &mut StateMachine, offset, name: &str| {
-        let step = Step { name: name.to_owned(), ..large.clone() };
+        let step = Step { name: name.to_owned(), ..each.clone() };
         steps::record_step(state, record_of(offset, step), &mut Vec::new())
     };
     assert_eq!([add(&mut state, 0, "a"), add(&mut state, 0, "b")], [NEW, NEW]);
@@ -254,7 +359,7 @@ fn a_lack_of_capacity_stops_new_events_first_and_never_all_events() {
     while add(&mut state, offset, "a") == NEW {
         offset += 1;
     }
-    assert!(offset > 2 * n_within_quota);
+    assert!(offset > n_within_quota * 4 / 3);
     assert_eq!(add(&mut state, 1, "b"), Err(StepRefused::NoCapacity.into()));
     assert_eq!(
         open(&state, 1, b"1"),
@@ -263,7 +368,7 @@ fn a_lack_of_capacity_stops_new_events_first_and_never_all_events() {
     );
     assert!(open(&state, 0, b"1").is_ok());
     assert_eq!(add(&mut state, 0, "c"), NEW);
-    assert!(state.steps().free_bytes(GroupId::new(2)) > 0);
+    assert!(state.steps().open(GroupId::new(2), at(0), EventIdentity([0; 16])).is_ok());
 
     ack(&mut state, 0, offset as u32);
     assert!(open(&state, offset, b"1").is_ok());

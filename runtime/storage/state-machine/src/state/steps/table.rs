@@ -1,38 +1,53 @@
-//! The steps of a group's unsettled events, and the memory that they may take.
+//! The journals of a group's unsettled events, and the memory and disk space that they may take.
 //!
-//! A refused record wastes a call that has happened, so the limits are staggered. Of the memory that other groups leave:
+//! A refused record wastes a call that has already happened, so the limits are staggered by [`FairQuota`]:
 //!
-//! - Events open their first step only within a quarter, the *quota*.
-//! - Events that have begun go on within three quarters, the *burst allowance*. A further attempt opens its steps only while
-//!   the burst allowance has capacity for a step of any size.
-//! - The event with the largest steps may take the rest. So one event can always end, and make room for the next one.
+//! - An event opens its first step only within the quota.
+//! - Events that have begun continue within the burst allowance. Another attempt opens its steps only while a step of
+//!   any size would fit.
+//! - The event with the largest journal may take the rest, so it can finish and free capacity for the next one.
+//!
+//! The capacity is the memory that other groups leave. Once the group has used up its disk quota, the same rule also
+//! divides a last reserve for result rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::fair_quota::FairQuota;
+use tidings_types::layout::journal::Journal;
 use tidings_types::limits::{
-    ALL_STEPS_BYTES_MAX, STEP_NAME_BYTES_MAX, STEP_OVERHEAD_BYTES, STEP_RESULT_BYTES_MAX,
+    ALL_STEPS_BYTES_MAX, JOURNAL_OVERHEAD_BYTES, KEY_BYTES_MAX, STEP_OUTLINE_BYTES_MAX,
+    STEP_RESULT_BYTES_MAX,
 };
 use tidings_types::offset::TopicOffset;
-use tidings_types::step::{Step, StepResult, steps_bytes};
+use tidings_types::step::{Step, StepResult};
 
 use crate::state::groups::quota::Quota;
 
-/// The memory of the largest step.
-const STEP_BYTES_MAX: usize = STEP_OVERHEAD_BYTES + STEP_NAME_BYTES_MAX + STEP_RESULT_BYTES_MAX;
+/// The most memory that one record adds.
+const RECORD_BYTES_MAX: usize = JOURNAL_OVERHEAD_BYTES + KEY_BYTES_MAX + STEP_OUTLINE_BYTES_MAX;
 
-/// The steps of one group. The steps of each event are shared between clones until they change.
+/// The journals of one group. Each is shared between clones until it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredTable")]
 pub(crate) struct StepTable {
     events: BTreeMap<TopicOffset, Arc<EventSteps>>,
-    /// The memory of all steps.
-    n_bytes: usize,
-    /// The events in the order of the memory of their steps.
+    /// The size of the result rows when the group used up its disk quota; `None` while it is within the quota.
+    pub(super) result_bytes_at_quota: Option<usize>,
+    /// The memory of all journals.
     #[serde(skip)]
-    by_size: BTreeSet<(usize, TopicOffset)>,
+    n_bytes: usize,
+    /// The size of their result rows.
+    #[serde(skip)]
+    result_bytes: usize,
+    /// The events, ordered by the size of their journals.
+    #[serde(skip)]
+    by_size: BTreeSet<(u64, TopicOffset)>,
+    /// The journals that the current section has [ended](Self::end). They are archived before the next section.
+    #[serde(skip)]
+    pub(super) just_ended: Vec<(TopicOffset, Journal)>,
 }
 
 /// The fields of a [`StepTable`] that a checkpoint has.
@@ -40,14 +55,14 @@ pub(crate) struct StepTable {
 #[serde(rename = "StepTable")]
 struct StoredTable {
     events: BTreeMap<TopicOffset, Arc<EventSteps>>,
-    n_bytes: usize,
+    result_bytes_at_quota: Option<usize>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct EventSteps {
     key_hash: u64,
-    /// At least one step, oldest first.
-    steps: Vec<Step>,
+    /// It has at least one step.
+    journal: Journal,
     cancelling: Option<Cancelling>,
 }
 
@@ -61,9 +76,12 @@ pub(crate) enum Cancelling {
 }
 
 impl From<StoredTable> for StepTable {
-    fn from(StoredTable { events, n_bytes }: StoredTable) -> Self {
-        let by_size = events.iter().map(|(&event, it)| (steps_bytes(&it.steps), event)).collect();
-        Self { events, n_bytes, by_size }
+    fn from(StoredTable { events, result_bytes_at_quota }: StoredTable) -> Self {
+        let mut table = Self { result_bytes_at_quota, ..Self::default() };
+        for (&event, found) in &events {
+            table.count(event, &found.journal);
+        }
+        Self { events, ..table }
     }
 }
 
@@ -76,9 +94,17 @@ impl StepTable {
         self.n_bytes
     }
 
-    /// The steps of an event, oldest first.
+    pub(crate) const fn result_bytes(&self) -> usize {
+        self.result_bytes
+    }
+
+    pub(crate) fn journal(&self, event: TopicOffset) -> Option<&Journal> {
+        Some(&self.events.get(&event)?.journal)
+    }
+
+    /// The [outlines](Journal::outlines) of an event's steps, oldest first.
     pub(crate) fn of(&self, event: TopicOffset) -> &[Step] {
-        self.events.get(&event).map(|found| found.steps.as_slice()).unwrap_or_default()
+        self.journal(event).map(Journal::outlines).unwrap_or_default()
     }
 
     pub(crate) fn cancelling(&self, event: TopicOffset) -> Option<Cancelling> {
@@ -134,56 +160,73 @@ impl StepTable {
         from_start.take_while(|event| *event < events.end).collect()
     }
 
-    /// The memory within which further events may open their steps.
-    pub(crate) const fn quota_bytes(&self, quota: &Quota) -> usize {
-        (ALL_STEPS_BYTES_MAX - (quota.step_bytes() - self.n_bytes)) / 4
+    pub(crate) const fn memory_quota(&self, quota: &Quota) -> FairQuota {
+        FairQuota::new(ALL_STEPS_BYTES_MAX, quota.step_bytes(), self.n_bytes)
     }
 
-    /// The part of the quota that is not used.
-    pub(crate) const fn free_bytes(&self, quota: &Quota) -> usize {
-        self.quota_bytes(quota).saturating_sub(self.n_bytes)
+    /// The bytes of result rows beyond the disk quota.
+    pub(super) fn used_reserve_bytes(&self) -> usize {
+        self.result_bytes_at_quota.map_or(0, |at_quota| self.result_bytes.saturating_sub(at_quota))
+    }
+
+    pub(super) fn reserve_quota(&self, reserve_bytes: usize) -> FairQuota {
+        let used_bytes = self.used_reserve_bytes();
+        FairQuota::new(reserve_bytes, used_bytes, used_bytes)
     }
 
     /// Whether an attempt of an event may open its steps, and so make a call.
-    pub(crate) fn may_open(&self, event: TopicOffset, quota: &Quota) -> bool {
+    pub(super) fn may_open(&self, event: TopicOffset, quota: &Quota, reserve_bytes: usize) -> bool {
         if self.events.contains_key(&event) {
-            self.fits_burst_allowance(STEP_BYTES_MAX, quota) || self.is_largest(event)
-        } else {
-            self.free_bytes(quota) > 0
+            return self.has_capacity(event, STEP_RESULT_BYTES_MAX, quota, reserve_bytes);
         }
+        self.memory_quota(quota).admits(1) && self.reserve_quota(reserve_bytes).admits(1)
     }
 
-    /// Whether an event may record a further step of this size.
-    pub(crate) fn has_capacity(&self, event: TopicOffset, n_bytes: usize, quota: &Quota) -> bool {
-        self.fits_burst_allowance(n_bytes, quota)
-            || (quota.step_bytes() + n_bytes <= ALL_STEPS_BYTES_MAX && self.is_largest(event))
+    /// Whether an event may record another step, whose row has this size.
+    pub(super) fn has_capacity(
+        &self,
+        event: TopicOffset,
+        row_bytes: usize,
+        quota: &Quota,
+        reserve_bytes: usize,
+    ) -> bool {
+        if self.memory_quota(quota).admits_burst(RECORD_BYTES_MAX)
+            && (row_bytes == 0 || self.reserve_quota(reserve_bytes).admits_burst(row_bytes))
+        {
+            return true;
+        }
+        self.is_largest(event)
+            && quota.step_bytes() + RECORD_BYTES_MAX <= ALL_STEPS_BYTES_MAX
+            && self.used_reserve_bytes() + row_bytes <= reserve_bytes
     }
 
-    const fn fits_burst_allowance(&self, n_bytes: usize, quota: &Quota) -> bool {
-        self.n_bytes + n_bytes <= 3 * self.quota_bytes(quota)
-    }
-
-    /// Whether the steps of no other event take more memory.
+    /// Whether no other event has a larger journal.
     fn is_largest(&self, event: TopicOffset) -> bool {
-        self.by_size.last().is_none_or(|&(n_bytes, _)| n_bytes <= steps_bytes(self.of(event)))
+        let own_bytes = self.journal(event).map_or(0, Journal::disk_bytes);
+        self.by_size.last().is_none_or(|&(n_bytes, _)| n_bytes <= own_bytes)
     }
 
-    /// Adds a step, or replaces the record with its name.
+    /// Adds the journal of an event that has none.
     ///
     /// # Panics
     /// If the memory of all groups has no capacity for it.
-    pub(crate) fn add(&mut self, event: TopicOffset, key_hash: u64, step: Step, quota: &mut Quota) {
-        let cancelling = self.cancelling(event);
-        let mut steps = self.take(event, quota);
-        match steps.iter_mut().find(|earlier| earlier.name == step.name) {
-            Some(earlier) => *earlier = step,
-            None => steps.push(step),
-        }
-        let n_bytes = steps_bytes(&steps);
-        assert!(quota.reserve_steps(n_bytes), "checked by the caller");
-        self.n_bytes += n_bytes;
-        self.by_size.insert((n_bytes, event));
-        self.events.insert(event, Arc::new(EventSteps { key_hash, steps, cancelling }));
+    pub(crate) fn insert(
+        &mut self,
+        event: TopicOffset,
+        key_hash: u64,
+        journal: Journal,
+        quota: &mut Quota,
+    ) {
+        assert!(quota.reserve_steps(journal.n_bytes()), "checked by the caller");
+        self.count(event, &journal);
+        let steps = EventSteps { key_hash, journal, cancelling: None };
+        assert!(self.events.insert(event, Arc::new(steps)).is_none(), "an event has one journal");
+    }
+
+    fn count(&mut self, event: TopicOffset, journal: &Journal) {
+        self.n_bytes += journal.n_bytes();
+        self.result_bytes += journal.result_bytes();
+        self.by_size.insert((journal.disk_bytes(), event));
     }
 
     /// Makes an event's failures permanent, because a compensation may be starting.
@@ -212,27 +255,34 @@ impl StepTable {
     /// An event's steps, for changes that keep their size.
     fn of_mut(&mut self, event: TopicOffset) -> &mut [Step] {
         match self.events.get_mut(&event) {
-            Some(found) => &mut Arc::make_mut(found).steps,
+            Some(found) => Arc::make_mut(found).journal.outlines_mut(),
             None => &mut [],
         }
     }
 
-    /// Removes the steps of an event, and returns them.
-    pub(crate) fn take(&mut self, event: TopicOffset, quota: &mut Quota) -> Vec<Step> {
-        let Some(found) = self.events.remove(&event) else { return Vec::new() };
-        let steps = Arc::unwrap_or_clone(found).steps;
-        let n_bytes = steps_bytes(&steps);
+    /// Removes an event's journal. The caller becomes responsible for its result rows.
+    #[must_use]
+    pub(crate) fn take(&mut self, event: TopicOffset, quota: &mut Quota) -> Option<Journal> {
+        let journal = Arc::unwrap_or_clone(self.events.remove(&event)?).journal;
+        let n_bytes = journal.n_bytes();
         self.n_bytes -= n_bytes;
-        self.by_size.remove(&(n_bytes, event));
+        self.result_bytes -= journal.result_bytes();
+        self.by_size.remove(&(journal.disk_bytes(), event));
         quota.release_steps(n_bytes);
-        steps
+        Some(journal)
+    }
+
+    /// Turns an event's journal into history. The section must also announce a cancellation, a seek or a change of the
+    /// group, or call [`archive_ended`](super::archive_ended).
+    pub(crate) fn end(&mut self, event: TopicOffset, quota: &mut Quota) {
+        if let Some(journal) = self.take(event, quota) {
+            self.just_ended.push((event, journal));
+        }
     }
 
     /// Validates a decoded table, and reserves its memory.
     pub(crate) fn is_sound(&self, quota: &mut Quota) -> bool {
-        let n_bytes: usize = self.events.values().map(|found| steps_bytes(&found.steps)).sum();
-        self.events.values().all(|found| !found.steps.is_empty())
-            && self.n_bytes == n_bytes
-            && quota.reserve_steps(n_bytes)
+        self.events.values().all(|found| !found.journal.outlines().is_empty())
+            && quota.reserve_steps(self.n_bytes)
     }
 }
