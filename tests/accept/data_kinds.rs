@@ -111,7 +111,7 @@ fn case(kind: DataKind) -> Case {
             plant: |shop, sample| drop(shop.node.run(&sample.request())),
             read: Sample::request,
             content: Content::Address,
-            limit: Limit::Memory,
+            limit: Limit::Quota("replies of customers"),
         },
         // The key has nothing but its ask. The search of the files finds the address in the rows of that ask.
         DataKind::Asks => Case {
@@ -344,6 +344,7 @@ fn holder_text(state: &StateMachine, holder: Holder) -> String {
             format!("scheduled events of {}", state.topic_name(topic).unwrap())
         }
         Holder::State(group) => format!("state of {}", group_name(group)),
+        Holder::Replies(group) => format!("replies of {}", group_name(group)),
         Holder::DeadLetters(group) => format!("dead letters of {}", group_name(group)),
     }
 }

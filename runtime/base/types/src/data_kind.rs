@@ -90,6 +90,7 @@ impl DataKind {
             Table::Asks(_) => Self::Asks,
             Table::Timers(_) => Self::Timers,
             Table::Steps(_) => Self::Steps,
+            Table::Replies(_) => Self::Requests,
             Table::DeadLetters(_) => Self::DeadLetters,
             Table::Scheduled(_) | Table::ScheduledIds(_) => Self::ScheduledEvents,
         }

@@ -23,6 +23,8 @@ const FREE_FRACTION: u64 = 8;
 const MARGIN_BYTES: u64 = 64 << 20;
 /// The burst allowance of a group on a full disk. These bytes go to the prepared segments of the log.
 const BURST_ALLOWANCE_BYTES_MIN: u64 = 1 << 20;
+/// The replies that a group keeps even on a full disk.
+const REPLY_QUOTA_BYTES_MIN: u64 = 1 << 20;
 
 /// The bytes up to which a holder may grow, if the disk has `spare_bytes` beyond its reserve.
 pub fn quota_bytes(spare_bytes: u64) -> u64 {
@@ -49,6 +51,17 @@ impl QuotaLimits {
             burst_allowance_bytes: spare_bytes.max(BURST_ALLOWANCE_BYTES_MIN),
             is_disk_full: spare_bytes == 0,
         }
+    }
+
+    /// The limit for a group's replies, given the sizes of its state and of the disk's largest holder of other data.
+    ///
+    /// Replies yield before any work has to wait. They leave a quarter of the group's quota for its state to grow, and
+    /// leave as much spare space as they take. Once some holder nears its quota, they get only an eighth of that.
+    pub fn reply_bytes_max(self, state_bytes: u64, largest_bytes: u64) -> u64 {
+        let usable_bytes = self.quota_bytes / 4 * 3;
+        let fraction = if largest_bytes < usable_bytes { 1 } else { FREE_FRACTION };
+        let of_spare = self.burst_allowance_bytes / fraction;
+        usable_bytes.saturating_sub(state_bytes).min(of_spare).max(REPLY_QUOTA_BYTES_MIN)
     }
 }
 
@@ -82,6 +95,8 @@ pub enum Holder {
     /// The keyed state of a group.
     State(GroupId),
     DeadLetters(GroupId),
+    /// A group's kept replies. They use what its state leaves of the quota, and are trimmed instead of stopped.
+    Replies(GroupId),
 }
 
 /// The leader's decision about the holders that may not grow. It is replicated, because the disks of the nodes
@@ -94,6 +109,8 @@ pub struct DiskQuotas {
     pub used_up: BTreeSet<Holder>,
     /// The groups that have used at least half of their burst allowance.
     pub burst_allowances: BTreeMap<GroupName, BurstAllowance>,
+    /// The groups whose replies exceed their quota, each with the size to which this decision trims them.
+    pub reply_limits: BTreeMap<GroupId, u64>,
     /// Whether the disks count as full, because no majority of them has spare space.
     pub is_disk_full: bool,
 }
@@ -116,5 +133,20 @@ impl DiskQuotas {
             }
             Some(BurstAllowance::UsedUp) => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_yield_before_other_data_reaches_its_quota() {
+        let limits = QuotaLimits::of_spare(1_064 << 20);
+        assert_eq!(limits.quota_bytes, 8_000 << 20);
+        assert_eq!(limits.reply_bytes_max(0, 0), 1_064 << 20);
+        assert_eq!(limits.reply_bytes_max(5_900 << 20, 5_900 << 20), 100 << 20);
+        assert_eq!(limits.reply_bytes_max(0, 6_000 << 20), 133 << 20);
+        assert_eq!(QuotaLimits::of_spare(0).reply_bytes_max(0, 0), REPLY_QUOTA_BYTES_MIN);
     }
 }

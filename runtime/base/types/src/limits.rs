@@ -179,7 +179,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 958 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 1_072 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -364,9 +364,11 @@ pub const ASK_CONTEXT_BYTES_MAX: usize = 64 * KIB;
 pub const ASK_DIRECT_BYTES_MAX: usize = 128 * KIB;
 /// Asks of one handler call.
 pub const CALL_ASKS_MAX: usize = 1_000;
-/// Bytes of all requests and answers that the cluster remembers. With more, the largest caller loses its oldest answers.
-pub const ALL_REQUESTS_BYTES_MAX: usize = 48 * MIB;
-/// The part of [`ALL_REQUESTS_BYTES_MAX`] that open requests may take. Further requests are refused.
+/// Memory for the index of answered requests, without their replies. Beyond it, the busiest caller loses its oldest answers.
+pub const ANSWER_INDEX_BYTES_MAX: usize = 160 * MIB;
+/// The request rate up to which that index keeps every answer for [`ANSWER_KEPT_FOR`].
+pub const KEPT_ANSWERS_PER_SECOND: usize = 5_000;
+/// Memory for all callers' open requests. Additional requests are rejected.
 pub const OPEN_REQUESTS_BYTES_MAX: usize = 42 * MIB;
 /// The memory of all asks with their open and queued requests. Handlers that ask wait while their group has no capacity.
 pub const ALL_ASKS_BYTES_MAX: usize = 128 * MIB;

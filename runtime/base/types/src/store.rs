@@ -30,6 +30,8 @@ pub enum Table {
     Move(MoveTable),
     /// The step results of a group, and the [journals](crate::layout::journal) of its settled events.
     Steps(GroupId),
+    /// A group's recent [replies](crate::answer::AnswerRow) to callers.
+    Replies(GroupId),
 }
 
 /// The tables of a move. They are empty at other times, and no erasure runs while they have rows.
@@ -56,6 +58,7 @@ impl Table {
             Self::Asks(group) => (7, group.get()),
             Self::Move(table) => (8, table as u32),
             Self::Steps(group) => (9, group.get()),
+            Self::Replies(group) => (10, group.get()),
         };
         let [a, b, c, d] = owner.to_be_bytes();
         [kind, a, b, c, d]

@@ -7,6 +7,8 @@ pub mod broker;
 
 pub mod host;
 
+mod answer_rows;
+
 pub mod pack;
 
 pub mod wire;

@@ -9,8 +9,10 @@ use futures_util::future::join_all;
 use tidings_state_machine::{OutgoingNote, StateMachine};
 use tidings_types::cell::Channel;
 use tidings_types::codec;
+use tidings_types::layout::cell_command::Note;
 use tokio::time::{Instant, timeout_at};
 
+use crate::answer_rows::read_answer;
 use crate::link::{CellLink, LinkError};
 use crate::status::Part;
 use crate::wire::Message;
@@ -143,14 +145,26 @@ async fn send(
     notes: Vec<NumberedNote>,
 ) -> Result<(), LinkError> {
     let mut notes = notes.into_iter().peekable();
+    let mut result = Ok(());
     while notes.peek().is_some() {
         let mut batch = Vec::new();
         let mut n_bytes = 0;
         while let Some(NumberedNote { number, outgoing }) =
             notes.next_if(|_| n_bytes < MESSAGE_BYTES)
         {
-            n_bytes += codec::encoded_bytes(&outgoing.note);
-            batch.push((number, outgoing.note.clone()));
+            let mut note = outgoing.note.clone();
+            if let (Note::Answer { answer, .. }, Some(row)) = (&mut note, outgoing.answer_row) {
+                match read_answer(&*link.host, row).await {
+                    Ok(stored) => *answer = stored,
+                    // An unreadable row must not block other notes. Its note stays unconfirmed, and is retried.
+                    Err(error) => {
+                        result = Err(error.into());
+                        continue;
+                    }
+                }
+            }
+            n_bytes += codec::encoded_bytes(&note);
+            batch.push((number, note));
         }
         match link.send(channel, &Message::Notes(batch)).await {
             // A forged ticket can name any cell, which must not make the link fail.
@@ -158,5 +172,5 @@ async fn send(
             sent => sent?,
         };
     }
-    Ok(())
+    result
 }

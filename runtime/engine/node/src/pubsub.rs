@@ -135,6 +135,7 @@ impl NodeRole {
             Arc::clone(bridges),
             quotas.clone(),
         );
+        let waiters = Waiters::new(Arc::clone(storage));
         let handle = node.clone();
         let answers = PeerAnswers {
             other_rpcs: Box::new(move |request| {
@@ -154,7 +155,7 @@ impl NodeRole {
             core,
             outputs,
             disk,
-            waiters: Waiters::default(),
+            waiters,
             backlogs: Backlogs::default(),
             gate,
             answers,

@@ -198,7 +198,8 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
         SectionKind::Acks => (Acks::parse(body).ok()?.group, false),
         SectionKind::Transaction => {
             let transaction = Transaction::parse(body).ok()?;
-            (transaction.group, transaction.records().ok()?.iter().any(Records::is_scheduled))
+            let sections = transaction.records().ok()?;
+            (transaction.group, sections.iter().any(|it| it.is_scheduled() || it.is_reply()))
         }
         SectionKind::KeyTransactions => (KeyTransactions::parse(body).ok()?.group, true),
         SectionKind::Command => match Command::parse(&body).ok()? {

@@ -156,6 +156,7 @@ fn used_tables(state: &StateMachine) -> Option<UsedTables> {
             (Table::Timers(group.id), totals.n_timers),
             (Table::Steps(group.id), state.steps().disk_bytes(group.id)),
             (Table::Entries(group.id), totals.n_entries),
+            (Table::Replies(group.id), state.requests().reply_bytes(group.id)),
             (Table::DeadLetters(group.id), group.n_dead as u64),
             (Table::Asks(group.id), state.asks().n_kept(group.id)),
         ];
@@ -208,6 +209,7 @@ fn table_name(table: Table, state: &StateMachine) -> String {
         Table::State(id) => format!("the state of {}", group(id)),
         Table::Timers(id) => format!("the timers of {}", group(id)),
         Table::Steps(id) => format!("the steps of {}", group(id)),
+        Table::Replies(id) => format!("the replies of {}", group(id)),
         Table::DeadLetters(id) => format!("the dead letters of {}", group(id)),
         Table::Entries(id) => format!("the entries of {}", group(id)),
         Table::Asks(id) => format!("the asks of {}", group(id)),

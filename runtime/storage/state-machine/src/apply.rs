@@ -102,7 +102,7 @@ impl StateMachine {
                 late_data::find(self, section.kind, body, effects.split_at(n_earlier).1);
             }
         }
-        requests::forget_old_answers(self);
+        self.requests.answers.expire(self.ts_ms, effects);
         if index.get().is_multiple_of(LIMIT_EVERY_ENTRIES) {
             replays::limit_replay_marks(self);
             replays::limit_exceptions(self);

@@ -89,6 +89,22 @@ pub(super) fn add_dead_letter_of(
     offset: u64,
     records: &[u8],
 ) -> Result<DeadLetterRow, OutcomeRefused> {
+    match &fail_for_good(state, group, offset, records)[..] {
+        [Effect::Settled { dead: true, .. }, Effect::Write(StoreWrite::Put { value, .. }), ..] => {
+            Ok(DeadLetterRow::parse(value).unwrap())
+        }
+        [Effect::OutcomeRefused { why, .. }, _] => Err(*why),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Applies the command that adds a dead letter.
+pub(super) fn fail_for_good(
+    state: &mut StateMachine,
+    group: GroupId,
+    offset: u64,
+    records: &[u8],
+) -> Vec<Effect> {
     let dead_letter = DeadLetter {
         group,
         topic: TOPIC,
@@ -102,13 +118,7 @@ pub(super) fn add_dead_letter_of(
     };
     let add =
         Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false, emitted: Vec::new() };
-    match &apply(state, SectionKind::Command, &add.encode())[..] {
-        [Effect::Settled { dead: true, .. }, Effect::Write(StoreWrite::Put { value, .. }), ..] => {
-            Ok(DeadLetterRow::parse(value).unwrap())
-        }
-        [Effect::OutcomeRefused { why, .. }, _] => Err(*why),
-        other => panic!("{other:?}"),
-    }
+    apply(state, SectionKind::Command, &add.encode())
 }
 
 /// Redrives rows that were just read.

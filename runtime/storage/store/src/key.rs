@@ -47,6 +47,7 @@ impl TableKey {
             Table::Timers(group),
             Table::Steps(group),
             Table::DeadLetters(group),
+            Table::Replies(group),
             Table::Scheduled(topic),
             Table::ScheduledIds(topic),
             Table::Entries(group),

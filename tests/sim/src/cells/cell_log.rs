@@ -7,9 +7,10 @@ use bytes::Bytes;
 use tidings_log::Block;
 use tidings_state_machine::StateMachine;
 use tidings_store::Page;
+use tidings_types::answer::{Answer, AnswerRow, AnswerSource, IdHash};
 use tidings_types::effect::{Accepted, Effect};
 use tidings_types::erasure::Erasure;
-use tidings_types::id::TopicId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{Offset, TopicOffset};
@@ -85,6 +86,21 @@ impl CellLog {
     /// The value of a key; no bytes if it has none.
     pub(super) fn row(&self, table: Table, key: &[u8]) -> Bytes {
         self.get(table, key).unwrap_or_default()
+    }
+
+    /// The answer that a waiting caller gets; `None` while its request is open.
+    pub(super) fn answer(
+        &self,
+        group: GroupId,
+        position: TopicOffset,
+        id: IdHash,
+    ) -> Option<Answer> {
+        Some(match self.state.requests().answer(group, position, id, None)? {
+            AnswerSource::Known(answer) => answer,
+            AnswerSource::Row(row) => {
+                AnswerRow::decode(self.get(row.table(), &row.key()).as_deref())
+            }
+        })
     }
 
     pub(super) fn rows(&self, table: Table) -> impl Iterator<Item = (&Bytes, &Bytes)> {

@@ -347,10 +347,10 @@ impl Cluster {
             return;
         }
         let bank = self.bank();
-        let CellLog { state, callers, .. } = &mut self.log;
+        let mut callers = std::mem::take(&mut self.log.callers);
         callers.retain(|&position, request| {
             let id = request.id();
-            let Some(answer) = state.requests().answer(bank, position, IdHash::of(id), None) else {
+            let Some(answer) = self.log.answer(bank, position, IdHash::of(id)) else {
                 return true;
             };
             env.note(|| format!("cell {}   answers {id} with {answer:?}", self.number));
@@ -368,6 +368,7 @@ impl Cluster {
             }
             false
         });
+        self.log.callers = callers;
     }
 }
 

@@ -310,6 +310,7 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
                 quota_bytes,
                 used_up,
                 burst_allowances,
+                reply_limits: [(group, quota_bytes)].into(),
                 is_disk_full,
             })
         }),

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::answer::Answer;
+use crate::answer::{Answer, AnswerRow};
 use crate::ask::{EndedAsk, is_answers_type};
 use crate::attachment::Attachment;
 use crate::cell::mirror::Stamp;
@@ -254,6 +254,8 @@ pub enum KeptAnswer {
         position: TopicOffset,
         identity: u64,
     },
+    /// It is in the old cell's store. The sender replaces this by [`Self::Given`].
+    InRow(AnswerRow),
 }
 
 /// An event in a group that has not settled it.

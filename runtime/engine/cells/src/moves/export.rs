@@ -20,6 +20,7 @@ use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
+use crate::answer_rows::load_answers;
 use crate::host::HostError;
 use crate::link::{CellLink, RETRY_PAUSE};
 use crate::moves::arrivals::Erased;
@@ -345,8 +346,14 @@ impl<'a> Export<'a> {
         let mut asks = NamedAsks::new(&outgoing.catalog);
         let mut pages = Pages::new(Table::Move(MoveTable::Taken), KeyRange::ALL);
         while let Some(rows) = pages.next(link).await? {
-            for (key, value) in rows {
-                let record = codec::decode(&value)?;
+            for (key, mut value) in rows {
+                let mut record = codec::decode(&value)?;
+                if let Record::Event(moved) = &mut record
+                    && moved.fate.answer.is_some()
+                {
+                    load_answers(&*link.host, vec![&mut moved.fate]).await?;
+                    value = codec::encode(&record).into();
+                }
                 if !erased.has(&record) {
                     asks.note(&record);
                     let table = Table::Move(MoveTable::Staged);

@@ -20,6 +20,7 @@ use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
 use tidings_types::seam::millis;
 
+use crate::answer_rows::load_answers;
 use crate::host::HostError;
 use crate::link::CellLink;
 use crate::scan::LogScan;
@@ -197,6 +198,8 @@ impl History {
                 Some(Stamp { epoch, serial: restore_epochs.serial(spot.place, position.offset) });
             history.push(MovedEvent { position, stamp, event, fate });
         }
+        let fates = history.iter_mut().map(|moved| &mut moved.fate).collect();
+        load_answers(&*link.host, fates).await?;
         Ok(Some(history))
     }
 

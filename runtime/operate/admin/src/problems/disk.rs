@@ -44,7 +44,7 @@ impl Holding {
             Holder::Events(topic) | Holder::Scheduled(topic) => {
                 state.topic_name(topic)?.to_string()
             }
-            Holder::State(group) | Holder::DeadLetters(group) => {
+            Holder::State(group) | Holder::DeadLetters(group) | Holder::Replies(group) => {
                 state.groups().topics_of(group)?.0.to_string()
             }
         };
@@ -58,6 +58,7 @@ impl Holding {
             Holder::Scheduled(_) => "scheduled events of the topic",
             Holder::State(_) => "state of the service",
             Holder::DeadLetters(_) => "dead letters of the service",
+            Holder::Replies(_) => "replies of the service",
         };
         format!("the {data} {}", self.name)
     }
@@ -66,7 +67,7 @@ impl Holding {
         let command = match self.holder {
             Holder::Events(_) => "topic show",
             Holder::Scheduled(_) => "event scheduled --topic",
-            Holder::State(_) => "service show",
+            Holder::State(_) | Holder::Replies(_) => "service show",
             Holder::DeadLetters(_) => "dead ls",
         };
         format!("tidings {command} {}", self.name)
@@ -75,6 +76,7 @@ impl Holding {
     fn remedy(&self) -> String {
         let name = &self.name;
         let deletions = match self.holder {
+            Holder::Replies(_) => return "Old replies are dropped automatically.".to_owned(),
             Holder::Events(_) => format!(
                 "`tidings topic set {name} --bytes SIZE --dry-run`. It then deletes the oldest events that all services have settled, and \
                  with `--overrun drop` also events that a service has not handled"
@@ -203,6 +205,7 @@ fn overdrawn_groups(state: &StateMachine) -> String {
 
 fn used_up_quota(holding: &Holding, quota_bytes: u64) -> ProblemInfo {
     let (consequence, group) = match holding.holder {
+        Holder::Replies(_) => ("Replies are kept for a shorter time", Some(&holding.name)),
         Holder::Events(_) | Holder::Scheduled(_) => (
             "Publishers of such events get an error, and handlers emit them within the burst allowance of their service",
             None,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity, shell_quote};
 use tidings_types::limits::{
-    ALL_REQUESTS_BYTES_MAX, DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_PER_SECOND,
+    DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_PER_SECOND, KEPT_ANSWERS_PER_SECOND,
     RECENTLY_SCHEDULED_IDS_MAX, WAITING_IDS_MAX,
 };
 
@@ -35,12 +35,11 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
 pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemInfo {
     let window_s = window.as_secs();
     let whole_s = DUPLICATE_WINDOW.as_secs();
-    let n_mib = ALL_REQUESTS_BYTES_MAX >> 20;
     ProblemInfo {
         detail: format!(
-            "The cluster keeps {n_mib} MiB of requests and replies. Open requests come first, and the quota of the largest caller covers \
-             {window_s} s instead of {whole_s} s. A request that is repeated after that time does not get its \
-             first answer. Smaller replies are kept longer."
+            "Replies to its busiest caller are kept for {window_s} s instead of {whole_s} s, so a later repeat does not get \
+             its first answer. Either they exceed the service's disk quota, or the cluster answers more than about \
+             {KEPT_ANSWERS_PER_SECOND} requests a second. Add disk space, or send fewer or smaller replies."
         ),
         command: format!("tidings service show {group}"),
         ..problem(

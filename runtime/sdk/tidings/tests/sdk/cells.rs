@@ -22,7 +22,7 @@ use tidings_cells::wire::{Envelope, Message, MoveMessage, MovePart};
 use tidings_types::cell::{Cell, CellSettings, Partitioner};
 use tidings_types::id::TopicId;
 use tidings_types::layout::cell_command::CellCommand;
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ticket;
@@ -327,6 +327,39 @@ async fn a_move_that_its_receiver_is_asked_for_takes_a_waiting_caller_along() {
     };
     timeout(10.mins(), async { join!(moving, waiting) }).await.unwrap();
     assert_eq!(admin.health().status().await.unwrap().cell.unwrap().partitions, [0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeat_gets_its_stored_reply_through_another_cell_and_after_a_move() {
+    async fn ask(node: &TestNode, id: &str, seconds: u32) -> u32 {
+        node.publisher().ask(JOBS, &job(FOREIGN, seconds).with_id(id), 1.mins()).await.unwrap()
+    }
+    let cells = Cells::start().await;
+    assert_eq!(ask(&cells.two, "forwarded", 1).await, 1);
+    assert_eq!(ask(cells.follower(), "forwarded", 9).await, 1);
+
+    // A settled event moves as history. One that another service has yet to settle is taken at the freeze.
+    assert_eq!(ask(&cells.two, "history", 2).await, 2);
+    for node in [cells.leader(), &cells.two] {
+        let idle = Command::CreateGroup {
+            name: GroupName::new("idle").unwrap(),
+            topics: vec![TopicName::new(JOBS).unwrap()],
+            start: GroupStart::Now,
+            types: DeclaredTypes::default(),
+            credential: None,
+        };
+        node.core().command(idle).await.unwrap();
+    }
+    assert_eq!(ask(&cells.two, "taken", 3).await, 3);
+    let moved = async {
+        while !cells.has_moved().await {
+            sleep(1.secs()).await;
+        }
+    };
+    timeout(5.mins(), moved).await.unwrap();
+    assert_eq!(ask(cells.follower(), "history", 9).await, 2);
+    assert_eq!(ask(cells.follower(), "taken", 9).await, 3);
+    assert_eq!(cells.leader().state::<Jobs>(FOREIGN).await, Some(vec![0, 1, 2, 3]));
 }
 
 fn is_last_part(envelope: &Envelope) -> bool {

@@ -354,7 +354,7 @@ async fn callers_at_followers_and_instances_outlast_the_leader() {
     }
 }
 
-/// The entry with the reply is purged, so only a checkpoint or a snapshot can have it.
+/// The entry with the reply is purged, so each node must read it from its store file.
 #[tokio::test(start_paused = true)]
 async fn an_answer_survives_a_restart_and_reaches_a_new_node() {
     let mut cluster = TestNode::builder().service(|| Tickets).start_cluster(1).await;

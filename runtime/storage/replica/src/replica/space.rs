@@ -190,7 +190,8 @@ fn bytes_towards_checkpoint(log_bytes: u64, id_bytes: u64, spare_bytes: u64) -> 
 /// The bytes that a purge may have to copy because ids postpone checkpoints. The reserve of the log has capacity only for
 /// the usual step between two checkpoints, and grows with a log whose older steps are merged.
 fn further_purge_bytes(largest_step_bytes: u64, id_bytes: u64) -> u64 {
-    let postponed_bytes_max = LOG_BYTES_PER_ID_BYTE * DUPLICATE_WINDOW_BYTES_MAX as u64;
+    let id_bytes_max = id_bytes.max(DUPLICATE_WINDOW_BYTES_MAX as u64);
+    let postponed_bytes_max = LOG_BYTES_PER_ID_BYTE * id_bytes_max;
     let postponed_bytes = largest_step_bytes.saturating_sub(CHECKPOINT_EVERY_BYTES);
     // Even on a full disk, the next step can be as large as the ids.
     postponed_bytes.min(postponed_bytes_max).max(id_bytes)
@@ -222,6 +223,7 @@ mod tests {
         assert_eq!(further_mib(428, 100), 300);
         assert_eq!(further_mib(428, 0), 300, "the step outlasts the ids");
         assert_eq!(further_mib(100_000, 0), 384);
+        assert_eq!(further_mib(100_000, 200), 600, "answered requests add to the ids");
     }
 
     /// The reserve has capacity for one checkpoint, and a purge needs the rest of it.

@@ -280,6 +280,9 @@ fn execute(
             Ok(CommandReply::Done)
         }
         Command::SetDiskQuotas(quotas) => {
+            for (&group, &bytes_max) in &quotas.reply_limits {
+                state.requests.answers.trim_rows(group, bytes_max, state.ts_ms, effects);
+            }
             burst_allowance::set_disk_quotas(state, quotas);
             steps::follow_disk_quotas(state);
             Ok(CommandReply::Done)

@@ -99,5 +99,5 @@ pub(crate) fn drop_requests(
         }
     }
     state.link.notes.erase(scope);
-    positions.len()
+    positions.len() + state.requests.answers.erase(scope, through, effects)
 }

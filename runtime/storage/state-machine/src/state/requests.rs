@@ -14,11 +14,14 @@
 //! A request is found by its position, and that of a caller by its id until it is forgotten. So neither a slow handler
 //! nor a flood of other ids turns a repeat into a second event.
 
+mod answer_batch;
+pub(crate) mod answer_index;
 pub(crate) mod queries;
 pub(crate) mod remote;
 #[cfg(test)]
 mod requests_test;
 pub(crate) mod table;
+mod usage;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,21 +31,23 @@ use tidings_types::effect::{Effect, MissedTicket};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::reply::Reply;
-use tidings_types::limits::ANSWER_KEPT_FOR;
 use tidings_types::offset::{Offset, TopicOffset};
-use tidings_types::seam::millis;
 
 use crate::state::duplicates::id_table::Fingerprint;
 use crate::state::requests::queries::{TicketState, name_hash};
 use crate::state::requests::table::{Asker, Request, Stage};
 use crate::state::{StateMachine, asks, steps};
 
-/// Old answers that one entry forgets, and tickets that one command expires, so that the first entry after a pause does
-/// not stop the replica.
+/// Tickets that one command expires, so that the first command after a pause does not stall the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
 
 /// Opens the requests of callers among events that have got the offsets from `first` on.
-pub(crate) fn open_requests(state: &mut StateMachine, records: &Records, first: Offset) {
+pub(crate) fn open_requests(
+    state: &mut StateMachine,
+    records: &Records,
+    first: Offset,
+    effects: &mut Vec<Effect>,
+) {
     for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
         let Some(address) = event.reply_address().filter(|it| it.ask.is_none()) else {
             continue;
@@ -57,8 +62,7 @@ pub(crate) fn open_requests(state: &mut StateMachine, records: &Records, first: 
         let Some(fingerprint) = fingerprint else { continue };
         let asker = Asker::Caller { name: address.caller.map(Arc::from), fingerprint };
         let position = TopicOffset::new(records.topic, first.plus(idx.into()));
-        // The answer to a caller has no effects.
-        open_request(state, group, asker, position, &event, &mut Vec::new());
+        open_request(state, group, asker, position, &event, effects);
     }
 }
 
@@ -170,6 +174,7 @@ pub(crate) fn erase_request(
     position: TopicOffset,
     effects: &mut Vec<Effect>,
 ) {
+    state.requests.answers.erase_at(position, effects);
     let Some(request) = state.requests.remove(position) else { return };
     remote::return_answer(state, &request, &Answer::Unavailable, effects);
     if let Asker::Ask { ask, idx } = request.asker {
@@ -196,20 +201,10 @@ pub(crate) fn follow_effects(state: &mut StateMachine, first: usize, effects: &m
             }
             Some(&Effect::Cancelled { group, .. }) => steps::archive_ended(state, group, effects),
             Some(&Effect::GroupRemoved { group }) => forget_group(state, group, effects),
+            Some(&Effect::TopicRemoved { topic }) => {
+                state.requests.answers.forget_topic(topic, effects);
+            }
             _ => {}
-        }
-    }
-}
-
-/// Ends an entry: forgets the requests whose answers are old.
-pub(crate) fn forget_old_answers(state: &mut StateMachine) {
-    if state.requests.is_empty() {
-        return state.requests.evicted_ms.clear();
-    }
-    let expired_ms = state.ts_ms.saturating_sub(millis(ANSWER_KEPT_FOR));
-    for _ in 0..EXPIRED_PER_ENTRY {
-        if state.requests.pop_before(expired_ms).is_none() {
-            break;
         }
     }
 }
@@ -221,10 +216,7 @@ pub(crate) fn close_request(
     answer: Answer,
     effects: &mut Vec<Effect>,
 ) {
-    if state.requests.get(position).is_none_or(|it| it.answer().is_some()) {
-        return;
-    }
-    let open = state.requests.remove(position).expect("it was just found");
+    let Some(open) = state.requests.remove(position) else { return };
     if matches!(open.stage, Stage::Deferred { .. }) {
         let answer = answer.clone();
         effects.push(Effect::TicketClosed { group: open.group, request: position, answer });
@@ -235,9 +227,7 @@ pub(crate) fn close_request(
     match open.asker {
         Asker::Ask { ask, idx } => state.asks.update(ask, |it| it.answer(idx, &answer, effects)),
         Asker::Caller { .. } => {
-            let stage = Stage::Answered { answer: answer.clone(), since_ms: state.ts_ms };
-            let answered = Request { stage, return_to: Vec::new(), ..open.clone() };
-            state.requests.insert(position, answered);
+            state.requests.keep_answer(position, &open, &answer, state.ts_ms, effects);
         }
         Asker::OtherCells => {}
     }
@@ -266,5 +256,5 @@ fn forget_group(state: &mut StateMachine, group: GroupId, effects: &mut Vec<Effe
             close_request(state, position, Answer::Unavailable, effects);
         }
     }
-    state.requests.evicted_ms.remove(&group);
+    state.requests.answers.forget_group(group, effects);
 }

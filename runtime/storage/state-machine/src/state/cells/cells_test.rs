@@ -1,7 +1,7 @@
 //! A cell keeps its place, stores each message once, and never gives two events the same serial.
 
 use bytes::Bytes;
-use tidings_types::answer::{Answer, IdHash};
+use tidings_types::answer::{Answer, AnswerSource, IdHash};
 use tidings_types::cell::moves::{MoveRefused, Release};
 use tidings_types::cell::{
     Cell, CellConflict, CellSettings, Channel, ChannelCursor, LogPlace, Partitioner,
@@ -164,7 +164,7 @@ fn the_answer_of_the_owner_returns_to_the_cell_that_was_asked() {
     assert_eq!(outgoing.to, Channel::Cell(2));
     let notes = vec![outgoing.note.clone()];
     run(&mut asked, CellCommand::Receive(Received { notes, ..Received::default() })).unwrap();
-    assert_eq!(answer(&asked), Some(Answer::NoReply));
+    assert_eq!(answer(&asked), Some(AnswerSource::Known(Answer::NoReply)));
 
     let delivered = Received { delivered_notes: vec![number], ..Received::default() };
     run(&mut owner, CellCommand::Receive(delivered)).unwrap();

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::answer::Answer;
+use tidings_types::answer::{Answer, AnswerRow};
 use tidings_types::cell::Channel;
 use tidings_types::codec;
 use tidings_types::erasure::ErasureScope;
-use tidings_types::layout::cell_command::Note;
+use tidings_types::layout::cell_command::{Note, RequestName};
 use tidings_types::limits::REQUEST_OPEN_MAX;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
@@ -29,6 +29,8 @@ const NUMBER_BITS: u32 = 20;
 pub struct OutgoingNote {
     pub to: Channel,
     pub note: Note,
+    /// The row whose content the sender must put into this [`Note::Answer`].
+    pub answer_row: Option<AnswerRow>,
     /// The hash of the key of its request, or 0. A ticket does not name that key, so its answer has the handler's key.
     key_hash: u64,
     /// The cluster time at which it was made.
@@ -45,11 +47,28 @@ pub(crate) struct Notes {
 
 impl Notes {
     pub(crate) fn push(&mut self, to: Channel, note: Note, key_hash: u64, now_ms: u64) {
-        let mut outgoing = OutgoingNote { to, note, key_hash, made_ms: now_ms };
+        let mut outgoing = OutgoingNote { to, note, answer_row: None, key_hash, made_ms: now_ms };
         let own_bytes = self.sizes.get(&to).copied().unwrap_or(0);
         if own_bytes >= NOTES_BYTES_MAX / 2 {
             outgoing.drop_answer();
         }
+        self.append(outgoing);
+    }
+
+    /// Adds an answer that is in the store. It needs no key hash, because an erasure deletes the row.
+    pub(crate) fn push_row(
+        &mut self,
+        to: Channel,
+        request: RequestName,
+        row: AnswerRow,
+        now_ms: u64,
+    ) {
+        let note = Note::Answer { request, answer: Answer::Unavailable };
+        self.append(OutgoingNote { to, note, answer_row: Some(row), key_hash: 0, made_ms: now_ms });
+    }
+
+    fn append(&mut self, outgoing: OutgoingNote) {
+        let now_ms = outgoing.made_ms;
         self.last_number += 1;
         self.insert(self.last_number, outgoing);
         while let Some(number) = self.next_to_drop(now_ms) {
@@ -132,8 +151,6 @@ impl OutgoingNote {
 
 #[cfg(test)]
 mod tests {
-    use tidings_types::layout::cell_command::RequestName;
-
     use super::*;
 
     #[test]

@@ -46,6 +46,7 @@ impl<'a> DiskQueries<'a> {
                     Holder::DeadLetters(id),
                     group.dead_letters.held_bytes() + group.ended_journals.dead_letter_bytes(),
                 ),
+                (Holder::Replies(id), self.state.requests().reply_bytes(id)),
             ]
         });
         events.chain(scheduled).chain(of_groups).filter(|&(_, n_bytes)| n_bytes > 0)
@@ -74,21 +75,25 @@ impl<'a> DiskQueries<'a> {
     pub fn due_disk_quotas(self, limits: QuotaLimits) -> Option<DiskQuotas> {
         let QuotaLimits { quota_bytes, burst_allowance_bytes, is_disk_full } = limits;
         let current = &self.state.disk_quotas;
-        let used_up =
-            self.charged_usage(quota_bytes).into_iter().filter_map(|(holder, n_bytes)| {
-                let slack = if current.used_up.contains(&holder) { quota_bytes / 8 } else { 0 };
-                (n_bytes >= quota_bytes - slack).then_some(holder)
-            });
+        let mut usage = self.charged_usage(quota_bytes);
+        usage.retain(|(holder, _)| !matches!(holder, Holder::Replies(_)));
+        let reply_limits = self.due_reply_limits(limits, &usage);
+        let used_up = usage.into_iter().filter_map(|(holder, n_bytes)| {
+            let slack = if current.used_up.contains(&holder) { quota_bytes / 8 } else { 0 };
+            (n_bytes >= quota_bytes - slack).then_some(holder)
+        });
         let due = DiskQuotas {
             quota_bytes,
             used_up: used_up.collect(),
             burst_allowances: self.due_burst_allowances(burst_allowance_bytes),
+            reply_limits,
             is_disk_full,
         };
         // Errors name the quota, so it must not be far from the truth.
         let has_moved = current.quota_bytes.abs_diff(quota_bytes) > current.quota_bytes / 4;
         let differs = due.used_up != current.used_up
             || due.burst_allowances != current.burst_allowances
+            || !due.reply_limits.is_empty()
             || due.is_disk_full != current.is_disk_full;
         (differs || has_moved && !due.used_up.is_empty()).then_some(due)
     }
@@ -106,6 +111,25 @@ impl<'a> DiskQueries<'a> {
         quota_bytes(spare_bytes)
             .saturating_sub(n_bytes + self.state.asks().n_bytes(group))
             .min(of_limit)
+    }
+
+    /// The limits of the groups whose replies exceed them. `usage` lists all other data.
+    fn due_reply_limits(
+        self,
+        limits: QuotaLimits,
+        usage: &[(Holder, u64)],
+    ) -> BTreeMap<GroupId, u64> {
+        let largest_bytes = usage.iter().map(|&(_, n_bytes)| n_bytes).max().unwrap_or(0);
+        let usage: BTreeMap<_, _> = usage.iter().copied().collect();
+        let mut due = BTreeMap::new();
+        for &group in self.state.groups.keys() {
+            let state_bytes = usage.get(&Holder::State(group)).copied().unwrap_or(0);
+            let bytes_max = limits.reply_bytes_max(state_bytes, largest_bytes);
+            if self.state.requests().reply_bytes(group) > bytes_max {
+                due.insert(group, bytes_max);
+            }
+        }
+        due
     }
 
     /// The outbox without a credential that has created the topic of this holder.

@@ -7,6 +7,7 @@ use tidings_types::limits::DUPLICATE_WINDOW;
 use tidings_types::name::GroupName;
 
 use crate::state::StateMachine;
+use crate::state::requests::answer_index;
 
 /// Queries about the deduplication window.
 #[derive(Clone, Copy, Debug)]
@@ -43,9 +44,10 @@ impl DuplicateQueries<'_> {
         shortened.filter(|&(topic, _)| self.state.topics.get(topic).is_some()).collect()
     }
 
-    /// An upper bound for the size of the remembered ids of appended and scheduled events. Each checkpoint has them all.
+    /// An upper bound for the size of the remembered ids of events and answered requests. Each checkpoint has them all.
     pub const fn id_bytes(self) -> u64 {
-        self.state.recent_ids.checkpoint_bytes() as u64
+        let of_answers = answer_index::checkpoint_bytes(self.state.requests.answers.memory_bytes());
+        (self.state.recent_ids.checkpoint_bytes() + of_answers) as u64
     }
 
     /// The topics with scheduled events after this wall time whose ids had to make room for other ids.

@@ -39,7 +39,7 @@ use crate::state::moves::common::{
 };
 use crate::state::moves::table::{Incoming, IncomingPhase};
 use crate::state::requests::remote;
-use crate::state::requests::table::{AskId, Asker, Request, ReturnAddress, Stage};
+use crate::state::requests::table::{AskId, Asker, Request, ReturnAddress};
 use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::subscription::Subscription;
 use crate::state::topics::append::{append_moved, check_records};
@@ -436,8 +436,14 @@ fn keep_answer(
     let Some(fingerprint) = fingerprint.filter(|it| state.requests.offset_of(it).is_none()) else {
         return;
     };
-    let stage = match answer {
-        KeptAnswer::Given(answer) => Stage::Answered { answer, since_ms: state.ts_ms },
+    let asker = Asker::Caller { name: address.caller.map(Arc::from), fingerprint };
+    let kept = state.requests().new_request(group, asker, event);
+    match answer {
+        KeptAnswer::Given(answer) => {
+            state.requests.keep_answer(position, &kept, &answer, state.ts_ms, effects);
+        }
+        // No sender passes on an address in its own store.
+        KeptAnswer::InRow(_) => {}
         KeptAnswer::Pending { position: source, identity } => {
             let request = state.requests().request_name(position.topic, event);
             let watch = Note::Watch {
@@ -448,12 +454,10 @@ fn keep_answer(
             };
             let old_cell = Channel::Cell(incoming_mut(state).from);
             remote::send_note(state, old_cell, watch, 0, effects);
-            state.requests().forwarded_stage(request)
+            let stage = state.requests().forwarded_stage(request);
+            state.requests.insert(position, Request { stage, ..kept });
         }
-    };
-    let asker = Asker::Caller { name: address.caller.map(Arc::from), fingerprint };
-    let request = Request { stage, ..state.requests().new_request(group, asker, event) };
-    state.requests.insert(position, request);
+    }
 }
 
 fn add_dead_letter(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tidings_types::answer::{Answer, IdHash};
+use tidings_types::answer::{Answer, AnswerSource, IdHash};
 use tidings_types::cell::mirror::MirrorCursor;
 use tidings_types::cell::moves::{
     MoveLoad, MoveRefused, Offer, Release, RowTotals, ServiceLoad, TopicLoad,
@@ -503,7 +503,7 @@ fn a_caller_gets_the_answer_of_the_new_cell() {
     assert_eq!(answer(&old), None);
     new.ack(0);
     new.send_notes(Channel::Cell(1), &mut old);
-    assert_eq!(answer(&old), Some(Answer::NoReply));
+    assert_eq!(answer(&old), Some(AnswerSource::Known(Answer::NoReply)));
 }
 
 #[test]

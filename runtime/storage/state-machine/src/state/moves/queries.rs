@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidings_types::answer::AnswerSource;
 use tidings_types::cell::SENDER_GROUP;
 use tidings_types::cell::moves::{
     Catalog, CatalogGroup, MoveLoad, MoveRefused, Offer, Translation,
@@ -326,11 +327,16 @@ impl<'a> MoveQueries<'a> {
 
     /// The answer that a caller gets who repeats the request at this position.
     fn kept_answer(self, position: TopicOffset) -> Option<KeptAnswer> {
+        if let Some(answered) = self.state.requests.answers.get(position) {
+            return Some(match answered.source() {
+                AnswerSource::Known(answer) => KeptAnswer::Given(answer),
+                AnswerSource::Row(row) => KeptAnswer::InRow(row),
+            });
+        }
         let request = self.state.requests.get(position);
         let request = request.filter(|it| matches!(it.asker, Asker::Caller { .. }))?;
         match &request.stage {
             Stage::Unsettled => None,
-            Stage::Answered { answer, .. } => Some(KeptAnswer::Given(answer.clone())),
             Stage::Deferred { .. } | Stage::Forwarded { .. } => {
                 Some(KeptAnswer::Pending { position, identity: request.identity })
             }

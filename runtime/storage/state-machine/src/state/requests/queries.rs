@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_types::answer::{Answer, IdHash};
+use tidings_types::answer::{Answer, AnswerSource, IdHash};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::RequestName;
@@ -56,7 +56,14 @@ impl RequestQueries<'_> {
     /// The open and the answered requests of these keys and topics.
     pub fn in_scope(self, scope: &ErasureScope) -> Vec<(GroupId, TopicOffset)> {
         let requests = self.state.requests.in_scope(scope);
-        requests.map(|(event, request)| (request.group, event)).collect()
+        let open = requests.map(|(event, request)| (request.group, event));
+        let answered = self.state.requests.answers.in_scope(scope);
+        open.chain(answered.map(|it| (it.group(), it.position()))).collect()
+    }
+
+    /// The size of a group's kept replies in the store.
+    pub fn reply_bytes(self, group: GroupId) -> u64 {
+        self.state.requests.answers.row_bytes(group)
     }
 
     /// Whether a ticket has reached its deadline at this wall time.
@@ -71,18 +78,22 @@ impl RequestQueries<'_> {
         position: TopicOffset,
         id: IdHash,
         caller: Option<&str>,
-    ) -> Option<Answer> {
+    ) -> Option<AnswerSource> {
         if self.state.topics.get(position.topic).is_some_and(|it| position.offset >= it.end) {
             return None;
         }
-        let is_own = |it: &&Request| match &it.asker {
-            Asker::Caller { name, fingerprint } => {
-                it.group == group && name.as_deref() == caller && fingerprint.id_hash == id.get()
-            }
-            Asker::Ask { .. } | Asker::OtherCells => false,
-        };
-        let request = self.state.requests.get(position).filter(is_own);
-        request.map_or(Some(Answer::Unavailable), |request| request.answer().cloned())
+        if let Some(open) = self.state.requests.get(position)
+            && let Asker::Caller { name, fingerprint } = &open.asker
+            && open.group == group
+            && name.as_deref() == caller
+            && fingerprint.id_hash == id.get()
+        {
+            return None;
+        }
+        match self.state.requests.answers.get(position) {
+            Some(kept) if kept.is_between(caller, group) && kept.has_id(id) => Some(kept.source()),
+            _ => Some(AnswerSource::Known(Answer::Unavailable)),
+        }
     }
 
     /// The wall time at which the request at this position expires; `None` unless it waits for a reply to its ticket.
@@ -90,7 +101,7 @@ impl RequestQueries<'_> {
         match self.state.requests.get(position)?.stage {
             Stage::Deferred { deadline_ms, .. } => Some(deadline_ms),
             Stage::Forwarded { ticket_deadline_ms, .. } => ticket_deadline_ms,
-            Stage::Unsettled | Stage::Answered { .. } => None,
+            Stage::Unsettled => None,
         }
     }
 
@@ -102,7 +113,8 @@ impl RequestQueries<'_> {
     /// How long answers are kept at this cluster time, for the groups in which that is less than the
     /// [`DUPLICATE_WINDOW`].
     pub fn shortened_reply_windows(self, now_ms: u64) -> Vec<(GroupName, Duration)> {
-        let shortened = self.state.requests.evicted_ms.iter().filter_map(|(group, &since_ms)| {
+        let evicted_ms = &self.state.requests.answers.evicted_ms;
+        let shortened = evicted_ms.iter().filter_map(|(group, &since_ms)| {
             let window = Duration::from_millis(now_ms.saturating_sub(since_ms));
             let group = self.state.groups.get(group).filter(|_| window < DUPLICATE_WINDOW)?;
             Some((group.name.clone(), window))
@@ -139,14 +151,18 @@ impl RequestQueries<'_> {
             None if ticket.cell > 0 => return TicketState::Unknown,
             _ => {}
         }
+        if let Some(answered) = self.state.requests.answers.get(ticket.position)
+            && answered.has_identity(ticket.identity)
+        {
+            let is_expired = answered.source() == AnswerSource::Known(Answer::Expired);
+            return if is_expired { TicketState::Expired } else { TicketState::Answered };
+        }
         let request = self.state.requests.get(ticket.position);
         let Some(request) = request.filter(|it| it.identity == ticket.identity) else {
             let is_expired = ticket.is_expired(self.state.wall_ms);
             return if is_expired { TicketState::Expired } else { TicketState::Unknown };
         };
         match &request.stage {
-            Stage::Answered { answer: Answer::Expired, .. } => TicketState::Expired,
-            Stage::Answered { .. } => TicketState::Answered,
             _ if request.group == group => TicketState::Open,
             Stage::Unsettled => TicketState::Unsettled(request.group),
             Stage::Forwarded { .. } => TicketState::Unknown,

@@ -9,7 +9,7 @@
 //! When a partition moves, its unsettled requests become forwarded, and keep their own return addresses. So an answer
 //! goes back the way that its request has come.
 
-use tidings_types::answer::Answer;
+use tidings_types::answer::{Answer, AnswerSource};
 use tidings_types::cell::{CELLS_MAX, Channel};
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{Effect, MissedTicket};
@@ -91,6 +91,14 @@ fn join_request(
     address: ReturnAddress,
     effects: &mut Vec<Effect>,
 ) {
+    if let Some(answered) = state.requests.answers.get(position)
+        && let Some(asked) = repeat.reply_address()
+        && let Some(&group) = state.group_ids.get(asked.group)
+        && answered.is_between(asked.caller, group)
+    {
+        let source = answered.source();
+        return send_kept_answer(state, address, source, effects);
+    }
     let is_same = |request: &&Request| {
         let Some(asked) = repeat.reply_address() else { return false };
         let is_of_caller = match &request.asker {
@@ -104,7 +112,7 @@ fn join_request(
     share_answer(state, position, request, address, effects);
 }
 
-/// Sends the answer of the request at this position to a further address, now or when it comes.
+/// Sends the answer of the open request at this position to a further address, when it comes.
 fn share_answer(
     state: &mut StateMachine,
     position: TopicOffset,
@@ -115,9 +123,6 @@ fn share_answer(
     let Some(mut request) = request else {
         return send_answer(state, address, Answer::Unavailable, 0, effects);
     };
-    if let Some(answer) = request.answer() {
-        return send_answer(state, address, answer.clone(), request.key_hash, effects);
-    }
     if !request.return_to.contains(&address) {
         request.return_to.push(address);
     }
@@ -196,8 +201,14 @@ pub(crate) fn apply_note(state: &mut StateMachine, note: Note, effects: &mut Vec
             );
         }
         Note::Watch { position, identity, cell, request } => {
-            let watched = state.requests.get(position).filter(|it| it.identity == identity);
             let address = ReturnAddress { channel: Channel::Cell(cell), request };
+            if let Some(answered) = state.requests.answers.get(position)
+                && answered.has_identity(identity)
+            {
+                let source = answered.source();
+                return send_kept_answer(state, address, source, effects);
+            }
+            let watched = state.requests.get(position).filter(|it| it.identity == identity);
             share_answer(state, position, watched.cloned(), address, effects);
         }
     }
@@ -214,6 +225,22 @@ fn defer_forwarded(
         *known = Some(deadline_ms);
         state.requests.insert(position, request.clone());
         return_deadline(state, &request, deadline_ms, effects);
+    }
+}
+
+/// Only the link can read a row, so such an answer goes through the broker even if it is for this cell.
+fn send_kept_answer(
+    state: &mut StateMachine,
+    to: ReturnAddress,
+    source: AnswerSource,
+    effects: &mut Vec<Effect>,
+) {
+    match source {
+        AnswerSource::Known(answer) => send_answer(state, to, answer, 0, effects),
+        AnswerSource::Row(row) => {
+            state.link.notes.push_row(to.channel, to.request, row, state.ts_ms);
+            effects.push(Effect::CellChanged);
+        }
     }
 }
 

@@ -1,10 +1,9 @@
-//! A bounded table of requests and their answers, which callers share fairly.
+//! A bounded table of open requests, which callers share fairly.
 //!
 //! An open request is never evicted. Instead, a caller may fill half of the capacity that the other callers leave, and may
 //! use half of what is left of that for one group. So neither a flood nor a group that is down refuses other requests.
 //!
-//! Answers take the remaining capacity. A caller has a queue of them for each group that it asks. When the table is full,
-//! the largest queue of the largest caller loses its oldest answer. So a flood costs only its own answers.
+//! Once answered, a caller's request moves to the [`AnswerIndex`].
 //!
 //! The request of an ask is here only while it is open, and its memory counts for [its ask](crate::state::asks::table).
 
@@ -15,11 +14,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
+use tidings_types::effect::Effect;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::fair_quota::FairQuota;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::RequestName;
-use tidings_types::limits::{ALL_REQUESTS_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX};
+use tidings_types::limits::OPEN_REQUESTS_BYTES_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
@@ -27,15 +27,13 @@ use crate::collections::agenda::Agenda;
 use crate::collections::chunked_map::ChunkedMap;
 use crate::collections::tally::Tally;
 use crate::state::duplicates::id_table::{Fingerprint, FingerprintIndex};
+use crate::state::requests::answer_batch::{Caller, NewAnswer};
+use crate::state::requests::answer_index::AnswerIndex;
 
 /// The largest size of the table. Unit tests reach a lower limit in less time.
-pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_REQUESTS_BYTES_MAX };
-const OPEN_BYTES_MAX: usize = if cfg!(test) { 7 << 17 } else { OPEN_REQUESTS_BYTES_MAX };
+pub(super) const OPEN_BYTES_MAX: usize = if cfg!(test) { 7 << 17 } else { OPEN_REQUESTS_BYTES_MAX };
 /// The memory of a request without its texts, which is more than its size in a checkpoint, also with a ticket.
 pub(crate) const REQUEST_BYTES: usize = 224;
-
-/// The name of a credential.
-type Caller = Option<Arc<str>>;
 
 /// The id of an ask. Ids count up.
 pub(crate) type AskId = Offset;
@@ -99,20 +97,13 @@ pub(crate) enum Stage {
         /// The hashes of the names of the further services that may answer. So a ticket needs no further capacity.
         services: Box<[u64]>,
     },
-    Answered {
-        answer: Answer,
-        /// Cluster time of the answer.
-        since_ms: u64,
-    },
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestTable {
-    /// Each request with a number that counts up. No topic is empty.
-    topics: BTreeMap<TopicId, ChunkedMap<(Offset, Request)>>,
-    last_number: Offset,
-    /// For each group, the time of the last answer that had to make room.
-    pub(crate) evicted_ms: BTreeMap<GroupId, u64>,
+    /// No topic is empty.
+    topics: BTreeMap<TopicId, ChunkedMap<Request>>,
+    pub(crate) answers: AnswerIndex,
     #[serde(skip)]
     offsets: FingerprintIndex,
     /// The unsettled requests of each subscription that has any.
@@ -130,13 +121,6 @@ pub(crate) struct RequestTable {
     open_bytes: Tally<Caller>,
     #[serde(skip)]
     open_bytes_by_group: Tally<(Caller, GroupId)>,
-    /// The positions of the answered requests by number, so the oldest answer is first.
-    #[serde(skip)]
-    answered: ChunkedMap<TopicOffset>,
-    #[serde(skip)]
-    quotas: BTreeMap<Caller, QuotaUsage>,
-    #[serde(skip)]
-    answered_bytes: usize,
 }
 
 /// The open requests of one caller to one group.
@@ -150,56 +134,29 @@ pub struct CallerLoad {
     pub n_open_max: u64,
 }
 
-/// The answered requests of one caller. No quota and no queue is empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct QuotaUsage {
-    n_bytes: usize,
-    queues: BTreeMap<GroupId, Queue>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Queue {
-    n_bytes: usize,
-    numbers: ChunkedMap<()>,
-}
-
-impl Request {
-    /// How the request has ended; `None` while it is open.
-    pub(crate) const fn answer(&self) -> Option<&Answer> {
-        if let Stage::Answered { answer, .. } = &self.stage { Some(answer) } else { None }
-    }
-
-    const fn answered_ms(&self) -> Option<u64> {
-        if let Stage::Answered { since_ms, .. } = self.stage { Some(since_ms) } else { None }
-    }
-}
-
-fn request_bytes(caller: Option<&str>, answer: Option<&Answer>) -> usize {
-    let answer_bytes = match answer {
-        Some(Answer::Replied(text) | Answer::DeadLetter(text)) => text.len(),
-        Some(Answer::NoReply | Answer::Unavailable | Answer::Expired | Answer::Cancelled)
-        | None => 0,
-    };
-    REQUEST_BYTES + caller.map_or(0, str::len) + answer_bytes
+fn request_bytes(caller: Option<&str>) -> usize {
+    REQUEST_BYTES + caller.map_or(0, str::len)
 }
 
 impl RequestTable {
     /// The number of requests without an answer.
     pub(crate) fn n_open(&self) -> usize {
-        self.topics.values().map(ChunkedMap::len).sum::<usize>() - self.answered.len()
+        self.topics.values().map(ChunkedMap::len).sum()
     }
 
+    #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
-        self.topics.is_empty()
+        self.topics.is_empty() && self.answers.memory_bytes() == 0
     }
 
+    /// The open request at this position.
     pub(crate) fn get(&self, TopicOffset { topic, offset }: TopicOffset) -> Option<&Request> {
-        self.topics.get(&topic)?.get(offset).map(|(_, request)| request)
+        self.topics.get(&topic)?.get(offset)
     }
 
-    /// The offset of the request with this fingerprint, which names the topic.
+    /// The offset of the open or answered request with this fingerprint, which names the topic.
     pub(crate) fn offset_of(&self, fingerprint: &Fingerprint) -> Option<Offset> {
-        self.offsets.get(fingerprint)
+        self.offsets.get(fingerprint).or_else(|| self.answers.offset_of(fingerprint))
     }
 
     /// The positions of the forwarded requests with this name. A request that moves away and back has several.
@@ -215,7 +172,7 @@ impl RequestTable {
         group: GroupId,
         n_added_bytes: &mut usize,
     ) -> bool {
-        let n_new = request_bytes(caller, None);
+        let n_new = request_bytes(caller);
         let caller = caller.map(Arc::from);
         let of_group = self.open_bytes_by_group.of(&(caller.clone(), group));
         let has_capacity = self.quota(&caller, of_group).admits(*n_added_bytes + n_new);
@@ -233,7 +190,7 @@ impl RequestTable {
     /// The open requests of each caller to each group. `name_of` gives the name of a group.
     pub(crate) fn loads(&self, name_of: impl Fn(GroupId) -> Option<GroupName>) -> Vec<CallerLoad> {
         let loads = self.open_bytes_by_group.iter().filter_map(|((caller, group), n_bytes)| {
-            let each_bytes = request_bytes(caller.as_deref(), None);
+            let each_bytes = request_bytes(caller.as_deref());
             Some(CallerLoad {
                 group: name_of(*group)?,
                 caller: caller.as_deref().map(str::to_owned),
@@ -264,76 +221,75 @@ impl RequestTable {
         })
     }
 
-    /// The requests of these keys and topics.
+    /// The open requests of these keys and topics.
     pub(crate) fn in_scope(
         &self,
         scope: &ErasureScope,
     ) -> impl Iterator<Item = (TopicOffset, &Request)> {
         let topics = self.topics.iter().filter(move |(topic, _)| scope.has_topic(**topic));
         let requests = topics.flat_map(|(&topic, requests)| {
-            requests
-                .iter()
-                .map(move |(offset, (_, request))| (TopicOffset { topic, offset }, request))
+            requests.iter().map(move |(offset, request)| (TopicOffset { topic, offset }, request))
         });
         requests.filter(move |(_, request)| scope.has_key_hash(request.key_hash))
     }
 
-    /// Removes the request with the oldest answer, if that is from before this cluster time.
-    pub(crate) fn pop_before(&mut self, time_ms: u64) -> Option<Request> {
-        let (_, &position) = self.answered.iter().next()?;
-        self.get(position)?.answered_ms().filter(|&since_ms| since_ms < time_ms)?;
-        self.remove(position)
-    }
-
-    /// Adds or replaces a request, which becomes the newest one. Answers may have to make room.
+    /// Adds or replaces an open request.
     pub(crate) fn insert(&mut self, position: TopicOffset, request: Request) {
         self.remove(position);
-        self.last_number = self.last_number.next();
-        self.add_to_index(self.last_number, position, &request);
-        let TopicOffset { topic, offset } = position;
-        self.topics.entry(topic).or_default().insert(offset, (self.last_number, request));
-        while self.answered_bytes + self.open_bytes.sum() > BYTES_MAX
-            && let Some(evicted) = self.evict()
-        {
-            self.evicted_ms.extend(evicted.answered_ms().map(|at_ms| (evicted.group, at_ms)));
-        }
+        self.add_to_index(position, &request);
+        self.topics.entry(position.topic).or_default().insert(position.offset, request);
+    }
+
+    /// Keeps the answer to a request that is no longer open. Only a caller's answer is kept, for its repeats.
+    pub(crate) fn keep_answer(
+        &mut self,
+        position: TopicOffset,
+        request: &Request,
+        answer: &Answer,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Asker::Caller { name: ref caller, fingerprint } = request.asker else { return };
+        let &Request { group, identity, key_hash, appended_at, .. } = request;
+        let new = NewAnswer {
+            position,
+            group,
+            caller,
+            fingerprint,
+            identity,
+            key_hash,
+            appended_at,
+            answer,
+        };
+        self.answers.insert(&new, now_ms, effects);
     }
 
     /// Rebuilds derived fields after decoding. `false`: the decoded requests are invalid.
     pub(crate) fn restore(&mut self) -> bool {
         for (topic, requests) in self.topics.clone() {
-            for (offset, (number, request)) in requests.iter() {
-                let is_sound = match &request.asker {
-                    Asker::Caller { fingerprint, .. } => self.offset_of(fingerprint).is_none(),
-                    Asker::Ask { .. } | Asker::OtherCells => request.answer().is_none(),
-                };
-                if !is_sound || *number > self.last_number || self.answered.get(*number).is_some() {
+            for (offset, request) in requests.iter() {
+                if let Asker::Caller { fingerprint, .. } = &request.asker
+                    && self.offsets.get(fingerprint).is_some()
+                {
                     return false;
                 }
-                self.add_to_index(*number, TopicOffset { topic, offset }, request);
+                self.add_to_index(TopicOffset { topic, offset }, request);
             }
         }
-        self.answered_bytes <= BYTES_MAX
-    }
-
-    fn evict(&mut self) -> Option<Request> {
-        let quota = self.quotas.values().max_by_key(|quota| quota.n_bytes)?;
-        let queue = quota.queues.values().max_by_key(|queue| queue.n_bytes)?;
-        let (number, ()) = queue.numbers.iter().next()?;
-        self.remove(*self.answered.get(number)?)
+        self.answers.restore()
     }
 
     pub(crate) fn remove(&mut self, position: TopicOffset) -> Option<Request> {
         let requests = self.topics.get_mut(&position.topic)?;
-        let (number, request) = requests.remove(position.offset)?;
+        let request = requests.remove(position.offset)?;
         if requests.len() == 0 {
             self.topics.remove(&position.topic);
         }
-        self.remove_from_index(number, position, &request);
+        self.remove_from_index(position, &request);
         Some(request)
     }
 
-    fn add_to_index(&mut self, number: Offset, position: TopicOffset, request: &Request) {
+    fn add_to_index(&mut self, position: TopicOffset, request: &Request) {
         let group = request.group;
         match request.stage {
             Stage::Unsettled => {
@@ -353,26 +309,16 @@ impl RequestTable {
                 self.deadlines.insert(deadline_ms, position);
                 self.n_tickets.replace(group, 0, 1);
             }
-            Stage::Answered { .. } => self.answered.insert(number, position),
         }
         let Asker::Caller { name, fingerprint } = &request.asker else { return };
         let earlier = self.offsets.insert(*fingerprint, position.offset);
         assert!(earlier.is_none(), "no two requests have the same fingerprint");
-        let n_bytes = request_bytes(name.as_deref(), request.answer());
-        if request.answer().is_none() {
-            self.open_bytes.replace(name.clone(), 0, n_bytes);
-            self.open_bytes_by_group.replace((name.clone(), group), 0, n_bytes);
-            return;
-        }
-        let quota = self.quotas.entry(name.clone()).or_default();
-        let queue = quota.queues.entry(group).or_default();
-        queue.numbers.insert(number, ());
-        for total in [&mut queue.n_bytes, &mut quota.n_bytes, &mut self.answered_bytes] {
-            *total += n_bytes;
-        }
+        let n_bytes = request_bytes(name.as_deref());
+        self.open_bytes.replace(name.clone(), 0, n_bytes);
+        self.open_bytes_by_group.replace((name.clone(), group), 0, n_bytes);
     }
 
-    fn remove_from_index(&mut self, number: Offset, position: TopicOffset, request: &Request) {
+    fn remove_from_index(&mut self, position: TopicOffset, request: &Request) {
         let group = request.group;
         match request.stage {
             Stage::Unsettled => {
@@ -395,27 +341,11 @@ impl RequestTable {
                 self.deadlines.remove(deadline_ms, position);
                 self.n_tickets.replace(group, 1, 0);
             }
-            Stage::Answered { .. } => _ = self.answered.remove(number),
         }
         let Asker::Caller { name, fingerprint } = &request.asker else { return };
         self.offsets.remove(fingerprint);
-        let n_bytes = request_bytes(name.as_deref(), request.answer());
-        if request.answer().is_none() {
-            self.open_bytes.replace(name.clone(), n_bytes, 0);
-            self.open_bytes_by_group.replace((name.clone(), group), n_bytes, 0);
-            return;
-        }
-        let quota = self.quotas.get_mut(name).expect("every answer has its quota");
-        let queue = quota.queues.get_mut(&group).expect("every answer has its queue");
-        queue.numbers.remove(number);
-        for total in [&mut queue.n_bytes, &mut quota.n_bytes, &mut self.answered_bytes] {
-            *total -= n_bytes;
-        }
-        if queue.n_bytes == 0 {
-            quota.queues.remove(&group);
-        }
-        if quota.n_bytes == 0 {
-            self.quotas.remove(name);
-        }
+        let n_bytes = request_bytes(name.as_deref());
+        self.open_bytes.replace(name.clone(), n_bytes, 0);
+        self.open_bytes_by_group.replace((name.clone(), group), n_bytes, 0);
     }
 }

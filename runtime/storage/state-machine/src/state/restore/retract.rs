@@ -156,6 +156,8 @@ impl StateMachine {
             Table::State(group) => erase_state(self, missed, group, key, value, effects),
             // The entries of a key are deleted with its row.
             Table::Entries(_) => Ok(false),
+            // `erase_missed` finds them through the answer index.
+            Table::Replies(_) => Ok(false),
             Table::DeadLetters(group) => {
                 let row = DeadLetterRow::parse(&value).map_err(|_| Refused::Malformed)?;
                 let event = only_event(row.records.clone()).ok_or(Refused::Malformed)?;

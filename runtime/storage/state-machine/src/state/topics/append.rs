@@ -125,7 +125,7 @@ pub(crate) fn assign_offsets(
         all.n_events += n_events;
         uncompressed_bytes += records.n_bytes();
         if records.has_requests() {
-            requests::open_requests(state, &records, offset_range.first);
+            requests::open_requests(state, &records, offset_range.first, effects);
         }
         let accepted = Accepted { offset_range, index, at, n_skipped_bytes, stored, records };
         effects.push(Effect::Accepted(accepted));
