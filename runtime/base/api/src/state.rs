@@ -32,14 +32,13 @@ pub struct KeyedStateInfo {
     pub entries: u64,
     /// Asks that still wait for answers, in time or late.
     pub open_asks: u64,
-    /// The part of `bytes` for asks that only wait until the events with their answers are handled, or are no longer
-    /// dead letters. It does not count towards `bytes_max`.
-    pub answer_bytes: u64,
+    /// The part of `bytes` for asks, with their contexts, requests and answers. It does not count towards `bytes_max`.
+    pub ask_bytes: u64,
     /// Whether events are waiting because the state has no capacity for their asks.
     pub has_blocked_asks: bool,
     /// The memory of its open asks.
     pub ask_memory_bytes: u64,
-    /// The service's quota of the memory for asks. Beyond it, handlers that ask wait.
+    /// The service's quota of the memory for asks. Asks spill to disk at three quarters of it.
     pub ask_memory_bytes_max: u64,
     /// Set while the state of a key has reached half of its limit.
     pub large: Option<LargeStateInfo>,

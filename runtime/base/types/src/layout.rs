@@ -29,6 +29,7 @@ pub mod ask;
 
 pub mod emitted_asks;
 
+pub mod ask_page;
 pub mod ask_rows;
 
 pub mod complete_ask;

@@ -179,7 +179,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 1_072 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 1_088 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -370,8 +370,10 @@ pub const ANSWER_INDEX_BYTES_MAX: usize = 160 * MIB;
 pub const KEPT_ANSWERS_PER_SECOND: usize = 5_000;
 /// Memory for all callers' open requests. Additional requests are rejected.
 pub const OPEN_REQUESTS_BYTES_MAX: usize = 42 * MIB;
-/// The memory of all asks with their open and queued requests. Handlers that ask wait while their group has no capacity.
+/// The memory of all asks with their open and queued requests. Additional asks spill to the store.
 pub const ALL_ASKS_BYTES_MAX: usize = 128 * MIB;
+/// The memory for replies that wait until their spilled asks are loaded. Beyond it, handlers that reply to such asks wait.
+pub const SPILLED_REPLIES_BYTES_MAX: usize = 16 * MIB;
 /// How long an answer is kept. It outlasts the id of its request, so that the last repeat still finds it.
 pub const ANSWER_KEPT_FOR: Duration = DUPLICATE_WINDOW.saturating_add(Duration::from_secs(60));
 /// Calls of instances that wait at the leader for a handler. Further calls are repeated.

@@ -11,6 +11,7 @@
 mod answerer;
 #[cfg(test)]
 mod answerer_test;
+mod ask_loader;
 pub(crate) mod job;
 mod journal_sweeper;
 mod releaser;
@@ -25,9 +26,11 @@ use std::time::Duration;
 use tidings_core::CommandFailure;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::Effect;
+use tidings_types::layout::command::Command;
 use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, TICK};
 
 use crate::jobs::answerer::Answerer;
+use crate::jobs::ask_loader::AskLoader;
 use crate::jobs::job::{Job, JobContext, JobOutput, JobWork};
 use crate::jobs::journal_sweeper::JournalSweeper;
 use crate::jobs::releaser::Releaser;
@@ -35,12 +38,13 @@ use crate::jobs::sweeper::Sweeper;
 use crate::jobs::ticker::Ticker;
 use crate::task::JobRead;
 
-/// The back-off after scheduled events could not be read.
+/// The back-off after scheduled events or spilled asks could not be read.
 const READ_BACK_OFF: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JobId {
     Answerer,
+    AskLoader,
     Sweeper,
     JournalSweeper,
     Releaser,
@@ -50,6 +54,7 @@ pub(crate) enum JobId {
 #[derive(Debug, Default)]
 pub(crate) struct JobRunner {
     answerer: Slot<Answerer>,
+    ask_loader: Slot<AskLoader>,
     sweeper: Slot<Sweeper>,
     journal_sweeper: Slot<JournalSweeper>,
     releaser: Slot<Releaser>,
@@ -78,6 +83,7 @@ impl JobRunner {
     /// Restarts all jobs after a change of leadership. Results of earlier proposals must not be passed in afterwards.
     pub(crate) fn restart(&mut self, state: &StateMachine) {
         self.answerer.restart(Answerer::default());
+        self.ask_loader.restart(AskLoader);
         self.sweeper.restart(Sweeper::new(state));
         self.journal_sweeper.restart(JournalSweeper::default());
         self.releaser.restart(Releaser::new(state));
@@ -95,8 +101,14 @@ impl JobRunner {
 
     /// The time until any job has work; zero while a read or a proposal is in flight.
     pub(crate) fn next_work(&self, cx: &JobContext<'_>) -> Option<Duration> {
-        let slots: [&Slot<dyn Job>; 5] =
-            [&self.answerer, &self.sweeper, &self.journal_sweeper, &self.releaser, &self.ticker];
+        let slots: [&Slot<dyn Job>; 6] = [
+            &self.answerer,
+            &self.ask_loader,
+            &self.sweeper,
+            &self.journal_sweeper,
+            &self.releaser,
+            &self.ticker,
+        ];
         if slots.iter().any(|slot| slot.is_busy()) {
             return Some(Duration::ZERO);
         }
@@ -132,6 +144,7 @@ impl JobRunner {
     pub(crate) fn end_read(&mut self, read: JobRead, cx: &JobContext<'_>, out: &mut JobOutput) {
         let id = match read {
             JobRead::Scheduled(_) => JobId::Releaser,
+            JobRead::AskPages(_) => JobId::AskLoader,
             JobRead::Asks(_) => JobId::Sweeper,
             JobRead::Journals(_) => JobId::JournalSweeper,
         };
@@ -150,6 +163,10 @@ impl JobRunner {
                 self.releaser.paused_until = cx.now.mono + READ_BACK_OFF;
                 self.releaser.job.finish(cx, JobWork::Release, failure, out);
             }
+            JobRead::AskPages(Some(rows)) if !rows.is_empty() => {
+                out.proposals.push((JobWork::LoadAsks, Command::LoadAsks { rows }.into()));
+            }
+            JobRead::AskPages(_) => self.ask_loader.paused_until = cx.now.mono + READ_BACK_OFF,
             JobRead::Asks(Some(found)) => self.sweeper.job.propose(cx, found, out),
             // Only that group backs off, so that one corrupt table does not slow down the others.
             JobRead::Asks(None) => self.sweeper.job.finish(cx, JobWork::Sweep, failure, out),
@@ -171,6 +188,7 @@ impl JobRunner {
     ) {
         let id = match work {
             JobWork::Release => JobId::Releaser,
+            JobWork::LoadAsks => JobId::AskLoader,
             JobWork::Sweep => JobId::Sweeper,
             JobWork::SweepJournals => JobId::JournalSweeper,
             JobWork::Cron => JobId::Ticker,
@@ -191,6 +209,7 @@ impl JobRunner {
     fn slot(&mut self, id: JobId) -> &mut Slot<dyn Job> {
         match id {
             JobId::Answerer => &mut self.answerer,
+            JobId::AskLoader => &mut self.ask_loader,
             JobId::Sweeper => &mut self.sweeper,
             JobId::JournalSweeper => &mut self.journal_sweeper,
             JobId::Releaser => &mut self.releaser,

@@ -400,6 +400,7 @@ impl<R> NodeProcess<R> {
             // Before the proposals leave, so that answers share their entry.
             self.run_job(now, JobId::Answerer, out);
             if self.proposals.is_empty() {
+                self.run_job(now, JobId::AskLoader, out);
                 self.run_job(now, JobId::Sweeper, out);
                 self.run_job(now, JobId::JournalSweeper, out);
                 return self.run_job(now, JobId::Releaser, out);

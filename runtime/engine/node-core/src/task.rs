@@ -4,21 +4,26 @@ mod keyed_state;
 
 pub mod scheduled;
 
+pub mod ask_pages;
+
 pub mod complete_asks;
 
 pub mod journals;
 
 mod in_memory;
 
+use bytes::Bytes;
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Reader};
 use tidings_replica::{self as replica, DiskTask, DiskTaskResult, WipeError, Written};
 use tidings_store::{Store, StoreError};
 use tidings_types::id::{GroupId, Token, TopicId};
+use tidings_types::layout::ask_page::PageRow;
 use tidings_types::offset::Offset;
 use tidings_types::step::OpenSteps;
 use tracing::error;
 
+use crate::task::ask_pages::PageRead;
 use crate::task::complete_asks::{AskRead, FoundAsks};
 use crate::task::journals::{FoundJournals, JournalSweep, StepRead};
 pub(crate) use crate::task::keyed_state::StoreResult;
@@ -42,6 +47,8 @@ pub enum Task {
     ReadSteps(Box<StepRead>),
     /// Find the ended journals that can be discarded.
     SweepJournals(JournalSweep),
+    /// Read spilled asks that are needed in memory.
+    ReadAskPages(PageRead),
 }
 
 /// A request of the dispatcher for events of a topic. Each request has exactly one result.
@@ -86,6 +93,7 @@ pub(crate) enum JobRead {
     Scheduled(Option<Found>),
     Asks(Option<FoundAsks>),
     Journals(Option<FoundJournals>),
+    AskPages(Option<Vec<(PageRow, Bytes)>>),
 }
 
 impl TaskResult {
@@ -104,7 +112,10 @@ impl TaskResult {
             ) | Done::EventsRead(_, ReadResult::Failed(_))
                 | Done::StoreRead(StoreResult { rows: Err(_), .. })
                 | Done::JobRead(
-                    JobRead::Scheduled(None) | JobRead::Asks(None) | JobRead::Journals(None)
+                    JobRead::Scheduled(None)
+                        | JobRead::Asks(None)
+                        | JobRead::Journals(None)
+                        | JobRead::AskPages(None)
                 )
         )
     }
@@ -159,6 +170,15 @@ impl Task {
                     error!(%error, "cannot read scheduled events; trying again");
                 }
                 Done::JobRead(JobRead::Scheduled(found.ok()))
+            }
+            Self::ReadAskPages(read) => {
+                let found = read.run(store);
+                if let Err(error) = &found
+                    && !reader.is_corrupted()
+                {
+                    error!(%error, "cannot read spilled asks; trying again");
+                }
+                Done::JobRead(JobRead::AskPages(found.ok()))
             }
             Self::ReadAsks(read) => {
                 let found = read.run(store);

@@ -298,7 +298,7 @@ impl Groups<'_> {
             has_blocked_asks: delivery.has_blocked_asks,
             entries,
             open_asks: requests.n_open_asks,
-            answer_bytes: requests.answer_bytes,
+            ask_bytes: requests.ask_bytes,
             ask_memory_bytes: requests.ask_memory_bytes,
             ask_memory_bytes_max: requests.ask_memory_bytes_max,
             large: large.map(|large| LargeStateInfo {

@@ -16,7 +16,9 @@ use tidings_node::handle::cell_calls::CellCall;
 use tidings_node::handle::control::Control;
 use tidings_node::storage::reader::EventReader;
 use tidings_node_core::StateEdit;
-use tidings_state_machine::{EventState, GroupView, OpenAsk, OpenAsks, StateMachine};
+use tidings_state_machine::{
+    EventState, GroupView, LISTED_ASKS_MAX, OpenAsk, OpenAsks, StateMachine,
+};
 use tidings_store::Page;
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
@@ -124,7 +126,8 @@ impl KeyedStates<'_> {
         let id = self.find_stateful(name).await?.id;
         let row = self.state_row(id, bytes.clone()).await?;
         let asks = if with_asks {
-            self.search_asks(move |asks| asks.of_key(id, &bytes)).await?
+            let keys = KeyRange { end: Some(successor(&bytes)), start: bytes };
+            self.search_asks(id, keys, 1).await?.into_values().next().unwrap_or_default()
         } else {
             Vec::new()
         };
@@ -178,14 +181,33 @@ impl KeyedStates<'_> {
         Ok(())
     }
 
-    /// Runs a search of all open asks on a thread for blocking work, so that it does not hold up the replica.
-    async fn search_asks<T: Send + 'static>(
+    /// The oldest open asks of the first keys in a range. The search runs on blocking threads, so that it does not hold up
+    /// the replica.
+    async fn search_asks(
         self,
-        search: impl FnOnce(&OpenAsks) -> T + Send + 'static,
-    ) -> Result<T, FindError> {
-        let asks = self.node.read_state(|state| state.asks().open()).await?;
-        let found = self.node.core().spawn_blocking(move || search(&asks));
-        Ok(found.await.map_err(|_| CallError::Stopped)?)
+        group: GroupId,
+        keys: KeyRange,
+        n_keys_max: usize,
+    ) -> Result<BTreeMap<Bytes, Vec<OpenAsk>>, FindError> {
+        let snapshot =
+            move |state: &StateMachine| (state.asks().open(), state.asks().spilled(Some(group)));
+        let (asks, spilled) = self.node.read_state(snapshot).await?;
+        let range = keys.clone();
+        let found = self.node.core().spawn_blocking(move || asks.by_key(group, &range, n_keys_max));
+        let found = found.await.map_err(|_| CallError::Stopped)?;
+        let merge = move |found: &mut BTreeMap<Bytes, Vec<OpenAsk>>, page: &OpenAsks| {
+            for (key, asks) in page.by_key(group, &keys, n_keys_max) {
+                let listed = found.entry(key).or_default();
+                listed.extend(asks);
+                listed.sort_by_key(|open| open.ask);
+                listed.truncate(LISTED_ASKS_MAX);
+                if found.len() > n_keys_max {
+                    found.pop_last();
+                }
+            }
+        };
+        let (found, _) = self.reader.search_spilled_asks(spilled, found, merge).await?;
+        Ok(found)
     }
 
     /// A page of keys with their states, in the order of their bytes, and the cursor of the next page.
@@ -210,7 +232,7 @@ impl KeyedStates<'_> {
         let end = rows.last().filter(|_| has_more).map(|(key, _)| successor(key)).or(range.end);
         let range = KeyRange { start: range.start, end };
         let mut asks = if with_asks {
-            self.search_asks(move |asks| asks.by_key(group, &range, limit + 1)).await?
+            self.search_asks(group, range, limit + 1).await?
         } else {
             BTreeMap::new()
         };

@@ -460,7 +460,7 @@ fn answers_that_fill_the_quota_of_the_disk_are_named() {
         retrying: 1,
         consecutive_failures: 100,
         keyed_state: Some(KeyedStateInfo {
-            answer_bytes: 1 << 30,
+            ask_bytes: 1 << 30,
             has_blocked_asks: true,
             ..KeyedStateInfo::default()
         }),
@@ -469,7 +469,7 @@ fn answers_that_fill_the_quota_of_the_disk_are_named() {
     let [found]: [ProblemInfo; 1] =
         problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
     assert_eq!(found.kind.as_str(), "state_full");
-    assert!(found.detail.contains("Answers to its asks take 1"), "{found:?}");
+    assert!(found.detail.contains("Its asks take 1"), "{found:?}");
 }
 
 #[test]

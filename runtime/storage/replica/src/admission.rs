@@ -97,6 +97,7 @@ fn need_of(command: &Command) -> Need {
         | Command::ChangeCron(ScheduleChange::Tick { .. })
         | Command::ExpireTickets { .. }
         | Command::DeliverAnswers { .. }
+        | Command::LoadAsks { .. }
         | Command::SendRequests { .. } => Need::Delivery,
         Command::Checkpoint
         | Command::CreateAuditTopic
@@ -138,6 +139,8 @@ enum Writer {
     Releaser,
     /// The leader, which stores and deletes the rows of partitions that move.
     Mover,
+    /// The leader, which loads spilled asks, so that others spill in their place.
+    AskLoader,
 }
 
 /// Shares the write buffers of the stores among the writers of rows.
@@ -211,6 +214,7 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
                 return Some((Writer::Topic(sections.find(Records::is_scheduled)?.topic), true));
             }
             Command::RemoveScheduled { .. } => return Some((Writer::Releaser, true)),
+            Command::LoadAsks { .. } => return Some((Writer::AskLoader, true)),
             Command::Cell(CellCommand::Move(command)) => {
                 let is_bulk =
                     matches!(*command, MoveCommand::Import { .. } | MoveCommand::Clean { .. });

@@ -16,6 +16,7 @@ use tidings_types::layout::entry::{EntryData, SectionKind};
 use tidings_types::offset::LogIndex;
 use tidings_types::version::{ClusterVersion, UnknownVersion};
 
+use crate::state::asks::spill;
 use crate::state::erasures::erased_keys::ErasedKeys;
 use crate::state::replays::marks::LIMIT_EVERY_ENTRIES;
 use crate::state::topics::append;
@@ -103,6 +104,7 @@ impl StateMachine {
             }
         }
         self.requests.answers.expire(self.ts_ms, effects);
+        spill::spill(self, effects);
         if index.get().is_multiple_of(LIMIT_EVERY_ENTRIES) {
             replays::limit_replay_marks(self);
             replays::limit_exceptions(self);

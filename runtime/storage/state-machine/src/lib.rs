@@ -41,7 +41,9 @@ pub use apply::dry_run::Inventory;
 pub use state::StateMachine;
 pub use state::access::queries::AccessQueries;
 pub use state::access::table::{Credentials, Instance};
-pub use state::asks::queries::{AskQueries, AskView, OpenAsk, OpenAsks, QueuedView, RequestTotals};
+pub use state::asks::queries::{
+    AskQueries, AskView, LISTED_ASKS_MAX, OpenAsk, OpenAsks, QueuedView, RequestTotals, SpilledAsks,
+};
 pub use state::asks::rejections::Rejection;
 pub use state::cancellations::queries::CancellationQueries;
 pub use state::cancellations::table::{CancellableHandlers, Cancellation};

@@ -548,6 +548,7 @@ impl Model {
             | Command::DeliverAnswers { .. }
             | Command::DiscardAsks { .. }
             | Command::DiscardJournals { .. }
+            | Command::LoadAsks { .. }
             | Command::SendRequests { .. } => {
                 unreachable!("the model has no requests; `asks_test.rs` covers tickets and asks")
             }

@@ -308,6 +308,7 @@ impl Simulation {
             Task::ReadStore(_)
             | Task::ReadScheduled(_)
             | Task::ReadAsks(_)
+            | Task::ReadAskPages(_)
             | Task::ReadSteps(_)
             | Task::SweepJournals(_) => 100 + self.rng.below(4 * MS),
         };

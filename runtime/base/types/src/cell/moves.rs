@@ -213,6 +213,10 @@ pub enum MoveRefused {
     TooLate,
     #[error("the services or the shared topics of cell {cell} have changed during the move")]
     CatalogChanged { cell: u16 },
+    #[error(
+        "cell {cell} has {n_asks} open asks that have spilled to disk and cannot move; try again when the asked services have caught up"
+    )]
+    SpilledAsks { cell: u16, n_asks: u64 },
     /// It refuses another command than those of the move.
     #[error(
         "partitions are moving to or from this cell; try again when `tidings cell ls` no longer shows the move, or \

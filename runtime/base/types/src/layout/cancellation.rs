@@ -43,6 +43,8 @@ pub struct CancelCounts {
     pub was_running: bool,
     /// The open requests of their asks that go on.
     pub n_refused: u32,
+    /// The events at the end of the command that must be proposed again, because spilled asks have to be loaded first.
+    pub n_deferred: u32,
 }
 
 /// A timer whose event is cancelled, and which its row may still have.

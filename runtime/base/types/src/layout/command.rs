@@ -15,6 +15,7 @@ use std::{mem, slice};
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
+use super::ask_page::PageRow;
 use super::byte_reader::{ByteReader, Malformed};
 use super::cancellation::CancelEvents;
 use super::complete_ask::AskDiscard;
@@ -369,6 +370,10 @@ pub enum Command {
     // Step history
     /// Deletes ended journals with their result rows. Refused if the group has lost one after the entry `read_at`.
     DiscardJournals { group: GroupId, read_at: LogIndex, journals: Vec<EndedJournalRef> },
+
+    // Spilled asks
+    /// Returns spilled asks to memory. Rows that their pages do not expect next are ignored.
+    LoadAsks { rows: Vec<(PageRow, Bytes)> },
 }
 
 /// A party that has a [quota](crate::quota) of the topics. The order is persisted.
@@ -580,6 +585,7 @@ impl Command {
             | Self::DeliverAnswers { .. }
             | Self::SendRequests { .. }
             | Self::DiscardAsks { .. }
+            | Self::LoadAsks { .. }
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => ClusterVersion::FIRST,
@@ -687,6 +693,7 @@ impl Command {
             | Self::SetDiskQuotas(_)
             | Self::ExpireTickets { .. }
             | Self::DiscardAsks { .. }
+            | Self::LoadAsks { .. }
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => &mut [],

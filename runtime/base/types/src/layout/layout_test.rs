@@ -488,6 +488,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::EndHandOver { .. } => 51,
         Command::GiveUpEvents { .. } => 52,
         Command::DiscardJournals { .. } => 53,
+        Command::LoadAsks { .. } => 54,
     }
 }
 

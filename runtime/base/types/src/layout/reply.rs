@@ -14,6 +14,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::records::{Event, RECORDS_HEADER_BYTES, Records, RecordsBuilder};
@@ -29,7 +30,7 @@ const LATER: &str = "later";
 const TICKET: &str = "ticket";
 
 /// The reply of a handler to a request, or the deferral of that reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// The reply to the handled event.
     Now { position: TopicOffset, json: Arc<str> },

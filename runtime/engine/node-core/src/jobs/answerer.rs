@@ -100,7 +100,11 @@ impl Job for Answerer {
                 }
             }
             JobWork::SendRequests(ask) => _ = self.sending.remove(&ask),
-            JobWork::Release | JobWork::Sweep | JobWork::SweepJournals | JobWork::Cron => {
+            JobWork::LoadAsks
+            | JobWork::Release
+            | JobWork::Sweep
+            | JobWork::SweepJournals
+            | JobWork::Cron => {
                 unreachable!("another job's work")
             }
         }

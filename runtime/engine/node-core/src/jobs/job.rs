@@ -63,6 +63,7 @@ pub(crate) enum JobWork {
     Release,
     Sweep,
     SweepJournals,
+    LoadAsks,
     Cron,
     ExpireTickets,
     /// The answer events of these asks.

@@ -6,7 +6,7 @@
 mod cells;
 mod outboxes;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::CellFilter;
 use tidings_types::timer::{EXPIRY_TYPE, timer_of};
+use tokio::time::sleep;
 
 use crate::error::ReadError;
 use crate::handle::parts::ServerParts;
@@ -48,6 +49,9 @@ const SKIPPED_EVENTS_MAX: u64 = 1_024;
 const SHARED_LOOKUP_MAX: Duration = Duration::from_millis(500);
 /// How often a command is proposed if the leader changes before its reply.
 const PROPOSALS_MAX: usize = 3;
+/// The pause while the leader loads spilled asks, and how many pauses may pass without progress.
+const LOAD_PAUSE: Duration = Duration::from_millis(20);
+const LOAD_PAUSES_MAX: usize = 500;
 
 /// The part of a group that a request may reach.
 struct Scope {
@@ -235,9 +239,10 @@ impl ServerParts {
         found: &mut Vec<CancelledEvent>,
         result: &mut Cancelled,
     ) -> Result<(), CancelError> {
+        let mut n_pauses = 0;
         while !found.is_empty() {
             let first = found.len().saturating_sub(COMMAND_EVENTS_MAX);
-            let events = found.drain(first..).rev().collect();
+            let events = found.iter().skip(first).rev().cloned().collect();
             let mut command = CancelEvents { events, ..template.clone() };
             if command.events.iter().all(|it| it.timer.is_none()) {
                 command.timer_key = Bytes::new();
@@ -250,8 +255,16 @@ impl ServerParts {
                     if counts.n_cancelling > 0 {
                         result.outcome = CancelOutcome::Cancelling;
                     }
+                    let n_left = first + counts.n_deferred as usize;
+                    n_pauses = if n_left < found.len() { 0 } else { n_pauses + 1 };
+                    found.truncate(n_left);
                 }
                 _ => return Err(CancelError::unfinished(CommandError::Unknown)),
+            }
+            if n_pauses > LOAD_PAUSES_MAX {
+                return Err(CancelError::unfinished("its asks are still being loaded from disk"));
+            } else if n_pauses > 0 {
+                sleep(LOAD_PAUSE).await;
             }
         }
         Ok(())
@@ -317,12 +330,44 @@ impl ServerParts {
         key_hash: u64,
     ) -> Result<Vec<(TopicOffset, Event)>, CancelError> {
         let mut events = Vec::new();
-        for at in
-            self.query(move |state| state.cancellations().awaiting_asks(group, key_hash)).await?
-        {
+        for at in self.origins_of_asks(group, key_hash).await? {
             events.extend(self.event_of_group(group, at).await?.map(|event| (at, event)));
         }
         Ok(events)
+    }
+
+    /// The positions of these events. If a page of spilled asks is loaded during the search, the next round finds its asks
+    /// in memory or in a newer page.
+    async fn origins_of_asks(
+        &self,
+        group: GroupId,
+        key_hash: u64,
+    ) -> Result<BTreeSet<TopicOffset>, CancelError> {
+        let mut origins = BTreeSet::new();
+        let mut after_page = 0;
+        loop {
+            let snapshot = move |state: &StateMachine| {
+                let in_memory = state.cancellations().awaiting_asks(group, key_hash);
+                (in_memory, state.asks().spilled_cancellable(group, after_page))
+            };
+            let (in_memory, spilled) = self.query(snapshot).await?;
+            origins.extend(in_memory);
+            let Some(last_page) = spilled.last_page() else { return Ok(origins) };
+            after_page = last_page;
+            let reader = self.reader();
+            let search = reader.search_spilled_asks(spilled, Vec::new(), move |found, asks| {
+                found.extend(asks.origins(key_hash));
+            });
+            let (mut found, is_complete) = search.await.map_err(CancelError::unfinished)?;
+            let still_waiting = move |state: &StateMachine| {
+                found.retain(|&event| state.cancellations().awaits_asks(group, event));
+                found
+            };
+            origins.extend(self.query(still_waiting).await?);
+            if is_complete {
+                return Ok(origins);
+            }
+        }
     }
 
     /// The redriven events of a key that the group has not settled.

@@ -93,6 +93,7 @@ impl DiskWork {
                 | Task::ReadAsks(_)
                 | Task::ReadSteps(_)
                 | Task::SweepJournals(_)
+                | Task::ReadAskPages(_)
         );
         let storage = Arc::clone(&self.storage);
         let replica = Arc::clone(&self.replica);

@@ -17,7 +17,7 @@ use tidings_log::{Block, CorruptedPart, Reader, RepairProgress, TailRead};
 use tidings_node_core::task::scheduled::read_earliest;
 use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
-use tidings_state_machine::TopicView;
+use tidings_state_machine::{OpenAsks, SpilledAsks, TopicView};
 use tidings_store::Store;
 use tidings_types::cell::LogPlace;
 use tidings_types::filter::EventFilters;
@@ -309,6 +309,26 @@ impl EventReader {
     ) -> Result<T, ReadError> {
         let store = self.storage.store.clone();
         self.storage.run_blocking(move || read(&store)).await?
+    }
+
+    /// Lets `visit` add each page of spilled asks to `found`. Also returns whether all pages were still in the store.
+    pub async fn search_spilled_asks<T: Send + 'static>(
+        &self,
+        spilled: SpilledAsks,
+        mut found: T,
+        visit: impl Fn(&mut T, &OpenAsks) + Send + 'static,
+    ) -> Result<(T, bool), ReadError> {
+        if spilled.last_page().is_none() {
+            return Ok((found, true));
+        }
+        self.read_store(move |store| {
+            let is_complete = spilled.search(
+                |table, keys| store.get(table, keys).map(|read| read.value).map_err(unreadable),
+                |asks| visit(&mut found, asks),
+            )?;
+            Ok((found, is_complete))
+        })
+        .await
     }
 
     /// The next scheduled events of these topics, within the limits of [`read_earliest`].

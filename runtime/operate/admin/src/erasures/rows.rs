@@ -84,7 +84,7 @@ impl Eraser {
     }
 
     /// Takes the complete asks of the keys, and the requests to them in other complete asks. The hold lets no further
-    /// ask with these keys become complete, so [`Command::Erase`] finds all others in memory.
+    /// ask with these keys become complete, so [`Command::Erase`] reaches all others.
     pub(super) async fn take_all_complete_asks(&self, cut: &StateMachine) -> Result<(), FindError> {
         let groups: Vec<_> = cut.asks().groups_with_complete_asks().collect();
         for group in groups {

@@ -78,6 +78,12 @@ impl Eraser {
         };
         let index = self.erase(&cut).await.map_err(interrupted)?;
         drop(hold);
+        let through = cut.applied();
+        let is_erasing = move |state: &StateMachine| state.asks().is_erasing(through);
+        // Asks that wait for the hold can pause the loading of spilled asks, so this comes after it.
+        while self.admin.node.read_state(is_erasing).await.map_err(FindError::from)? {
+            sleep(RETRY_INTERVAL).await;
+        }
         info!(id = index.get(), n_keys = self.scope.keys.len(), "keys were erased");
         // Reads of data catch up by themselves, but the status of a node does not.
         self.admin.control.call_peers(&ForgetErased, VIEW_TIMEOUT).await;
@@ -183,9 +189,7 @@ impl Eraser {
                     self.take_all_ended_journals(cut).await?;
                 }
                 DataKind::Asks => {
-                    for (group, n_found) in cut.asks().in_scope(&self.scope) {
-                        self.count(Found::in_group(kind, group), n_found);
-                    }
+                    self.count_open_asks(cut).await?;
                     self.take_all_complete_asks(cut).await?;
                 }
                 // The command hides the first three and clears the fourth. The cut has settled the fifth, timers
@@ -198,6 +202,21 @@ impl Eraser {
                 | DataKind::Timers
                 | DataKind::AuditRecords => {}
             }
+        }
+        Ok(())
+    }
+
+    async fn count_open_asks(&self, cut: &StateMachine) -> Result<(), FindError> {
+        let scope = self.scope.clone();
+        let in_memory = Vec::from_iter(cut.asks().in_scope(&scope));
+        let spilled = cut.asks().spilled(None);
+        let search =
+            self.admin.reader.search_spilled_asks(spilled, in_memory, move |counts, asks| {
+                counts.extend(asks.in_scope(&scope));
+            });
+        let (counts, _) = search.await?;
+        for (group, n_found) in counts {
+            self.count(Found::in_group(DataKind::Asks, group), n_found);
         }
         Ok(())
     }

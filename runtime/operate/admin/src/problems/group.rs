@@ -417,7 +417,7 @@ impl GroupProblems<'_> {
     /// The limit of the state, if it is reached.
     fn reached_state_limit(&self) -> Option<u64> {
         let state = self.group.keyed_state.as_ref()?;
-        state.bytes_max.filter(|&it| state.bytes.saturating_sub(state.answer_bytes) >= it)
+        state.bytes_max.filter(|&it| state.bytes.saturating_sub(state.ask_bytes) >= it)
     }
 
     fn has_blocked_asks(&self) -> bool {
@@ -445,10 +445,10 @@ impl GroupProblems<'_> {
                     .to_owned(),
             ),
         };
-        let answers = if state.answer_bytes > 0 && self.reached_state_limit().is_none() {
+        let answers = if state.ask_bytes > 0 && self.reached_state_limit().is_none() {
             format!(
-                " Answers to its asks take {} until they are handled, and may be behind the events that wait.",
-                show_size(state.answer_bytes),
+                " Its asks take {} until their answers are handled, which may be behind the events that wait.",
+                show_size(state.ask_bytes),
             )
         } else {
             String::new()
@@ -471,12 +471,11 @@ impl GroupProblems<'_> {
         let state =
             state.filter(|it| is_nearly_full(it.ask_memory_bytes, it.ask_memory_bytes_max))?;
         let detail = format!(
-            "Its asks use {} of {} MiB of memory, and {} open. Beyond that quota, an event whose handler asks waits, \
-             and uses no attempt. An ask keeps its capacity until each request has an answer, also after its timeout. So look \
-             for an asked service that is down or behind; `tidings state get {name} KEY` names it. If that is {service} \
-             itself, or has too many asks as well, the requests may be behind events that wait for their answers. Then \
-             give up these events with `tidings service dead-letter` and redrive them later, or let the asked service \
-             skip the requests with a seek, which answers them with no reply; see `tidings service seek --help`.",
+            "Its asks use {} of {} MiB of memory, and {} open. At that quota, events whose handlers ask wait without using \
+             attempts. Asks normally spill to disk, but not during a partition move, and not while their requests are queued \
+             or wait for another cell. So look for a full topic, or for an asked service that is down or behind; \
+             `tidings state get {name} KEY` names it. Only services that ask each other across cells can block each other \
+             for good. In that case, dead-letter the waiting events with `tidings service dead-letter`, and redrive them later.",
             state.ask_memory_bytes >> 20,
             state.ask_memory_bytes_max >> 20,
             count(state.open_asks, "ask is", "asks are"),

@@ -1,5 +1,6 @@
 //! The crate as the author of a service uses it, on whole nodes inside the test process.
 
+mod ask_backlog;
 mod asks;
 mod authoring;
 mod cancellations;

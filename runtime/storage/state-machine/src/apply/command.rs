@@ -12,7 +12,7 @@ use tidings_types::name::CredentialName;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::schema::RegisteredSchema;
 
-use crate::state::asks::{complete, delivery};
+use crate::state::asks::{complete, delivery, spill};
 use crate::state::disk::burst_allowance;
 use crate::state::groups::table::group_mut;
 use crate::state::groups::{self, hand_overs};
@@ -296,6 +296,12 @@ fn execute(
         }
         Command::SendRequests { ask, end, sections } => {
             delivery::send_requests(state, Offset::new(ask), end, sections, effects)
+        }
+        Command::LoadAsks { rows } => {
+            for (row, value) in rows {
+                spill::load_row(state, row, &value, effects);
+            }
+            Ok(CommandReply::Done)
         }
         Command::DiscardAsks { group, read_at, discards } => {
             complete::discard_asks(state, group, read_at, discards, effects)

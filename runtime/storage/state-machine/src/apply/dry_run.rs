@@ -31,7 +31,7 @@ pub struct Inventory {
 impl Inventory {
     fn of(state: &StateMachine) -> Self {
         let mut all = Self {
-            n_open_requests: state.requests.n_open() as u64,
+            n_open_requests: (state.requests.n_open() + state.requests().n_spilled()) as u64,
             n_scheduled_events: state.scheduled().n_events(),
             n_schedules: state.cron.all().len() as u64,
             ..Self::default()

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! [`creation`] makes asks, and [`delivery`] appends their events. This module removes open asks and their data. A
-//! [complete ask](crate::state::asks::complete) is no longer in memory.
+//! [complete ask](crate::state::asks::complete) is no longer in memory, and open asks [`spill`] when memory runs low.
 
 #[cfg(test)]
 mod asks_test;
@@ -13,8 +13,10 @@ pub(crate) mod complete;
 pub(crate) mod creation;
 pub(crate) mod delivery;
 pub(crate) mod kept_ask;
+pub(crate) mod pages;
 pub(crate) mod queries;
 pub(crate) mod rejections;
+pub(crate) mod spill;
 pub(crate) mod table;
 
 use tidings_types::effect::Effect;
@@ -29,15 +31,30 @@ use crate::state::asks::queries::{is_asker, open_position, places_in};
 use crate::state::requests::table::AskId;
 
 /// Erases these keys from the open asks up to the entry `through`, and returns the count of [`crate::AskQueries::in_scope`].
+/// Spilled asks follow when they are loaded.
 pub(crate) fn erase_asks(
     state: &mut StateMachine,
     scope: &ErasureScope,
     through: LogIndex,
     effects: &mut Vec<Effect>,
 ) -> usize {
+    state.asks.pages.defer_erasure(scope, through);
+    let ids: Vec<_> = state.asks.iter().map(|ask| ask.id).collect();
+    erase_among(state, &ids, scope, through, effects)
+}
+
+/// [`erase_asks`] for some asks in memory.
+fn erase_among(
+    state: &mut StateMachine,
+    ids: &[AskId],
+    scope: &ErasureScope,
+    through: LogIndex,
+    effects: &mut Vec<Effect>,
+) -> usize {
     let mut of_keys = Vec::new();
     let mut to_keys = Vec::new();
-    for ask in state.asks.iter().filter(|ask| ask.made_at <= through) {
+    for ask in ids.iter().filter_map(|&id| state.asks.get(id)).filter(|ask| ask.made_at <= through)
+    {
         let places = places_in(scope, ask);
         if is_asker(scope, ask) {
             of_keys.push(ask.id);
@@ -73,6 +90,7 @@ pub(crate) fn erase_items(
 
 /// Removes all asks of a group. Answers to their requests then do nothing.
 pub(crate) fn remove_asks_of(state: &mut StateMachine, group: GroupId, effects: &mut Vec<Effect>) {
+    state.asks.pages.clock_hands.remove(&group);
     if state.asks().n_kept(group) == 0 {
         return;
     }
@@ -82,9 +100,10 @@ pub(crate) fn remove_asks_of(state: &mut StateMachine, group: GroupId, effects: 
     }
     if let Some(complete) = state.asks.complete.get_mut(&group) {
         complete.clear(state.applied);
-        let table = Table::Asks(group);
-        effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
     }
+    state.asks.pages.remove_group(group);
+    let table = Table::Asks(group);
+    effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
 }
 
 fn remove_ask(state: &mut StateMachine, id: AskId, effects: &mut Vec<Effect>) {

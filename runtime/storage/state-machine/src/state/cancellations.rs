@@ -33,6 +33,9 @@ use crate::state::StateMachine;
 use crate::state::cancellations::batch::{Batch, Target};
 use crate::state::groups::table::group_mut;
 
+/// The deferred events of one command whose spilled asks are loaded together.
+const PREFETCHED_EVENTS: u32 = 32;
+
 /// Cancels the events that are still open, or that wait for their asks.
 ///
 /// # Errors
@@ -57,6 +60,12 @@ pub(crate) fn cancel(
     let mut counts = CancelCounts::default();
     let mut batch = Batch::new(group, by.clone());
     for CancelledEvent { event, is_running, timer } in events {
+        let waits =
+            counts.n_deferred < PREFETCHED_EVENTS && propagation::wake_pages(state, group, event);
+        if waits || counts.n_deferred > 0 {
+            counts.n_deferred += 1;
+            continue;
+        }
         let TopicOffset { topic, offset } = event;
         let timer = timer.map(|it| CancelledTimer { topic, key: timer_key.clone(), timer: *it });
         let target = Target { event, key_hash, timer };

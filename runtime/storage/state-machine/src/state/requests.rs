@@ -33,6 +33,7 @@ use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::reply::Reply;
 use tidings_types::offset::{Offset, TopicOffset};
 
+use crate::state::asks::pages::Update;
 use crate::state::duplicates::id_table::Fingerprint;
 use crate::state::requests::queries::{TicketState, name_hash};
 use crate::state::requests::table::{Asker, Request, Stage};
@@ -107,6 +108,9 @@ pub(crate) fn apply_reply(
     key_hash: u64,
     effects: &mut Vec<Effect>,
 ) {
+    if let Some(page) = state.requests().page_of(group, &reply) {
+        return state.asks.pages.defer(page, Update::Reply { group, reply }, state.wall_ms);
+    }
     // After a seek, a handler gets its request again. The first outcome stays, also if it is a ticket.
     let own = state.requests.get(reply.position());
     let own = own.filter(|it| it.group == group && it.stage == Stage::Unsettled);
@@ -163,6 +167,7 @@ pub(crate) fn answer_settled(
     answer: &Answer,
     effects: &mut Vec<Effect>,
 ) {
+    state.asks.pages.defer_settled(group, topic, &offsets, answer, state.wall_ms);
     for offset in state.requests.unsettled_in(group, topic, offsets) {
         close_request(state, TopicOffset { topic, offset }, answer.clone(), effects);
     }
@@ -175,6 +180,9 @@ pub(crate) fn erase_request(
     effects: &mut Vec<Effect>,
 ) {
     state.requests.answers.erase_at(position, effects);
+    if let Some((page, _)) = state.asks.pages.of_request(position) {
+        return state.asks.pages.defer(page, Update::Erased(position), state.wall_ms);
+    }
     let Some(request) = state.requests.remove(position) else { return };
     remote::return_answer(state, &request, &Answer::Unavailable, effects);
     if let Asker::Ask { ask, idx } = request.asker {
@@ -236,11 +244,29 @@ pub(crate) fn close_request(
 
 /// Answers the unsettled requests that no handler of a group will get.
 fn answer_passed_over(state: &mut StateMachine, group: GroupId, effects: &mut Vec<Effect>) {
+    wake_abandoned_pages(state, group);
     let unsettled = state.requests.unsettled_of(group);
     let answers =
         unsettled.filter_map(|it| Some((it, state.requests().answer_without_handler(group, it)?)));
     for (position, answer) in answers.collect::<Vec<_>>() {
         close_request(state, position, answer, effects);
+    }
+}
+
+/// Wakes the pages with requests that a group will not answer. A seek skips a prefix of the topic, so it is enough to
+/// check each bitmap's first request.
+fn wake_abandoned_pages(state: &mut StateMachine, group: GroupId) {
+    let mut abandoned = Vec::new();
+    for (id, page) in state.asks.pages.iter() {
+        for &(block, bits) in page.bitmaps.iter().filter(|(block, _)| block.group == group) {
+            if block.events(bits).next().is_some_and(|it| state.requests().is_abandoned(block, it))
+            {
+                abandoned.push(id);
+            }
+        }
+    }
+    for id in abandoned {
+        state.asks.pages.wake(id, state.wall_ms);
     }
 }
 

@@ -1,5 +1,7 @@
 //! An ask ends once, gets each answer once, and leaves nothing behind.
 
+mod spill_test;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -7,10 +9,10 @@ use bytes::Bytes;
 use tidings_types::answer::Answer;
 use tidings_types::ask::AnswersRef;
 use tidings_types::codec;
-use tidings_types::effect::{Effect, Refused};
+use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId, TypeHash};
+use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, TopicId, TypeHash};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
@@ -21,7 +23,7 @@ use tidings_types::layout::command::{
 };
 use tidings_types::layout::complete_ask::{AskDiscard, KeysRow};
 use tidings_types::layout::dead_letter::DeadLetterCount;
-use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{AskPlace, ReplyAddress};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, SettledEvent};
 use tidings_types::layout::records::{RecordsBuilder, single_event};
@@ -30,12 +32,12 @@ use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::priority::Priority;
-use tidings_types::store::{StoreWrite, Table};
+use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::ticket::{Ticket, request_identity};
 
 use crate::naive_test::records;
 use crate::state::asks::table::BYTES_MAX;
-use crate::support_test::{apply, create_group, filters};
+use crate::support_test::{apply, command, create_group, filters};
 use crate::{Inventory, Rejection, StateMachine};
 
 const ORDERS: GroupId = GroupId::new(1);
@@ -43,14 +45,16 @@ const STOCK: GroupId = GroupId::new(2);
 const INPUT: TopicId = TopicId::new(1);
 const TIMERS: TopicId = TopicId::new(2);
 const REQUESTS: TopicId = TopicId::new(3);
-const DEADLINE_MS: u64 = 1_000;
+const DEADLINE_MS: u64 = 30_000;
 const EVENT: NewEvent<'static> =
     NewEvent { id: "id", kind: "t.v1", key: b"order", time_ms: 1, headers: b"", payload: b"1" };
 
 /// The stateful group `orders`, which asks `stock`, and the rows of its asks.
+#[derive(Clone)]
 struct Cluster {
     state: StateMachine,
     rows: BTreeMap<Bytes, Bytes>,
+    wall_ms: u64,
 }
 
 /// The sections of one ask of the key `order`, with a request to each of these keys.
@@ -102,6 +106,17 @@ fn replied(json: &str) -> Option<Answer> {
     Some(Answer::Replied(json.into()))
 }
 
+fn cancel_first_event() -> Command {
+    Command::Cancel(CancelEvents {
+        group: ORDERS,
+        by: None,
+        is_forced: false,
+        key_hash: key_hash(b"order", ""),
+        timer_key: Bytes::new(),
+        events: vec![CancelledEvent { event: at(INPUT, 0), is_running: false, timer: None }],
+    })
+}
+
 impl Cluster {
     fn new() -> Self {
         let mut state = StateMachine::new();
@@ -113,7 +128,7 @@ impl Cluster {
             SectionKind::Records,
             &records(INPUT, 9, ProducerId::NONE, Sequence::new(0)),
         );
-        Self { state, rows: BTreeMap::new() }
+        Self { state, rows: BTreeMap::new(), wall_ms: 0 }
     }
 
     fn with_ask(direct: &[&str], queued: &[&str]) -> Self {
@@ -123,9 +138,31 @@ impl Cluster {
         cluster
     }
 
+    fn with_cancellable_stock() -> Self {
+        let mut cluster = Self::new();
+        let handled = filters("stock", ["t.v1"]);
+        cluster.run(Command::CreateGroup {
+            name: GroupName::new("stock").unwrap(),
+            topics: Vec::new(),
+            start: GroupStart::Earliest,
+            types: DeclaredTypes::Add(handled.clone()),
+            credential: None,
+        });
+        cluster.run(Command::DeclareCancellable {
+            group: STOCK,
+            cancellable: handled.clone(),
+            handled,
+        });
+        cluster
+    }
+
     /// Also checks that a checkpoint restores all indexes.
     fn apply(&mut self, kind: SectionKind, body: &[u8]) -> Vec<Effect> {
-        let effects = apply(&mut self.state, kind, body);
+        let mut entry = EntryBuilder::with_capacity(0);
+        entry.push(kind, body);
+        let data = entry.finish(NodeId::new(1), 7, self.wall_ms);
+        let mut effects = Vec::new();
+        self.state.apply(self.state.applied().next(), &data, &mut effects).unwrap();
         self.write(&effects);
         assert!(StateMachine::decode(&self.state.encode()).unwrap() == self.state);
         effects
@@ -138,6 +175,7 @@ impl Cluster {
                 StoreWrite::Put { table: Table::Asks(ORDERS), key, value } => {
                     self.rows.insert(key.clone(), value.clone());
                 }
+                StoreWrite::Delete { table: Table::Asks(ORDERS), key } => _ = self.rows.remove(key),
                 StoreWrite::DeleteRange { table: Table::Asks(ORDERS), keys } => {
                     self.rows.retain(|key, _| !keys.contains(key));
                 }
@@ -147,7 +185,8 @@ impl Cluster {
     }
 
     fn try_run(&mut self, command: Command) -> Result<(), Refused> {
-        match self.apply(SectionKind::Command, &command.encode()).pop() {
+        let effects = self.apply(SectionKind::Command, &command.encode());
+        match effects.into_iter().rfind(|effect| !matches!(effect, Effect::Write(_))) {
             Some(Effect::CommandApplied { reply, .. }) => reply.map(drop),
             other => panic!("{other:?} is no reply"),
         }
@@ -277,7 +316,7 @@ fn an_ask_ends_once_with_all_outcomes_and_its_rows_count_until_it_is_discarded()
     let identity = request_identity("id", 0);
     let ticket = Ticket { position: at(REQUESTS, 3), identity, cell: 0, deadline_ms: Some(9) };
     cluster.succeed(3, &Reply::Later { ticket, groups: Vec::new() });
-    let open = cluster.state.asks().open().of_key(ORDERS, b"order").pop().unwrap();
+    let open = &cluster.state.asks().open().by_key(ORDERS, &KeyRange::ALL, 1)[EVENT.key][0];
     assert_eq!((open.n_answered, open.request_type.as_str()), (3, "t.v1"));
     assert_eq!(open.awaited_groups, [GroupName::new("stock").unwrap()]);
     assert_eq!(cluster.n_due(0), 0);
@@ -364,7 +403,7 @@ fn a_restore_erases_the_asking_and_the_asked_keys_of_complete_asks() {
         cluster.reply(0, "secret");
         cluster.reply(1, "1");
         cluster.deliver(None).unwrap();
-        let mut later = Cluster { state: cluster.state.clone(), rows: BTreeMap::new() };
+        let mut later = cluster.clone();
         let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
         let through = later.state.applied();
         later.run(Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false });
@@ -520,8 +559,9 @@ fn a_handler_that_works_for_another_ask_has_more_capacity() {
     assert_eq!([at(INPUT, 1), at(REQUESTS, 0)].map(has_capacity), [false, true]);
 }
 
+/// Their requests and answers may be behind the events that would wait.
 #[test]
-fn only_open_asks_count_towards_the_limit_of_the_state_and_only_for_new_asks() {
+fn asks_do_not_count_towards_the_state_limit() {
     let mut cluster = Cluster::with_ask(&[], &[]);
     let n_bytes = 1;
     cluster.commit("order", 1, sections("stock", &["a"], &[]));
@@ -532,7 +572,7 @@ fn only_open_asks_count_towards_the_limit_of_the_state_and_only_for_new_asks() {
         assert_eq!(capacity_bytes, n_bytes, "a handler may keep the answers in its state");
         cluster.state.asks().check_success(ORDERS, at(INPUT, 8), &sections, || capacity_bytes)
     };
-    assert_eq!(check(&cluster), Err(Rejection::StateFull));
+    assert_eq!(check(&cluster), Ok(()));
     cluster.reply(0, "0");
     for ask in [1, 2] {
         let answers = vec![AnswersRef { ask, late: None }];
@@ -571,7 +611,10 @@ fn a_snapshot_of_the_open_asks_can_be_searched_while_the_state_changes() {
     let before = cluster.state.asks().open();
     cluster.reply(0, "0");
     let snapshots = [before, cluster.state.asks().open()];
-    assert_eq!(snapshots.map(|it| it.of_key(ORDERS, b"order")[0].n_answered), [0, 1]);
+    assert_eq!(
+        snapshots.map(|it| it.by_key(ORDERS, &KeyRange::ALL, 1)[EVENT.key][0].n_answered),
+        [0, 1]
+    );
 }
 
 #[test]
@@ -606,29 +649,9 @@ fn a_dry_run_counts_discarded_asks_and_requests() {
 
 #[test]
 fn a_cancellation_answers_the_appended_and_the_queued_requests() {
-    let mut cluster = Cluster::new();
-    let handled = filters("stock", ["t.v1"]);
-    cluster.run(Command::CreateGroup {
-        name: GroupName::new("stock").unwrap(),
-        topics: Vec::new(),
-        start: GroupStart::Earliest,
-        types: DeclaredTypes::Add(handled.clone()),
-        credential: None,
-    });
-    cluster.run(Command::DeclareCancellable {
-        group: STOCK,
-        cancellable: handled.clone(),
-        handled,
-    });
+    let mut cluster = Cluster::with_cancellable_stock();
     cluster.commit("order", 0, sections("stock", &["a"], &["b"]));
-    cluster.run(Command::Cancel(CancelEvents {
-        group: ORDERS,
-        by: None,
-        is_forced: false,
-        key_hash: key_hash(b"order", ""),
-        timer_key: Bytes::new(),
-        events: vec![CancelledEvent { event: at(INPUT, 0), is_running: false, timer: None }],
-    }));
+    cluster.run(cancel_first_event());
     let ask = cluster.state.asks.iter().next().unwrap();
     assert_eq!((ask.n_awaited, ask.queue.len()), (0, 0));
     assert!(cluster.state.cancellations().of_event(STOCK, at(REQUESTS, 0)).is_some());

@@ -130,6 +130,11 @@ impl KeptAsk {
         }
     }
 
+    /// Its origin, until the ask ends. After that, the asking key has moved on.
+    pub(crate) fn cancellable_origin(&self) -> Option<TopicOffset> {
+        self.origin.filter(|_| self.late.is_none())
+    }
+
     /// Whether each of its answers is in an event.
     pub(crate) fn is_complete(&self) -> bool {
         self.n_awaited == 0 && self.late.as_ref().is_some_and(Range::is_empty)

@@ -9,20 +9,22 @@ use tidings_types::ask::ANSWERS_TYPE_PREFIX;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::ask_page::PageRow;
 use tidings_types::layout::complete_ask::HashedKey;
 use tidings_types::layout::headers::{self, CAUSE};
 use tidings_types::name::GroupName;
-use tidings_types::offset::TopicOffset;
+use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::priority::Priority;
-use tidings_types::store::KeyRange;
+use tidings_types::store::{KeyRange, Table};
 
 use crate::collections::chunked_map::ChunkedMap;
 use crate::state::StateMachine;
 use crate::state::asks::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk};
+use crate::state::asks::pages::{Page, PageRecords, Role};
 use crate::state::requests::table::AskId;
 
 /// The most asks that are listed for one key.
-const LISTED_ASKS_MAX: usize = 100;
+pub const LISTED_ASKS_MAX: usize = 100;
 
 /// An ask of which not every answer is in an event yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,8 +51,8 @@ pub struct RequestTotals {
     pub n_open_asks: u64,
     /// The requests to the group whose handlers have taken a ticket that nobody has answered.
     pub n_open_tickets: u64,
-    /// The size of the rows of its complete asks, whose events are unsettled or dead letters, or were just handled.
-    pub answer_bytes: u64,
+    /// The size of the rows of its open and complete asks.
+    pub ask_bytes: u64,
     /// The memory of its open asks.
     pub ask_memory_bytes: u64,
     /// The memory from which its handlers wait if they ask. Handlers that work for another ask have more.
@@ -101,17 +103,52 @@ pub struct QueuedView<'a> {
 #[derive(Debug)]
 pub struct OpenAsks {
     asks: ChunkedMap<Arc<KeptAsk>>,
-    group_names: BTreeMap<GroupId, GroupName>,
+    group_names: Arc<BTreeMap<GroupId, GroupName>>,
+}
+
+/// Pages of spilled asks at one moment. A search reads them from the store.
+#[derive(Debug)]
+pub struct SpilledAsks {
+    /// The last row of each page.
+    pages: Vec<(GroupId, PageRow)>,
+    group_names: Arc<BTreeMap<GroupId, GroupName>>,
+}
+
+impl SpilledAsks {
+    /// The ID of the newest page; `None` if there are no pages.
+    pub fn last_page(&self) -> Option<u64> {
+        self.pages.last().map(|(_, row)| row.page)
+    }
+
+    /// Reads the pages with `get`, and visits the asks of each. Returns `false` if a page has left the store meanwhile.
+    ///
+    /// # Errors
+    /// The first error of `get`.
+    pub fn search<E>(
+        &self,
+        get: impl Fn(Table, &[Bytes]) -> Result<Vec<Option<Bytes>>, E>,
+        mut visit: impl FnMut(&OpenAsks),
+    ) -> Result<bool, E> {
+        let mut is_complete = true;
+        for &(group, last) in &self.pages {
+            let keys: Vec<_> = (0..=last.idx).map(|idx| PageRow { idx, ..last }.key()).collect();
+            let rows: Option<Vec<_>> = get(Table::Asks(group), &keys)?.into_iter().collect();
+            let Some(records) = rows.and_then(|rows| PageRecords::decode(&rows)) else {
+                is_complete = false;
+                continue;
+            };
+            let mut asks = ChunkedMap::new();
+            for ask in records.asks {
+                asks.insert(ask.id, ask);
+            }
+            visit(&OpenAsks { asks, group_names: Arc::clone(&self.group_names) });
+        }
+        Ok(is_complete)
+    }
 }
 
 impl OpenAsks {
-    /// The oldest open asks of a key, at most 100.
-    pub fn of_key(&self, group: GroupId, key: &[u8]) -> Vec<OpenAsk> {
-        let own = self.iter().filter(|ask| ask.group == group && ask.event.key == key);
-        own.map(|ask| self.describe_one(ask)).take(LISTED_ASKS_MAX).collect()
-    }
-
-    /// [`Self::of_key`] for the first keys of a range that have open asks.
+    /// The oldest open asks, at most [`LISTED_ASKS_MAX`] each, for the first keys of a range that have any.
     pub fn by_key(
         &self,
         group: GroupId,
@@ -132,6 +169,25 @@ impl OpenAsks {
             (key.clone(), asks.take(LISTED_ASKS_MAX).collect())
         };
         found.into_iter().map(describe).collect()
+    }
+
+    /// See [`AskQueries::in_scope`].
+    pub fn in_scope(&self, scope: &ErasureScope) -> BTreeMap<GroupId, usize> {
+        let mut counts = BTreeMap::new();
+        for ask in self.iter() {
+            let n_found = if is_asker(scope, ask) { 1 } else { places_in(scope, ask).len() };
+            if n_found > 0 {
+                *counts.entry(ask.group).or_default() += n_found;
+            }
+        }
+        counts
+    }
+
+    /// The events whose cancellation reaches an ask of this key.
+    pub fn origins(&self, key_hash: u64) -> impl Iterator<Item = TopicOffset> {
+        self.iter()
+            .filter(move |ask| ask.key.hash == key_hash)
+            .filter_map(KeptAsk::cancellable_origin)
     }
 
     fn describe_one(&self, ask: &KeptAsk) -> OpenAsk {
@@ -171,19 +227,53 @@ impl StateMachine {
 }
 
 impl<'a> AskQueries<'a> {
-    /// A snapshot of the open asks. It shares their memory, so it costs little.
+    /// A snapshot of the open asks that are in memory. It shares that memory, so it costs little.
     pub fn open(self) -> OpenAsks {
-        let group_names = self.state.groups.iter().map(|(&id, it)| (id, it.name.clone())).collect();
-        OpenAsks { asks: self.state.asks.records(), group_names }
+        OpenAsks { asks: self.state.asks.records(), group_names: self.group_names() }
+    }
+
+    /// The spilled asks of one group, or of all groups.
+    pub fn spilled(self, group: Option<GroupId>) -> SpilledAsks {
+        self.select_pages(|_, page| group.is_none_or(|group| page.group == group))
+    }
+
+    /// A group's pages after the ID `after_page` that have cancellable asks.
+    pub fn spilled_cancellable(self, group: GroupId, after_page: u64) -> SpilledAsks {
+        self.select_pages(|id, page| {
+            id > after_page
+                && page.group == group
+                && page.bitmaps.iter().any(|(block, _)| block.role == Role::Origin)
+        })
+    }
+
+    /// Whether spilled asks may still contain data of the erasure that was cut at this entry.
+    pub fn is_erasing(self, through: LogIndex) -> bool {
+        self.state.asks.pages.erasures.iter().any(|erasure| erasure.through == through)
+    }
+
+    fn select_pages(self, is_wanted: impl Fn(u64, &Page) -> bool) -> SpilledAsks {
+        let mut pages = Vec::new();
+        for (id, page) in self.state.asks.pages.iter() {
+            if is_wanted(id.get(), page) {
+                pages.push((page.group, PageRow { page: id.get(), idx: page.n_rows - 1 }));
+            }
+        }
+        let group_names = if pages.is_empty() { Arc::default() } else { self.group_names() };
+        SpilledAsks { pages, group_names }
+    }
+
+    fn group_names(self) -> Arc<BTreeMap<GroupId, GroupName>> {
+        Arc::new(self.state.groups.iter().map(|(&id, it)| (id, it.name.clone())).collect())
     }
 
     /// The numbers of a group's open asks and tickets.
     pub fn request_totals(self, group: GroupId) -> RequestTotals {
+        let n_spilled_tickets = self.state.asks.pages.n_tickets.of(&group);
         RequestTotals {
-            n_open_asks: self.state.asks.n_open.of(&group) as u64,
-            n_open_tickets: self.state.requests.n_tickets.of(&group) as u64,
-            answer_bytes: self.complete_ask_bytes(group),
-            ask_memory_bytes: self.state.asks.n_bytes.of(&group) as u64,
+            n_open_asks: self.n_open(group),
+            n_open_tickets: (self.state.requests.n_tickets.of(&group) + n_spilled_tickets) as u64,
+            ask_bytes: self.n_bytes(group),
+            ask_memory_bytes: self.state.asks.memory_bytes(group) as u64,
             ask_memory_bytes_max: self.state.asks.quota_bytes(group, false) as u64,
         }
     }
@@ -191,12 +281,18 @@ impl<'a> AskQueries<'a> {
     /// The asks of a group that have rows: the open ones, and the complete ones that the leader has not discarded.
     pub fn n_kept(self, group: GroupId) -> u64 {
         let n_complete = self.state.asks.complete.get(&group).map_or(0, |it| it.n_asks);
-        self.state.asks.n_open.of(&group) as u64 + n_complete
+        self.n_open(group) + n_complete
+    }
+
+    fn n_open(self, group: GroupId) -> u64 {
+        (self.state.asks.n_open.of(&group) + self.state.asks.pages.n_asks.of(&group)) as u64
     }
 
     /// The part of a group's [`StateTotals::n_bytes`] that the rows of its asks have.
     pub fn n_bytes(self, group: GroupId) -> u64 {
-        self.state.asks.stored_bytes.of(&group) as u64 + self.complete_ask_bytes(group)
+        let table = &self.state.asks;
+        let open_bytes = table.stored_bytes.of(&group) + table.pages.stored_bytes.of(&group);
+        open_bytes as u64 + self.complete_ask_bytes(group)
     }
 
     /// The asks whose next event is due at this wall time: first those with new answers, then those at their deadline.
@@ -250,16 +346,9 @@ impl<'a> AskQueries<'a> {
         of_asks.into_iter().chain(of_tickets).min()
     }
 
-    /// For each group, the open asks of these keys, and the requests to them in its other open asks.
+    /// For each group, the open asks of these keys, and the requests to them in its other open asks. It leaves out spilled asks.
     pub fn in_scope(self, scope: &ErasureScope) -> BTreeMap<GroupId, usize> {
-        let mut counts = BTreeMap::new();
-        for ask in self.state.asks.iter() {
-            let n_found = if is_asker(scope, ask) { 1 } else { places_in(scope, ask).len() };
-            if n_found > 0 {
-                *counts.entry(ask.group).or_default() += n_found;
-            }
-        }
-        counts
+        self.open().in_scope(scope)
     }
 }
 

@@ -13,6 +13,7 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::emitted_asks::{EmittedAsk, asks_in};
 use tidings_types::layout::records::{FLAG_ASK, FLAG_REPLY, Records, has_flag};
 use tidings_types::layout::reply::answered_ticket;
+use tidings_types::limits::SPILLED_REPLIES_BYTES_MAX;
 use tidings_types::offset::TopicOffset;
 
 use crate::state::asks::queries::AskQueries;
@@ -40,6 +41,8 @@ pub enum Rejection {
         .quota_bytes >> 10
     )]
     TooManyAsks { quota_bytes: usize },
+    #[error("replies arrive faster than their asks can be loaded from disk")]
+    TooManyReplies,
     #[error(
         "the state of the service has no capacity for an ask; `tidings status` says how to free space"
     )]
@@ -51,7 +54,9 @@ impl Rejection {
     pub const fn failure_class(&self) -> FailureClass {
         match self {
             Self::StateFull => FailureClass::StateFull,
-            Self::Unsettled { .. } | Self::TooManyAsks { .. } => FailureClass::Unavailable,
+            Self::Unsettled { .. } | Self::TooManyAsks { .. } | Self::TooManyReplies => {
+                FailureClass::Unavailable
+            }
             Self::Malformed
             | Self::NotStateful
             | Self::NoSuchGroup { .. }
@@ -103,21 +108,24 @@ impl AskQueries<'_> {
                 _ => {}
             }
         }
+        let pages = &self.state.asks.pages;
+        if pages.update_bytes.sum() > SPILLED_REPLIES_BYTES_MAX {
+            let tickets = sections.iter().filter_map(answered_ticket).map(|ticket| ticket.position);
+            if tickets.chain([event]).any(|request| pages.of_request(request).is_some()) {
+                return Err(Rejection::TooManyReplies);
+            }
+        }
         if !sections.iter().any(Records::is_ask) {
             return Ok(());
         }
-        let totals = found.state.ok_or(Rejection::NotStateful)?;
+        found.state.ok_or(Rejection::NotStateful)?;
         let asks = asks_in(&sections).ok_or(Rejection::Malformed)?;
         let is_asked = self.state.requests().is_asked(group, event);
         if !self.state.asks.has_capacity(group, is_asked) {
             let quota_bytes = self.state.asks.quota_bytes(group, is_asked);
             return Err(Rejection::TooManyAsks { quota_bytes });
         }
-        // An ask waits only for rows that leave the limit without its handler. Complete asks need handlers of this
-        // group, and an open ask may need the answer of this very handler.
-        let open_bytes = if is_asked { 0 } else { self.state.asks.stored_bytes.of(&group) as u64 };
-        let is_at_limit = found.state_bytes_max.is_some_and(|it| totals.n_bytes + open_bytes >= it);
-        if is_at_limit || capacity_bytes() == 0 {
+        if capacity_bytes() == 0 {
             return Err(Rejection::StateFull);
         }
         // This comes last, because the leader overrules it at the ask's timeout.

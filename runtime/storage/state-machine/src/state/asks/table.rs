@@ -1,7 +1,7 @@
 //! The table of the open asks, with the indexes from which the leader takes its next work.
 //!
-//! No ask is evicted. Instead, a group may fill half of the capacity that the other groups leave, and the leader lets its
-//! handlers wait when that is used up.
+//! A group may fill half of the memory that the other groups leave. Its asks [spill](crate::state::asks::spill) before it
+//! gets there, so its handlers wait only while too many asks cannot spill.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use crate::collections::agenda::Agenda;
 use crate::collections::chunked_map::ChunkedMap;
 use crate::collections::tally::Tally;
 use crate::state::asks::kept_ask::KeptAsk;
+use crate::state::asks::pages::Pages;
 use crate::state::requests::table::AskId;
 
 /// The size from which the table takes no further ask. Unit tests reach a lower limit in less time.
@@ -30,6 +31,8 @@ pub(crate) struct AskTable {
     last_id: AskId,
     /// The totals of each group that has ever had a complete ask.
     pub(crate) complete: BTreeMap<GroupId, CompleteAsks>,
+    /// The spilled asks. The indexes and tallies below leave them out.
+    pub(crate) pages: Pages,
     /// The asks by the time of their next event.
     #[serde(skip)]
     pub(crate) agenda: Agenda<AskId>,
@@ -63,8 +66,7 @@ impl Indexed {
         Self {
             is_open: true,
             has_queue: !ask.queue.is_empty(),
-            // After its deadline, the asking key has moved on.
-            origin: ask.origin.filter(|_| ask.late.is_none()).map(|it| it.offset),
+            origin: ask.cancellable_origin().map(|it| it.offset),
             due_ms: ask.due_ms(),
             n_bytes: ask.n_bytes(),
             stored_bytes: ask.stored_bytes,
@@ -100,6 +102,17 @@ impl AskTable {
         self.asks.iter().map(|(_, ask)| Arc::as_ref(ask))
     }
 
+    /// All asks from this ID on, and then the earlier ones.
+    pub(crate) fn iter_around(&self, first: AskId) -> impl Iterator<Item = &KeptAsk> {
+        let later = self.asks.range(first..AskId::new(u64::MAX));
+        later.chain(self.asks.range(AskId::ZERO..first)).map(|(_, ask)| Arc::as_ref(ask))
+    }
+
+    /// The memory that counts against a group's quota.
+    pub(crate) fn memory_bytes(&self, group: GroupId) -> usize {
+        self.n_bytes.of(&group) + self.pages.summary_bytes.of(&group)
+    }
+
     /// The asks that a cancellation can reach.
     pub(crate) fn cancellable(&self) -> impl Iterator<Item = &KeptAsk> {
         self.by_origin.iter().flat_map(|(_, ids)| ids).filter_map(|&id| self.get(id))
@@ -128,14 +141,15 @@ impl AskTable {
     /// The bytes from which a group may make no further ask. A handler that works for another ask has more capacity,
     /// because its answer frees the capacity of that ask. Groups that ask each other would otherwise wait for each other.
     pub(crate) fn quota_bytes(&self, group: GroupId, is_asked: bool) -> usize {
-        let quota = FairQuota::new(BYTES_MAX, self.n_bytes.sum(), self.n_bytes.of(&group));
+        let all_bytes = self.n_bytes.sum() + self.pages.summary_bytes.sum();
+        let quota = FairQuota::new(BYTES_MAX, all_bytes, self.memory_bytes(group));
         if is_asked { quota.burst_bytes() } else { quota.quota_bytes() }
     }
 
     /// Whether a group may make a further ask. The last ask may exceed the quota, so that a large ask does not wait
     /// behind small ones for ever.
     pub(crate) fn has_capacity(&self, group: GroupId, is_asked: bool) -> bool {
-        self.n_bytes.of(&group) < self.quota_bytes(group, is_asked)
+        self.memory_bytes(group) < self.quota_bytes(group, is_asked)
     }
 
     /// Adds the ask with the [next id](Self::next_id).
@@ -177,6 +191,7 @@ impl AskTable {
 
     /// Rebuilds derived fields after decoding. `false`: the decoded asks are invalid.
     pub(crate) fn restore(&mut self) -> bool {
+        self.pages.restore();
         let asks = self.asks.clone();
         for (id, ask) in asks.iter() {
             if id != ask.id || !ask.is_sound() {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidings_types::effect::Effect;
 use tidings_types::id::GroupId;
 use tidings_types::name::CredentialName;
+use tidings_types::offset::TopicOffset;
 
 use crate::state::StateMachine;
 use crate::state::asks::queries::open_position;
@@ -20,6 +21,34 @@ struct AskingEvent {
     target: Target,
     /// The index of the event whose ask has this one as a request.
     parent: Option<usize>,
+}
+
+/// Wakes the pages of spilled asks that [`cancel_asks`] needs for an event, and returns whether there are any. Loading them
+/// can reveal further pages.
+pub(super) fn wake_pages(state: &mut StateMachine, group: GroupId, event: TopicOffset) -> bool {
+    let pages = &state.asks.pages;
+    if pages.is_empty() {
+        return false;
+    }
+    let mut needed = Vec::new();
+    let mut visited = BTreeSet::new();
+    let mut askers = vec![(group, event)];
+    while let Some((group, event)) = askers.pop() {
+        if !state.cancellations().awaits_asks(group, event) || !visited.insert((group, event)) {
+            continue;
+        }
+        needed.extend(pages.of_origin(group, event));
+        needed.extend(pages.of_request(event).map(|(page, _)| page));
+        for item in state.asks.of_origin(group, event).flat_map(|ask| &ask.items) {
+            if let Some(request) = open_position(item).filter(|_| item.is_cancellable) {
+                askers.push((item.group, request));
+            }
+        }
+    }
+    for &page in &needed {
+        state.asks.pages.wake(page, state.wall_ms);
+    }
+    !needed.is_empty()
 }
 
 /// Cancels the requests below a handled event, and returns the number of open requests that keep running.

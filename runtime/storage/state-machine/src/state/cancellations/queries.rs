@@ -49,10 +49,11 @@ impl<'a> CancellationQueries<'a> {
         let found = self.state.groups.get(&group).and_then(|it| it.subscriptions.get(&event.topic));
         found.is_some_and(|it| {
             it.cursor().is_acked(event.offset) && !it.marks.is_cancelled(event.offset)
-        }) && self.state.asks.of_origin(group, event).next().is_some()
+        }) && (self.state.asks.of_origin(group, event).next().is_some()
+            || self.state.asks.pages.of_origin(group, event).next().is_some())
     }
 
-    /// The events of a key that [wait for asks](Self::awaits_asks).
+    /// The events of a key that [wait for asks](Self::awaits_asks) in memory.
     pub fn awaiting_asks(self, group: GroupId, key_hash: u64) -> BTreeSet<TopicOffset> {
         let asks =
             self.state.asks.cancellable().filter(|it| it.group == group && it.key.hash == key_hash);

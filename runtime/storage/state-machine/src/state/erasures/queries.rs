@@ -100,8 +100,8 @@ impl<'a> ErasureQueries<'a> {
         let of_groups = self.state.groups.keys().flat_map(|&group| {
             [Table::State(group), Table::DeadLetters(group), Table::Steps(group)]
         });
-        let of_groups =
-            of_groups.chain(self.state.asks().groups_with_complete_asks().map(Table::Asks));
+        let asking = self.state.groups.keys().filter(|&&group| self.state.asks().n_kept(group) > 0);
+        let of_groups = of_groups.chain(asking.copied().map(Table::Asks));
         of_groups
             .chain(self.state.scheduled().topics().keys().copied().map(Table::Scheduled))
             .collect()

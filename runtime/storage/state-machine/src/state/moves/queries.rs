@@ -120,6 +120,9 @@ impl<'a> MoveQueries<'a> {
             return Err(MoveRefused::Retired { cell: to });
         } else if self.table().outgoing.is_some() {
             return Err(MoveRefused::Busy { cell });
+        } else if !self.state.asks.pages.is_empty() {
+            let n_asks = self.state.asks.pages.n_asks.sum() as u64;
+            return Err(MoveRefused::SpilledAsks { cell, n_asks });
         }
         let next_epoch = |&partition: &u16| match ownership.tenure(partition) {
             // Its dead letters may still be on their way.

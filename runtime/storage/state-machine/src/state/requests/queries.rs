@@ -8,6 +8,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::RequestName;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::Event;
+use tidings_types::layout::reply::Reply;
 use tidings_types::limits::{DUPLICATE_WINDOW, REQUEST_OPEN_MAX};
 use tidings_types::name::{GroupName, service_of};
 use tidings_types::offset::TopicOffset;
@@ -16,6 +17,7 @@ use tidings_types::ticket::{Ticket, request_identity};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::state::StateMachine;
+use crate::state::asks::pages::{Block, PageId, Role};
 use crate::state::requests::table::{Asker, CallerLoad, Request, Stage};
 
 /// What the answer of a group to a ticket would do.
@@ -50,7 +52,7 @@ impl StateMachine {
 impl RequestQueries<'_> {
     /// The requests that wait for the answer of another cell, or for the answer to their ticket.
     pub fn n_awaited(self) -> usize {
-        self.state.requests.deadlines.due(u64::MAX).count()
+        self.state.requests.deadlines.due(u64::MAX).count() + self.state.asks.pages.n_tickets.sum()
     }
 
     /// The open and the answered requests of these keys and topics.
@@ -126,6 +128,38 @@ impl RequestQueries<'_> {
     pub(crate) fn is_asked(self, group: GroupId, event: TopicOffset) -> bool {
         let request = self.state.requests.get(event).filter(|it| it.group == group);
         request.is_some_and(|it| matches!(it.asker, Asker::Ask { .. } | Asker::OtherCells))
+            || self.state.asks.pages.of_request(event).is_some_and(|(_, asked)| asked == group)
+    }
+
+    /// The requests of spilled asks that a handler can still answer. It visits each of them.
+    pub(crate) fn n_spilled(self) -> usize {
+        let mut n_open = 0;
+        for &(block, bits) in self.state.asks.pages.iter().flat_map(|(_, page)| &page.bitmaps) {
+            if block.role != Role::Origin {
+                n_open += block.events(bits).filter(|&it| !self.is_abandoned(block, it)).count();
+            }
+        }
+        n_open
+    }
+
+    /// Whether no handler will answer this spilled request any more.
+    pub(super) fn is_abandoned(self, block: Block, request: TopicOffset) -> bool {
+        match block.role {
+            Role::UnsettledRequest => self.answer_without_handler(block.group, request).is_some(),
+            Role::Ticket => !self.state.groups.contains_key(&block.group),
+            Role::Origin => false,
+        }
+    }
+
+    /// The page of spilled asks that has the request for this reply.
+    pub(crate) fn page_of(self, group: GroupId, reply: &Reply) -> Option<PageId> {
+        let (page, _) = self.state.asks.pages.of_request(reply.position())?;
+        if let Reply::ToTicket { ticket, .. } = reply
+            && matches!(self.ticket_state(group, ticket), TicketState::InCell(_))
+        {
+            return None;
+        }
+        Some(page)
     }
 
     /// The unsettled request of an event in the current entry.
@@ -197,7 +231,7 @@ impl RequestQueries<'_> {
     }
 
     /// The answer to a request whose event the group will not handle; `None` if it will.
-    pub(super) fn answer_without_handler(
+    pub(crate) fn answer_without_handler(
         self,
         group: GroupId,
         position: TopicOffset,

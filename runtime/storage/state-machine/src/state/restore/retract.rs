@@ -21,7 +21,7 @@ use tidings_types::name::CredentialName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::store::{StoreWrite, Table};
 
-use crate::state::asks::{self, complete};
+use crate::state::asks::{self, complete, spill};
 use crate::state::groups::table::group_mut;
 use crate::state::restore::retractions::Missed;
 use crate::state::{
@@ -203,8 +203,7 @@ impl StateMachine {
                 let Some(discard) = discard else { return Ok(false) };
                 complete::discard_asks(self, group, read_at, vec![discard], effects).map(|_| true)
             }
-            // They are erased with the row that names their keys, or with the record of their open ask.
-            Table::Asks(_) => Ok(false),
+            Table::Asks(_) => Ok(spill::erase_row(self, &key, &value, effects)),
             // A move leaves out the records of erased keys when it reads them.
             Table::Move(_) => Ok(false),
             // These are indexes, whose rows are deleted with the rows that they point to.
