@@ -1,6 +1,7 @@
 // The program of the shared cases in TypeScript; `languages.rs` describes it.
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { randomBytes } from "node:crypto";
 import { appendFileSync, existsSync, readFileSync, rmSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
@@ -577,7 +578,20 @@ const callApi = (cx: Cx, name: string) => async (key: string) => {
   note(id, `did ${name}`);
 };
 
+async function scanPages(cx: Cx): Promise<void> {
+  for (let n = 0; n < 5; n++) {
+    const page = await cx.step(`scan-${n}`, async (key) => {
+      await callApi(cx, `scan-${n}`)(key);
+      return randomBytes(450_000).toString("hex");
+    });
+    note(cx.eventId, `read ${page.length} ${page.slice(-16)}`);
+  }
+  await cx.step("mail", callApi(cx, "mail")).catch(() => note(cx.eventId, "caught a failure"));
+  await cx.step("confirm", callApi(cx, "confirm"));
+}
+
 const checkouts = service("checkouts").on(Checkout, async ({ action }, cx) => {
+  if (action === "scan") return scanPages(cx);
   const id = cx.eventId;
   await cx.step("charge", callApi(cx, "charge"));
   const ship = callApi(cx, "ship");

@@ -715,11 +715,30 @@ async def call_api(id: str, name: str, key: str) -> None:
     note(id, f"did {name}")
 
 
+async def scan_pages(cx: Cx) -> None:
+    id = cx.event_id
+
+    async def scan(n: int, key: str) -> str:
+        await call_api(id, f"scan-{n}", key)
+        return os.urandom(450_000).hex()
+
+    for n in range(5):
+        page = await cx.step(f"scan-{n}", partial(scan, n))
+        note(id, f"read {len(page)} {page[-16:]}")
+    try:
+        await cx.step("mail", partial(call_api, id, "mail"))
+    except tidings.StepFailed:
+        note(id, "caught a failure")
+    await cx.step("confirm", partial(call_api, id, "confirm"))
+
+
 checkouts = Service("checkouts")
 
 
 @checkouts.on
 async def checkout(order: Checkout, cx: Cx) -> None:
+    if order.action == "scan":
+        return await scan_pages(cx)
     id = cx.event_id
     await cx.step("charge", partial(call_api, id, "charge"))
     ship = partial(call_api, id, "ship")

@@ -1,5 +1,7 @@
 //! The program of the shared cases in Rust; `languages.rs` describes it, and `test-node` runs it.
 
+use std::fmt::Write;
+use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -1104,6 +1106,30 @@ async fn call_api(id: &str, name: &str, key: String) -> Handled {
     Ok(())
 }
 
+async fn scan(id: &str, n: u32, key: String) -> Handled<String> {
+    call_api(id, &format!("scan-{n}"), key).await?;
+    let random = RandomState::new();
+    let mut page = String::new();
+    while page.len() < 900_000 {
+        let digits = random.hash_one(page.len());
+        write!(page, "{digits:016x}")?;
+    }
+    Ok(page)
+}
+
+async fn scan_pages(cx: &Cx) -> Handled {
+    let id = cx.event_id();
+    for n in 0..5 {
+        let page = cx.step(format!("scan-{n}"), |key| scan(id, n, key)).await?;
+        let (_, end) = page.split_at(page.len() - 16);
+        note(id, &format!("read {} {end}", page.len()));
+    }
+    if cx.step("mail", |key| call_api(id, "mail", key)).await.is_err() {
+        note(id, "caught a failure");
+    }
+    cx.step("confirm", |key| call_api(id, "confirm", key)).await
+}
+
 struct Checkouts;
 
 impl Service for Checkouts {
@@ -1116,6 +1142,9 @@ impl Service for Checkouts {
 
 impl Checkouts {
     async fn checkout(&mut self, Checkout { action, .. }: Checkout, cx: &mut Cx) -> Handled {
+        if action == "scan" {
+            return scan_pages(cx).await;
+        }
         let id = cx.event_id();
         cx.step("charge", |key| call_api(id, "charge", key)).await?;
         let ship = cx.step("ship", |key| call_api(id, "ship", key));

@@ -64,6 +64,27 @@ pub(super) fn a_503_is_retried_without_a_refund(it: &Deployment) {
     assert!(caught(it, "blip").is_empty());
 }
 
+/// The job scans five random pages of 900 kB, notes each page's length and end, and tolerates a failure of `mail`.
+pub(super) fn large_results_survive_a_retry_and_stay_in_the_history(it: &Deployment) {
+    respond(it, "scans", "mail", "401");
+    respond(it, "scans", "confirm", "503 once");
+    it.handle("checkouts", [checkout("scans", "scan")]);
+    wait_until_event_is(it, "scans", "settled");
+    let read = noted(it, "scans", "read ");
+    assert_eq!(read[..5], read[5..]);
+
+    let history = it.get("/v1/events/scans");
+    let steps = items(&history["services"][0]["steps"]);
+    assert_eq!(steps.len(), 7);
+    for (n, step) in steps[..5].iter().enumerate() {
+        assert_eq!(n_calls(it, "scans", &format!("scan-{n}")), 1);
+        let (_, end) = step["result"].as_str().unwrap().split_at(900_000 - 16);
+        assert_eq!(read[n], format!("900000 {end}"));
+    }
+    assert_eq!(steps[5]["state"], "failed");
+    assert_contains(steps[5]["error"].as_str().unwrap(), "401");
+}
+
 /// The refund also fails once, so a later attempt must take the same branch.
 pub(super) fn an_exhausted_retry_policy_triggers_the_refund(it: &Deployment) {
     for id in ["two_attempts", "deadline"] {

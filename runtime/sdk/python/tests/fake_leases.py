@@ -106,7 +106,13 @@ class Leases:
                 return reply
         if path.endswith("/steps/open"):
             steps = list(self.steps[body["offset"]].values())
-            opened = {"steps": steps, "now_ms": self.now_ms, "cancelling": self.is_cancelling}
+            # Small pages make most replays read several.
+            start = body.get("from_step", 0)
+            end = start + max(2, len(steps) // 3)
+            opened: dict[str, object] = {"now_ms": self.now_ms, "cancelling": self.is_cancelling}
+            opened["steps"] = steps[start:end]
+            if end < len(steps):
+                opened["next_step"] = end
             return 200, {"key_prefix": f"prefix-{body['offset']}"} | opened
         if path.endswith("/steps"):
             return 200, self._record(self.steps[body["offset"]], body["step"])

@@ -195,7 +195,7 @@ async def test_a_renamed_or_removed_step_is_reported(world: World, later_names: 
 
 
 @pytest.mark.parametrize(
-    "result", [object(), float("nan"), SecretStr("s"), "x" * 256 * 1024], ids=type
+    "result", [object(), float("nan"), SecretStr("s"), "x" * 2**20], ids=type
 )
 async def test_a_result_without_json_makes_a_dead_letter(world: World, result: object) -> None:
     """Restate 1.8.1 repeats the effect despite `maxRetryAttempts: 1`, DBOS 3.9.0 on recovery."""
@@ -322,3 +322,21 @@ async def test_a_lambda_with_returns_has_that_type(world: World) -> None:
         assert assert_type(charged, Charge) == Charge(cents=5)
 
     assert await world.settle(handle) is None
+
+
+@pytest.mark.parametrize("transport", ["auto", "http"])
+async def test_the_largest_results_are_replayed(
+    transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TIDINGS_CLIENT__TRANSPORT", transport)
+    world = World(is_real=True)
+
+    async def handle(job: Job, cx: Cx) -> None:
+        for name in "äöü":
+            largest = name * (2**19 - 1)
+            is_intact = await cx.step(name, world.gives(name, largest)) == largest
+            assert is_intact
+        world.fail_once()
+
+    assert await world.settle(handle) is None
+    assert world.has_failed and world.calls == Counter("äöü")

@@ -185,6 +185,8 @@ export interface OpenedSteps {
   steps: StoredStep[];
   now_ms: number;
   cancelling?: boolean;
+  /** The next page's `from_step`. The last page has none. */
+  next_step?: number;
 }
 
 /** How far a handler has come. */

@@ -145,7 +145,11 @@ export class Run implements StepLog {
   }
 
   /** A handler with steps may take long, so it is the last of its run. */
-  async openSteps(event: LeasedEvent): Promise<OpenedSteps> {
+  async openSteps(event: LeasedEvent, fromStep: number): Promise<OpenedSteps> {
+    if (fromStep > 0) {
+      const body = `{${placeFields(event)},"from_step":${fromStep}}`;
+      return this.owner.sendStep(event, "/steps/open", body);
+    }
     const { owner } = this;
     const later = this.events.slice(this.#next);
     this.#next = this.events.length;

@@ -124,7 +124,7 @@ export interface HasSteps {
    *
    * The event fails without a retry if a call makes a forbidden change, if a name does not have 1 to 128 bytes or is
    * used twice, if the `input` has changed, or if a result does not fit JSON or its schema. The same holds beyond the
-   * limits: 256 KiB for a result, and 1,000 steps with 1 MiB for an event.
+   * limits: 1 MiB of JSON per result, and 1,000 steps per event.
    *
    * @throws {StepFailed} if the call threw `Fatal` or exhausted its retry policy, in this attempt or an earlier one.
    * @throws {StepCancelled} if the event was cancelled. It is a `StepFailed`.

@@ -6,7 +6,7 @@ import { type Json, isRecord, isSameJson, stringify, toJson } from "./json.js";
 import { compareUtf8 } from "./key.js";
 import { type Schema, decode, encodeOutput } from "./schema.js";
 
-const RESULT_BYTES_MAX = 256 << 10;
+const RESULT_BYTES_MAX = 1 << 20;
 
 export function idempotencyKey(prefix: string, name: string): string {
   return sha256(`${prefix}\n${name}`).slice(0, 32);

@@ -43,7 +43,8 @@ const ABANDON = Symbol("abandon");
 
 /** The place where steps are recorded. Each request makes one try, and rejects with a `RequestError`. */
 export interface StepLog {
-  openSteps(event: LeasedEvent): Promise<OpenedSteps>;
+  /** Reads one page of the journal. */
+  openSteps(event: LeasedEvent, fromStep: number): Promise<OpenedSteps>;
   /** `step` is the JSON of a {@link NewStep}. The response has a step if another record of its name counts. */
   recordStep(event: LeasedEvent, step: string): Promise<{ step?: StoredStep }>;
 }
@@ -289,10 +290,20 @@ export class Steps {
   }
 
   #open(): Promise<void> {
-    return (this.#opening ??= this.#send(
-      () => this.call.stepLog.openSteps(this.cx.event),
-      "cannot open the steps",
-    ).then((opened) => void (this.#records = new StepRecords(opened))));
+    return (this.#opening ??= this.#readJournal());
+  }
+
+  async #readJournal(): Promise<void> {
+    const read = (from: number) =>
+      this.#send(() => this.call.stepLog.openSteps(this.cx.event, from), "cannot open the steps");
+    let page = await read(0);
+    const { steps } = page;
+    while (page.next_step !== undefined) {
+      page = await read(page.next_step);
+      steps.push(...page.steps);
+    }
+    // The last page has the current time.
+    this.#records = new StepRecords({ ...page, steps });
   }
 
   /** Decides whether to call an unfinished step now. Returns its finished record. */

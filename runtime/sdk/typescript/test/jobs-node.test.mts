@@ -144,6 +144,23 @@ suite("steps", () => {
     assert.deepEqual([keys.length, keys[0] === keys[1], keys[1] === keys[2]], [3, true, false]);
   });
 
+  for (const transport of ["auto", "http"] as const) {
+    test(`the largest results are replayed with the transport ${transport}`, async (t) => {
+      const own = await testNode({ logger, transport });
+      t.after(() => own.stop());
+      const areIntact: boolean[] = [];
+      async function scan(cx: Cx) {
+        for (const name of "äöü") {
+          const largest = name.repeat(2 ** 19 - 1);
+          areIntact.push((await cx.step(name, () => largest)) === largest);
+        }
+      }
+      assert.equal(await handleOne(own, "scans", deployed(scan, scan)), undefined);
+      assert.deepEqual(areIntact, Array(6).fill(true));
+      for (const name of "äöü") assert.equal(own.stepCalls(name), 1);
+    });
+  }
+
   test("with a crash after each step, each call runs once and the state changes once", async () => {
     let nAttempts = 0;
     const sums = service("sums", { ...COUNT, retry: { attempts: 1 } }).on(Add, async (add, cx) => {

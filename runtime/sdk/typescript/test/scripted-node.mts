@@ -156,6 +156,19 @@ export class ScriptedNode {
     return this.intercept(request) || [200, await this.#answer(request)];
   }
 
+  /** Small pages make most replays read several. */
+  #open(offset: number, from = 0): object {
+    const steps = this.steps[offset] ?? [];
+    const end = from + Math.max(2, Math.floor(steps.length / 3));
+    return {
+      key_prefix: `p${offset}`,
+      steps: steps.slice(from, end),
+      next_step: end < steps.length ? end : undefined,
+      now_ms: Date.now() + this.aheadMs,
+      cancelling: this.isCancelling,
+    };
+  }
+
   #record(offset: number, { after_failure, ...step }: any): object {
     const steps = this.steps[offset] ?? [];
     const earlier = steps.find(({ name }) => name === step.name);
@@ -173,13 +186,7 @@ export class ScriptedNode {
       else this.outcomes[outcome.offset] = outcome;
     }
     this.#isDraining ||= body.state === "draining";
-    if (path.endsWith("/steps/open"))
-      return {
-        key_prefix: `p${body.offset}`,
-        steps: this.steps[body.offset] ?? [],
-        now_ms: Date.now() + this.aheadMs,
-        cancelling: this.isCancelling,
-      };
+    if (path.endsWith("/steps/open")) return this.#open(body.offset, body.from_step);
     if (path.endsWith("/steps")) return this.#record(body.offset, body.step);
     if (!path.endsWith("/lease")) return { offset: 0 };
     const end = Date.now() + Math.min(body.wait_ms, 50);

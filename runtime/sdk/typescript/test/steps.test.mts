@@ -130,7 +130,7 @@ suite("steps", () => {
     [/result.at: .*type of this Date/, (cx) => cx.step("a", (): any => ({ at: new Date() }))],
     [/result.cents would be lost/, (cx) => cx.step("a", () => new Price())],
     [/effect has happened.*NaN/, (cx) => cx.step("a", () => NaN)],
-    [/effect has happened.*262146 bytes/, (cx) => cx.step("a", () => "x".repeat(256 << 10))],
+    [/effect has happened.*1048578 bytes/, (cx) => cx.step("a", () => "x".repeat(1 << 20))],
   ];
   for (const [error, handle] of broken) {
     test(`a broken rule counts although the handler swallows it: ${error.source}`, async (t) => {
@@ -176,6 +176,16 @@ suite("steps", () => {
       body.step && !node.steps[0] && (node.steps[0] = [recorded("a")]) && problem(503, "unknown");
     assert.equal((await outcomeOf(node)).outcome, "ack");
     assert.deepEqual(seen, [1]);
+  });
+
+  test("an opening repeats only the page that failed", async (t) => {
+    const node = await running(t, (cx) => cx.step("e", never));
+    node.steps[0] = [..."abcde"].map((name) => recorded(name));
+    const pages: unknown[] = [];
+    node.intercept = ({ path, body }) =>
+      path.endsWith("/open") && pages.push(body.from_step) === 2 && problem(503, "no leader");
+    assert.equal((await outcomeOf(node)).outcome, "ack");
+    assert.deepEqual(pages, [undefined, 2, 2, 4]);
   });
 
   test("an outage until the timeout uses no attempt", async (t) => {

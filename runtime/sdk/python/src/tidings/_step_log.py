@@ -45,7 +45,13 @@ class LeasedStepLog:
         if self._run.has_several_events:
             self._run.release_unstarted()
             await self._run.lease_of(self._delivery).flush()
-        return await self._request("steps/open", {}, OpenSteps)
+        page = await self._request("steps/open", {}, OpenSteps)
+        steps = page.steps
+        while page.next_step is not None:
+            page = await self._request("steps/open", {"from_step": page.next_step}, OpenSteps)
+            steps += page.steps
+        # The last page has the current time.
+        return msgspec.structs.replace(page, steps=steps)
 
     async def record(self, step: Step) -> Step | None:
         try:

@@ -17,7 +17,7 @@ from ._values import adapter_of, check_same, dump_typed, dump_untyped
 
 ResultType = TypeAdapter[Any] | None
 
-_RESULT_BYTES_MAX = 256 * 1024
+_RESULT_BYTES_MAX = 1024 * 1024
 
 
 def step_key(prefix: str, name: str) -> str:

@@ -335,6 +335,8 @@ class OpenSteps(Response):
     now_ms: int
     steps: list[Step] = []
     cancelling: bool = False
+    # The next page's `from_step`. The last page has none.
+    next_step: int | None = None
 
 
 class RecordedStep(Response):

@@ -377,8 +377,7 @@ class Cx(Generic[State, Db]):
                 crash before the commit repeats the call.
             returns: The type of the result, which can be any type that Pydantic knows. The default
                 is the annotation of `call`, or else plain JSON, as for a lambda. A model, tuple,
-                `Decimal` or date needs its type. A result can have 256 KiB, and all results of an
-                event 1 MiB.
+                `Decimal` or date needs its type. A result can have 1 MiB of JSON.
             input: What the result depends on. Its hash is recorded, so that a later attempt with
                 another input never gets this result.
             options: `attempts`, `retry_for`, `backoff` and `timeout`; see `StepOptions`.
