@@ -602,6 +602,8 @@ const checkouts = service("checkouts").on(Checkout, async ({ action }, cx) => {
     else if (action === "timeout") await cx.step("ship", ship, { ...twice, timeout: "100ms" });
     else if (action === "with_mail")
       await Promise.all([cx.step("mail", callApi(cx, "mail")), cx.step("ship", ship)]);
+    else if (action === "nested")
+      await cx.step("deliver", () => cx.step("ship", ship), { attempts: 1 });
     else await cx.step("ship", ship);
   } catch (error) {
     const isUnknown = error instanceof StepFailed && error.outcomeUnknown;

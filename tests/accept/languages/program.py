@@ -750,6 +750,8 @@ async def checkout(order: Checkout, cx: Cx) -> None:
                 await cx.step("ship", ship, retry_for=0.3)
             case "timeout":
                 await cx.step("ship", ship, attempts=2, backoff=(0.1, 0.1), timeout=0.1)
+            case "nested":
+                await cx.step("deliver", lambda _: cx.step("ship", ship), attempts=1)
             case "with_mail":
                 mail = partial(call_api, id, "mail")
                 await asyncio.gather(cx.step("mail", mail), cx.step("ship", ship))

@@ -1157,6 +1157,10 @@ impl Checkouts {
                 let mail = cx.step("mail", |key| call_api(id, "mail", key));
                 tokio::try_join!(mail, ship).map(drop)
             }
+            "nested" => {
+                let inner = |_| cx.step("ship", |key| call_api(id, "ship", key));
+                cx.step("deliver", inner).attempts(1).await
+            }
             _ => ship.await,
         };
         if let Err(failure) = shipped {

@@ -98,6 +98,7 @@ const LONG_WORK: &[Case] = cases![
 /// These cases share a node and the process `merchant`.
 const FAILING_STEPS: &[Case] = cases![
     steps::a_503_is_retried_without_a_refund,
+    steps::an_inner_503_uses_no_attempt_of_the_outer_step,
     steps::large_results_survive_a_retry_and_stay_in_the_history,
     steps::an_exhausted_retry_policy_triggers_the_refund,
     steps::a_timed_out_step_has_an_unknown_outcome,

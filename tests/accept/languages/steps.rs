@@ -64,6 +64,13 @@ pub(super) fn a_503_is_retried_without_a_refund(it: &Deployment) {
     assert!(caught(it, "blip").is_empty());
 }
 
+/// `ship` runs inside a step that has one attempt.
+pub(super) fn an_inner_503_uses_no_attempt_of_the_outer_step(it: &Deployment) {
+    respond(it, "nested", "ship", "503 once");
+    it.handle("checkouts", [checkout("nested", "nested")]);
+    assert_eq!(effects(it, "nested"), SHIPPED);
+}
+
 /// The job scans five random pages of 900 kB, notes each page's length and end, and tolerates a failure of `mail`.
 pub(super) fn large_results_survive_a_retry_and_stay_in_the_history(it: &Deployment) {
     respond(it, "scans", "mail", "401");

@@ -259,9 +259,22 @@ async def test_an_inner_step_in_a_thread_pool_does_not_wait_for_its_outer_step()
             with ThreadPoolExecutor() as pool:
                 pool.submit(lambda: cx.step("inner", shop.call("inner"))).result()
 
-        cx.step("outer", outer)
+        cx.step("outer", outer, attempts=1)
 
-    assert await outcomes_of(handle) == "retry step_failed"
+    assert await outcomes_of(handle) == "retry step_failed" and not shop.errors["inner"]
+
+
+async def test_an_inner_outage_uses_no_attempt_of_the_enclosing_steps() -> None:
+    shop = Shop(ship=[DOWN, Unavailable("down"), RetryIn(5)])
+
+    async def handle(job: Job, cx: Cx) -> None:
+        async def both(key: str) -> None:
+            await asyncio.gather(shop.step(cx, "ship"), shop.step(cx, "mail", 0.01))
+
+        await cx.step("outer", lambda key: cx.step("both", both, attempts=1), attempts=1)
+
+    assert await outcomes_of(handle) == "retry unavailable retry_in ack"
+    assert shop.effects == ["mail", "ship"]
 
 
 async def test_no_step_follows_a_step_that_the_handler_has_cancelled() -> None:

@@ -6,6 +6,7 @@
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
+use std::iter::successors;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Waker;
@@ -165,6 +166,18 @@ impl State {
 impl ActiveStep<'_> {
     pub(crate) const fn is_outermost(&self) -> bool {
         self.depth == 0
+    }
+
+    /// Identifies the step within its attempt.
+    pub(crate) const fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The IDs of the steps around this one, innermost first.
+    pub(crate) fn enclosing(&self) -> Vec<u64> {
+        let state = self.steps.state.lock();
+        let parent_of = |id: &u64| state.steps.iter().find(|step| step.id == *id)?.parent;
+        successors(parent_of(&self.id), parent_of).collect()
     }
 
     /// Runs all of the step's work, and notes each poll.

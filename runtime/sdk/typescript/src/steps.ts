@@ -406,23 +406,24 @@ export class Steps {
   /** Records how a call ended. Returns the step's finished record, or suspends the attempt. */
   async #conclude(task: Task, history: StepHistory, ending: CallEnding): Promise<StoredStep> {
     const { step, schema } = task;
-    if (this.call.cancellation || step.isTainted) throw ABANDON;
+    if (this.call.cancellation) throw ABANDON;
+    if (ending.kind === "stuck" || step.isTainted) {
+      // The call is not at fault, but the next attempt would mistake a `running` record for a crash.
+      const isRunning = this.#records!.get(step.name)?.state === "running";
+      if (isRunning && this.suspension?.outcome !== "unstorable") {
+        const error = "the call waits for another step or for a read";
+        await this.#record(task, { ...history, state: "retrying", error, outcome_unknown: true });
+      }
+      throw ABANDON;
+    }
     if (ending.kind === "returned") {
       const text = this.#orRefuse(unrecordable(step.name), () =>
         encodeResult(ending.value, schema),
       );
       return this.#record(task, history.calls > 1 ? history : {}, text);
     }
-    if (ending.kind === "threw" && !step.parent?.signal?.aborted)
-      return this.#recordFailure(task, history, ending.error);
-    // Another step is at fault. The next attempt would mistake a `running` record for a crash.
-    if (ending.kind === "stuck" && this.#records!.get(step.name)?.state === "running")
-      await this.#record(task, {
-        ...history,
-        state: "retrying",
-        error: "the call waits for another step",
-      });
-    throw ABANDON;
+    if (step.parent?.signal?.aborted) throw ABANDON;
+    return this.#recordFailure(task, history, ending.error);
   }
 
   async #recordFailure(task: Task, before: StepHistory, thrown: unknown): Promise<StoredStep> {

@@ -249,6 +249,16 @@ suite("sagas", () => {
     assert.deepEqual([caught, journal()], [[], ""]);
   });
 
+  test("a failed map read uses no attempt of its step", async (t) => {
+    const { node, attempt } = await saga(t, (cx) =>
+      cx.step("ship", () => cx.map(Open).get("a"), { attempts: 1 }),
+    );
+    node.intercept = ({ path }) => path.endsWith("/entries") && problem(409, "changed");
+    const state = { version: 1, revision: "r", maps: { open: 1 } };
+    assert.equal((await attempt({ state })).outcome, "unavailable");
+    assert.equal((await attempt({ attempt: 2 })).outcome, "ack");
+  });
+
   test("a hook can clean up after a suspension, but cannot acknowledge the event", async (t) => {
     const node = await ScriptedNode.listen(t);
     const seen: unknown[] = [];

@@ -123,6 +123,12 @@ def cancelled(record: Step, earlier: Step | None) -> Step:
     return replace(record, state="cancelled", error=error, calls=calls, outcome_unknown=True)
 
 
+def suspended(running: Step) -> Step:
+    """The record of a call that is cut short through no fault of its own."""
+    error = "the call waits for another step or for a read"
+    return replace(running, state="retrying", error=error, outcome_unknown=True)
+
+
 def remaining_backoff(earlier: Step, now_ms: int) -> StepRetry | None:
     """The failure to report if the event is back before this step's retry is due."""
     if earlier.retry_at_ms is None or earlier.retry_at_ms <= now_ms + _CLOCK_TOLERANCE_MS:

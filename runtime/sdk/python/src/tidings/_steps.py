@@ -13,6 +13,7 @@ import math
 import random
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any, NoReturn, Protocol, TypeVar
@@ -23,7 +24,7 @@ from msgspec.structs import replace
 from ._blocking_io import complete
 from ._step_attempt import Attempt, Frame, running_loop, yield_to_siblings
 from ._step_guard import Guard
-from ._step_policy import StepPolicy, cancelled, remaining_backoff
+from ._step_policy import StepPolicy, cancelled, remaining_backoff, suspended
 from ._step_testing import StepProbe
 from ._step_values import (
     ResultType,
@@ -35,8 +36,8 @@ from ._step_values import (
 )
 from ._transport import warn_once
 from ._wire import Delivery, OpenSteps, Progress, StartedStep, Step
-from .errors import ServiceError
-from .failure import Fenced, Interrupted, Skip, StepCancelled, StepFailed, Unstorable, unwrap
+from .errors import ServiceError, Unavailable
+from .failure import Fenced, Interrupted, Skip, StepCancelled, StepFailed, Suspended, Unstorable, unwrap
 
 _Result = TypeVar("_Result")
 
@@ -122,6 +123,8 @@ class Steps:
         self._counted: set[str] = set()
         # By name, the newest last.
         self._running: dict[str, StartedStep] = {}
+        # The committed `running` records whose calls have not ended.
+        self._started: dict[Frame, Step] = {}
         # The failures that handler code has seen.
         self._raised: list[Step] = []
         # The original errors behind this attempt's recorded failures.
@@ -195,12 +198,22 @@ class Steps:
                     self._dropped = spec.name
                 raise
             except Exception as error:
-                await self.attempt.unwind(frame, error)
+                await self._suspend(frame, error)
             await self._raise_failure(frame, record)
 
     async def _unwind(self, error: Exception) -> NoReturn:
         with self.attempt.enter("") as frame:
-            await self.attempt.unwind(frame, error)
+            await self._suspend(frame, error)
+
+    async def _suspend(self, frame: Frame, error: Exception) -> NoReturn:
+        self.attempt.suspend(error)
+        if not isinstance(error, Unstorable):
+            # The next attempt would mistake an enclosing step's `running` record for a crash.
+            for enclosing in frame.lineage:
+                if running := self._started.pop(enclosing, None):
+                    with suppress(Unavailable, Unstorable):
+                        await self._record(suspended(running))
+        await self.attempt.unwind(frame, error)
 
     async def _raise_failure(self, frame: Frame, record: Step) -> NoReturn:
         await self.attempt.wait_to_fail(frame)
@@ -233,14 +246,14 @@ class Steps:
             raise backoff
         self._show_in_heartbeats(StartedStep(spec.name, record.started_ms))
         try:
-            finished = await self._record_start(spec, record)
+            finished = await self._record_start(frame, spec, record)
             return finished or await self._call_and_record(frame, spec, record)
         finally:
             self._hide_from_heartbeats(spec.name)
 
     async def _stop_if_suspended(self, frame: Frame) -> None:
         if self.attempt.suspension is not None:
-            await self.attempt.unwind(frame, self.attempt.suspension)
+            await self._suspend(frame, self.attempt.suspension)
 
     async def _open(self) -> OpenSteps:
         while not self._opening.acquire(blocking=False):
@@ -288,7 +301,7 @@ class Steps:
         needed = 2 * self._longest_ms / 1000 + _DRAIN_MARGIN
         return deadline is not None and deadline - monotonic() < needed
 
-    async def _record_start(self, spec: _Spec, running: Step) -> Step | None:
+    async def _record_start(self, frame: Frame, spec: _Spec, running: Step) -> Step | None:
         """Records `running` if anything depends on it. Returns a finished record that won."""
         after_failure = not all(it.handled for it in self._raised)
         is_first_cancellable = self._is_cancellable and not self._records
@@ -298,7 +311,10 @@ class Steps:
         counting = await self._record(replace(running, after_failure=after_failure))
         for record in finished:
             record.handled = record.state != "succeeded"
-        return counting if counting.is_finished else None
+        if counting.is_finished:
+            return counting
+        self._started[frame] = running
+        return None
 
     async def _call_and_record(self, frame: Frame, spec: _Spec, running: Step) -> Step:
         self._raise_if_over()
@@ -307,11 +323,17 @@ class Steps:
             value = await self._call(frame, spec)
         except Exception as raised:
             error = unwrap(raised)
+        except Suspended:
+            # An inner step in a thread pool does not know this step.
+            if frame in self._started:
+                await self._stop_if_suspended(frame)
+            raise
         # The call may have turned an interruption or a suspension into an error or a fallback.
         self._raise_if_over()
         self.guard.check_copy(frame)
         if frame.is_suspended:
             await self._stop_if_suspended(frame)
+        self._started.pop(frame, None)
         if isinstance(error, Unstorable | Skip):
             raise error
         running.duration_ms = self._now_ms() + 1 - running.started_ms

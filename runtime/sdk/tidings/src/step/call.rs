@@ -43,6 +43,8 @@ struct Usage {
     names: BTreeSet<String>,
     /// The steps whose calls run, the newest last.
     running: Vec<StartedStep>,
+    /// The committed `Running` records whose calls have not ended, by [`ActiveStep::id`].
+    start_records: BTreeMap<u64, Step>,
     /// The started steps that had no earlier record.
     n_new: usize,
     has_recorded: bool,
@@ -89,13 +91,38 @@ impl CallSteps {
 
     /// Ends the attempt, once the other steps have recorded their outcomes.
     pub(super) async fn suspend(&self, step: &ActiveStep<'_>, reason: Failure) -> Infallible {
+        let is_broken_rule = reason.action() == FailureAction::Unstorable;
         self.active.suspend(reason);
+        if !is_broken_rule {
+            self.suspend_enclosing(step).await;
+        }
         step.wait_for_siblings().await;
         if self.usage.lock().is_giving_back {
             self.log.give_back();
             return pending().await;
         }
         self.active.stop_handler().await
+    }
+
+    /// Replaces the enclosing steps' `Running` records, which the next attempt would mistake for crashes.
+    async fn suspend_enclosing(&self, step: &ActiveStep<'_>) {
+        for id in step.enclosing() {
+            let Some(mut record) = self.take_start_record(id) else { continue };
+            record.result = StepResult::Retrying("the call waits for another step".to_owned());
+            record.history.is_outcome_unknown = true;
+            if self.record(record).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn keep_start_record(&self, id: u64, record: Step) {
+        self.usage.lock().start_records.insert(id, record);
+    }
+
+    /// Returns `None` if the step has no such record, or an inner step's suspension has replaced it.
+    pub(super) fn take_start_record(&self, id: u64) -> Option<Step> {
+        self.usage.lock().start_records.remove(&id)
     }
 
     /// The recorded steps that this call has not reached; `None` if it has not opened its steps.

@@ -195,18 +195,23 @@ impl<'a> PlannedStep<'a> {
 
         record.history.n_calls += 1;
         let mut stored = previous.cloned();
-        if self.must_record_start(earlier) {
+        let has_start_record = self.must_record_start(earlier);
+        if has_start_record {
             let counting = self.steps.record(record.clone()).await?;
             if counting.result.is_finished() {
                 return Ok(Finished { record: counting, cause: None });
             }
             stored = Some(counting);
+            self.steps.keep_start_record(active.id(), record.clone());
         }
         let key = step_key(&earlier.key_prefix, &self.name);
         let returned = active.scope(self.call(call, key, &mut record.history)).await;
         record.duration_ms = self.now_ms().saturating_sub(record.started_ms);
+        let is_suspended = has_start_record && self.steps.take_start_record(active.id()).is_none();
         match returned.map_err(|what| self.forbidden(what))? {
             Ok(encoded) => self.record_final(record, self.value(encoded)?, None).await,
+            // A call that times out while it awaits a suspended step is not at fault.
+            Err(failure) if is_suspended => Err(self.steps.active.suspension().unwrap_or(failure)),
             Err(failure) => self.record_failure(record, failure, stored.as_ref()).await,
         }
     }

@@ -226,3 +226,18 @@ async fn a_replay_sees_the_same_one_of_two_failures() {
     .await;
     settled.assert_done(&["flight", "flight"]).await;
 }
+
+/// The slow sibling keeps the suspended attempt alive beyond the outer step's timeout.
+#[tokio::test(start_paused = true)]
+async fn an_inner_outage_neither_fails_nor_times_out_the_outer_step() {
+    let script: Script = |world, _, cx| {
+        Box::pin(async move {
+            let outer = cx.step("outer", |_| cx.step("ship", |_| work(world, "ship", 0)));
+            let mail = cx.step("mail", |_| work(world, "mail", 9));
+            let both = tokio::try_join!(outer.attempts(1).timeout(5.secs()), mail);
+            refund_if_failed(world, cx, both.map(drop)).await
+        })
+    };
+    let settled = with_faults(script, |node| node.fail_step("ship").unavailable().times(3)).await;
+    settled.assert_done(&["mail", "ship"]).await;
+}
