@@ -349,6 +349,18 @@ def test_a_result_round_trips_or_is_rejected(value: Any) -> None:
     assert copy == value and type(copy) is type(value)
 
 
+def test_a_replay_rejects_a_renamed_field_but_not_an_added_or_removed_one() -> None:
+    class Charge(BaseModel):
+        cents: int = 0
+
+    def replay(recorded: object) -> object:
+        return TestCx(steps={"pay": recorded}).step("pay", lambda key: None, returns=Charge)
+
+    assert [replay({}), replay({"cents": 5, "fee": 1})] == [Charge(), Charge(cents=5)]
+    with pytest.raises(Suspended, match=r"result\.total would be lost"):
+        replay({"total": 950})
+
+
 def test_a_typed_result_loses_no_fields() -> None:
     class GiftCart(Cart):
         note: str = "enjoy"

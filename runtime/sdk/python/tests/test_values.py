@@ -200,12 +200,26 @@ def test_a_renamed_field_needs_an_alias_or_an_upgrade() -> None:
                 state_type_of(model, version).decode(1, b'{"total":500}')
 
 
-def test_an_unknown_field_is_kept_beside_an_absent_optional_field() -> None:
+def test_a_renamed_field_that_is_omitted_when_empty_is_noticed() -> None:
+    class Excluding(BaseModel):
+        amount: int = Field(default=0, alias="cents", exclude_if=lambda value: not value)
+
+    class Sparse(TypedDict):
+        cents: NotRequired[int]
+
+    for model in (dict[str, Excluding], dict[str, Sparse]):
+        with pytest.raises(tidings.UnreadableState, match=r"a\.total would .*a\.cents is missing"):
+            state_type_of(model, 1).load(1, b'{"a":{"total":500}}')
+        assert state_type_of(model, 1).load(1, b'{"a":{"total":null}}').unknown
+        assert state_type_of(model, 1).load(1, b'{"a":{},"b":{"cents":1,"tier":2}}').unknown
+
+
+def test_an_unknown_field_is_kept_unless_another_field_is_missing() -> None:
     class Sparse(TypedDict):
         cents: NotRequired[int]
 
     state_type = state_type_of(Sparse, 1)
-    loaded = state_type.load(1, b'{"tier":2}')
+    loaded = state_type.load(1, b'{"cents":0,"tier":2}')
     assert state_type.encode_change({"cents": 1}, loaded).stored == b'{"cents":1,"tier":2}'
     with pytest.raises(tidings.UnreadableState, match=r"state\.tier would be lost"):
         state_type_of(Sparse, 2).decode(1, b'{"tier":2}')

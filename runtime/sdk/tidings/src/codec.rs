@@ -4,6 +4,7 @@
 //! For another format, implement [`Event`](crate::event::Event) manually.
 
 mod checked;
+pub(crate) mod renames;
 pub(crate) mod tree;
 
 use std::fmt::Display;

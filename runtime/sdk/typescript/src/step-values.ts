@@ -5,6 +5,7 @@ import { DataError } from "./errors.js";
 import { type Json, isRecord, isSameJson, stringify, toJson } from "./json.js";
 import { compareUtf8 } from "./key.js";
 import { type Schema, decode, encodeOutput } from "./schema.js";
+import { rejectRename } from "./unknown-fields.js";
 
 const RESULT_BYTES_MAX = 1 << 20;
 
@@ -78,6 +79,13 @@ export function decodeResult(schema: Schema, json: Json): unknown {
     if (json !== null) throw error;
     return decode(schema, undefined as never, "result");
   }
+}
+
+/** As {@link decodeResult}, for a result that an older schema may have recorded. */
+export function decodeReplayed(schema: Schema, json: Json): unknown {
+  const known = withoutUnknownFields(schema, json);
+  if (known !== json) rejectRename(schema, json, known, "result");
+  return decodeResult(schema, json);
 }
 
 /** The text that all languages hash: without white space, and with keys in the order of their code points. */

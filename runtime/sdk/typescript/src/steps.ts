@@ -30,7 +30,7 @@ import {
 } from "./step-policy.js";
 import { STEPS_MAX, StepRecords, isFailure, isFinished } from "./step-records.js";
 import type { StepOptions } from "./step-types.js";
-import { decodeResult, encodeResult, hashInput, idempotencyKey } from "./step-values.js";
+import { decodeReplayed, decodeResult, encodeResult, hashInput, idempotencyKey } from "./step-values.js";
 import { backoffMs, endsWithin, monotonicMs, sleep } from "./time.js";
 
 const NAME_BYTES_MAX = 128;
@@ -266,7 +266,8 @@ export class Steps {
     const { result = null } = record;
     if (!schema) return result;
     const misfit = `the recorded result of the step "${name}" does not fit its schema`;
-    return this.#orRefuse(misfit, () => decodeResult(schema, result));
+    const decode = record === earlier ? decodeReplayed : decodeResult;
+    return this.#orRefuse(misfit, () => decode(schema, result));
   }
 
   #useName(name: string): void {

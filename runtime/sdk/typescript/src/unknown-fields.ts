@@ -68,6 +68,23 @@ export function findKeepable(
   });
 }
 
+/** Throws a `DataError` if a stored object has an unknown value and lacks a field that the schema reads. */
+export function rejectRename(schema: Schema, stored: Json, known: Json, subject: string): void {
+  const shapes = new Set<string>();
+  for (const { path, value } of findUnknown(schema, stored, known)) {
+    const parent = path.slice(0, -1);
+    // Each probe decodes the whole value, so similar items of a long list share one.
+    const shape = Object.keys(at(stored, parent) as object).join();
+    if (value === null || shapes.has(shape)) continue;
+    shapes.add(shape);
+    const missing = absentField(schema, stored, parent);
+    if (!missing) continue;
+    throw new DataError(
+      `${subject}.${path.join(".")} would be lost, and ${subject}.${missing.join(".")} is missing; keep the old field in the schema until its jobs have finished`,
+    );
+  }
+}
+
 /** Adds the fields to the JSON of a new state. A field ends with its object. */
 export function addUnknown(json: Json, unknown: readonly UnknownField[]): void {
   for (const { path, value } of unknown) {

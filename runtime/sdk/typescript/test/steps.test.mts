@@ -146,6 +146,18 @@ suite("steps", () => {
     });
   }
 
+  test("a replay rejects a renamed field, but not an added or removed one", async () => {
+    function replay(pay: object) {
+      const cx = testCx({ steps: { pay } });
+      const result = z.object({ cents: z.int().optional() });
+      return cx.run(() => cx.step("pay", never, { result }));
+    }
+    assert.deepEqual([await replay({}), await replay({ cents: 5, fee: 1 })], [{}, { cents: 5 }]);
+    await assert.rejects(replay({ total: 950 }), ({ cause }: Error) =>
+      String(cause).includes("result.total would be lost"),
+    );
+  });
+
   test("the step beyond the limit does not run", async (t) => {
     const node = await running(t, (cx) =>
       Promise.all([cx.step("a", () => sleep(1)), cx.step("b", never)]),

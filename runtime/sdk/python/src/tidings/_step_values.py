@@ -13,6 +13,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 from pydantic import TypeAdapter
 
+from . import _unknown_fields
 from ._values import adapter_of, check_same, dump_typed, dump_untyped
 
 ResultType = TypeAdapter[Any] | None
@@ -112,4 +113,12 @@ def _reject_enums(value: object) -> None:
 
 
 def decode_result(adapter: ResultType, encoded: bytes) -> Any:
-    return json.loads(encoded) if adapter is None else adapter.validate_json(encoded)
+    """Raises `ValueError` if the result does not fit its type, as after a field was renamed."""
+    if adapter is None:
+        return json.loads(encoded)
+    value = adapter.validate_json(encoded)
+    known = dump_typed(adapter.serializer, value, "result", round_trip=True)
+    unknown = None if known == encoded else _unknown_fields.find(adapter, encoded, known)
+    if unknown and (rename := _unknown_fields.find_rename(adapter, encoded, unknown, "result")):
+        raise ValueError(f"{rename}; give a renamed field an alias")
+    return value

@@ -3,7 +3,7 @@
 Such a field has either been renamed, or a later release has added it. If a field of the type has
 got its default, that may be the new name, and no handler must see the default in place of the
 value. Otherwise the field is written back as it was, which lets an older release run beside a newer
-one, or after it. An absent optional field is no sign of a rename, so the caller logs a warning.
+one, or after it. A field that is omitted when empty counts as a default only within the same object.
 """
 
 from collections import defaultdict
@@ -19,6 +19,10 @@ UnknownFields: TypeAlias = dict[Path, object]
 
 # A text that no state has.
 _PROBE = "tidings probes this field"
+_RENAME_ADVICE = (
+    "to rename a field, raise `version` and convert it in `upgrade`; "
+    "after a rollback, deploy the later release again"
+)
 
 
 def find(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> UnknownFields:
@@ -39,16 +43,14 @@ def find_keepable(
         return unknown
     new = from_json(known)
     defaulted = list(_fields_not_in(new, from_json(stored)))
+    if rename := find_rename(adapter, stored, unknown, root):
+        raise ValueError(f"{rename}; {_RENAME_ADVICE}")
     keepable = {}
     for path, value in unknown.items():
         # If both fields are `None`, no value is missing.
         candidates = (it for it in defaulted if value is not None or _at(new, it) is not None)
         if missing := next(candidates, None):
-            raise ValueError(
-                f"{text_of(root, path)} would be lost, and {text_of(root, missing)} is missing; "
-                "to rename a field, raise `version` and convert it in `upgrade`; "
-                "after a rollback, deploy the later release again"
-            )
+            raise ValueError(f"{_describe_rename(root, path, missing)}; {_RENAME_ADVICE}")
         # A handler may move, replace or remove items, so nothing shows which item had the field.
         if not any(isinstance(step, int) for step in path):
             keepable[path] = value
@@ -58,6 +60,21 @@ def find_keepable(
                 "because this version does not know it and it is in a list"
             )
     return keepable
+
+
+def find_rename(
+    adapter: TypeAdapter[Any], stored: bytes, unknown: UnknownFields, root: str
+) -> str | None:
+    """Describes an unknown value whose object lacks a field that the type reads."""
+    old = from_json(stored)
+    lost = [path for path, value in unknown.items() if value is not None]
+    for name in dict.fromkeys(_field_names(adapter.core_schema)):
+        pairs = {(*path[:-1], name): path for path in lost if name not in _at(old, path[:-1])}
+        if pairs and _are_read(adapter, stored, list(pairs)):
+            for missing, path in pairs.items():
+                if _are_read(adapter, stored, [missing]):
+                    return _describe_rename(root, path, missing)
+    return None
 
 
 def add_to(encoded: bytes, unknown: UnknownFields) -> bytes:
@@ -74,6 +91,23 @@ def add_to(encoded: bytes, unknown: UnknownFields) -> bytes:
 
 def text_of(root: str, path: Path) -> str:
     return ".".join(map(str, (root, *path)))
+
+
+def _describe_rename(root: str, old: Path, new: Path) -> str:
+    return f"{text_of(root, old)} would be lost, and {text_of(root, new)} is missing"
+
+
+def _field_names(schema: object, key: str = "") -> Iterator[str]:
+    """The JSON names of all fields that a core schema can write, at any depth."""
+    if isinstance(schema, list | tuple):
+        for item in schema:
+            yield from _field_names(item)
+    elif isinstance(schema, dict):
+        is_field = schema.get("type") in ("model-field", "dataclass-field", "typed-dict-field")
+        if is_field and not schema.get("serialization_exclude"):
+            yield schema.get("serialization_alias") or schema.get("name", key)
+        for name, child in schema.items():
+            yield from _field_names(child, name)
 
 
 def _fields_not_in(own: object, other: object, path: Path = ()) -> Iterator[Path]:

@@ -17,6 +17,8 @@ pub(super) struct Nulls {
     pub(super) count: Cell<usize>,
     /// The field of the last one.
     pub(super) field: Cell<&'static str>,
+    /// Whether to write `null` for the fields that `skip_serializing_if` omits.
+    pub(super) has_skipped_fields: bool,
 }
 
 /// A value, a serializer or one of its parts, at a place in the event.
@@ -156,11 +158,27 @@ impl<'a, S: Serializer> Serializer for Checked<'a, S> {
         1 serialize_tuple(len: usize) -> SerializeTuple;
         1 serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
         1 serialize_map(len: Option<usize>) -> SerializeMap;
-        1 serialize_struct(name: Name, len: usize) -> SerializeStruct;
         2 serialize_tuple_variant(name: Name, idx: u32, variant: Name, len: usize)
             -> SerializeTupleVariant;
-        2 serialize_struct_variant(name: Name, idx: u32, variant: Name, len: usize)
-            -> SerializeStructVariant;
+    }
+
+    type SerializeStruct = Checked<'a, S::SerializeStruct>;
+    type SerializeStructVariant = Checked<'a, S::SerializeStructVariant>;
+
+    fn serialize_struct(self, name: Name, len: usize) -> Result<Self::SerializeStruct, S::Error> {
+        // `len` excludes skipped fields, and at 0 serde_json would close the object immediately.
+        Ok(self.place.deeper(1)?.with(self.inner.serialize_struct(name, len.max(1))?))
+    }
+
+    fn serialize_struct_variant(
+        self,
+        name: Name,
+        idx: u32,
+        variant: Name,
+        len: usize,
+    ) -> Result<Self::SerializeStructVariant, S::Error> {
+        let place = self.place.deeper(2)?;
+        Ok(place.with(self.inner.serialize_struct_variant(name, idx, variant, len.max(1))?))
     }
 
     fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {
@@ -244,6 +262,13 @@ macro_rules! check_fields {
                 value: &T,
             ) -> Result<(), S::Error> {
                 self.inner.serialize_field(field, &Place { field, ..self.place }.with(value))
+            }
+
+            fn skip_field(&mut self, field: Name) -> Result<(), S::Error> {
+                if self.place.nulls.has_skipped_fields {
+                    self.inner.serialize_field(field, &())?;
+                }
+                Ok(())
             }
 
             fn end(self) -> Result<S::Ok, S::Error> {

@@ -199,6 +199,11 @@ impl Path {
         }
     }
 
+    /// Whether both paths lead to fields of the same object.
+    pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
+        self.0.iter().rev().skip(1).eq(other.0.iter().rev().skip(1))
+    }
+
     pub(crate) fn is_in_list(&self) -> bool {
         self.0.iter().any(|step| matches!(step, Step::Index(_)))
     }

@@ -235,6 +235,12 @@ impl CallSteps {
         }
     }
 
+    /// Whether an earlier attempt finished this step.
+    pub(super) fn is_replayed(&self, name: &str) -> bool {
+        let record = self.earlier.get().and_then(|earlier| earlier.by_name.get(name));
+        record.is_some_and(|record| record.result.is_finished())
+    }
+
     pub(super) fn has_seen_failure(&self) -> bool {
         self.usage.lock().has_seen_failure
     }

@@ -19,6 +19,7 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::active_steps::ActiveStep;
+use crate::codec::renames::{Rename, rewrite};
 use crate::codec::{EncodeError, Json, check_unchanged, to_json};
 use crate::context::ServiceContext;
 use crate::failure::{Failure, FailureAction, Handled, StepFailed};
@@ -63,7 +64,8 @@ struct Finished {
 
 /// Encodes a call's value, and checks that it round-trips.
 pub(crate) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Encoded {
-    let json = to_json(value)?;
+    let mut json = Vec::new();
+    Json::encode(value, &mut json)?;
     let decoded: T = Json::decode(&json).map_err(EncodeError::undecodable)?;
     check_unchanged(&json, &to_json(&decoded)?)?;
     Ok(json)
@@ -71,11 +73,15 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Encoded {
 
 impl<'a> PlannedStep<'a> {
     /// Returns the recorded outcome, and makes the call first if there is none.
-    pub(super) async fn run<T: DeserializeOwned>(self, call: StepFn<'a>) -> Handled<T> {
+    pub(super) async fn run<T: Serialize + DeserializeOwned>(self, call: StepFn<'a>) -> Handled<T> {
         let active = self.steps.active.enter();
         let json = self.outcome(&active, call).await?;
         let reason = match Json::decode(&json) {
-            Ok(value) => return Ok(value),
+            Ok(value) if !self.steps.is_replayed(&self.name) => return Ok(value),
+            Ok(value) => match Rename::find(&json, rewrite::<T>) {
+                Some(rename) => format!("{rename}; give a renamed field an alias"),
+                None => return Ok(value),
+            },
             Err(error) => error.reason,
         };
         let name = &self.name;

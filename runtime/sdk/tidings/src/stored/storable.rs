@@ -5,6 +5,7 @@ use std::any::Any;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codec::renames::{Rewrite, rewrite};
 use crate::codec::{DecodeError, EncodeError, Json, to_json_with_capacity};
 
 /// A state or an entry of any type.
@@ -17,6 +18,9 @@ pub(crate) trait Storable: Any + Send {
 
     /// Decodes another value of this type.
     fn decode_same_type(&self, json: &[u8]) -> Result<Box<dyn Storable>, DecodeError>;
+
+    /// [`rewrite`] for this type.
+    fn rewriter(&self) -> Rewrite;
 }
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Storable for T {
@@ -30,5 +34,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Storable for T {
 
     fn decode_same_type(&self, json: &[u8]) -> Result<Box<dyn Storable>, DecodeError> {
         Ok(Box::new(Json::decode::<T>(json)?))
+    }
+
+    fn rewriter(&self) -> Rewrite {
+        rewrite::<T>
     }
 }

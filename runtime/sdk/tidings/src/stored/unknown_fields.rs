@@ -2,16 +2,12 @@
 //!
 //! Such a field has either been renamed, or a later release has added it. If a field of the type has got its default,
 //! that may be the new name, and no handler must see the default in place of the value. Otherwise the field is written
-//! back as it was, which lets an older release run beside a newer one, or after it. An absent optional field is no sign
-//! of a rename, so the worker logs a warning.
+//! back as it was, which lets an older release run beside a newer one, or after it. A skipped field counts as a default
+//! only within the same object.
 
-use std::collections::BTreeMap;
-
+use crate::codec::renames::{Rename, ignored_fields};
 use crate::codec::tree::{Path, Tree};
 use crate::stored::storable::Storable;
-
-/// A text that no state has.
-const PROBE: &str = "tidings probes this field";
 
 /// The unknown fields of one state or entry, with their values.
 #[derive(Clone, Debug, Default)]
@@ -23,18 +19,9 @@ impl UnknownFields {
         let known = state.to_json(stored.len()).map_err(|error| error.reason)?;
         let mut stored = Tree::parse(stored)?;
         let known = Tree::parse(&known)?;
-        let mut by_name: BTreeMap<String, Vec<Path>> = BTreeMap::new();
-        for path in stored.fields_not_in(&known) {
-            by_name.entry(path.name().to_owned()).or_default().push(path);
-        }
-        let mut unknown = Vec::new();
-        for paths in by_name.into_values() {
-            if !are_read(state, stored.clone(), &paths)? {
-                let with_value = |path| stored.get_mut(&path).cloned().map(|value| (path, value));
-                unknown.extend(paths.into_iter().filter_map(with_value));
-            }
-        }
-        Ok(Self(unknown))
+        let paths = ignored_fields(&stored, &known, state.rewriter());
+        let with_value = |path| stored.get_mut(&path).cloned().map(|value| (path, value));
+        Ok(Self(paths.into_iter().filter_map(with_value).collect()))
     }
 
     /// As [`UnknownFields::find`], but fails unless a handler may run and the fields can be written back.
@@ -47,10 +34,10 @@ impl UnknownFields {
         let Some(old) = unknown.first() else { return Ok(unknown) };
         let known = Tree::parse(&state.to_json(stored.len()).map_err(|error| error.reason)?)?;
         let defaulted = known.fields_not_in(&Tree::parse(stored)?);
-        if let Some(new) = defaulted.first() {
+        let rename = defaulted.into_iter().next().map(|new| Rename { old: old.clone(), new });
+        if let Some(rename) = rename.or_else(|| Rename::find(stored, state.rewriter())) {
             return Err(format!(
-                "the field {old} would be lost, and {new} is missing; to rename a field, {rename_advice}; \
-                 after a rollback, deploy the later release again"
+                "{rename}; to rename a field, {rename_advice}; after a rollback, deploy the later release again"
             ));
         }
         // A handler may move, replace or remove the items of a list, so nothing shows which item had the field.
@@ -86,17 +73,31 @@ impl UnknownFields {
     }
 }
 
-/// Whether the type reads fields that it does not write, as it does with an alias. It then refuses or repeats a
-/// strange value in them. Unlike a wrapper of the deserializer, a trial also sees into flattened and tagged types.
-fn are_read(state: &dyn Storable, mut stored: Tree, paths: &[Path]) -> Result<bool, String> {
-    let probe = Tree::parse(format!(r#"[["{PROBE}"]]"#).as_bytes())?;
-    for path in paths {
-        if let Some(value) = stored.get_mut(path) {
-            value.clone_from(&probe);
-        }
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    struct Account {
+        #[serde(alias = "total", skip_serializing_if = "Option::is_none")]
+        cents: Option<u64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        parent: Option<Box<Self>>,
     }
-    let probed = stored.to_json();
-    let Ok(state) = state.decode_same_type(&probed) else { return Ok(true) };
-    let Ok(json) = state.to_json(probed.len()) else { return Ok(true) };
-    Ok(String::from_utf8_lossy(&json).contains(PROBE))
+
+    fn keep(stored: &str) -> Result<UnknownFields, String> {
+        let account: Account = serde_json::from_str(stored).unwrap();
+        UnknownFields::find_keepable(stored.as_bytes(), &account, "upgrade")
+    }
+
+    #[test]
+    fn a_skipped_field_beside_an_unknown_value_may_be_its_new_name() {
+        let error = keep(r#"{"parent":{"credit":500}}"#).unwrap_err();
+        assert!(error.contains("parent.credit would be lost, and parent.cents is"), "{error}");
+        keep(r#"{"credit":null}"#).unwrap();
+        keep(r#"{"total":500}"#).unwrap();
+        keep(r#"{"cents":1,"parent":{},"tier":2}"#).unwrap();
+    }
 }

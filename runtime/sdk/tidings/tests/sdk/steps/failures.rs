@@ -241,3 +241,34 @@ async fn an_inner_outage_neither_fails_nor_times_out_the_outer_step() {
     let settled = with_faults(script, |node| node.fail_step("ship").unavailable().times(3)).await;
     settled.assert_done(&["mail", "ship"]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_rejects_a_result_whose_field_was_renamed() {
+    #[derive(Serialize, Deserialize)]
+    struct Charge {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        cents: Option<u64>,
+    }
+
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            if world.is_first_run() {
+                cx.step("charge", |_| gives(serde_json::json!({"total": 950}))).await?;
+            } else {
+                cx.step("charge", |_| gives(Charge { cents: Some(950) })).await?;
+            }
+            world.fail_once()
+        })
+    })
+    .await;
+    settled.assert_dead("total would be lost, and cents is missing", 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_never_turns_from_some_into_none() {
+    let settled = Settled::after(|_, _, cx| {
+        Box::pin(async move { cx.step("reserve", |_| gives(Some(()))).await.map(drop) })
+    })
+    .await;
+    settled.assert_dead("would arrive as `None`", 1).await;
+}
