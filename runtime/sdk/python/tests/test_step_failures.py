@@ -376,6 +376,7 @@ def test_a_typed_result_loses_no_fields() -> None:
         lambda cx, cart: cx.state.items.append(1),
         lambda cx, cart: asyncio.to_thread(lambda: cx.state.items.append(1)),
         lambda cx, cart: cart.items.append(1),
+        lambda cx, cart: asyncio.to_thread(lambda: (time.sleep(0.01), cart.items.append(1))),
         lambda cx, cart: cx.delete_state(),
         lambda cx, cart: cx.map(LINES).set("a", 1),
         lambda cx, cart: cx.map(LINES).clear(),
@@ -400,6 +401,65 @@ async def test_a_write_inside_a_step_is_rejected(write: Callable[[Any, Cart], An
     with pytest.raises(Suspended, match=r"the step 'pay' .* inside a step"):
         await cx.step("pay", call)
     assert not cx.steps
+
+
+async def test_a_steps_own_tasks_cannot_write_through_an_alias() -> None:
+    service = Service("worker", state=Cart)
+
+    @service.on
+    async def handle(job: Job, cx: Cx[Cart]) -> None:
+        items = cx.state.items
+
+        async def pay(n: int) -> None:
+            items.append(n)
+
+        await cx.step("pay", lambda key: asyncio.gather(pay(1), pay(2)))
+
+    outcome = await Rehearsal(service, {"version": 1}).handle(Job())
+    assert outcome["outcome"] == "unstorable" and "'pay' changes the state" in outcome["error"]
+
+
+async def test_a_branch_can_store_its_result_while_another_step_waits_for_a_thread() -> None:
+    cx = TestCx(state=Cart())
+    items, turns = cx.state.items, threading.Semaphore()
+
+    async def branch(name: str) -> None:
+        items.append(await cx.step(name, lambda key: asyncio.to_thread(turns.acquire, timeout=60)))
+        turns.release()
+
+    await asyncio.gather(branch("a"), branch("b"))
+    assert items == [1, 1]
+
+
+async def test_a_compensation_waits_for_the_thread_of_a_timed_out_call() -> None:
+    cx: TestCx = TestCx()
+    has_shipped = threading.Event()
+
+    def ship() -> None:
+        time.sleep(0.05)
+        has_shipped.set()
+
+    with pytest.raises(StepFailed, match="timeout"):
+        await cx.step("ship", lambda key: asyncio.to_thread(ship), attempts=1, timeout=0.001)
+    assert has_shipped.is_set()
+
+
+async def test_concurrent_steps_cannot_share_a_loop_variable() -> None:
+    paid: list[str] = []
+
+    async def handle(job: Job, cx: Cx) -> None:
+        await asyncio.gather(*[cx.step(it, lambda key: paid.append(it)) for it in "abc"])  # noqa: B023
+
+    assert (await outcomes_of(handle), paid) == ("unstorable", [])
+
+
+async def test_an_ack_does_not_cancel_a_running_step() -> None:
+    shop = Shop()
+
+    async def handle(job: Job, cx: Cx) -> None:
+        await asyncio.wait([asyncio.create_task(shop.step(cx, "ship", 0.02))], timeout=0)
+
+    assert (await outcomes_of(handle), shop.effects) == ("unstorable", ["ship"])
 
 
 async def test_a_step_can_read_while_handler_code_writes() -> None:

@@ -194,9 +194,7 @@ async def test_a_renamed_or_removed_step_is_reported(world: World, later_names: 
     assert list(world.calls) == ["old", *later_names] and world.is_unreached_reported
 
 
-@pytest.mark.parametrize(
-    "result", [object(), float("nan"), SecretStr("s"), "x" * 2**20], ids=type
-)
+@pytest.mark.parametrize("result", [object(), float("nan"), SecretStr("s"), "x" * 2**20], ids=type)
 async def test_a_result_without_json_makes_a_dead_letter(world: World, result: object) -> None:
     """Restate 1.8.1 repeats the effect despite `maxRetryAttempts: 1`, DBOS 3.9.0 on recovery."""
 

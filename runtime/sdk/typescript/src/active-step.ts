@@ -6,6 +6,9 @@ import { builtin } from "#platform";
 /** It is set on first use, because a program that only publishes may have no such module. */
 let inStep: AsyncLocalStorage<ActiveStep> | undefined;
 
+/** The stack frame of the built-in `Promise.race` or `Promise.any`. */
+const RACE_FRAME = /[ .](race|any) \((<anonymous>|native)/;
+
 /** A call is `stuck` if it awaits an abandoned promise. */
 export type CallEnding =
   { kind: "returned"; value: unknown } | { kind: "threw"; error: unknown } | { kind: "stuck" };
@@ -17,7 +20,9 @@ export class ActiveStep {
   signal: AbortSignal | undefined;
   /** Its call broke a rule or saw a failed read, so its result must not be recorded. */
   isTainted = false;
-  hasReadState = false;
+  isAwaited = false;
+  /** Where its promise was last awaited or passed to a combinator. */
+  awaitedAt: Error | undefined;
   /** Whether handler code is known to have run concurrently. */
   hasCompany = false;
   /** Set while its failure waits for the sibling steps. */
@@ -47,6 +52,11 @@ export class ActiveStep {
   /** Whether nobody will use its call's result. */
   get isFutile(): boolean {
     return this.isTainted || this.#phase === "stuck" || this.signal?.aborted === true;
+  }
+
+  /** Whether its promise went directly to `Promise.race`. Only the call stack tells that from `Promise.all`. */
+  get isRaced(): boolean {
+    return RACE_FRAME.test(this.awaitedAt?.stack ?? "");
   }
 
   /** This step, and all steps whose calls cannot end before it. */
@@ -97,6 +107,17 @@ export class ActiveStep {
 /** Reports who awaits it. Otherwise a failed step would wait for a sibling whose call waits for that step. */
 export class StepPromise extends Promise<unknown> {
   onAwait: (() => void) | undefined;
+  /** Runs synchronously inside `await` and the combinators, which call `then` only later. */
+  onAdopt: (() => void) | undefined;
+
+  static {
+    Object.defineProperty(this.prototype, "constructor", {
+      get(this: StepPromise) {
+        this.onAdopt?.();
+        return StepPromise;
+      },
+    });
+  }
 
   static override get [Symbol.species]() {
     return Promise;
@@ -107,6 +128,11 @@ export class StepPromise extends Promise<unknown> {
     onError?: ((error: unknown) => B | PromiseLike<B>) | null,
   ): Promise<A | B> {
     this.onAwait?.();
-    return super.then(onValue, onError);
+    // The built-in `then` reads the constructor too.
+    const { onAdopt } = this;
+    this.onAdopt = undefined;
+    const derived = super.then(onValue, onError);
+    this.onAdopt = onAdopt;
+    return derived;
   }
 }

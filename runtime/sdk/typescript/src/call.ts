@@ -259,7 +259,9 @@ export class Call implements CallView {
 
   /** No step may be recorded after the outcome, and no retry may run beside its call. */
   #finishAfterSteps(thrown?: { error: unknown }): Outcome[] | Promise<Outcome[]> {
-    const ending = this.#deliveries[0]!.usedSteps?.ending;
+    const steps = this.#deliveries[0]!.usedSteps;
+    if (!thrown) steps?.checkAwaited();
+    const ending = steps?.ending;
     if (!ending) return this.#finish(thrown);
     this.hasReturned = true;
     return (this.#result = ending.then(() => this.#finish(thrown)));

@@ -374,13 +374,9 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   #noteStateUse(): void {
-    const step = this.#steps?.enclosing;
-    if (step) {
-      step.hasReadState = true;
-    } else {
-      this.isStateShared = true;
-      this.#steps?.noteHandlerCode();
-    }
+    if (this.#steps?.enclosing) return;
+    this.isStateShared = true;
+    this.#steps?.noteHandlerCode();
   }
 
   #needState(action: string): Row {

@@ -30,7 +30,13 @@ import {
 } from "./step-policy.js";
 import { STEPS_MAX, StepRecords, isFailure, isFinished } from "./step-records.js";
 import type { StepOptions } from "./step-types.js";
-import { decodeReplayed, decodeResult, encodeResult, hashInput, idempotencyKey } from "./step-values.js";
+import {
+  decodeReplayed,
+  decodeResult,
+  encodeResult,
+  hashInput,
+  idempotencyKey,
+} from "./step-values.js";
 import { backoffMs, endsWithin, monotonicMs, sleep } from "./time.js";
 
 const NAME_BYTES_MAX = 128;
@@ -99,6 +105,8 @@ interface Task {
   readonly policy: StepPolicy;
   readonly inputHash: string | undefined;
   readonly schema: Schema | undefined;
+  /** The outermost steps that were in a race when this one began. */
+  readonly racing: readonly ActiveStep[];
   /** What its call threw in this attempt. */
   thrown?: unknown;
 }
@@ -111,6 +119,8 @@ export class Steps {
   readonly #active = new Set<ActiveStep>();
   /** The failures that this attempt has thrown. */
   readonly #raised: StoredStep[] = [];
+  /** The outermost steps that have thrown a failure, or are waiting to. */
+  readonly #failed = new Map<ActiveStep, StoredStep>();
   #opening: Promise<void> | undefined;
   #records: StepRecords | undefined;
   /** The requests that have failed, and are being repeated. */
@@ -170,6 +180,7 @@ export class Steps {
     }
     const step = new ActiveStep(this, name, this.enclosing);
     step.hasCompany = [...this.#active].some((other) => other.hasCompany);
+    if (!step.parent) this.#excuseRunningCalls();
     this.#active.add(step);
     const promise = new StepPromise(async (resolve, reject) => {
       try {
@@ -181,18 +192,38 @@ export class Steps {
         this.#isHandlerStuck ||= this.#isOver;
       } finally {
         this.#active.delete(step);
-        if (!step.parent) this.noteHandlerCode();
+        if (!step.parent && !this.#isOver) this.noteHandlerCode();
         this.#reviewSoon();
       }
     });
     // The handler may still await another step, and an unhandled rejection would end the process.
     promise.catch(ignore);
+    if (!step.parent) promise.onAdopt = () => (step.awaitedAt = new Error());
     promise.onAwait = () => {
+      step.isAwaited = true;
       const { enclosing } = this;
       if (enclosing) step.addDependent(enclosing);
       this.#reviewSoon();
     };
     return promise;
+  }
+
+  /** The handler has returned normally. Its ack must not hide a step whose outcome it never saw. */
+  checkAwaited(): void {
+    if (this.#isOver) return;
+    for (const step of this.#active) {
+      const record = this.#records?.get(step.name);
+      if (step.parent || (record && isFinished(record))) continue;
+      if (step.isRaced) this.#rejectRace(step, "returned");
+      else
+        this.#refuse(
+          `the handler returned while the step "${step.name}" was running; await every step, and use its timeout option instead of a race`,
+        );
+    }
+    // After catching one failure, a handler may ignore those of its siblings.
+    const [first] = this.#failed.values();
+    if (first && ![...this.#failed.keys()].some((step) => step.isAwaited))
+      this.#suspend({ outcome: "step_failed", error: failureOf(first) });
   }
 
   /** Resolves once the earlier events of the key are committed, which an opening ensures. */
@@ -209,6 +240,7 @@ export class Steps {
   forbid(action: string): void {
     const step = this.enclosing;
     if (step) throw this.#blame(step, action);
+    this.#excuseRunningCalls();
   }
 
   /** Suspends the attempt for a failure that the running code has met, and that a retry may not meet. */
@@ -224,6 +256,11 @@ export class Steps {
     this.#isHandlerStuck = true;
     this.#reviewSoon();
     return new Promise(ignore);
+  }
+
+  /** As {@link noteHandlerCode}, but steps that merely start together stay accountable. */
+  #excuseRunningCalls(): void {
+    for (const step of this.#active) step.hasCompany ||= step.startedMs !== undefined;
   }
 
   get #isOver(): boolean {
@@ -246,7 +283,8 @@ export class Steps {
       hashInput(options.input),
     );
     const schema = options.result;
-    const task: Task = { step, call, policy, inputHash, schema };
+    const racing = step.parent ? [] : [...this.#active].filter((it) => it.isAwaited && it.isRaced);
+    const task: Task = { step, call, policy, inputHash, schema, racing };
     await this.#open();
     this.#check(step);
     const earlier = this.#records!.get(name);
@@ -311,6 +349,9 @@ export class Steps {
   async #resume(task: Task, earlier: StoredStep | undefined): Promise<StoredStep> {
     const { step, policy } = task;
     const records = this.#records!;
+    // The loser finishes before the attempt ends, so the next attempt replays it.
+    const loser = task.racing.find((other) => other.startedMs !== undefined);
+    if (loser) throw this.#rejectRace(loser, `started the step "${step.name}"`);
     if (!records.reserve(step.name)) {
       throw this.#refuse(
         `the step "${step.name}" was not run, because an event can have only ${STEPS_MAX} steps; emit an event that continues the work`,
@@ -395,12 +436,8 @@ export class Steps {
     const ending = await running;
     const isExcused = step.hasCompany && this.cx.isStateShared;
     if (step.isTainted || isExcused || !state?.hasChanged) return ending;
-    if (step.hasReadState) this.#blame(step, "change the state");
-    else if (!this.#isOver) {
-      const text =
-        "the state changed while a step ran; if the step changed it, a retry will lose that change";
-      this.cx.log.warn(text, { step: step.name });
-    }
+    const advice = "; if concurrent handler code made the change, let it write through cx.state";
+    this.#blame(step, "change the state", advice);
     return ending;
   }
 
@@ -487,6 +524,7 @@ export class Steps {
 
   /** Throws a recorded failure once no sibling step runs, so that no compensation overlaps one. */
   async #raise({ step, thrown }: Task, record: StoredStep): Promise<never> {
+    if (!step.parent) this.#failed.set(step, record);
     this.#nWaitingFailures += 1;
     this.#reviewSoon();
     await new Promise<void>((resolve) => (step.wake = resolve));
@@ -552,9 +590,16 @@ export class Steps {
     }
   }
 
-  #blame(step: ActiveStep, action: string): Error {
+  #rejectRace(loser: ActiveStep, action: string): typeof ABANDON {
+    const error = new Error(
+      `the handler ${action} while the step "${loser.name}" was still running in a race, but a retry might take another branch; use the step's timeout option, or wrap the race in a step`,
+    );
+    return this.#suspend({ outcome: "retry", error });
+  }
+
+  #blame(step: ActiveStep, action: string, advice = ""): Error {
     const error = new Unstorable(
-      `cannot ${action} inside the step "${step.name}", because a retry replays only the step's result; do it after the step`,
+      `cannot ${action} inside the step "${step.name}", because a retry replays only the step's result; do it after the step${advice}`,
     );
     step.isTainted = true;
     this.#suspend({ outcome: "unstorable", error });

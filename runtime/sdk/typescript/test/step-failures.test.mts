@@ -237,6 +237,52 @@ suite("sagas", () => {
     assert.deepEqual(caught, Array(2).fill(new StepFailed("a", "declined")));
   });
 
+  for (const reaction of ["compensates", "returns"]) {
+    test(`a handler that ${reaction} after its own timeout is retried`, async (t) => {
+      const { attempt, journal } = await saga(t, (cx) => {
+        const timer = Promise.withResolvers<void>();
+        const expire = reaction === "returns" ? timer.resolve : timer.reject;
+        return Promise.race([cx.step("ship", () => (expire(), nextTurn())), timer.promise]);
+      });
+      const { outcome, error } = await attempt();
+      assert.equal(outcome, "retry");
+      assert.match(error, /"ship" was still running in a race/);
+      assert.equal((await attempt({ attempt: 2 })).outcome, "ack");
+      assert.equal(journal(), "ship succeeded");
+    });
+  }
+
+  test("steps that start together and win their races need no retry", async (t) => {
+    const { attempt } = await saga(t, (cx) =>
+      Promise.all(["a", "b"].map((name) => Promise.race([cx.step(name, () => 1), hang(cx)]))),
+    );
+    assert.equal((await attempt()).outcome, "ack");
+  });
+
+  test("a handler that does not await its steps is not acknowledged", async (t) => {
+    const running = await saga(t, async (cx) =>
+      ["a", "b"].forEach(async (name) => {
+        await cx.step(`pack-${name}`, () => 1);
+        await cx.step(`ship-${name}`, () => 1);
+      }),
+    );
+    assert.equal((await running.attempt()).outcome, "unstorable");
+    const failed = await saga(t, (cx): Promise<unknown> => {
+      void cx.step("ship", declined);
+      return cx.step("mail", () => until(failed.journal).then(() => nextTurn()));
+    });
+    assert.notEqual((await failed.attempt()).outcome, "ack");
+  });
+
+  test("a handler can return after catching one of two failures", async (t) => {
+    const { attempt } = await saga(t, async (cx) => {
+      try {
+        for (const step of [cx.step("a", declined), cx.step("b", declined)]) await step;
+      } catch {}
+    });
+    assert.equal((await attempt()).outcome, "ack");
+  });
+
   test("a failed map read never enters catch", async (t) => {
     const { node, caught, attempt, journal } = await saga(t, (cx) => {
       const read = () => cx.map(Open).get("a");
@@ -277,6 +323,7 @@ suite("inside a step", () => {
     assignment: (cx) => (cx.state = { items: [] }),
     "late mutation": async (cx) => cx.state.items.push(await nextTurn(1)),
     "mutation through an alias": (_, alias) => alias.items.push(1),
+    "late mutation through an alias": async (_, alias) => alias.items.push(await nextTurn(1)),
     deletion: (cx) => cx.deleteState(),
     "map write": (cx) => cx.map(Open).set("a", 1),
     "map removal": (cx) => cx.map(Open).delete("a"),
@@ -304,6 +351,17 @@ suite("inside a step", () => {
       cx.run(() => Promise.all(cx.state.items.map(pay))),
       /cannot change the state/,
     );
+  });
+
+  test("concurrent steps cannot change the items that they were given", async () => {
+    const cx = testCx({ state: [{ isPaid: false }, { isPaid: false }] });
+    const pay = (item: { isPaid: boolean }, n: number) =>
+      cx.step(`pay-${n}`, async () => (item.isPaid = await nextTurn(true)));
+    await assert.rejects(
+      cx.run(() => Promise.all(cx.state.map(pay))),
+      /cannot change the state/,
+    );
+    assert.deepEqual(cx.steps, {});
   });
 
   test("a call can read the state while concurrent handler code changes it", async () => {

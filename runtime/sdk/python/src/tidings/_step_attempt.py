@@ -111,6 +111,16 @@ class Attempt:
         with self._lock:
             return list(self._frames)
 
+    @property
+    def unawaited(self) -> list[str]:
+        """The outermost steps that are still running, and that nobody has cancelled."""
+        with self._lock:
+            outermost = [it for it in self._busy if not it.parents]
+        return sorted(it.name for it in outermost if not (it.task and it.task.cancelling()))
+
+    def is_handler(self, task: asyncio.Task[Any] | None) -> bool:
+        return task is self._handler
+
     def enter(self, name: str) -> Frame:
         """Use the frame in a `with` block. Raises `Interrupted` once the attempt is over."""
         if self.is_over:

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
+from types import CodeType, FunctionType
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from msgspec import Raw
@@ -23,7 +24,7 @@ from msgspec.structs import replace
 
 from ._blocking_io import complete
 from ._step_attempt import Attempt, Frame, running_loop, yield_to_siblings
-from ._step_guard import Guard
+from ._step_guard import Guard, waits_for_thread
 from ._step_policy import StepPolicy, cancelled, remaining_backoff, suspended
 from ._step_testing import StepProbe
 from ._step_values import (
@@ -34,10 +35,18 @@ from ._step_values import (
     result_type,
     step_key,
 )
-from ._transport import warn_once
 from ._wire import Delivery, OpenSteps, Progress, StartedStep, Step
 from .errors import ServiceError, Unavailable
-from .failure import Fenced, Interrupted, Skip, StepCancelled, StepFailed, Suspended, Unstorable, unwrap
+from .failure import (
+    Fenced,
+    Interrupted,
+    Skip,
+    StepCancelled,
+    StepFailed,
+    Suspended,
+    Unstorable,
+    unwrap,
+)
 
 _Result = TypeVar("_Result")
 
@@ -45,6 +54,8 @@ _NAME_BYTES_MAX = 128
 _STEPS_MAX = 1000
 # The seconds of a drain that are kept for the record of a step and for the report.
 _DRAIN_MARGIN = 0.25
+# The seconds between two checks whether a timed-out call still waits for its thread.
+_THREAD_POLL = 0.01
 _NO_POLICY = StepPolicy.of()
 
 
@@ -92,6 +103,15 @@ class _Spec:
     policy: StepPolicy
 
 
+@dataclass(slots=True)
+class _Closure:
+    """A step's call, and the values of its captured variables at `cx.step`."""
+
+    step: str
+    call: FunctionType
+    values: dict[str, object]
+
+
 class Steps:
     """Only the first step of a call creates this. Tasks and threads of the call share it.
 
@@ -133,6 +153,8 @@ class Steps:
         self._dropped: str | None = None
         self._longest_ms = 0
         self._unawaited: dict[str, Coroutine[Any, Any, Any]] = {}
+        # For each closure in the handler's code, its latest step.
+        self._closures: dict[CodeType, _Closure] = {}
 
     def run(
         self,
@@ -146,6 +168,7 @@ class Steps:
         step: Coroutine[Any, Any, Any]
         try:
             self._use_name(name)
+            self._check_loop_variables(name, call)
             step = self._unawaited[name] = self._run(_spec_of(name, call, returns, input, options))
         except Unstorable as error:
             self.attempt.suspend(error)
@@ -164,8 +187,11 @@ class Steps:
         for name, step in self._unawaited.copy().items():
             if inspect.getcoroutinestate(step) == inspect.CORO_CREATED:
                 raise Unstorable(f"the step {name!r} has not run; write `await cx.step(...)`")
-        if self.attempt.frames:
-            warn_once("a handler returned while a step was running; await it, or it is cancelled")
+        if names := self.attempt.unawaited:
+            raise Unstorable(
+                f"the handler returned while the step {names[0]!r} was running; await every step, "
+                "and use its `timeout` option instead of a race"
+            )
 
     def unreached(self) -> list[str]:
         """The finished steps that the call has not reached, unless a replayed step has them."""
@@ -183,6 +209,7 @@ class Steps:
         """Cancels the steps that still run. None is recorded from now on."""
         self.attempt.end()
         self._unawaited.clear()
+        self._closures.clear()
         self.guard.close()
 
     async def _run(self, spec: _Spec) -> Any:
@@ -199,6 +226,9 @@ class Steps:
                 raise
             except Exception as error:
                 await self._suspend(frame, error)
+            finally:
+                if not frame.parents and self.attempt.suspension is None:
+                    self.guard.note_handler_code()
             await self._raise_failure(frame, record)
 
     async def _unwind(self, error: Exception) -> NoReturn:
@@ -378,11 +408,22 @@ class Steps:
             )
         if frame.deadline == math.inf:
             return await self.guard.wait(frame, awaitable)
-        timeout = asyncio.timeout(frame.deadline - monotonic())
+        loop, timeout = asyncio.get_running_loop(), asyncio.timeout(None)
+
+        def expire() -> None:
+            nonlocal timer
+            # A cancellation would leave the thread running beside the retry or the compensation.
+            if waits_for_thread(awaitable):
+                timer = loop.call_later(_THREAD_POLL, expire)
+            else:
+                timeout.reschedule(loop.time())
+
+        timer = loop.call_later(frame.deadline - monotonic(), expire)
         try:
             async with timeout:
                 return await self.guard.wait(frame, awaitable)
         finally:
+            timer.cancel()
             # An event loop's timer can fire slightly early.
             if timeout.expired():
                 frame.deadline = -math.inf
@@ -449,6 +490,21 @@ class Steps:
                 )
             self._names.add(name)
 
+    def _check_loop_variables(self, name: str, call: object) -> None:
+        """Closures that a loop creates for `gather` would all run with its last item."""
+        if not isinstance(call, FunctionType) or not running_loop():
+            return
+        earlier = self._closures.get(call.__code__)
+        self._closures[call.__code__] = _Closure(name, call, _captured(call))
+        if earlier is None or earlier.step not in self._unawaited:
+            return
+        for variable, value in _captured(earlier.call).items():
+            if earlier.values.get(variable, value) is not value:
+                raise Unstorable(
+                    f"the step {earlier.step!r} captures the variable {variable!r}, which changed "
+                    "before its call ran; bind the value with `functools.partial`"
+                )
+
     def _show_in_heartbeats(self, step: StartedStep) -> None:
         with self._lock:
             self._host.step = self._running[step.name] = step
@@ -492,6 +548,15 @@ def _spec_of(
         return _Spec(name, call, adapter, hash, StepPolicy.of(**options) if options else _NO_POLICY)
     except (ValueError, TypeError, OverflowError) as error:
         raise Unstorable(f"the step {name!r} has an invalid option") from error
+
+
+def _captured(call: FunctionType) -> dict[str, object]:
+    values = {}
+    for name, cell in zip(call.__code__.co_freevars, call.__closure__ or (), strict=True):
+        # A variable may not be assigned yet.
+        with suppress(ValueError):
+            values[name] = cell.cell_contents
+    return values
 
 
 def _check_input(spec: _Spec, record: Step) -> None:

@@ -3,7 +3,7 @@
 Such a field has either been renamed, or a later release has added it. If a field of the type has
 got its default, that may be the new name, and no handler must see the default in place of the
 value. Otherwise the field is written back as it was, which lets an older release run beside a newer
-one, or after it. A field that is omitted when empty counts as a default only within the same object.
+one, or after it. A field that is omitted when empty counts as a default only in the same object.
 """
 
 from collections import defaultdict

@@ -117,7 +117,8 @@ class StepOptions(TypedDict, total=False):
             uses its handler's retry policy.
         timeout: Cancels a call after this time, as a failure with an unknown outcome. Python
             cannot stop a thread, so give blocking I/O its own timeout too. A blocking call fails
-            when it returns, or at its next `cx.progress` or `cx.raise_if_cancelled`.
+            when it returns, or at its next `cx.progress` or `cx.raise_if_cancelled`. That includes
+            a call that awaits `asyncio.to_thread`.
     """
 
     attempts: int | None
@@ -565,6 +566,8 @@ class Cx(Generic[State, Db]):
         if self._steps and (frame := self._steps.attempt.frame):
             copy: State = self._steps.guard.copy_of_state(frame, self._state)
             return copy
+        if self._steps:
+            self._steps.guard.note_handler_code()
         self._threads.add(threading.get_ident())
         return self._state
 
@@ -746,6 +749,8 @@ class Cx(Generic[State, Db]):
     def _check_outside_step(self, action: str) -> None:
         if self._steps and (frame := self._steps.attempt.frame):
             raise reject(frame, action)
+        if self._steps:
+            self._steps.guard.note_handler_code()
 
     def _snapshot(self) -> Snapshot:
         if self._threads != {threading.get_ident()}:

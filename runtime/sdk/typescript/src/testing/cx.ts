@@ -94,7 +94,8 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
   async run<Result>(handler: () => Result | PromiseLike<Result>): Promise<Result> {
     const abandoned = new Promise<never>((_, reject) => (this.onAbandoned = reject));
     const result = Promise.race([(async () => handler())(), abandoned]);
-    await Promise.allSettled([result]);
+    const [{ status }] = await Promise.allSettled([result]);
+    if (status === "fulfilled") this.usedSteps?.checkAwaited();
     await this.usedSteps?.ending;
     if (this.forcedFailure) throw this.forcedFailure.error;
     return result;
