@@ -67,6 +67,13 @@ pub(super) struct RunningCall<'a> {
     may_be_dropped: bool,
 }
 
+/// Notices an outermost step that the handler drops while the journal is opened, as its timeout may during a failover.
+struct Opening<'a> {
+    steps: &'a CallSteps,
+    name: &'a str,
+    may_be_dropped: bool,
+}
+
 impl CallSteps {
     pub(crate) fn new(log: StepLog, reporter: ProgressReporter, stop: Arc<StopSignal>) -> Self {
         let active = ActiveSteps::new(stop);
@@ -151,7 +158,8 @@ impl CallSteps {
         Ok(())
     }
 
-    pub(super) async fn open(&self) -> Handled<&EarlierSteps> {
+    pub(super) async fn open(&self, step: &ActiveStep<'_>, name: &str) -> Handled<&EarlierSteps> {
+        let opening = Opening { steps: self, name, may_be_dropped: !step.is_outermost() };
         let open = || async {
             let opened = self.log.open().await.map_err(|error| refusal(&error))?;
             let by_name = opened.steps.into_iter().map(|it| (it.name.clone(), it)).collect();
@@ -161,7 +169,9 @@ impl CallSteps {
                 is_cancelling: opened.is_cancelling,
             })
         };
-        self.earlier.get_or_try_init(open).await
+        let opened = self.earlier.get_or_try_init(open).await;
+        opening.finish();
+        opened
     }
 
     /// Checks that neither a dropped step nor a drain keeps a new outermost step from starting.
@@ -257,6 +267,20 @@ impl CallSteps {
 impl fmt::Debug for CallSteps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CallSteps").finish_non_exhaustive()
+    }
+}
+
+impl Opening<'_> {
+    fn finish(mut self) {
+        self.may_be_dropped = true;
+    }
+}
+
+impl Drop for Opening<'_> {
+    fn drop(&mut self) {
+        if !self.may_be_dropped && !self.steps.earlier.initialized() {
+            self.steps.usage.lock().dropped = Some(self.name.to_owned());
+        }
     }
 }
 

@@ -131,7 +131,7 @@ impl<'a> PlannedStep<'a> {
         steps.use_name(name)?;
         // Steps that start together all run, even if one fails while the others still wait for the journal.
         let suspension = steps.active.suspension();
-        let earlier = steps.open().await?;
+        let earlier = steps.open(active, name).await?;
         let previous = earlier.by_name.get(name);
         if let Some(record) = previous.filter(|record| record.result.is_finished()) {
             check_input(record, input_hash)?;

@@ -272,3 +272,22 @@ async fn a_result_never_turns_from_some_into_none() {
     .await;
     settled.assert_dead("would arrive as `None`", 1).await;
 }
+
+/// In the second run, the handler's own timeout ends before the journal has arrived.
+#[tokio::test(start_paused = true)]
+async fn a_timeout_during_a_slow_replay_cannot_start_a_compensation() {
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                _ = cx.step("ship", |_| work(world, "ship", 0)) => world.fail_once(),
+                () = async {}, if !world.is_first_run() => {
+                    cx.step("refund", |_| work(world, "refund", 0)).await
+                }
+            }
+        })
+    })
+    .await;
+    settled.assert_dead("dropped the step \"ship\"", 2).await;
+    assert_eq!(settled.world.notes(), ["ship"]);
+}
