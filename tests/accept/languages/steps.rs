@@ -222,8 +222,7 @@ pub(super) fn a_deploy_never_triggers_a_compensation(language: Language) {
     }
 }
 
-/// The first call fails, and the process is killed during the second. An event's first crash uses no attempt, so
-/// the next language has exactly one call left.
+/// The first call fails, and the process is killed during the second. The next language reads the count.
 pub(super) fn step_attempts_survive_a_crash(language: Language) {
     let mut it = Deployment::on_one_node(language);
     let [old] = it.start(["merchant"]);
@@ -233,11 +232,10 @@ pub(super) fn step_attempts_survive_a_crash(language: Language) {
     becomes(PATIENCE, 2, || n_calls(&it, "order", "ship"));
     drop(old);
     drop(hold);
-    respond(&it, "order", "ship", "503");
     it.switch_to(language.next());
     let _new = it.start(["merchant"]);
     it.wait_until_settled("checkouts");
     assert_eq!(effects(&it, "order"), REFUNDED);
-    assert_eq!(n_calls(&it, "order", "ship"), 3);
+    assert_eq!(n_calls(&it, "order", "ship"), 2);
     assert_eq!(caught(&it, "order"), ["an unknown outcome"]);
 }

@@ -83,7 +83,7 @@ export interface StepOptions {
    * deploy, the event becomes a dead letter instead of getting a result that belongs to other arguments.
    */
   input?: unknown;
-  /** Throws `StepFailed` after this many failed calls. Repeated crashes count; deploys, `Unavailable` and `RetryIn` do not. */
+  /** Throws `StepFailed` after this many failed calls. Crashes count; deploys, `Unavailable` and `RetryIn` do not. */
   attempts?: number;
   /** Throws `StepFailed` if a call still fails this long after the first failure, even with `Unavailable`. */
   retryFor?: Duration;

@@ -612,7 +612,7 @@ fn command(op: Op, model: &Model) -> Command {
             incarnation: Incarnation::new(incarnation),
         },
         Op::ReportCrash { events } if events.len() == 7 => Command::RetractCrash { events },
-        Op::ReportCrash { events } => Command::ReportCrash { events },
+        Op::ReportCrash { events } => Command::ReportCrash { events, may_be_late: false },
         Op::Skip(events) => Command::SkipEvents { events: event_refs(&events) },
         Op::Checkpoint => Command::Checkpoint,
         Op::Purge { n_back } => Command::Purge { index: purge_point(n_back, model) },

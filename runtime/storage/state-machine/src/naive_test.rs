@@ -609,7 +609,7 @@ impl Model {
             Command::HandOver { .. } | Command::EndHandOver { .. } => {
                 unreachable!("`hand_overs` has tests of its own")
             }
-            Command::ReportCrash { events } => {
+            Command::ReportCrash { events, .. } => {
                 self.report_crash(&events);
                 Ok(CommandReply::Done)
             }

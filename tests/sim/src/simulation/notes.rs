@@ -96,7 +96,7 @@ impl Simulation {
                         *n_crashes,
                         failures.attempts,
                     );
-                    self.crash_counted(group.get(), Place::of(*topic, *offset));
+                    self.crash_counted(group.get(), Place::of(*topic, *offset), *failures);
                 }
                 Effect::Write(StoreWrite::Put {
                     table: Table::Scheduled(topic), value, ..

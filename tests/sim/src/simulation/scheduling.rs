@@ -293,9 +293,17 @@ impl Simulation {
     }
 
     /// Records that a replica has applied the report that a process crashed while it handled an event.
-    pub(crate) fn crash_counted(&mut self, group: u32, place: Place) {
+    pub(crate) fn crash_counted(&mut self, group: u32, place: Place, failures: FailureRecord) {
         if self.scheduling.groups.get(&group).is_some_and(|model| model.get(place).is_some()) {
             self.scheduling.poison_events.insert((group, place));
+        }
+        // A first crash during a step ends its attempt without counting it.
+        let FailureRecord { attempts: attempt, n_uncounted, .. } = failures;
+        let known = self.scheduling.failures.get(&(group, place)).copied().unwrap_or_default();
+        if attempt > known.0 && n_uncounted > known.1 {
+            self.scheduling.failures.insert((group, place), (attempt, n_uncounted));
+            let Place { topic, offset } = place;
+            self.record(HistoryEvent::Uncounted { group, topic, offset, attempt });
         }
     }
 

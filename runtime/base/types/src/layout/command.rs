@@ -144,7 +144,11 @@ pub enum Command {
     /// A process crashed while it handled these events, so one of them may have caused the crash.
     /// From now on each of them is delivered alone. For an event that was already delivered alone,
     /// the crash counts as a failed attempt.
-    ReportCrash { events: Vec<PoisonEvent> },
+    ReportCrash {
+        events: Vec<PoisonEvent>,
+        /// Whether the events may already run elsewhere, as when a restarted node reports its own crash.
+        may_be_late: bool,
+    },
     /// Takes back a [`Command::ReportCrash`] with these events, because the process is alive. An event that has
     /// been in another crash since then is left as it is.
     RetractCrash { events: Vec<PoisonEvent> },

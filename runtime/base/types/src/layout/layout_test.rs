@@ -345,7 +345,7 @@ fn command() -> impl Strategy<Value = Command> {
             .boxed(),
         prop::collection::vec(poison_event(), 0..9)
             .prop_map(|events| match events.len() % 2 {
-                0 => Command::ReportCrash { events },
+                0 => Command::ReportCrash { events, may_be_late: false },
                 _ => Command::RetractCrash { events },
             })
             .boxed(),

@@ -268,7 +268,7 @@ fn an_instance_runs_only_its_own_commands() {
         Command::CreateAuditTopic,
         Command::AppendAudit { records: Bytes::new().into() },
         Command::RemoveGroup { group: OWN },
-        Command::ReportCrash { events: Vec::new() },
+        Command::ReportCrash { events: Vec::new(), may_be_late: false },
         Command::RetractCrash { events: Vec::new() },
         Command::AppendFromSource {
             source: "shop".to_owned(),
@@ -303,7 +303,7 @@ fn an_instance_may_blame_only_a_few_events_of_its_own_groups_for_a_hang() {
     let report = |groups: &[GroupId]| {
         let event =
             |&group| PoisonEvent { group, topic: ALLOWED, offset: Offset::ZERO, n_crashes: 0 };
-        cluster.run(Command::ReportCrash { events: groups.iter().map(event).collect() })
+        cluster.run(Command::ReportCrash { events: groups.iter().map(event).collect(), may_be_late: false })
     };
     assert_eq!(report(&[OWN]), None);
     assert_eq!(report(&[OWN, FOREIGN]), Some(Forbidden::Command.into()));

@@ -120,7 +120,7 @@ impl<R> NodeProcess<R> {
             let events = self.delivery.dispatcher.crash_suspects(group, member);
             if !events.is_empty() {
                 self.instances.monitor.note_crash_report(process, group, events.clone());
-                self.propose_command(Command::ReportCrash { events });
+                self.propose_command(Command::ReportCrash { events, may_be_late: false });
             }
         }
     }

@@ -26,20 +26,28 @@ use crate::state::{StateMachine, requests, scheduled};
 const TRANSACTION_HEADER_BYTES: u32 = 28;
 const EMITTED_HEADER_BYTES: u32 = 4;
 
+/// Whether a command reports a crash or takes one back.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CrashChange {
+    Report { may_be_late: bool },
+    Retract,
+}
+
 pub(crate) fn count_crashes(
     state: &mut StateMachine,
     events: &[PoisonEvent],
-    is_retracted: bool,
+    change: CrashChange,
     effects: &mut Vec<Effect>,
 ) -> CommandReply {
     let StateMachine { groups, topics, quota, ts_ms, .. } = state;
     for poison_event in events {
         let &PoisonEvent { group, topic, offset, .. } = poison_event;
         let Ok(found) = group_mut(groups, group) else { continue };
-        let counted = if is_retracted {
-            found.retract_crash(poison_event, quota)
-        } else {
-            found.count_crash(poison_event, *ts_ms, topics, quota)
+        let counted = match change {
+            CrashChange::Report { may_be_late } => {
+                found.count_crash(poison_event, may_be_late, *ts_ms, topics, quota)
+            }
+            CrashChange::Retract => found.retract_crash(poison_event, quota),
         };
         if let Some((n_crashes, failures)) = counted {
             effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });

@@ -41,7 +41,7 @@ impl Case {
     fn report_crash(&mut self, n_crashes: u32) {
         let event =
             PoisonEvent { group: self.group, topic: self.topic, offset: Offset::ZERO, n_crashes };
-        self.world.command(Command::ReportCrash { events: vec![event] });
+        self.world.command(Command::ReportCrash { events: vec![event], may_be_late: false });
     }
 
     fn n_crashes(&self) -> u32 {

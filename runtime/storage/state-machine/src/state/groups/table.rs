@@ -515,6 +515,7 @@ impl Group {
     pub(crate) fn count_crash(
         &mut self,
         poison_event: &PoisonEvent,
+        may_be_late: bool,
         now_ms: u64,
         topics: &Topics,
         quota: &mut Quota,
@@ -522,29 +523,30 @@ impl Group {
         let &PoisonEvent { topic, offset, n_crashes: n_known, .. } = poison_event;
         self.check_open(topic, offset, topics).ok()?;
         let failures = self.failures_of(topic, offset);
-        if let Some(n_crashes) = self.poison_events.get_mut(&TopicOffset { topic, offset }) {
-            if n_known < *n_crashes {
-                return None;
-            }
-            // The event was delivered alone, so it has caused this crash.
-            *n_crashes += 1;
-            let n_crashes = *n_crashes;
-            let failed_attempt = FailedAttempt {
-                offset,
-                epoch: self.epoch,
-                class: FailureClass::ProcessCrashed,
-                is_counted: true,
-                // An event that is given up stays so.
-                next: failures.next.given_up().map_or(NextAttempt::NOW, NextAttempt::GivenUp),
-                message: "the process crashed while it handled the event".to_owned(),
-            };
-            return Some((n_crashes, self.record_failure(topic, &failed_attempt, now_ms, quota)));
-        }
-        if !quota.reserve_poison_event() {
+        let event = TopicOffset { topic, offset };
+        let n_before = self.poison_events.get(&event).copied().unwrap_or(0);
+        if n_known < n_before || (n_before == 0 && !quota.reserve_poison_event()) {
             return None;
         }
-        self.poison_events.insert(TopicOffset { topic, offset }, 1);
-        Some((1, failures))
+        let n_crashes = n_before + 1;
+        self.poison_events.insert(event, n_crashes);
+        // After its first crash the event was delivered alone, so it has caused this one.
+        let is_counted = n_before > 0;
+        // A step tells a crash from a deploy by the attempt's number. A late report would fence a healthy attempt.
+        let interrupts_step = !may_be_late && self.steps.has_running(event);
+        if !is_counted && !interrupts_step {
+            return Some((n_crashes, failures));
+        }
+        let failed_attempt = FailedAttempt {
+            offset,
+            epoch: self.epoch,
+            class: FailureClass::ProcessCrashed,
+            is_counted,
+            // An event that is given up stays so.
+            next: failures.next.given_up().map_or(NextAttempt::NOW, NextAttempt::GivenUp),
+            message: "the process crashed while it handled the event".to_owned(),
+        };
+        Some((n_crashes, self.record_failure(topic, &failed_attempt, now_ms, quota)))
     }
 
     /// Takes back the last crash of an event, if this report has counted it. Returns the same as

@@ -121,7 +121,7 @@ fn only_a_new_step_renews_the_attempts() {
     };
     fail(&mut state);
     let crashed = PoisonEvent { group: GROUP, topic: TOPIC, offset: Offset::ZERO, n_crashes: 0 };
-    command(&mut state, Command::ReportCrash { events: vec![crashed] }).unwrap();
+    command(&mut state, Command::ReportCrash { events: vec![crashed], may_be_late: false }).unwrap();
     assert_eq!(record(&mut state, 0, step("a", 1)), NEW);
     assert!(state.groups().snapshots()[0].poison_events.is_empty());
     fail(&mut state);
@@ -428,5 +428,17 @@ fn retrying_a_paused_event_clears_only_failures_that_no_step_followed() {
         let steps = state.steps().of_event(GROUP, at(0));
         assert_eq!([&steps[0].result, &steps[1].result], [&failed, refund]);
         assert_survives_a_checkpoint(&state);
+    }
+}
+
+#[test]
+fn a_first_crash_in_a_step_starts_a_new_attempt_unless_its_report_may_be_late() {
+    for may_be_late in [false, true] {
+        let mut state = with_events(1);
+        let running = StepResult::Running { is_after_failure: false };
+        assert_eq!(record(&mut state, 0, call("ship", 1, running)), NEW);
+        let event = PoisonEvent { group: GROUP, topic: TOPIC, offset: Offset::ZERO, n_crashes: 0 };
+        command(&mut state, Command::ReportCrash { events: vec![event], may_be_late }).unwrap();
+        assert_eq!(state.subscriptions().failing(GROUP).count(), usize::from(!may_be_late));
     }
 }

@@ -111,6 +111,11 @@ impl StepTable {
         self.events.get(&event)?.cancelling
     }
 
+    /// Whether a step has recorded the start of its latest call, but not its end.
+    pub(crate) fn has_running(&self, event: TopicOffset) -> bool {
+        self.of(event).iter().any(|step| matches!(step.result, StepResult::Running { .. }))
+    }
+
     pub(crate) fn is_cancelling(&self, event: TopicOffset) -> bool {
         self.cancelling(event).is_some()
     }
