@@ -34,7 +34,7 @@ const ONE_PROCESS: &[Case] = cases![
     hosts::the_service_and_its_client_follow_a_rotated_secret,
     values::a_renamed_field_makes_its_key_wait,
     values::a_field_of_a_later_release_survives_a_rollback,
-    values::an_unknown_field_beside_an_absent_one_is_kept_and_reported,
+    values::an_unknown_field_is_kept_and_reported,
     values::an_unstorable_result_pauses_the_key_of_a_ledger,
     values::a_reply_is_encoded_only_if_a_caller_has_asked,
     values::a_fan_out_above_the_limit_is_a_dead_letter_at_once,

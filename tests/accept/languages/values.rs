@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use super::deployment::{Deployment, Language, PATIENCE, event, items};
+use super::deployment::{Deployment, PATIENCE, event, items};
 use crate::harness::*;
 
 fn entry(id: &str, key: &str, action: &str) -> Value {
@@ -49,6 +49,7 @@ pub(super) fn a_renamed_field_makes_its_key_wait(it: &Deployment) {
     let states = [
         ("total", r#"{"total":500,"owner":{"name":"","phone":"1"},"lines":[]}"#),
         ("surname", r#"{"cents":5,"owner":{"surname":"Lee","phone":"1"},"lines":[]}"#),
+        ("cell", r#"{"cents":5,"owner":{"name":"Ann","cell":"1"},"lines":[]}"#),
         // This field is only new, but it is in a list.
         (
             "note",
@@ -79,18 +80,11 @@ pub(super) fn a_field_of_a_later_release_survives_a_rollback(it: &Deployment) {
     assert_eq!(state_of(it, "later"), expected);
 }
 
-/// The phone is absent. A later release may have added `mobile`, or this release may have renamed it.
-pub(super) fn an_unknown_field_beside_an_absent_one_is_kept_and_reported(it: &Deployment) {
-    let owner = json!({"name": "Ann", "mobile": "1", "pager": null});
+/// No field is absent, so `mobile` cannot be an old name.
+pub(super) fn an_unknown_field_is_kept_and_reported(it: &Deployment) {
+    let owner = json!({"name": "Ann", "phone": "2", "mobile": "1", "pager": null});
     set_state(it, "sparse", &json!({"cents": 5, "owner": owner, "lines": []}).to_string());
     it.publish("ledger", [entry("sparse", "sparse", "add")]);
-    // Leaving out an optional field is the default only in TypeScript, so that library also inspects the schema.
-    if it.language == Language::TypeScript {
-        wait_until_event_is(it, "sparse", "retrying");
-        assert_contains(&first_error(it, "sparse"), "mobile would be lost");
-        assert_eq!(state_of(it, "sparse"), json!({"cents": 5, "owner": owner, "lines": []}));
-        return;
-    }
     wait_until_event_is(it, "sparse", "settled");
     assert_eq!(state_of(it, "sparse"), json!({"cents": 6, "owner": owner, "lines": []}));
     let warns_of = |field: &str| {

@@ -146,7 +146,9 @@ suite("steps", () => {
 
   for (const transport of ["auto", "http"] as const) {
     test(`the largest results are replayed with the transport ${transport}`, async (t) => {
-      const own = await testNode({ logger, transport });
+      process.env["TIDINGS_CLIENT__TRANSPORT"] = transport;
+      t.after(() => delete process.env["TIDINGS_CLIENT__TRANSPORT"]);
+      const own = await testNode({ logger });
       t.after(() => own.stop());
       const areIntact: boolean[] = [];
       async function scan(cx: Cx) {
