@@ -226,7 +226,9 @@ impl<'a> Principal<'a> {
                 self.check_membership(*group)
             }
             // An instance names the events that have made it hang. It could as well crash with them.
-            Command::ReportCrash { events, .. } if (1..=HUNG_EVENTS_MAX).contains(&events.len()) => {
+            Command::ReportCrash { events, .. }
+                if (1..=HUNG_EVENTS_MAX).contains(&events.len()) =>
+            {
                 events.iter().try_for_each(|event| {
                     if self.state.groups().has_joined(event.group, self.process.node) != Some(true)
                     {

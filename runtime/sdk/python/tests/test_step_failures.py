@@ -376,7 +376,7 @@ def test_a_typed_result_loses_no_fields() -> None:
         lambda cx, cart: cx.state.items.append(1),
         lambda cx, cart: asyncio.to_thread(lambda: cx.state.items.append(1)),
         lambda cx, cart: cart.items.append(1),
-        lambda cx, cart: asyncio.to_thread(lambda: (time.sleep(0.01), cart.items.append(1))),
+        lambda cx, cart: asyncio.to_thread(lambda: cart.items.append(threading.Event().wait(0.01))),
         lambda cx, cart: cx.delete_state(),
         lambda cx, cart: cx.map(LINES).set("a", 1),
         lambda cx, cart: cx.map(LINES).clear(),

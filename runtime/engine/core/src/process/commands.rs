@@ -143,7 +143,8 @@ impl<R> Process<R> {
             return;
         }
         self.report_crash_at = now.mono + REPLY_TIMEOUT;
-        let command = Command::ReportCrash { events: self.poison_events.clone(), may_be_late: true };
+        let command =
+            Command::ReportCrash { events: self.poison_events.clone(), may_be_late: true };
         self.send_request(now, command.into(), Requester::CrashReport, out);
     }
 

@@ -303,7 +303,10 @@ fn an_instance_may_blame_only_a_few_events_of_its_own_groups_for_a_hang() {
     let report = |groups: &[GroupId]| {
         let event =
             |&group| PoisonEvent { group, topic: ALLOWED, offset: Offset::ZERO, n_crashes: 0 };
-        cluster.run(Command::ReportCrash { events: groups.iter().map(event).collect(), may_be_late: false })
+        cluster.run(Command::ReportCrash {
+            events: groups.iter().map(event).collect(),
+            may_be_late: false,
+        })
     };
     assert_eq!(report(&[OWN]), None);
     assert_eq!(report(&[OWN, FOREIGN]), Some(Forbidden::Command.into()));

@@ -340,7 +340,9 @@ impl Service<'_> {
         }
         let message = format!("instance {} has crashed or lost its connection", instance.id());
         node.note_incident(IncidentKind::InstanceLost, Some(consumer.group.as_str()), message);
-        if let Err(error) = node.pubsub().run(Command::ReportCrash { events, may_be_late: false }).await {
+        if let Err(error) =
+            node.pubsub().run(Command::ReportCrash { events, may_be_late: false }).await
+        {
             warn!(service = %consumer.group, %error, "reporting the crash of an instance failed");
         }
     }

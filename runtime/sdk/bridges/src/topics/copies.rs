@@ -104,7 +104,9 @@ impl Copies {
             events.extend((0..old.n_crashes).map(crash));
         }
         // The copies are stored already, so the error must not say that they were refused.
-        node.run(Command::ReportCrash { events, may_be_late: true }).await.map_err(|_| PublishError::Unknown)?;
+        node.run(Command::ReportCrash { events, may_be_late: true })
+            .await
+            .map_err(|_| PublishError::Unknown)?;
         Ok(stored)
     }
 }

@@ -409,6 +409,7 @@ class Steps:
         if frame.deadline == math.inf:
             return await self.guard.wait(frame, awaitable)
         loop, timeout = asyncio.get_running_loop(), asyncio.timeout(None)
+        timer: asyncio.TimerHandle
 
         def expire() -> None:
             nonlocal timer

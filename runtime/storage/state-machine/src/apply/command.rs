@@ -18,8 +18,8 @@ use crate::state::groups::table::group_mut;
 use crate::state::groups::{self, hand_overs};
 use crate::state::retention::{self, archived_sizes};
 use crate::state::sources::table::Source;
-use crate::state::topics::{self, audit};
 use crate::state::subscriptions::CrashChange;
+use crate::state::topics::{self, audit};
 use crate::state::{
     StateMachine, access, cancellations, cells, cron, dead_letters, erasures, keyed_state, losses,
     moves, patterns, replays, requests, scheduled, sources, steps, subscriptions,
@@ -153,9 +153,12 @@ fn execute(
         Command::RetryNow { group, events } => {
             subscriptions::retry_now(state, group, &events, effects).map(CommandReply::Retried)
         }
-        Command::ReportCrash { events, may_be_late } => {
-            Ok(subscriptions::count_crashes(state, &events, CrashChange::Report { may_be_late }, effects))
-        }
+        Command::ReportCrash { events, may_be_late } => Ok(subscriptions::count_crashes(
+            state,
+            &events,
+            CrashChange::Report { may_be_late },
+            effects,
+        )),
         Command::RetractCrash { events } => {
             Ok(subscriptions::count_crashes(state, &events, CrashChange::Retract, effects))
         }

@@ -354,7 +354,10 @@ fn poison_events_are_delivered_although_all_workers_are_busy() {
     world.publish_keyed(topic, &["a", "b"]);
     let poison_event =
         |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
-    world.command(Command::ReportCrash { events: vec![poison_event(0), poison_event(1)], may_be_late: false });
+    world.command(Command::ReportCrash {
+        events: vec![poison_event(0), poison_event(1)],
+        may_be_late: false,
+    });
     world.publish_keyed(topic, &["c", "d", "e"]);
     world.command(Command::SetPaused { group, is_paused: false });
     for n in 0..100 {
@@ -395,7 +398,10 @@ fn poison_events_stay_alone_after_a_change_of_leader() {
     world.publish_keyed(topic, &["a", "b"]);
     let poison_event =
         |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
-    world.command(Command::ReportCrash { events: vec![poison_event(0), poison_event(1)], may_be_late: false });
+    world.command(Command::ReportCrash {
+        events: vec![poison_event(0), poison_event(1)],
+        may_be_late: false,
+    });
     world.command(Command::SetPaused { group, is_paused: false });
     let is_in_flight = |world: &World, at| world.holder(group, topic, Offset::new(at)).is_some();
     assert!(is_in_flight(&world, 0) && !is_in_flight(&world, 1));

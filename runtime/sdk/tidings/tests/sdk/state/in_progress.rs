@@ -165,7 +165,10 @@ async fn three_crashes_after_a_step_pause_its_key() {
     let failed = failed.await.unwrap().unwrap();
     let crash =
         |n_crashes| PoisonEvent { group, topic: failed.topic, offset: failed.offset, n_crashes };
-    handle.run(Command::ReportCrash { events: (0..3).map(crash).collect(), may_be_late: false }).await.unwrap();
+    handle
+        .run(Command::ReportCrash { events: (0..3).map(crash).collect(), may_be_late: false })
+        .await
+        .unwrap();
     sleep(2.secs()).await;
     let problem = outage.problem(ProblemKind::PausedKeys).await.unwrap();
     assert!(problem.contains("3 processes crashed"), "{problem}");

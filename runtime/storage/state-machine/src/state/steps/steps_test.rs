@@ -121,7 +121,8 @@ fn only_a_new_step_renews_the_attempts() {
     };
     fail(&mut state);
     let crashed = PoisonEvent { group: GROUP, topic: TOPIC, offset: Offset::ZERO, n_crashes: 0 };
-    command(&mut state, Command::ReportCrash { events: vec![crashed], may_be_late: false }).unwrap();
+    command(&mut state, Command::ReportCrash { events: vec![crashed], may_be_late: false })
+        .unwrap();
     assert_eq!(record(&mut state, 0, step("a", 1)), NEW);
     assert!(state.groups().snapshots()[0].poison_events.is_empty());
     fail(&mut state);
