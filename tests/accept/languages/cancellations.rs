@@ -50,6 +50,15 @@ pub(super) fn a_failed_compensation_is_a_dead_letter_whose_redrive_finishes_it(i
     assert_eq!(calls_until_cancelled(it, "owed"), [1, 1, 1]);
 }
 
+/// This parcel's compensation reuses the name of its first step.
+pub(super) fn a_compensation_that_breaks_a_step_rule_is_a_dead_letter(it: &Deployment) {
+    let _hold = begin_parcel(it, "misnamed", "misnamed");
+    it.cancel("exports", &json!({"key": "misnamed"}));
+    it.wait_until_settled("exports");
+    let dead_letter = eventually(PATIENCE, || it.dead_letter("misnamed").ok_or("no dead letter"));
+    assert_eq!(dead_letter["reason"], "unstorable");
+}
+
 pub(super) fn a_forced_cancellation_skips_the_compensation(it: &Deployment) {
     let _hold = begin_parcel(it, "forced", "forced");
     let result = it.cluster.run("event cancel --key forced --service exports --force");

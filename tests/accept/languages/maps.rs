@@ -69,7 +69,7 @@ pub(super) fn an_entry_or_a_name_above_its_limit_changes_nothing(it: &Deployment
     for (id, limit) in [("large-entry", "the limit is 262144"), ("long-name", "the limit is 1024")]
     {
         let dead_letter = it.dead_letter(id).expect(id);
-        assert_eq!(dead_letter["reason"], "fatal", "{dead_letter}");
+        assert_eq!(dead_letter["reason"], "unstorable", "{dead_letter}");
         assert_contains(dead_letter["message"].as_str().unwrap(), limit);
     }
     assert_eq!(it.steps("long-look"), ["1: 1 small new", "none"]);

@@ -470,7 +470,7 @@ async function sendParcel(_: unknown, cx: Cx): Promise<void> {
   try {
     await cx.step("print", (key) => print(cx, key));
   } catch (error) {
-    await cx.step("reimburse", () => reimburse(cx.eventId));
+    await cx.step(cx.eventId === "misnamed" ? "charge" : "reimburse", () => reimburse(cx.eventId));
     throw error;
   }
 }

@@ -584,7 +584,7 @@ async def parcel(_: Parcel, cx: Cx) -> None:
     try:
         await cx.step("print", lambda key: print_out(id, key))
     except tidings.StepFailed:
-        await cx.step("reimburse", lambda _: reimburse(id))
+        await cx.step("charge" if id == "misnamed" else "reimburse", lambda _: reimburse(id))
         raise
 
 

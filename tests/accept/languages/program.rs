@@ -906,7 +906,8 @@ impl Exports {
         cx.step("charge", |key| charge(id, key)).await?;
         let printed = cx.step("print", |key| print(id, key)).await;
         if printed.is_err() {
-            cx.step("reimburse", |_| reimburse(id)).await?;
+            let name = if id == "misnamed" { "charge" } else { "reimburse" };
+            cx.step(name, |_| reimburse(id)).await?;
         }
         printed
     }

@@ -86,6 +86,7 @@ const LONG_WORK: &[Case] = cases![
     exports::a_running_job_shows_its_progress_and_a_waiting_one_its_reason,
     cancellations::a_cancelled_job_compensates_before_its_key_goes_on,
     cancellations::a_failed_compensation_is_a_dead_letter_whose_redrive_finishes_it,
+    cancellations::a_compensation_that_breaks_a_step_rule_is_a_dead_letter,
     cancellations::a_forced_cancellation_skips_the_compensation,
     cancellations::a_handler_cancels_the_other_events_of_its_key,
     cancellations::a_publisher_cancels_only_what_is_cancellable,

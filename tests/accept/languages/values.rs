@@ -131,7 +131,7 @@ pub(super) fn a_fan_out_above_the_limit_is_a_dead_letter_at_once(it: &Deployment
         it.publish("rows", [json!({"type": "row.v1", "id": id, "key": id, "data": data})]);
         wait_until_event_is(it, id, "dead");
         let dead_letter = it.dead_letter(id).unwrap();
-        assert_eq!(dead_letter["reason"], "fatal");
+        assert_eq!(dead_letter["reason"], "unstorable");
         assert_contains(dead_letter["message"].as_str().unwrap(), "1048576 bytes");
         assert_eq!(it.steps(id), ["start 1", "end"]);
     }

@@ -50,6 +50,7 @@ open_enum! {
         ProcessCrashed = "process_crashed",
         WaitedTooLong = "waited_too_long",
         WrongTopic = "wrong_topic",
+        Unstorable = "unstorable",
     }
 }
 

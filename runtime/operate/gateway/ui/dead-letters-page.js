@@ -17,6 +17,7 @@ const REASONS = {
   process_crashed: 'its handler crashed the process',
   waited_too_long: 'its handler asked to wait for too long',
   wrong_topic: 'its type belongs to another topic',
+  unstorable: 'its result cannot be stored',
 };
 /**
  * A redrive would deliver such an event from the same wrong topic again.

@@ -79,7 +79,7 @@ impl FailureClass {
 
 /// How an event continues after a failed attempt.
 ///
-/// The log and checkpoints store it in one `u64`: 1 to 6 are the reasons for giving up, the largest
+/// The log and checkpoints store it in one `u64`: 1 to 8 are the reasons for giving up, the largest
 /// number is a pause, and every other number is a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u64", into = "u64")]
@@ -144,8 +144,9 @@ impl From<NextAttempt> for u64 {
             NextAttempt::GivenUp(DeadReason::ProcessCrashed) => 5,
             NextAttempt::GivenUp(DeadReason::WaitedTooLong) => 6,
             NextAttempt::GivenUp(DeadReason::WrongTopic) => 7,
+            NextAttempt::GivenUp(DeadReason::Unstorable) => 8,
             // These times are long past, like 0, and must not be read as reasons.
-            NextAttempt::At(0..=7) => 0,
+            NextAttempt::At(0..=8) => 0,
             NextAttempt::At(at_ms) => at_ms,
             NextAttempt::Paused => Self::MAX,
         }
@@ -162,6 +163,7 @@ impl From<u64> for NextAttempt {
             5 => Self::GivenUp(DeadReason::ProcessCrashed),
             6 => Self::GivenUp(DeadReason::WaitedTooLong),
             7 => Self::GivenUp(DeadReason::WrongTopic),
+            8 => Self::GivenUp(DeadReason::Unstorable),
             u64::MAX => Self::Paused,
             at_ms => Self::At(at_ms),
         }
@@ -459,15 +461,16 @@ mod tests {
             DeadReason::ProcessCrashed,
             DeadReason::WaitedTooLong,
             DeadReason::WrongTopic,
+            DeadReason::Unstorable,
         ];
         let given_up = given_up.map(NextAttempt::GivenUp);
         let others =
-            [(0, NextAttempt::NOW), (8, NextAttempt::At(8)), (u64::MAX, NextAttempt::Paused)];
+            [(0, NextAttempt::NOW), (9, NextAttempt::At(9)), (u64::MAX, NextAttempt::Paused)];
         for (number, next) in (1..).zip(given_up).chain(others) {
             assert_eq!((u64::from(next), NextAttempt::from(number)), (number, next));
-            assert_eq!(next.is_waiting(), number >= 8);
+            assert_eq!(next.is_waiting(), number >= 9);
         }
-        for at_ms in 1..8 {
+        for at_ms in 1..9 {
             assert_eq!(NextAttempt::from(u64::from(NextAttempt::At(at_ms))), NextAttempt::NOW);
         }
     }

@@ -80,6 +80,8 @@ pub enum DeadReason {
     WaitedTooLong,
     /// The handler of the type takes it only from another topic.
     WrongTopic,
+    /// The handler's result cannot be stored, or the handler broke a step rule.
+    Unstorable,
 }
 
 impl DeadReason {
@@ -93,6 +95,7 @@ impl DeadReason {
             Self::ProcessCrashed => "process_crashed",
             Self::WaitedTooLong => "waited_too_long",
             Self::WrongTopic => "wrong_topic",
+            Self::Unstorable => "unstorable",
         }
     }
 }

@@ -383,7 +383,7 @@ impl WorkerEvents {
         // Each probe of a circuit breaker would repeat the call of a step whose result cannot be recorded.
         let class =
             if delivery.has_steps() { FailureClass::StepFailed } else { FailureClass::Error };
-        self.parts.stop_retrying(&delivery, DeadReason::Fatal, class, message)
+        self.parts.stop_retrying(&delivery, DeadReason::Unstorable, class, message)
     }
 
     /// Result of a handler that passed on a step's final failure without compensating: a paused key or a dead letter,

@@ -125,7 +125,7 @@ class FinalError:
     """Why an event becomes a dead letter.
 
     Attributes:
-        reason: `fatal`, `attempts_exhausted`, `waited_too_long` or `process_crashed`.
+        reason: `fatal`, `unstorable`, `attempts_exhausted`, `waited_too_long` or `process_crashed`.
         error: The text of the last error.
     """
 

@@ -190,7 +190,7 @@ async fn dead_letters_have_their_reason() {
         [
             (&DeadLetterReason::Fatal, 1),
             (&DeadLetterReason::AttemptsExhausted, 5),
-            (&DeadLetterReason::Fatal, 1)
+            (&DeadLetterReason::Unstorable, 1)
         ]
     );
     let messages: Vec<_> =

@@ -57,7 +57,7 @@ pub(crate) fn apply_dead_letter(
         return Err(Refused::Malformed);
     }
     let position = TopicOffset { topic, offset };
-    // A fatal error is how a handler ends its compensation.
+    // A handler ends its compensation with a fatal error. Errors that it has not chosen have other reasons.
     if dead_letter.reason == DeadReason::Fatal
         && let Some(found) = state.groups.get(&group)
         && found.steps.has_compensated(position)

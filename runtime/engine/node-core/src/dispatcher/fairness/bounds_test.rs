@@ -113,7 +113,7 @@ fn transactions_that_cannot_be_published_become_dead_letters() {
     world.run(|world| begin_ms + 10_000 < world.now_ms);
     let dead_letters: Vec<_> = world.dead_letters(world.groups[0]).collect();
     assert!(dead_letters.len() > 50);
-    assert!(dead_letters.iter().all(|dead_letter| dead_letter.reason == DeadReason::Fatal));
+    assert!(dead_letters.iter().all(|dead_letter| dead_letter.reason == DeadReason::Unstorable));
     let view = world.state.groups().all().next().unwrap();
     assert_eq!(view.subscriptions[0].lag, 0);
 }

@@ -384,7 +384,7 @@ impl OutcomeQueue {
                     let message = "the emitted events cannot be published";
                     self.dead_letter(
                         pending.id,
-                        DeadReason::Fatal,
+                        DeadReason::Unstorable,
                         message,
                         Vec::new(),
                         scheduler,

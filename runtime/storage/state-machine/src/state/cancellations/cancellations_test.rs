@@ -187,6 +187,16 @@ fn a_fatal_error_before_or_inside_the_compensation_makes_a_dead_letter() {
 }
 
 #[test]
+fn a_cleanup_step_does_not_hide_a_failed_compensation() {
+    let mut state = with_cancelling_event();
+    record(&mut state, "ship", StepResult::Cancelled);
+    record(&mut state, "refund", StepResult::Failed("401".to_owned()));
+    record(&mut state, "unlock", StepResult::Running { is_after_failure: true });
+    record(&mut state, "unlock", charge(0).step.result);
+    assert!(give_up(&mut state, DeadReason::Fatal).unwrap().is_cancelling);
+}
+
+#[test]
 fn a_compensation_waits_only_for_its_own_failures() {
     let mut state = with_events(1);
     command(&mut state, Command::RecordStep(charge(0))).unwrap();

@@ -127,9 +127,13 @@ impl StepTable {
             return false;
         }
         let mut has_seen_failure = false;
+        let mut is_compensation = false;
         for step in self.of(event) {
+            is_compensation |= step.result == StepResult::Cancelled;
             match step.result {
-                StepResult::Failed(_) if !step.history.is_handled => return false,
+                StepResult::Failed(_) if is_compensation || !step.history.is_handled => {
+                    return false;
+                }
                 StepResult::Running { is_after_failure: true } => return false,
                 StepResult::Failed(_) | StepResult::Cancelled => has_seen_failure = true,
                 StepResult::Value(_) | StepResult::Running { .. } | StepResult::Retrying(_) => {}

@@ -15,7 +15,7 @@ pub(crate) struct DeadLetterFilterArgs {
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
     /// Only with this reason: fatal, attempts_exhausted, undecodable, operator, process_crashed,
-    /// waited_too_long or wrong_topic
+    /// waited_too_long, wrong_topic or unstorable
     #[arg(long)]
     reason: Option<DeadLetterReason>,
     /// Only with this text in the last error
