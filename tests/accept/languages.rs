@@ -133,6 +133,7 @@ mod slow {
 
     in_each_language!("slow", steps:
         step_attempts_survive_a_crash,
+        crashes_in_the_first_step_pause_the_key,
     );
 
     in_each_language!("slow", blame:

@@ -222,6 +222,20 @@ pub(super) fn a_deploy_never_triggers_a_compensation(language: Language) {
     }
 }
 
+/// No call of `pay` returns, so the money may have left without a recorded result.
+pub(super) fn crashes_in_the_first_step_pause_the_key(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let [mut process] = it.start(["merchant"]);
+    let _hold = it.hold("wire-pay");
+    it.publish("payouts", [payout("wire", "")]);
+    for n_crashes in 1..=3 {
+        becomes(PATIENCE, n_crashes, || n_calls(&it, "wire", "pay"));
+        drop(process);
+        process = it.spawn("merchant");
+    }
+    wait_until_event_is(&it, "wire", "paused");
+}
+
 /// The first call fails, and the process is killed during the second. The next language reads the count.
 pub(super) fn step_attempts_survive_a_crash(language: Language) {
     let mut it = Deployment::on_one_node(language);

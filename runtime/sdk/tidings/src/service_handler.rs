@@ -101,10 +101,10 @@ impl ServiceHandler {
                     events.next()
                 }
                 HandlerMatch::OtherVersion(known) => {
-                    events.finish(worker_context.unknown_version(&delivery, known))
+                    events.finish(worker_context.unknown_version(&delivery, known, events))
                 }
                 HandlerMatch::OtherTopic(declared) => {
-                    events.finish(worker_context.wrong_topic(&delivery, &topic, declared))
+                    events.finish(worker_context.wrong_topic(&delivery, &topic, declared, events))
                 }
                 HandlerMatch::Unknown => {
                     worker_context.ignored(&delivery, events);

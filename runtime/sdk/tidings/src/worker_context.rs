@@ -285,11 +285,15 @@ impl WorkerContext {
     }
 
     /// Result for an event whose type has a handler only for another version.
-    pub(crate) fn unknown_version(&self, delivery: &Delivery, known: &str) -> DeliveryResult {
+    pub(crate) fn unknown_version(
+        &self,
+        delivery: &Delivery,
+        known: &str,
+        events: &WorkerEvents,
+    ) -> DeliveryResult {
         let event_type = delivery.event.kind();
         let message = format!("version {event_type} is unknown; {known} is handled");
-        let result =
-            DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, trace: None };
+        let result = events.mismatched(delivery, DeadReason::Undecodable, message);
         self.log(delivery, &result, None);
         result
     }
@@ -300,13 +304,13 @@ impl WorkerContext {
         delivery: &Delivery,
         topic: &str,
         declared: &str,
+        events: &WorkerEvents,
     ) -> DeliveryResult {
         let event_type = delivery.event.kind();
         let message = format!(
             "publish it to {declared}: the handler of {event_type} does not take it from {topic}"
         );
-        let result =
-            DeliveryResult::DeadLetter { reason: DeadReason::WrongTopic, message, trace: None };
+        let result = events.mismatched(delivery, DeadReason::WrongTopic, message);
         self.log(delivery, &result, None);
         result
     }

@@ -393,7 +393,9 @@ export class Steps {
     const records = this.#records!;
     step.startedMs = records.nowMs();
     const after_failure = this.#raised.some(({ handled }) => !handled);
-    if (policy.isBounded || after_failure || (records.isEmpty && this.call.isCancellable)) {
+    // A cancellation and repeated crashes both treat work that has begun differently.
+    const mustShowWork = records.isEmpty && (this.call.isCancellable || this.cx.event.attempt > 1);
+    if (policy.isBounded || after_failure || mustShowWork) {
       const record = await this.#record(task, { ...history, state: "running", after_failure });
       if (isFinished(record)) return record;
       if (this.call.cancellation) throw ABANDON;

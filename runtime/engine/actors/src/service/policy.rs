@@ -73,13 +73,18 @@ impl HandlerPolicy {
     /// The result of a given-up event that its service must not react to; `None` if the service gets the event.
     pub fn result_without_reaction(&self, delivery: &Delivery) -> Option<DeliveryResult> {
         let error = delivery.given_up.as_ref()?;
-        // The leader counts crashes without knowing the policy.
-        if error.reason == DeadReason::ProcessCrashed
+        // The leader gives events up for these reasons without knowing the policy.
+        let class = match error.reason {
+            DeadReason::ProcessCrashed => Some(FailureClass::ProcessCrashed),
+            DeadReason::Unstorable => Some(FailureClass::StepFailed),
+            _ => None,
+        };
+        if let Some(class) = class
             && self.last_resort(delivery) == OnMaxAttempts::PauseKey
         {
             return Some(DeliveryResult::Retry {
                 after: Duration::MAX,
-                class: FailureClass::ProcessCrashed,
+                class,
                 message: error.message.clone(),
             });
         }

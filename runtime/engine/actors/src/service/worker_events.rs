@@ -410,6 +410,24 @@ impl WorkerEvents {
         }
     }
 
+    /// Result of an event whose type has a handler only for another version or topic: a dead letter, or a paused key
+    /// for stateful work in progress.
+    pub fn mismatched(
+        &self,
+        delivery: &Delivery,
+        reason: DeadReason,
+        message: String,
+    ) -> DeliveryResult {
+        // The type proves nothing here, because any publisher can use that of a timer.
+        let topic = self.parts.publisher.topic_name(delivery.topic);
+        let has_begun = delivery.has_steps() || topic.is_some_and(|name| name.is_timer_topic());
+        if has_begun && delivery.row.is_some() {
+            DeliveryResult::Retry { after: Duration::MAX, class: FailureClass::Error, message }
+        } else {
+            DeliveryResult::DeadLetter { reason, message, trace: None }
+        }
+    }
+
     /// The timeout of the event's handler.
     pub fn timeout(&self, delivery: &Delivery) -> Duration {
         self.parts.policy_of(delivery).timeout

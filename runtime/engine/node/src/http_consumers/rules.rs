@@ -58,6 +58,11 @@ impl Rules<'_> {
                 return Err(Ending { result: DeliveryResult::Done, change });
             }
         }
+        if let Err(DeliveryResult::DeadLetter { reason, message, .. }) = handler {
+            return Err(Ending::new(
+                self.policy_of(delivery).mismatched(delivery, reason, message),
+            ));
+        }
         handler.and_then(|_| self.check_state(delivery, row)).map_err(Ending::new)?;
         Ok(topic)
     }

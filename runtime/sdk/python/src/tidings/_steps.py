@@ -334,8 +334,9 @@ class Steps:
     async def _record_start(self, frame: Frame, spec: _Spec, running: Step) -> Step | None:
         """Records `running` if anything depends on it. Returns a finished record that won."""
         after_failure = not all(it.handled for it in self._raised)
-        is_first_cancellable = self._is_cancellable and not self._records
-        if not (spec.policy.is_bounded or after_failure or is_first_cancellable):
+        # A cancellation and repeated crashes both treat work that has begun differently.
+        must_show_work = not self._records and (self._is_cancellable or self._attempt_number > 1)
+        if not (spec.policy.is_bounded or after_failure or must_show_work):
             return None
         finished = [it for it in self._records.copy().values() if after_failure and it.is_finished]
         counting = await self._record(replace(running, after_failure=after_failure))

@@ -223,11 +223,12 @@ impl<'a> PlannedStep<'a> {
     }
 
     /// Most steps cost one write. A second is needed to count crashes, to pin the failure that is being compensated,
-    /// and to let a cancellation know that work has begun.
+    /// and to show that work has begun, in case of a cancellation or of repeated crashes.
     fn must_record_start(&self, earlier: &EarlierSteps) -> bool {
+        let must_show_work = self.context.has_cancellable_handler || self.event.attempt() > 1;
         self.options.policy.is_bounded()
             || self.steps.has_unhandled_failure()
-            || (self.context.has_cancellable_handler && self.steps.is_journal_empty(earlier))
+            || (must_show_work && self.steps.is_journal_empty(earlier))
     }
 
     async fn call(

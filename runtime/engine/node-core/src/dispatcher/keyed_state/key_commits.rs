@@ -32,7 +32,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::Token;
 use tidings_types::key::key_hash;
-use tidings_types::layout::acks::AckKind;
+use tidings_types::layout::acks::{AckKind, FailureClass, NextAttempt};
 use tidings_types::layout::cancellation::CancelledTimer;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::entries::store_key;
@@ -567,7 +567,7 @@ impl KeyCommits {
                     (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
                 }
                 Verdict::Reject { n_events } => {
-                    self.reject(hash, n_events, scheduler, outcome_queue, turn);
+                    self.reject(hash, n_events, scheduler, outcome_queue);
                 }
                 Verdict::KeepTimer => drop(self.held(hash).cancelled_timers.pop_front()),
                 Verdict::RefuseEdit => {
@@ -631,20 +631,14 @@ impl KeyCommits {
         n_events: usize,
         scheduler: &mut Scheduler,
         outcome_queue: &mut OutcomeQueue,
-        turn: &TurnContext<'_>,
     ) {
         for _ in 0..n_events {
             let HeldResult { id, change, .. } = self.take_result(hash);
             if scheduler.get(id).must_run_alone() && change.is_some_and(|it| it.n_events == 1) {
                 let message = "the new state or the emitted events cannot be stored";
-                outcome_queue.dead_letter(
-                    id,
-                    DeadReason::Fatal,
-                    message,
-                    Vec::new(),
-                    scheduler,
-                    turn,
-                );
+                // Its member knows the policy, and chooses between a dead letter and a paused key.
+                let next = NextAttempt::GivenUp(DeadReason::Unstorable);
+                outcome_queue.fail(id, FailureClass::Error, message, next, true, scheduler);
             } else {
                 scheduler.change_history(id, |history| history.must_run_alone = true);
                 scheduler.requeue(id);
@@ -699,7 +693,7 @@ impl KeyCommits {
                     if is_deferred {
                         (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
                     } else {
-                        self.reject(hash, n_events, scheduler, outcome_queue, turn);
+                        self.reject(hash, n_events, scheduler, outcome_queue);
                     }
                 }
                 Proposed::Edit { had_row } if is_current => {
