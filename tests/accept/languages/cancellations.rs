@@ -5,7 +5,7 @@
 use serde_json::json;
 
 use super::deployment::{Deployment, Hold, Language, PATIENCE, event};
-use super::exports::{check_export, export, noted, wait_for_prints, wait_for_work};
+use super::exports::{begin_export, check_export, export, noted, wait_for_prints, wait_for_work};
 use crate::harness::*;
 
 /// Publishes a parcel, and returns when it is held in its second step.
@@ -57,6 +57,14 @@ pub(super) fn a_compensation_that_breaks_a_step_rule_is_a_dead_letter(it: &Deplo
     it.wait_until_settled("exports");
     let dead_letter = eventually(PATIENCE, || it.dead_letter("misnamed").ok_or("no dead letter"));
     assert_eq!(dead_letter["reason"], "unstorable");
+}
+
+pub(super) fn a_job_that_caught_a_step_failure_is_reported_to_continue(it: &Deployment) {
+    let hold = begin_export(it, "uninsured", "uninsured");
+    assert_eq!(it.cancel("exports", &json!({"key": "uninsured"}))["may_continue"], 1);
+    wait_for_prints(it, "uninsured", 2);
+    drop(hold);
+    check_export(it, "uninsured");
 }
 
 pub(super) fn a_forced_cancellation_skips_the_compensation(it: &Deployment) {

@@ -87,6 +87,7 @@ const LONG_WORK: &[Case] = cases![
     cancellations::a_cancelled_job_compensates_before_its_key_goes_on,
     cancellations::a_failed_compensation_is_a_dead_letter_whose_redrive_finishes_it,
     cancellations::a_compensation_that_breaks_a_step_rule_is_a_dead_letter,
+    cancellations::a_job_that_caught_a_step_failure_is_reported_to_continue,
     cancellations::a_forced_cancellation_skips_the_compensation,
     cancellations::a_handler_cancels_the_other_events_of_its_key,
     cancellations::a_publisher_cancels_only_what_is_cancellable,

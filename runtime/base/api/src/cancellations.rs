@@ -47,6 +47,13 @@ pub struct CancelledInfo {
     pub was_running: bool,
     /// The number of the key's events and of open ask requests that go on, because they are not cancellable.
     pub refused: u64,
+    /// How many of the `refused` requests were sent to other cells. Cancel those by their own keys.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub in_other_cells: u64,
+    /// The number of cancelling events and requests that already have a failed step. If the handler caught that
+    /// failure, its later steps may be a compensation, so they all run unless an operator forces the cancellation.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub may_continue: u64,
     /// Whether an outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the
     /// cancellation once it has caught up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -58,7 +65,7 @@ open_enum! {
     pub enum CancellationOutcome {
         /// No further result of a handler is committed for these events.
         Cancelled = "cancelled",
-        /// At least one event has recorded steps, so it stays unsettled while its handler compensates. If that handler
+        /// An event or an ask's request has steps, so it stays unsettled while its handler compensates. If that handler
         /// succeeds instead, its result is committed.
         Cancelling = "cancelling",
         /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
@@ -67,4 +74,8 @@ open_enum! {
         /// event will run unless you cancel it again after it is published.
         OutboxBehind = "outbox_behind",
     }
+}
+
+const fn is_zero(count: &u64) -> bool {
+    *count == 0
 }

@@ -279,6 +279,7 @@ open_enum! {
         EventsLost = "events_lost",
         Retrying = "retrying",
         StuckWork = "stuck_work",
+        StuckCancellation = "stuck_cancellation",
         PausedKeys = "paused_keys",
         DeadLetters = "dead_letters",
     }

@@ -32,7 +32,9 @@ use crate::metrics::Metrics;
 use crate::problems::cell::{divided_states, of_cell, unlisted_topics};
 use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
-use crate::problems::failed_events::{may_be_stuck, stuck_work, with_own_errors};
+use crate::problems::failed_events::{
+    may_be_stuck, stuck_cancellations, stuck_work, with_own_errors,
+};
 use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::replay::emits_repeated;
 use crate::problems::requests::{missed_tickets, requests_full};
@@ -195,8 +197,10 @@ impl Health<'_> {
         let mut found = problems(&nodes, &instances, &groups, &bridges);
         let retrying = may_be_stuck(&groups);
         let now_ms = self.node.cluster_ms();
+        let wall_ms = self.node.wall_ms();
         let add_failed_events = move |state: &StateMachine| {
             found.extend(retrying.iter().filter_map(|group| stuck_work(state, group, now_ms)));
+            found.extend(stuck_cancellations(state, wall_ms));
             with_own_errors(state, found)
         };
         let mut problems = self.node.read_state(add_failed_events).await?;

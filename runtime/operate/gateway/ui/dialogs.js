@@ -302,6 +302,17 @@ export function openDiscard(group, selection) {
 }
 
 /**
+ * The work that a cancellation has not stopped.
+ * @param {Api.Cancelled} result
+ */
+function unstoppedText({ refused, in_other_cells: remote, may_continue: mayContinue }) {
+  let text = refused ? ` ${count(refused, 'request')} could not be cancelled.` : '';
+  if (remote) text += ` That includes ${number(remote)} in other cells.`;
+  if (mayContinue) text += ` ${count(mayContinue, 'job')} with a failed step may run to the end.`;
+  return text;
+}
+
+/**
  * Cancels an event in one group, or all unsettled events of its key.
  * @param {string} group
  * @param {Api.EventRef} event
@@ -329,7 +340,7 @@ export function openCancel(group, { topic, offset }, key) {
   const onsubmit = onSubmit(() =>
     run(
       post(`/v1/services/${group}/cancellations`, isWholeKey ? { key } : { topic, offset }),
-      describe,
+      (result) => describe(result) + unstoppedText(result),
     ),
   );
   // A key that is not UTF-8 is shown with replacements, and would name another key.

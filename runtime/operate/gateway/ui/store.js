@@ -376,6 +376,7 @@ const STATES = {
   restarting: 'restarting',
   cannot_start: 'cannot start',
   stuck_work: 'has stuck work',
+  stuck_cancellation: 'has a stuck cancellation',
   paused_keys: 'needs an operator',
   not_running: 'not running',
   blocking: 'blocks a thread',

@@ -104,6 +104,13 @@ export interface Cancelled {
   wasRunning: boolean;
   /** The number of the key's events and of open ask requests that go on, because they are not `cancellable`. */
   refused: number;
+  /** How many of the `refused` requests were sent to other cells. Cancel those by their own keys. */
+  inOtherCells: number;
+  /**
+   * The number of cancelling events and requests that already have a failed step. If the handler caught that
+   * failure, its later steps may be a compensation, so they all run unless an operator forces the cancellation.
+   */
+  mayContinue: number;
   /**
    * An outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the cancellation once it has
    * caught up.
@@ -283,6 +290,8 @@ export class Client {
       count: 0,
       wasRunning: false,
       refused: 0,
+      inOtherCells: 0,
+      mayContinue: 0,
       isOutboxBehind: false,
     };
     const path = route`/v1/scheduled/${id}` + (topic ? route`?topic=${topic}` : "");
@@ -561,6 +570,8 @@ export class Client {
       count: response.cancelled,
       wasRunning: response.was_running ?? false,
       refused: response.refused ?? 0,
+      inOtherCells: response.in_other_cells ?? 0,
+      mayContinue: response.may_continue ?? 0,
       isOutboxBehind: response.is_outbox_behind ?? false,
     };
   }

@@ -217,6 +217,8 @@ export interface CancelResponse {
   cancelled: number;
   was_running?: boolean;
   refused?: number;
+  in_other_cells?: number;
+  may_continue?: number;
   is_outbox_behind?: boolean;
 }
 

@@ -247,6 +247,8 @@ suite("long jobs", () => {
       count: 1,
       wasRunning: true,
       refused: 0,
+      inOtherCells: 0,
+      mayContinue: 0,
       isOutboxBehind: false,
     });
     assert.equal(await node.ask(jobs, Own, { key: "a", by: -1 }, { id: "next" }), -1);

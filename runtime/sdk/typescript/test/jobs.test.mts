@@ -121,6 +121,8 @@ suite("long jobs", () => {
       outcome: "cancelled",
       count: 2,
       wasRunning: true,
+      inOtherCells: 0,
+      mayContinue: 0,
       isOutboxBehind: false,
       refused: 1,
     });

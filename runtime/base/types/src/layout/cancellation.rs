@@ -38,13 +38,17 @@ pub struct CancelledEvent {
 pub struct CancelCounts {
     /// The events that are cancelled or cancelling, by this command or by an earlier one.
     pub n_events: u32,
-    /// How many of them stay unsettled until their handlers have compensated.
+    /// How many of them wait for a compensation, their own or that of a request.
     pub n_cancelling: u32,
     pub was_running: bool,
     /// The open requests of their asks that go on.
     pub n_refused: u32,
     /// The events at the end of the command that must be proposed again, because spilled asks have to be loaded first.
     pub n_deferred: u32,
+    /// How many of those were sent to other cells.
+    pub n_in_other_cells: u32,
+    /// The cancelling events and requests whose handlers may never see the cancellation.
+    pub n_may_continue: u32,
 }
 
 /// A timer whose event is cancelled, and which its row may still have.

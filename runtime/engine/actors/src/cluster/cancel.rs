@@ -73,6 +73,11 @@ pub struct Cancelled {
     pub was_running: bool,
     /// The number of the key's events and of open ask requests that go on, because they are not cancellable.
     pub refused: u64,
+    /// How many of the `refused` requests were sent to other cells. Cancel those by their own keys.
+    pub in_other_cells: u64,
+    /// The number of cancelling events and requests that already have a failed step. If the handler caught that
+    /// failure, its later steps may be a compensation, so they all run unless an operator forces the cancellation.
+    pub may_continue: u64,
     /// Whether an outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the
     /// cancellation once it has caught up.
     pub is_outbox_behind: bool,
@@ -84,7 +89,7 @@ pub struct Cancelled {
 pub enum CancelOutcome {
     /// No further result of a handler is committed for these events.
     Cancelled,
-    /// At least one event has recorded steps, so it stays unsettled while its handler compensates. If that handler
+    /// An event or an ask's request has steps, so it stays unsettled while its handler compensates. If that handler
     /// succeeds instead, its result is committed.
     Cancelling,
     /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
@@ -209,6 +214,8 @@ impl Cancelled {
         *self = self.with_outbox_behind(part.is_outbox_behind);
         self.add_events(part.count, part.was_running);
         self.refused += part.refused;
+        self.in_other_cells += part.in_other_cells;
+        self.may_continue += part.may_continue;
         if part.outcome == CancelOutcome::Cancelling {
             self.outcome = CancelOutcome::Cancelling;
         }

@@ -252,6 +252,8 @@ impl ServerParts {
                 CommandReply::Cancelled(counts) => {
                     result.add_events(counts.n_events.into(), counts.was_running);
                     result.refused += u64::from(counts.n_refused);
+                    result.in_other_cells += u64::from(counts.n_in_other_cells);
+                    result.may_continue += u64::from(counts.n_may_continue);
                     if counts.n_cancelling > 0 {
                         result.outcome = CancelOutcome::Cancelling;
                     }

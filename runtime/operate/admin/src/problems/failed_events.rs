@@ -1,9 +1,9 @@
-//! The problems that depend on single failed events: stuck work, and the errors of paused and retrying events.
+//! The problems that depend on single events: stuck work and cancellations, and the errors of paused and retrying events.
 
 use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity};
 use tidings_state_machine::StateMachine;
 use tidings_types::layout::acks::NextAttempt;
-use tidings_types::name::GroupName;
+use tidings_types::name::{GroupName, service_of};
 
 use crate::problems::text::count;
 
@@ -46,6 +46,33 @@ pub(crate) fn stuck_work(
         command: format!("tidings service retrying {name}"),
         ..ProblemInfo::default()
     })
+}
+
+/// The problems of the groups whose cancelled events are still unsettled at the wall time `now_ms`.
+pub(crate) fn stuck_cancellations(state: &StateMachine, now_ms: u64) -> Vec<ProblemInfo> {
+    let since_ms = now_ms.saturating_sub(STUCK_MINUTES * 60_000);
+    let mut problems = Vec::new();
+    for (name, events) in state.cancellations().cancelling_since(since_ms) {
+        let Some(first) = events.first() else { continue };
+        let Some(topic) = state.topic_name(first.topic) else { continue };
+        let event = format!("{topic}@{}", first.offset);
+        problems.push(ProblemInfo {
+            severity: Severity::Warning,
+            kind: ProblemKind::StuckCancellation,
+            title: format!("{name} has not finished a cancellation"),
+            detail: format!(
+                "{} been cancelling for over {STUCK_MINUTES} minutes. The handler may still be compensating, may keep \
+                 failing, or may have caught a step failure and continued. To stop it without a compensation, run \
+                 `tidings event cancel {event} --service {name} --force`.",
+                count(events.len() as u64, "event has", "events have")
+            ),
+            base_service: Some(service_of(name.as_str()).0.to_owned()),
+            service: Some(name.to_string()),
+            command: format!("tidings service work {name}"),
+            ..ProblemInfo::default()
+        });
+    }
+    problems
 }
 
 /// Gives each of these problems the error of one of its own events, in place of the first error of its group.

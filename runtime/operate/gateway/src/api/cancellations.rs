@@ -76,6 +76,8 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
         cancelled: done.count,
         was_running: done.was_running,
         refused: done.refused,
+        in_other_cells: done.in_other_cells,
+        may_continue: done.may_continue,
         is_outbox_behind: done.is_outbox_behind,
     })
 }

@@ -363,6 +363,8 @@ class CancellationResult(Response):
     was_running: bool = False
     refused: int = 0
     is_outbox_behind: bool = False
+    in_other_cells: int = 0
+    may_continue: int = 0
 
 
 class LeaseNotice(Struct):

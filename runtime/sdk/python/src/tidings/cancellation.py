@@ -22,6 +22,11 @@ class Cancelled:
             are not `cancellable`.
         is_outbox_behind: An outbox is paused, failing or behind, so matching rows in it were not
             cancelled. Repeat the cancellation once it has caught up.
+        in_other_cells: How many of the `refused` requests were sent to other cells. Cancel those by
+            their own keys.
+        may_continue: The number of cancelling events and requests that already have a failed step.
+            If the handler caught that failure, its later steps may be a compensation, so they all
+            run unless an operator forces the cancellation.
     """
 
     outcome: Literal["cancelled", "cancelling", "too_late", "outbox_behind"]
@@ -29,6 +34,8 @@ class Cancelled:
     was_running: bool = False
     refused: int = 0
     is_outbox_behind: bool = False
+    in_other_cells: int = 0
+    may_continue: int = 0
 
     def __bool__(self) -> bool:
         return self.outcome in ("cancelled", "cancelling")

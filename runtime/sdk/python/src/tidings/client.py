@@ -332,6 +332,8 @@ class AsyncClient:
             result.was_running,
             result.refused,
             result.is_outbox_behind,
+            result.in_other_cells,
+            result.may_continue,
         )
 
     async def wait_for(

@@ -70,9 +70,7 @@ pub(crate) fn cancel(
         let timer = timer.map(|it| CancelledTimer { topic, key: timer_key.clone(), timer: *it });
         let target = Target { event, key_hash, timer };
         if state.cancellations().awaits_asks(group, event) {
-            counts.n_refused +=
-                propagation::cancel_asks(state, group, target, by.as_ref(), effects);
-            counts.n_events += u32::from(state.cancellations().of_event(group, event).is_some());
+            propagation::cancel_asks(state, group, target, by.as_ref(), &mut counts, effects);
             continue;
         }
         let found = group_mut(&mut state.groups, group).expect("just found");
@@ -87,6 +85,7 @@ pub(crate) fn cancel(
         }
         counts.n_events += 1;
         counts.n_cancelling += u32::from(state.cancellations().is_cancelling(group, event));
+        counts.n_may_continue += u32::from(state.cancellations().may_continue(group, event));
         counts.was_running |= is_running;
     }
     batch.finish(state, effects);

@@ -101,6 +101,7 @@ fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
         0 if done.outcome == CancellationOutcome::OutboxBehind => {
             format!("nothing was cancelled in {service}")
         }
+        0 if done.refused > 0 => format!("nothing was cancelled in {service}"),
         0 if is_key => {
             format!("nothing was cancelled: {service} has no such event of this key left")
         }
@@ -110,12 +111,22 @@ fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
     if done.outcome == CancellationOutcome::Cancelling {
         text.push_str("\nan event with steps stays cancelling until its handler has compensated; --force skips the compensation");
     }
+    if done.may_continue > 0 {
+        let jobs = count_noun(done.may_continue, "job");
+        text.push_str(&format!("\n{jobs} may run to the end: steps after a failed step count as a compensation, and only --force stops them"));
+    }
     if done.was_running {
         text.push_str("\na handler was running, and may have done a part of its work");
     }
     if done.refused > 0 {
         let refused = count_noun(done.refused, "event");
         text.push_str(&format!("\n{refused} not cancelled: the handler is not cancellable, or an ask cannot reach its request"));
+    }
+    if done.in_other_cells > 0 {
+        let requests = count_noun(done.in_other_cells, "request");
+        text.push_str(&format!(
+            "\nthat includes {requests} sent to other cells; cancel those by their own keys"
+        ));
     }
     if done.is_outbox_behind {
         text.push_str(OUTBOX_BEHIND);

@@ -123,6 +123,32 @@ impl<const IS_CANCELLABLE: bool> Parts<IS_CANCELLABLE> {
     }
 }
 
+/// Its parts are cancelled before their last step, or after it.
+struct DurableParts {
+    calls: Calls,
+    has_step_left: bool,
+}
+
+impl Service for DurableParts {
+    const NAME: &'static str = "parts";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::part.cancellable())
+    }
+}
+
+impl DurableParts {
+    async fn part(&mut self, _: Part, cx: &mut Cx) -> Handled<bool> {
+        cx.step("render", |_| async { Handled::Ok(()) }).await?;
+        self.calls.add(1);
+        sleep(1.secs()).await;
+        if self.has_step_left {
+            cx.step("upload", |_| async { Handled::Ok(()) }).await?;
+        }
+        Ok(true)
+    }
+}
+
 async fn start<const IS_CANCELLABLE: bool>(calls: &Calls) -> TestNode {
     let calls = calls.clone();
     TestNode::builder()
@@ -171,4 +197,22 @@ async fn the_caller_gets_the_real_reply_if_no_request_is_cancellable() {
     let (asked, cancelled) = ask_and_cancel(&node, &calls, vec![Round::Parts(3)]).await;
     assert!(asked.unwrap());
     assert_eq!((cancelled.outcome, cancelled.refused), (CancelOutcome::TooLate, 2));
+}
+
+#[tokio::test]
+async fn the_caller_learns_how_a_cancelling_request_really_ends() {
+    for has_step_left in [false, true] {
+        let calls = Calls::default();
+        let shared = calls.clone();
+        let parts = move || DurableParts { calls: shared.clone(), has_step_left };
+        let node = TestNode::builder().service(|| Exports).service(parts).start().await;
+        let rounds = vec![Round::Nested(vec![Round::Parts(1)])];
+        let (asked, cancelled) = ask_and_cancel(&node, &calls, rounds).await;
+        if has_step_left {
+            assert!(matches!(asked, Err(AskError::Cancelled { .. })), "{asked:?}");
+        } else {
+            assert!(asked.unwrap());
+        }
+        assert_eq!((cancelled.outcome, cancelled.count), (CancelOutcome::Cancelling, 1));
+    }
 }

@@ -2,8 +2,10 @@
 
 use std::future::pending;
 
+use tidings::api::ProblemKind;
 use tidings::prelude::*;
 use tidings::testkit::{TestNode, TestNodeBuilder};
+use tidings_admin::NodeInternals;
 use tokio::time::sleep;
 
 use super::{Booked, Calls, JOBS};
@@ -83,4 +85,23 @@ async fn an_operator_can_end_a_running_compensation() {
     assert_eq!(node.cancel_event(JOBS, &job).await.outcome, CancelOutcome::Cancelling);
     let forced = node.force_cancel_event(JOBS, &job).await;
     assert_eq!((forced.outcome, forced.was_running), (CancelOutcome::Cancelled, true));
+}
+
+#[tokio::test]
+async fn a_cancellation_that_does_not_finish_becomes_a_problem() {
+    let calls = Calls::default();
+    let node = checkout(&calls).start().await;
+    node.fail_step("refund").during(1.hours());
+    let job = node.publish(Booked { key: "ann".to_owned() }).await;
+    calls.wait_for(SHIP).await;
+    node.cancel_event(JOBS, &job).await;
+    let problem = async || {
+        let problems = node.admin().health().status().await.unwrap().problems;
+        problems.into_iter().find(|it| it.kind == ProblemKind::StuckCancellation)
+    };
+    assert_eq!(problem().await, None);
+    node.set_wall_clock(200_000);
+    assert!(problem().await.unwrap().detail.contains("cancel jobs@0 --service jobs --force"));
+    node.force_cancel_event(JOBS, &job).await;
+    assert_eq!(problem().await, None);
 }

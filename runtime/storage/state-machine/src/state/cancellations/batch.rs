@@ -15,6 +15,7 @@ use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::state::cancellations::table::Cancellation;
 use crate::state::groups::table::{Groups, group_mut};
+use crate::state::requests::table::Asker;
 use crate::state::steps::table::Cancelling;
 use crate::state::{StateMachine, requests};
 
@@ -37,12 +38,21 @@ pub(super) struct Batch {
     by: Option<CredentialName>,
     settled: Vec<TopicOffset>,
     cancelling: Vec<TopicOffset>,
+    /// The settled events that were cancelling.
+    completed: Vec<TopicOffset>,
     timers: Vec<CancelledTimer>,
 }
 
 impl Batch {
     pub(super) const fn new(group: GroupId, by: Option<CredentialName>) -> Self {
-        Self { group, by, settled: Vec::new(), cancelling: Vec::new(), timers: Vec::new() }
+        Self {
+            group,
+            by,
+            settled: Vec::new(),
+            cancelling: Vec::new(),
+            completed: Vec::new(),
+            timers: Vec::new(),
+        }
     }
 
     /// Settles an event, or marks it as cancelling if it has steps.
@@ -67,6 +77,7 @@ impl Batch {
         if found.steps.is_cancelling(event) {
             let first_caller = found.cancellations.take_pending(event);
             record.by = record.by.or(first_caller);
+            self.completed.push(event);
         }
         found.steps.end(event, &mut state.quota);
         found.settle_unhandled(event, Exception::Cancelled, &mut state.quota);
@@ -85,9 +96,21 @@ impl Batch {
     ) {
         let found = group_mut(&mut state.groups, self.group).expect("it has the event");
         found.note_cancelled(target.event, target.key_hash, target.row_timer());
-        found.cancellations.add(self.record(target, state.wall_ms));
+        let mut record = self.record(target, state.wall_ms);
+        let first_caller = found.cancellations.take_pending(target.event);
+        record.by = record.by.or(first_caller);
+        found.cancellations.add(record);
         if state.requests.get(target.event).is_some_and(|it| it.group == self.group) {
             requests::close_request(state, target.event, Answer::Cancelled, effects);
+        }
+    }
+
+    /// Notes that a handled event is cancelled as soon as one of the cancelling requests below it is.
+    pub(super) fn defer_asker(&self, state: &mut StateMachine, target: &Target) {
+        let found = group_mut(&mut state.groups, self.group).expect("it has the event");
+        if found.cancellations.pending().all(|it| it.event != target.event) {
+            let record = self.record(target, state.wall_ms);
+            found.cancellations.add(Cancellation { is_pending: true, ..record });
         }
     }
 
@@ -98,7 +121,10 @@ impl Batch {
     }
 
     pub(super) fn finish(self, state: &mut StateMachine, effects: &mut Vec<Effect>) {
-        let Self { group, settled, cancelling, timers, .. } = self;
+        let Self { group, settled, cancelling, completed, timers, .. } = self;
+        for request in completed {
+            close_deferred_askers(state, group, request, effects);
+        }
         shrink_records(&mut state.groups);
         if !settled.is_empty() {
             keep_timers(&mut state.groups, group, &timers);
@@ -115,6 +141,35 @@ impl Batch {
             }
         }
     }
+}
+
+/// Cancels the [deferred](Batch::defer_asker) events above a request that is about to be answered as cancelled.
+fn close_deferred_askers(
+    state: &mut StateMachine,
+    group: GroupId,
+    request: TopicOffset,
+    effects: &mut Vec<Effect>,
+) {
+    let mut next = deferred_asker(state, group, request);
+    while let Some((group, target)) = next {
+        // Closing removes the request that links to the next asker, which also ends any cycle.
+        next = deferred_asker(state, group, target.event);
+        Batch::new(group, None).close_asker(state, &target, effects);
+    }
+}
+
+/// The event that awaits this request's answer, and its group, if its cancellation is deferred.
+fn deferred_asker(
+    state: &StateMachine,
+    group: GroupId,
+    request: TopicOffset,
+) -> Option<(GroupId, Target)> {
+    let request = state.requests.get(request).filter(|it| it.group == group)?;
+    let Asker::Ask { ask, .. } = request.asker else { return None };
+    let ask = state.asks.get(ask).filter(|ask| ask.late.is_none())?;
+    let mut pending = state.groups.get(&ask.group)?.cancellations.pending();
+    let record = pending.find(|it| Some(it.event) == ask.origin && it.key_hash == ask.key.hash)?;
+    Some((ask.group, Target { event: record.event, key_hash: record.key_hash, timer: None }))
 }
 
 /// Keeps timers for the next leader, as far as there is capacity. The present leader gets all of them as an effect.

@@ -2,11 +2,14 @@
 //!
 //! A handled event counts as cancelled only if some request below it is. Otherwise all its work continues, and its caller
 //! must get the real result. The asks still end with their answers, so their handlers can compensate.
+//!
+//! A cancelling request may still succeed, so it counts only once it is settled as cancelled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_types::effect::Effect;
 use tidings_types::id::GroupId;
+use tidings_types::layout::cancellation::CancelCounts;
 use tidings_types::name::CredentialName;
 use tidings_types::offset::TopicOffset;
 
@@ -51,21 +54,22 @@ pub(super) fn wake_pages(state: &mut StateMachine, group: GroupId, event: TopicO
     !needed.is_empty()
 }
 
-/// Cancels the requests below a handled event, and returns the number of open requests that keep running.
+/// Cancels the requests below a handled event, and adds the result to `counts`.
 pub(super) fn cancel_asks(
     state: &mut StateMachine,
     group: GroupId,
     target: Target,
     by: Option<&CredentialName>,
+    counts: &mut CancelCounts,
     effects: &mut Vec<Effect>,
-) -> u32 {
+) {
     let mut batches: BTreeMap<GroupId, Batch> = BTreeMap::new();
     let new_batch = |&group: &GroupId| Batch::new(group, by.cloned());
     // An instance names the origins, so they could form a cycle.
     let mut visited = BTreeSet::from([(group, target.event)]);
     let mut askers = vec![AskingEvent { group, target, parent: None }];
     let mut cancelled = BTreeSet::new();
-    let mut n_refused = 0;
+    let mut cancelling = BTreeSet::new();
     let mut idx = 0;
     while let Some(asker) = askers.get(idx) {
         // An origin from before a partition move can name another key's event.
@@ -83,39 +87,50 @@ pub(super) fn cancel_asks(
         }
         for item in items {
             let Some(event) = open_position(&item).filter(|_| item.is_cancellable) else {
-                n_refused += 1;
+                counts.n_refused += 1;
                 continue;
             };
             let group = item.group;
             let target = Target { event, key_hash: item.key_hash, timer: None };
-            if state.requests.get(event).is_some_and(|it| it.stage == Stage::Unsettled) {
+            let stage = state.requests.get(event).map(|it| &it.stage);
+            let is_forwarded = matches!(stage, Some(Stage::Forwarded { .. }));
+            if stage == Some(&Stage::Unsettled) {
                 // The same command may have settled it already, if its key has asked itself.
                 if state.steps().can_have_steps(group, event) {
                     batches.entry(group).or_insert_with_key(new_batch).cancel(state, target);
                 }
-                cancelled.insert(idx);
+                if state.cancellations().is_cancelling(group, event) {
+                    cancelling.insert(idx);
+                    counts.n_may_continue +=
+                        u32::from(state.cancellations().may_continue(group, event));
+                } else {
+                    cancelled.insert(idx);
+                }
             } else if state.cancellations().awaits_asks(group, event)
                 && visited.insert((group, event))
             {
                 askers.push(AskingEvent { group, target, parent: Some(idx) });
             } else {
-                n_refused += 1;
+                counts.n_refused += 1;
+                counts.n_in_other_cells += u32::from(is_forwarded);
             }
         }
         idx += 1;
     }
     for (idx, asker) in askers.iter().enumerate().rev() {
+        let batch = batches.entry(asker.group).or_insert_with_key(new_batch);
+        if cancelling.contains(&idx) {
+            cancelling.extend(asker.parent);
+            batch.defer_asker(state, &asker.target);
+        }
         if cancelled.contains(&idx) {
             cancelled.extend(asker.parent);
-            batches.entry(asker.group).or_insert_with_key(new_batch).close_asker(
-                state,
-                &asker.target,
-                effects,
-            );
+            batch.close_asker(state, &asker.target, effects);
         }
     }
     for batch in batches.into_values() {
         batch.finish(state, effects);
     }
-    n_refused
+    counts.n_events += u32::from(cancelled.contains(&0) || cancelling.contains(&0));
+    counts.n_cancelling += u32::from(cancelling.contains(&0));
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
+use tidings_types::step::StepResult;
 
 use crate::state::StateMachine;
 use crate::state::cancellations::table::{CancellableHandlers, Cancellation};
@@ -31,6 +33,26 @@ impl<'a> CancellationQueries<'a> {
     /// Whether a fatal error would now settle an event as cancelled, instead of as a dead letter.
     pub fn has_compensated(self, group: GroupId, event: TopicOffset) -> bool {
         self.state.groups.get(&group).is_some_and(|found| found.steps.has_compensated(event))
+    }
+
+    /// Whether a cancelling event's handler may never see the cancellation, because it sees a step failure first.
+    pub(crate) fn may_continue(self, group: GroupId, event: TopicOffset) -> bool {
+        let steps = self.state.steps().of_event(group, event);
+        self.is_cancelling(group, event)
+            && steps.iter().any(|step| matches!(step.result, StepResult::Failed(_)))
+            && steps.iter().all(|step| step.result != StepResult::Cancelled)
+    }
+
+    /// Each group's events that have been cancelling since this wall time or longer, as far as their records are kept.
+    pub fn cancelling_since(
+        self,
+        wall_ms: u64,
+    ) -> impl Iterator<Item = (&'a GroupName, BTreeSet<TopicOffset>)> {
+        self.state.groups.values().map(move |found| {
+            let old = found.cancellations.pending().filter(|it| it.cancelled_ms <= wall_ms);
+            let events = old.map(|it| it.event).filter(|&event| found.steps.is_cancelling(event));
+            (&found.name, events.collect())
+        })
     }
 
     /// Whether an event is cancelling, and its running attempt may have started before the cancellation.

@@ -36,7 +36,7 @@ pub struct Cancellation {
     /// The credential of the caller, if it had one.
     pub by: Option<CredentialName>,
     pub key_hash: u64,
-    /// Whether it only remembers the caller until a cancelling event is settled as cancelled.
+    /// Whether it only remembers the caller until the event, or a request of its asks, is settled as cancelled.
     pub(crate) is_pending: bool,
 }
 
@@ -83,6 +83,11 @@ impl Cancellations {
     /// The records of settled events, the newest first.
     pub(crate) fn latest(&self) -> impl Iterator<Item = &Cancellation> {
         self.latest.iter().map(Arc::as_ref).filter(|it| !it.is_pending)
+    }
+
+    /// The records of cancellations that have not taken effect. Their events may have succeeded instead.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = &Cancellation> {
+        self.latest.iter().map(Arc::as_ref).filter(|it| it.is_pending)
     }
 
     /// Removes the pending record of an event, and returns its caller.
