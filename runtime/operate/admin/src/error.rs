@@ -290,16 +290,28 @@ pub enum SeekError {
     #[error(
         "service {group} no longer knows which events it handled before {topic}@{below}, because it left that topic \
          or had too many dead letters and cancellations; seek to that offset or a later one, or let all events emit a \
-         second time with --emit-again"
+         second time with --emit-again, which also runs any cancelled ones"
     )]
     HandledEventsForgotten { group: String, topic: String, below: u64 },
     /// A reset would repeat the timers that fired before their keys moved to this cell.
     #[error(
         "service {group} has keys that moved here from another cell, and a reset would fire their old timers again; \
-         let all events and timers emit a second time with --emit-again, or repair single keys: \
-         `tidings state set --help`"
+         let all events and timers emit a second time with --emit-again, which also runs cancelled timers, or repair \
+         single keys: `tidings state set --help`"
     )]
     MovedTimers { group: String },
+    /// A replay skips a cancelled event, so it must not discard the dead letter that still has to compensate.
+    #[error(
+        "service {group} has not finished compensating for the cancelled event {event}, and a replay would drop that \
+         work; let it finish with `tidings dead redrive {group} {event}`, or discard that dead letter"
+    )]
+    UnfinishedCompensation { group: String, event: String },
+    /// A replay would run events that were cancelled.
+    #[error(
+        "service {group} no longer knows which events before {below} were cancelled, because it had too many dead \
+         letters and cancellations, so a replay would run them; seek past them, or wait until retention deletes them"
+    )]
+    CancellationsForgotten { group: String, below: String },
     /// A timer fires once, so its event must not be skipped.
     #[error(
         "{topic} has the fired timers of service {group}, which a seek could lose; move its other topics"
@@ -333,6 +345,8 @@ impl SeekError {
             | Self::Asks { .. }
             | Self::HandledEventsForgotten { .. }
             | Self::MovedTimers { .. }
+            | Self::UnfinishedCompensation { .. }
+            | Self::CancellationsForgotten { .. }
             | Self::TimerTopic { .. }
             | Self::CellsRefuse { .. }
             | Self::CellsNotMoved { .. }

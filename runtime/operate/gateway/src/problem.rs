@@ -221,6 +221,8 @@ impl From<&SeekError> for Problem {
             | SeekError::Asks { .. }
             | SeekError::HandledEventsForgotten { .. }
             | SeekError::MovedTimers { .. }
+            | SeekError::UnfinishedCompensation { .. }
+            | SeekError::CancellationsForgotten { .. }
             | SeekError::TimerTopic { .. }
             | SeekError::CellsRefuse { .. }
             | SeekError::NotStateful { .. } => error_codes::COMMAND_REFUSED,

@@ -109,6 +109,30 @@ impl DeadLetters<'_> {
         }
     }
 
+    /// The first dead letter or redriven event from an offset on that is cancelled and has not finished compensating.
+    pub(crate) async fn first_cancelling(
+        self,
+        group: GroupId,
+        from: TopicOffset,
+    ) -> Result<Option<TopicOffset>, FindError> {
+        let scope = Scope::Range(DeadLetterKey::range_from(from.topic, from.offset));
+        let mut after = None;
+        loop {
+            let chunk = self.read_chunk(group, &scope, after).await?;
+            if let Some(row) = chunk.rows.iter().find(|row| row.is_cancelling) {
+                return Ok(Some(TopicOffset::new(row.topic, row.offset)));
+            }
+            after = chunk.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        Ok(self
+            .node
+            .read_state(move |state| state.cancellations().first_redriven(group, from))
+            .await?)
+    }
+
     /// Runs a command that describes rows. `None`: they may have changed since they were read, so the
     /// command had no effect. The next read includes the change.
     pub(crate) async fn run_unless_changed(

@@ -297,6 +297,7 @@ impl Seeks<'_> {
             let group = seek.group.to_string();
             return Err(SeekError::AppliesTwice { group, n_events: redelivers });
         }
+        self.check_cancellations(group, &seek.group, target).await?;
         let silent = self.count_silent(group, &seek.group, &seek.topic, target, seek.emits).await?;
         let &Seek { keeps_state, emits, .. } = seek;
         let command = Command::Seek { group, topic, to, dead_letters: count, keeps_state, emits };
@@ -333,6 +334,10 @@ impl Seeks<'_> {
             group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
         let id = group.id;
         let service = name.to_string();
+        for subscription in &group.subscriptions {
+            self.check_cancellations(id, name, TopicOffset::new(subscription.topic, Offset::ZERO))
+                .await?;
+        }
         let query = move |state: &StateMachine| check_reset(state, id, service, emits);
         self.node.read_state(query).await.map_err(FindError::from)??;
         let info = ResetInfo {
@@ -379,6 +384,30 @@ impl Seeks<'_> {
             });
         }
         Ok(events)
+    }
+
+    /// Rejects a replay from `to` on that would run a cancelled event, or drop its compensation.
+    async fn check_cancellations(
+        self,
+        group: GroupId,
+        name: &GroupName,
+        to: TopicOffset,
+    ) -> Result<(), SeekError> {
+        let cancelling = self.admin.dead_letters().first_cancelling(group, to).await?;
+        let name = name.to_string();
+        let check = move |state: &StateMachine| {
+            let shown = |TopicOffset { topic, offset }| {
+                format!("{}@{offset}", state.topic_name(topic).map_or("", TopicName::shown))
+            };
+            if let Some(end) = state.replays().lost_cancellations(group, to) {
+                return Err(SeekError::CancellationsForgotten { group: name, below: shown(end) });
+            }
+            if let Some(event) = cancelling {
+                return Err(SeekError::UnfinishedCompensation { group: name, event: shown(event) });
+            }
+            Ok(())
+        };
+        self.node.read_state(check).await.map_err(FindError::from)?
     }
 
     /// The events from `to` on that stay cancelled, and those whose cancellations may be forgotten.

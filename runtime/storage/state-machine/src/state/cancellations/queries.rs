@@ -55,6 +55,16 @@ impl<'a> CancellationQueries<'a> {
         })
     }
 
+    /// The first redriven event from `from` on that is cancelling.
+    pub fn first_redriven(self, group: GroupId, from: TopicOffset) -> Option<TopicOffset> {
+        let found = self.state.groups.get(&group)?;
+        let events = TopicOffset::range(from.topic, from.offset..self.state.topics.end(from.topic));
+        found.steps.events_in(events).into_iter().find(|&event| {
+            found.steps.is_cancelling(event)
+                && found.dead_letters.is_redriven(event.topic, event.offset)
+        })
+    }
+
     /// Whether an event is cancelling, and its running attempt may have started before the cancellation.
     pub fn is_unseen(self, group: GroupId, event: TopicOffset) -> bool {
         let stage = self.state.groups.get(&group).and_then(|found| found.steps.cancelling(event));

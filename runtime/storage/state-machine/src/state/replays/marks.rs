@@ -79,6 +79,8 @@ pub(crate) struct ReplayMarks {
     cancelled: Cursor,
     /// The timers among them, by [`timer_hash`]. A replay sets these timers again, and they must not run when they fire.
     cancelled_timers: BTreeMap<u64, Offset>,
+    /// The offset after the last cancelled event whose mark is forgotten.
+    pub(crate) lost_cancellations_end: Offset,
     /// The types of which an event was ignored.
     types: BTreeMap<TypeHash, TypeMarks>,
     /// The sets mean nothing below this offset.
@@ -126,6 +128,7 @@ impl ReplayMarks {
             reacted: Cursor::new(Offset::ZERO),
             cancelled: Cursor::new(Offset::ZERO),
             cancelled_timers: BTreeMap::new(),
+            lost_cancellations_end: Offset::ZERO,
             types: BTreeMap::new(),
             known_from: Offset::ZERO,
             silent_until: Offset::ZERO,
@@ -268,6 +271,9 @@ impl ReplayMarks {
     }
 
     pub(crate) fn note_cancelled(&mut self, offset: Offset) {
+        if offset < self.known_from {
+            self.lost_cancellations_end = self.lost_cancellations_end.max(offset.next());
+        }
         self.cancelled.ack(offset..offset.next());
         if let Some(end) = excess_end(&self.cancelled) {
             self.forget_below(end);
@@ -513,6 +519,12 @@ impl ReplayMarks {
 
     /// Forgets the marks below an offset, and the types whose marks no longer differ from the others.
     fn forget_below(&mut self, end: Offset) {
+        let lost = self.cancelled.spans().take_while(|events| events.start < end).last();
+        if let Some(lost) = lost
+            && lost.end.min(end) > self.known_from
+        {
+            self.lost_cancellations_end = lost.end.min(end);
+        }
         let Self { handled, unhandled, reacted, cancelled, types, known_from, .. } = self;
         *known_from = end.max(*known_from);
         let of_types = types.values_mut().flat_map(|it| [&mut it.handled, &mut it.ignored]);

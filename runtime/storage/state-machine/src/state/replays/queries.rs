@@ -95,6 +95,22 @@ impl ReplayQueries<'_> {
         found.map_or(0, |it| it.marks.known_from().get().saturating_sub(from.offset.get()))
     }
 
+    /// Whether a replay from `from` on would run cancelled events whose marks are forgotten. Returns the position after
+    /// the last of them. It is in the timer topic if the replay could set a cancelled timer again.
+    pub fn lost_cancellations(self, group: GroupId, from: TopicOffset) -> Option<TopicOffset> {
+        let found = self.state.groups.get(&group)?;
+        if from.offset >= found.subscriptions.get(&from.topic)?.cursor().end() {
+            return None;
+        }
+        let lost_from = |topic, offset| {
+            let end = found.subscriptions.get(&topic)?.marks.lost_cancellations_end;
+            let start = self.state.topics.get(topic)?.start;
+            (start.max(offset) < end).then_some(TopicOffset::new(topic, end))
+        };
+        lost_from(from.topic, from.offset)
+            .or_else(|| lost_from(found.timer_topic(&self.state.topics)?, Offset::ZERO))
+    }
+
     /// The replays that have let events emit again since this wall time, against the operator's choice.
     pub fn repeating(self, since_ms: u64) -> Vec<RepeatingReplay> {
         let replays = self.state.groups.iter().flat_map(|(&group, found)| {

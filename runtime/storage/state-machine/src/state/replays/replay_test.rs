@@ -136,6 +136,20 @@ fn cancelled_events_stay_settled_through_any_seek() {
 }
 
 #[test]
+fn forgetting_a_cancellation_is_remembered() {
+    let mut state = with_events(7);
+    dead_letter(&mut state, 1);
+    cancel(&mut state, 3);
+    dead_letter(&mut state, 5);
+    for (n_marks, expected) in [(3, None), (1, Some(at(4))), (0, Some(at(4)))] {
+        let found = group_mut(&mut state.groups, GROUP).unwrap();
+        found.subscriptions.get_mut(&TOPIC).unwrap().marks.shrink_to(n_marks);
+        assert_eq!(state.replays().lost_cancellations(GROUP, at(0)), expected);
+        assert_eq!(state.replays().lost_cancellations(GROUP, at(4)), None);
+    }
+}
+
+#[test]
 fn events_that_a_seek_has_skipped_emit_later() {
     let mut state = with_events(3);
     assert!(handle(&mut state, 0));
