@@ -4,7 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { event, Fatal, run, service } from "tidings";
 import { z } from "zod";
 
-const data = z.object({ user: z.string(), mode: z.enum(["hang", "fail", "finish"]) });
+const data = z.object({ user: z.string(), mode: z.enum(["hang", "fail", "finish", "purge"]) });
 const Export = event({ topic: "exports", type: "export.requested.v1", key: "user", data });
 
 function refuseTheArchive(): never {
@@ -23,7 +23,9 @@ const exporter = service("exporter", { ...options, timeout: "10m" })
     });
     cx.state = { exports: cx.state.exports + 1 };
     cx.setTimer("remind", "2h");
+    if (mode === "purge") cx.setTimer("purge", "1ms");
   })
+  .onTimer("purge", refuseTheArchive)
   .onTimer("remind", () => {});
 
 await run(exporter);

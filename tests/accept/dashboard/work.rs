@@ -144,6 +144,14 @@ fn a_whole_key_is_cancelled(browser: &mut Browser, admin: &Admin) {
     browser.wait_for_text("All events are handled");
 }
 
+fn a_dead_timer_is_marked(browser: &mut Browser, admin: &Admin) {
+    admin.request_export("cid", "purge");
+    go_to(browser, "keys/cid");
+    wait_for_one(browser, ".state tr", &["purge", "dead letter; needs a redrive"]);
+    wait_for_one(browser, ".state tr", &["remind", "in "]);
+    browser.picture("dead-timer");
+}
+
 fn changes_are_no_incidents(browser: &mut Browser, admin: &Admin) {
     admin.printed("service pause exporter");
     go_to(browser, "cluster");
@@ -179,6 +187,7 @@ fn long_jobs_are_watched_cancelled_and_fixed() {
     a_cancelled_job_frees_its_key(&mut browser);
     an_edit_asks_about_the_steps(&mut browser);
     a_whole_key_is_cancelled(&mut browser, &admin);
+    a_dead_timer_is_marked(&mut browser, &admin);
     changes_are_no_incidents(&mut browser, &admin);
 
     // The page is refused before it has a token, and may ask once more for a dead letter that was just redriven.

@@ -256,6 +256,9 @@ impl KeyedStates<'_> {
             keys.push(key_info(&key, row.unwrap_or_default(), asks));
             last_key = Some(key);
         }
+        if with_asks && let [only] = keys.as_mut_slice() {
+            self.add_timer_states(group, name, &mut only.timers).await?;
+        }
         Ok((keys, last_key.filter(|_| has_more).map(|key| successor(&key))))
     }
 

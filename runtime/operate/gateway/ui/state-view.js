@@ -48,11 +48,13 @@ function stateView(
   { key, version, state: json, state_base64: base64, bytes: size, timers, maps = [], asks = [] },
 ) {
   /** @param {Api.Timer} timer */
-  const row = ({ name, due_at: due }) =>
+  const row = ({ name, due_at: due, state: timerState }) =>
     h(
       'tr',
       name === null ? h('td', 'expiry, which deletes the key') : h('td.code', printable(name)),
-      h('td', Date.parse(due) < Date.now() ? 'due; waits for its handler' : until(due)),
+      timerState === 'dead'
+        ? h('td.bad', h('a', { href: '#/dead' }, h('u', 'dead letter')), '; needs a redrive')
+        : h('td', Date.parse(due) < Date.now() ? 'due; waits for its handler' : until(due)),
       h('td.soft.wide-only', due),
     );
   return h(
