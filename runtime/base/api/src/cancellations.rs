@@ -48,11 +48,11 @@ pub struct CancelledInfo {
     /// The number of the key's events and of open ask requests that go on, because they are not cancellable.
     pub refused: u64,
     /// How many of the `refused` requests were sent to other cells. Cancel those by their own keys.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_zero_count")]
     pub in_other_cells: u64,
     /// The number of cancelling events and requests that already have a failed step. If the handler caught that
     /// failure, its later steps may be a compensation, so they all run unless an operator forces the cancellation.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_zero_count")]
     pub may_continue: u64,
     /// Whether an outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the
     /// cancellation once it has caught up.
@@ -76,6 +76,6 @@ open_enum! {
     }
 }
 
-const fn is_zero(count: &u64) -> bool {
+const fn is_zero_count(count: &u64) -> bool {
     *count == 0
 }

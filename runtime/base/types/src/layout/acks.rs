@@ -429,7 +429,7 @@ mod tests {
                 epoch: GroupEpoch::new(6),
                 class: FailureClass::Panic,
                 is_counted: true,
-                next: NextAttempt::At(8),
+                next: NextAttempt::At(10),
                 message: message.to_owned(),
             }],
             ignored: vec![IgnoredEvent { offset: Offset::new(4), type_hash: TypeHash::new(9) }],
@@ -443,7 +443,7 @@ mod tests {
     fn acks_have_their_golden_bytes() {
         let golden = b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\
             \x03\0\0\0\0\0\0\0\x04\0\0\0\
-            \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x08\0\0\0\0\0\0\0\x02\0no\
+            \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x0a\0\0\0\0\0\0\0\x02\0no\
             \x04\0\0\0\0\0\0\0\x09\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0";
         assert_eq!(sample("no").encode(), &golden[..]);
         assert_eq!(Acks::parse(Bytes::from_static(golden)), Ok(sample("no")));

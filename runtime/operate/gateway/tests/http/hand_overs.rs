@@ -162,6 +162,34 @@ fn a_client_learns_that_a_held_event_is_cancelled_and_then_frees_its_key() {
 }
 
 #[test]
+fn a_job_pauses_its_key_if_the_next_release_takes_its_type_from_another_topic() {
+    let node = served();
+    publish(&node, &["ann"]);
+    let first = lease(&node, &request("a"));
+    let steps = format!("/v1/leases/{}/steps", first["lease"].as_str().unwrap());
+    node.post(&format!("{steps}/open"), r#"{"topic":"users","offset":0}"#);
+    let step = json!({"name": "charge", "result": 1, "started_ms": 1, "duration_ms": 1});
+    let record = json!({"topic": "users", "offset": 0, "step": step});
+    assert_eq!(node.post(&steps, &record.to_string()).status, 200);
+    let retry = json!({"topic": "users", "offset": 0, "outcome": "retry"});
+    assert_eq!(report(&node, &first, &json!({"outcomes": [retry]})).status, 200);
+
+    let node = node.restart();
+    node.post("/v1/topics", r#"{"name":"other"}"#);
+    let mut next = request("b");
+    next["plan"]["handlers"] =
+        json!([{"topic": "users", "type": "b.v1"}, {"topic": "other", "type": "a.v1"}]);
+    assert_eq!(node.post(LEASE, &next.to_string()).status, 200);
+    let forgotten = node.post("/v1/services/mail/forget", r#"{"topic":"users","type":"a.v1"}"#);
+    assert_eq!(forgotten.status, 200, "{}", forgotten.text());
+    let is_paused = || {
+        node.post(LEASE, &next.to_string());
+        node.get("/v1/services/mail").json()["paused_events"] == 1
+    };
+    assert!((0..600).any(|_| is_paused() || pause()));
+}
+
+#[test]
 fn a_held_job_that_starts_cancelling_is_interrupted_when_it_resumes() {
     let node = served();
     publish(&node, &["ann"]);

@@ -52,13 +52,23 @@ struct Approval {
     ticket: Ticket<u32>,
 }
 
+/// Asks for an endless job in each cell.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "job.split.v1", key = key, reply = bool)]
+struct Split {
+    key: String,
+}
+
 struct Jobs;
 
 impl Service for Jobs {
     const NAME: &'static str = JOBS;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::job.cancellable().timeout(2.hours())).on(Self::approve)
+        plan.on(Self::job.cancellable().timeout(2.hours()))
+            .on(Self::approve)
+            .on(Self::split)
+            .on(Self::joined)
     }
 }
 
@@ -74,6 +84,15 @@ impl Jobs {
         sleep(Duration::from_secs(job.seconds.into())).await;
         done.push(job.seconds);
         Ok(job.seconds)
+    }
+
+    async fn split(&mut self, _: &mut Vec<u32>, _: Split, cx: &mut StateCx) -> Handled<bool> {
+        cx.ask_all(JOBS, [job("c", 99), job(FOREIGN, 99)], 1.hours());
+        Ok(true)
+    }
+
+    async fn joined(&mut self, _: &mut Vec<u32>, _: Answers<Job>, _: &mut StateCx) -> Handled {
+        Ok(())
     }
 
     async fn approve(&mut self, _: &mut Vec<u32>, approval: Approval, cx: &mut StateCx) -> Handled {
@@ -215,6 +234,15 @@ async fn a_cancellation_comes_after_its_event_by_key_position_or_id() {
 
     assert_eq!(cells.follower().ask(JOBS, job(FOREIGN, 1)).await, 1);
     assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![0, 1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_counts_the_requests_that_it_does_not_follow_into_other_cells() {
+    let cells = Cells::start().await;
+    cells.leader().ask(JOBS, Split { key: OWN.to_owned() }).await;
+    let done = cells.two.cancel_key(JOBS, OWN).await;
+    assert_eq!((done.count, done.refused, done.in_other_cells), (1, 1, 1));
+    assert_eq!(cells.leader().cancel_key(JOBS, FOREIGN).await.count, 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-use tidings_core::worker_batches::BatchId;
+use tidings_core::worker_batches::{BatchId, FinalError};
 use tidings_link::Body;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence};
@@ -212,4 +212,15 @@ fn work_in_progress_is_retried_for_a_day_unless_options_say_otherwise() {
     policy.on_max_attempts = Some(OnMaxAttempts::DeadLetter);
     assert!(policy.is_last_attempt(&failing(0)));
     assert_eq!(policy.last_resort(&failing(0)), OnMaxAttempts::DeadLetter);
+}
+
+#[test]
+fn a_result_that_the_leader_rejects_pauses_only_work_in_progress() {
+    let given_up = Some(Arc::new(FinalError::new(DeadReason::Unstorable, String::new())));
+    let mut event = Delivery { given_up, row: Some(Arc::default()), ..delivery(1) };
+    let policy = HandlerPolicy::default();
+    assert_eq!(policy.result_without_reaction(&event), Some(DeliveryResult::Reacted(Vec::new())));
+    event.has_steps = true;
+    let result = policy.result_without_reaction(&event);
+    assert!(matches!(result, Some(DeliveryResult::Retry { after: Duration::MAX, .. })));
 }

@@ -13,7 +13,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
-use tidings_types::layout::command::{Command, GroupStart};
+use tidings_types::layout::command::{Command, DeadReason, GroupStart};
 use tidings_types::layout::entries::{EntryWrites, MapEntry};
 use tidings_types::layout::entry_change::EntryTotals;
 use tidings_types::layout::row::{MapTotals, Row};
@@ -116,7 +116,11 @@ impl Subject {
         self.node.batches.of(TOPIC).push_all(&[event], &[], permit, self.node.now);
         self.node.turn(Input::BatchReady(TOPIC));
         self.run();
+        self.report(writes, change);
+    }
 
+    /// Reports a success for the delivered event.
+    fn report(&mut self, writes: EntryWrites, change: impl FnOnce(&mut Row)) {
         let (batch, deliveries) = self.delivered.take().expect("the event is delivered");
         let now = self.node.now;
         let mut batches = WorkerBatches::new();
@@ -237,4 +241,14 @@ fn worker_can_neither_forge_totals_nor_write_entries_that_no_row_counts() {
     subject.handle_with(writes("open", 7..9, Some("1")), |row| row.revision = None);
     assert!(subject.delivered.is_some(), "the event is delivered again");
     assert_eq!(subject.n_entries(), 4);
+}
+
+#[test]
+fn the_member_decides_what_becomes_of_an_event_whose_result_is_rejected() {
+    let mut subject = Subject::new();
+    subject.handle_with(writes("open", 0..1, Some("1")), |row| row.revision = None);
+    subject.report(writes("open", 0..1, Some("1")), |row| row.revision = None);
+    let (_, deliveries) = subject.delivered.take().expect("it is not a dead letter yet");
+    assert_eq!(deliveries[0].given_up.as_ref().unwrap().reason, DeadReason::Unstorable);
+    assert!(deliveries[0].row.is_some());
 }

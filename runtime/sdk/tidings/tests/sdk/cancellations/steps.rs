@@ -5,7 +5,9 @@ use std::future::pending;
 use tidings::api::ProblemKind;
 use tidings::prelude::*;
 use tidings::testkit::{TestNode, TestNodeBuilder};
-use tidings_admin::NodeInternals;
+use tidings_admin::error::SeekError;
+use tidings_admin::{DeadLetterSelection, NodeInternals, SeekTo};
+use tidings_types::name::{GroupName, TopicName};
 use tokio::time::sleep;
 
 use super::{Booked, Calls, JOBS};
@@ -104,4 +106,26 @@ async fn a_cancellation_that_does_not_finish_becomes_a_problem() {
     assert!(problem().await.unwrap().detail.contains("cancel jobs@0 --service jobs --force"));
     node.force_cancel_event(JOBS, &job).await;
     assert_eq!(problem().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_is_rejected_until_a_dead_letter_has_compensated() {
+    let calls = Calls::default();
+    let node = checkout(&calls).start().await;
+    node.fail_step("refund").fatal().times(1);
+    let job = node.publish(Booked { key: "ann".to_owned() }).await;
+    calls.wait_for(SHIP).await;
+    node.cancel_event(JOBS, &job).await;
+    node.wait_until_settled(JOBS).await;
+
+    let group = GroupName::new(JOBS).unwrap();
+    let topic = TopicName::new(JOBS).unwrap();
+    let admin = node.admin();
+    let seek = |dry_run| admin.seeks().seek(&group, &topic, SeekTo::Start, dry_run);
+    assert!(matches!(seek(false).await, Err(SeekError::UnfinishedCompensation { .. })));
+    admin.dead_letters().redrive(&group, DeadLetterSelection::All).await.unwrap();
+    calls.wait_for(REFUND).await;
+    assert!(matches!(seek(true).await, Err(SeekError::UnfinishedCompensation { .. })));
+    node.wait_until_settled(JOBS).await;
+    assert_eq!(seek(false).await.unwrap().cancelled, 1);
 }

@@ -7,6 +7,7 @@ use tidings::api::{ProblemKind, TimerState};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::{NodeInternals, RetrySelection};
+use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::name::GroupName;
@@ -87,6 +88,33 @@ impl Billing {
         }
         self.charge()?;
         *n_charges += 1;
+        Ok(())
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "bills", type = "bill.due.v2", key = key)]
+struct NewBill {
+    key: String,
+}
+
+/// A later release, which has dropped the first version of bills.
+struct NewBilling;
+
+impl Stateful for NewBilling {
+    type State = u32;
+}
+
+impl Service for NewBilling {
+    const NAME: &'static str = "billing";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::bill)
+    }
+}
+
+impl NewBilling {
+    async fn bill(&mut self, _: &mut u32, _: NewBill, _: &mut StateCx) -> Handled {
         Ok(())
     }
 }
@@ -183,4 +211,17 @@ async fn a_key_shows_which_of_its_timers_are_dead_or_overdue() {
             outage.node.admin().keyed_states().get(&billing(), key, None, true).await.unwrap();
         assert_eq!(info.timers[0].state, Some(expected));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_version_after_a_step_pauses_its_key() {
+    let mut outage = Outage::start(&[Action::ChargeInStep]).await;
+    outage.node =
+        TestNode::builder().service(|| NewBilling).start_on(outage.node.stop().await).await;
+    let filters = vec![EventFilter::new(Bill::TOPIC.parse().unwrap(), Bill::TYPE)].into();
+    let forget = Command::ForgetType { group: GroupId::new(1), filters, n_unsettled: 0 };
+    outage.node.handle().run(forget).await.unwrap();
+    sleep(12.secs()).await;
+    let problem = outage.problem(ProblemKind::PausedKeys).await.unwrap();
+    assert!(problem.contains("bill.due.v1 is unknown"), "{problem}");
 }
