@@ -8,6 +8,7 @@
 //! The state machine cannot read rows, so it queues [updates](Update) to a page until the leader has put that page into the
 //! log. All other rules about asks and requests therefore deal only with records in memory.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -93,9 +94,13 @@ fn choose_asks(state: &mut StateMachine, group: GroupId) -> Vec<AskId> {
     let mut hand = state.asks.pages.clock_hands.get(&group).copied().unwrap_or_default();
     let mut ids = Vec::new();
     let mut n_bytes = 0;
+    // A request that has compensated must find the asks above it, to finish their cancellation.
+    let pending = state.groups.get(&group).into_iter().flat_map(|it| it.cancellations.pending());
+    let cancelling: BTreeSet<_> = pending.map(|it| it.event).collect();
     for ask in state.asks.iter_around(hand).take(SEARCHED_ASKS_MAX) {
         hand = ask.id.next();
         if ask.group == group
+            && ask.origin.is_none_or(|origin| !cancelling.contains(&origin))
             && idle_until_ms(state, ask) > state.wall_ms.saturating_add(DUE_SOON_MS)
         {
             ids.push(ask.id);
