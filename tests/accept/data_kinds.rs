@@ -148,7 +148,7 @@ fn case(kind: DataKind) -> Case {
             plant: Shop::record_step,
             read: |sample| format!("event show {}", sample.id()),
             content: Content::Address,
-            limit: Limit::Quota("state of customers"),
+            limit: Limit::Quota("steps of customers"),
         },
     }
 }
@@ -343,6 +343,7 @@ fn holder_text(state: &StateMachine, holder: Holder) -> String {
         Holder::Scheduled(topic) => {
             format!("scheduled events of {}", state.topic_name(topic).unwrap())
         }
+        Holder::Steps(group) => format!("steps of {}", group_name(group)),
         Holder::State(group) => format!("state of {}", group_name(group)),
         Holder::Replies(group) => format!("replies of {}", group_name(group)),
         Holder::DeadLetters(group) => format!("dead letters of {}", group_name(group)),

@@ -92,6 +92,9 @@ pub enum Holder {
     Events(TopicId),
     /// The scheduled events of a topic.
     Scheduled(TopicId),
+    /// The step results of a group's unsettled events. If they shared the quota of its state, a job that stores its
+    /// outcome could never finish and free them.
+    Steps(GroupId),
     /// The keyed state of a group.
     State(GroupId),
     DeadLetters(GroupId),

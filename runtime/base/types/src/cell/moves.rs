@@ -26,6 +26,8 @@ pub struct ServiceLoad {
     pub state: RowTotals,
     pub n_dead_letters: u64,
     pub dead_letter_bytes: u64,
+    /// The size of the step results and the step history.
+    pub step_bytes: u64,
     /// The events that some version of it handles in their cell.
     pub filters: EventFilters,
     /// Whether an operator has paused it in their cell.
@@ -55,7 +57,10 @@ pub struct RowTotals {
 impl MoveLoad {
     /// The size of everything, without compression.
     pub fn n_bytes(&self) -> u64 {
-        let of_services = self.services.values().map(|it| it.state.n_bytes + it.dead_letter_bytes);
+        let of_services = self
+            .services
+            .values()
+            .map(|it| it.state.n_bytes + it.dead_letter_bytes + it.step_bytes);
         of_services.chain(self.topics.values().map(|it| it.n_bytes)).sum()
     }
 }

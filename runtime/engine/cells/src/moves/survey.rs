@@ -8,6 +8,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::transfer::{BATCH_BYTES, Selection};
+use tidings_types::ownership::Role;
 use tidings_types::store::{KeyRange, Table};
 
 use crate::host::HostError;
@@ -47,14 +48,19 @@ pub(super) async fn measure(
     selection: Selection<'_>,
 ) -> Result<MoveLoad, HostError> {
     let mut load = MoveLoad::default();
+    let n_owned = link.layout.borrow().ownership.with_role(Role::Owned).count();
     for (&id, group) in &selection.catalog.groups {
         let Some(view) = link.read(move |state| state.group_by_id(id)).await? else { continue };
         let n_keys = view.state.map_or(0, |totals| totals.n_keys);
         let state = measure_state(link, selection, id, n_keys).await?;
         let dead = measure_dead_letters(link, selection, id, view.n_dead as u64).await?;
-        load.is_estimate |= state.is_estimate || dead.is_estimate;
+        // Jobs spread evenly over the partitions.
+        let all_step_bytes = link.read(move |state| state.steps().disk_bytes(id)).await?;
+        let step_bytes = all_step_bytes / n_owned.max(1) as u64 * selection.epochs.len() as u64;
+        load.is_estimate |= state.is_estimate || dead.is_estimate || step_bytes > 0;
         let service = ServiceLoad {
             state: state.value,
+            step_bytes,
             filters: view.filters,
             is_paused: view.is_paused,
             ..dead.value

@@ -66,7 +66,7 @@ impl<R> NodeProcess<R> {
                 Some(refusal(StepRefused::Fenced))
             }
             StepAction::Open { identity, from_step } => {
-                match state.steps().open(group, event, identity) {
+                match state.steps().open(group, event, identity, from_step) {
                     Ok(reply) => self.read_page(token, group, event, from_step, reply, out),
                     Err(refused) => Some(refusal(refused)),
                 }

@@ -44,9 +44,10 @@ impl Holding {
             Holder::Events(topic) | Holder::Scheduled(topic) => {
                 state.topic_name(topic)?.to_string()
             }
-            Holder::State(group) | Holder::DeadLetters(group) | Holder::Replies(group) => {
-                state.groups().topics_of(group)?.0.to_string()
-            }
+            Holder::State(group)
+            | Holder::Steps(group)
+            | Holder::DeadLetters(group)
+            | Holder::Replies(group) => state.groups().topics_of(group)?.0.to_string(),
         };
         Some(Self { holder, name, n_bytes })
     }
@@ -54,6 +55,7 @@ impl Holding {
     /// The data in words, such as `the state of the group ledger`.
     fn subject(&self) -> String {
         let data = match self.holder {
+            Holder::Steps(_) => "step results of the service",
             Holder::Events(_) => "events of the topic",
             Holder::Scheduled(_) => "scheduled events of the topic",
             Holder::State(_) => "state of the service",
@@ -67,7 +69,7 @@ impl Holding {
         let command = match self.holder {
             Holder::Events(_) => "topic show",
             Holder::Scheduled(_) => "event scheduled --topic",
-            Holder::State(_) | Holder::Replies(_) => "service show",
+            Holder::State(_) | Holder::Steps(_) | Holder::Replies(_) => "service show",
             Holder::DeadLetters(_) => "dead ls",
         };
         format!("tidings {command} {}", self.name)
@@ -85,6 +87,10 @@ impl Holding {
                 "`tidings topic rm {name} --dry-run`. It then deletes the topic with all its events; for single events, see \
                  `tidings event cancel --help`"
             ),
+            Holder::Steps(_) => {
+                return "Space returns as jobs finish. Let waiting jobs continue, cancel some, or add disk space."
+                    .to_owned();
+            }
             Holder::State(_) => format!(
                 "`tidings service rm {name} --delete-state --dry-run`. It then deletes the service with all its state, once it is stopped; for single keys, see `tidings state rm --help`"
             ),
@@ -210,6 +216,7 @@ fn used_up_quota(holding: &Holding, quota_bytes: u64) -> ProblemInfo {
             "Publishers of such events get an error, and handlers emit them within the burst allowance of their service",
             None,
         ),
+        Holder::Steps(_) => ("New jobs will wait before their first step", Some(&holding.name)),
         Holder::State(_) => ("Events wait if they make a state larger", Some(&holding.name)),
         Holder::DeadLetters(_) => {
             ("Events wait instead of becoming dead letters", Some(&holding.name))

@@ -43,10 +43,15 @@ impl Replica {
 
     /// How much step history the cluster may keep. Only a leader knows that.
     pub fn step_history_limit(&self) -> HistoryLimit {
-        // A log without a file descriptor has no spare bytes, although its disk is not full.
-        let spare_bytes =
-            if self.reader.lacks_descriptor() { u64::MAX } else { self.spare_bytes() };
-        HistoryLimit { age: self.step_history, n_bytes: spare_bytes / STEP_HISTORY_FRACTION }
+        let n_bytes = if self.reader.lacks_descriptor() {
+            // Such a log has no spare bytes, although its disk is not full.
+            u64::MAX
+        } else if self.state().disk().disk_quotas().used_up.is_empty() {
+            self.spare_bytes() / STEP_HISTORY_FRACTION
+        } else {
+            0
+        };
+        HistoryLimit { age: self.step_history, n_bytes }
     }
 
     /// Reserves the space that remembered ids add to the next checkpoint, and to a step of a purge.

@@ -31,13 +31,18 @@ use tidings_types::layout::journal::{
     EndedJournal, EndedJournalRef, Journal, JournalId, JournalKey, RowKind,
 };
 use tidings_types::offset::{LogIndex, TopicOffset};
-use tidings_types::step::{StepRecord, StepResult};
+use tidings_types::step::{STEP_RESULT_BYTES_MAX, StepRecord, StepResult};
 use tidings_types::store::{StoreWrite, Table};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::state::StateMachine;
 use crate::state::groups::table::group_mut;
 use crate::state::steps::ended::EndedJournals;
+use crate::state::steps::table::Reserve;
+
+/// The fraction of a used-up disk quota by which a group's result rows may still grow, so that its jobs can finish.
+const RESERVE_FRACTION: u64 = 32;
+const RESERVE_BYTES_MIN: usize = 8 * STEP_RESULT_BYTES_MAX;
 
 /// Applies [`Command::RecordStep`](tidings_types::layout::command::Command::RecordStep).
 pub(crate) fn record_step(
@@ -120,7 +125,7 @@ pub(crate) fn archive_ended(state: &mut StateMachine, group: GroupId, effects: &
         return;
     }
     let found = Arc::make_mut(found);
-    let has_capacity = state.disk_quotas.may_grow(Holder::State(group));
+    let has_capacity = state.disk_quotas.may_grow(Holder::Steps(group));
     let ended_ms = state.wall_ms;
     let kind = RowKind::history_at(ended_ms);
     for (TopicOffset { topic, offset }, journal) in mem::take(&mut found.steps.just_ended) {
@@ -223,11 +228,14 @@ pub(crate) fn discard_journals(
 
 /// Starts or ends each group's use of its disk reserve, after the disk quotas have changed.
 pub(crate) fn follow_disk_quotas(state: &mut StateMachine) {
+    let n_bytes =
+        RESERVE_BYTES_MIN.max((state.disk_quotas.quota_bytes / RESERVE_FRACTION) as usize);
     for (&group, found) in &mut state.groups {
-        let is_used_up = !state.disk_quotas.may_grow(Holder::State(group));
-        if is_used_up != found.steps.result_bytes_at_quota.is_some() {
+        let is_used_up = !state.disk_quotas.may_grow(Holder::Steps(group));
+        if is_used_up != found.steps.reserve.is_some() {
             let steps = &mut Arc::make_mut(found).steps;
-            steps.result_bytes_at_quota = is_used_up.then_some(steps.result_bytes());
+            steps.reserve =
+                is_used_up.then_some(Reserve { start_bytes: steps.result_bytes(), n_bytes });
         }
     }
 }

@@ -39,9 +39,9 @@ impl<'a> DiskQueries<'a> {
             [
                 (
                     Holder::State(id),
-                    self.state.groups().state_totals(id).map_or(0, |totals| totals.n_bytes)
-                        + group.steps.result_bytes() as u64,
+                    self.state.groups().state_totals(id).map_or(0, |totals| totals.n_bytes),
                 ),
+                (Holder::Steps(id), group.steps.result_bytes() as u64),
                 (
                     Holder::DeadLetters(id),
                     group.dead_letters.held_bytes() + group.ended_journals.dead_letter_bytes(),

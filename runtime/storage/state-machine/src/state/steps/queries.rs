@@ -6,19 +6,13 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::id::GroupId;
 use tidings_types::layout::journal::Journal;
 use tidings_types::layout::records::only_event;
-use tidings_types::limits::{
-    EVENT_STEPS_MAX, EVENT_WITH_STEPS_BYTES_MAX, STEP_OUTLINE_BYTES_MAX, STEP_RESULT_BYTES_MAX,
-};
+use tidings_types::limits::{EVENT_STEPS_MAX, EVENT_WITH_STEPS_BYTES_MAX, STEP_OUTLINE_BYTES_MAX};
 use tidings_types::name::{GroupName, service_of};
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::step::{EventIdentity, KeyPrefix, OpenSteps, Step, StepRecord, StepRefused};
 
 use crate::state::StateMachine;
 use crate::state::groups::table::Group;
-
-/// The fraction of a used-up disk quota by which a group's result rows may still grow, so that its jobs can finish.
-const RESERVE_FRACTION: u64 = 16;
-const RESERVE_BYTES_MIN: usize = 8 * STEP_RESULT_BYTES_MAX;
 
 /// The ended journals of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +113,7 @@ impl<'a> StepQueries<'a> {
             n_bytes: found.steps.n_bytes() as u64,
             quota_bytes: found.steps.memory_quota(&self.state.quota).quota_bytes() as u64,
             result_bytes: found.steps.result_bytes() as u64,
-            lacks_disk_space: !found.steps.reserve_quota(self.reserve_bytes()).admits(1),
+            lacks_disk_space: found.steps.lacks_disk_space(),
         });
         loads.collect()
     }
@@ -152,15 +146,16 @@ impl<'a> StepQueries<'a> {
     /// from the [journal](Self::journal), which may need the store.
     ///
     /// # Errors
-    /// If the event is settled, or if its group has no capacity for its next step.
+    /// If the event is settled, or if this is the first page and the group has no capacity for the next step.
     pub fn open(
         self,
         group: GroupId,
         event: TopicOffset,
         identity: EventIdentity,
+        from_step: u16,
     ) -> Result<OpenSteps, StepRefused> {
         let found = self.unsettled_in(group, event)?;
-        if !found.steps.may_open(event, &self.state.quota, self.reserve_bytes()) {
+        if from_step == 0 && !found.steps.may_open(event, &self.state.quota) {
             return Err(StepRefused::NoCapacity);
         }
         let published = found.dead_letters.redriven_original(event).cloned().and_then(only_event);
@@ -211,16 +206,10 @@ impl<'a> StepQueries<'a> {
             let n_bytes_max = EVENT_WITH_STEPS_BYTES_MAX as u64;
             return Err(StepRefused::TooLarge { n_bytes: n_bytes as u64, n_bytes_max });
         }
-        let quota = &self.state.quota;
-        if !found.steps.has_capacity(event, step.row_bytes(), quota, self.reserve_bytes()) {
+        if !found.steps.has_capacity(event, step.row_bytes(), &self.state.quota) {
             return Err(StepRefused::NoCapacity);
         }
         Ok(None)
-    }
-
-    /// The bytes by which a group's result rows may exceed its disk quota.
-    fn reserve_bytes(self) -> usize {
-        RESERVE_BYTES_MIN.max((self.state.disk_quotas.quota_bytes / RESERVE_FRACTION) as usize)
     }
 
     /// The group, if it has yet to settle the event.

@@ -24,6 +24,8 @@ use tidings_types::step::{
 };
 use tidings_types::store::{StoreWrite, Table};
 
+use crate::state::groups::table::group_mut;
+use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::queries::EventState;
 use crate::state::{StateMachine, steps};
 use crate::support_test::{
@@ -66,7 +68,7 @@ fn section(payload: &[u8]) -> Bytes {
 
 /// Opens the steps of an event for a handler that has got this payload.
 fn open(state: &StateMachine, offset: u64, payload: &[u8]) -> Result<OpenSteps, StepRefused> {
-    state.steps().open(GROUP, at(offset), event_identity(&only_event(section(payload)).unwrap()))
+    state.steps().open(GROUP, at(offset), event_identity(&only_event(section(payload)).unwrap()), 0)
 }
 
 fn acks(ranges: Vec<AckRange>, failed_attempts: Vec<FailedAttempt>) -> Bytes {
@@ -241,7 +243,7 @@ impl Rows {
 }
 
 fn use_up_disk_quota() -> Command {
-    let used_up = [Holder::State(GROUP)].into();
+    let used_up = [Holder::Steps(GROUP)].into();
     Command::SetDiskQuotas(DiskQuotas { used_up, ..DiskQuotas::default() })
 }
 
@@ -253,14 +255,14 @@ fn a_result_is_a_row_that_stays_until_its_history_is_discarded() {
     rows.record(&mut state, 0, step("a", 50_000));
     rows.record(&mut state, 1, step("a", 70_000));
     assert!(state.encode().len() < empty_bytes + 1_000);
-    assert!(state.disk().usage().any(|it| it == (Holder::State(GROUP), 120_000)));
+    assert!(state.disk().usage().any(|it| it == (Holder::Steps(GROUP), 120_000)));
     assert_eq!(record(&mut state, 0, step("a", 50_000)), NEW);
     let refused = StepRefused::AlreadyRecorded { number: 0 };
     assert_eq!(record(&mut state, 0, step("a", 1)), Err(refused.into()));
 
     rows.ack(&mut state, 0);
     assert_eq!(rows.0.len(), 3);
-    assert!(state.disk().usage().any(|it| it == (Holder::State(GROUP), 70_000)));
+    assert!(state.disk().usage().any(|it| it == (Holder::Steps(GROUP), 70_000)));
     let ended = rows.0.iter().filter_map(|(key, row)| EndedJournalRef::of_row(key, row).unwrap());
     let journals = ended.collect();
     let discard = Command::DiscardJournals { group: GROUP, read_at: state.applied(), journals };
@@ -337,6 +339,7 @@ fn a_lack_of_memory_stops_new_events_first_and_never_all_events() {
 fn a_lack_of_disk_space_stops_new_events_first_and_never_all_events() {
     let mut state = with_events(999);
     command(&mut state, use_up_disk_quota()).unwrap();
+    assert!(state.disk().state_capacity_bytes(GROUP, 1 << 30) > 0, "jobs can store their outcome");
     assert_staggered_limits(state, step("a", STEP_RESULT_BYTES_MAX / 4));
 }
 
@@ -369,7 +372,9 @@ fn assert_staggered_limits(mut state: StateMachine, each: Step) {
     );
     assert!(open(&state, 0, b"1").is_ok());
     assert_eq!(add(&mut state, 0, "c"), NEW);
-    assert!(state.steps().open(GroupId::new(2), at(0), EventIdentity([0; 16])).is_ok());
+    assert!(state.steps().open(GroupId::new(2), at(0), EventIdentity([0; 16]), 0).is_ok());
+    group_mut(&mut state.groups, GROUP).unwrap().steps.set_cancelling(at(1), Cancelling::Seen);
+    assert!(open(&state, 1, b"1").is_ok());
 
     ack(&mut state, 0, offset as u32);
     assert!(open(&state, offset, b"1").is_ok());

@@ -5,7 +5,8 @@
 //! - An event opens its first step only within the quota.
 //! - Events that have begun continue within the burst allowance. Another attempt opens its steps only while a step of
 //!   any size would fit.
-//! - The event with the largest journal may take the rest, so it can finish and free capacity for the next one.
+//! - The event with the largest journal may take the rest, so it can finish and free capacity for the next one. So
+//!   may events that are being cancelled.
 //!
 //! The capacity is the memory that other groups leave. Once the group has used up its disk quota, the same rule also
 //! divides a last reserve for result rows.
@@ -34,8 +35,8 @@ const RECORD_BYTES_MAX: usize = JOURNAL_OVERHEAD_BYTES + KEY_BYTES_MAX + STEP_OU
 #[serde(from = "StoredTable")]
 pub(crate) struct StepTable {
     events: BTreeMap<TopicOffset, Arc<EventSteps>>,
-    /// The size of the result rows when the group used up its disk quota; `None` while it is within the quota.
-    pub(super) result_bytes_at_quota: Option<usize>,
+    /// Present while the group has used up its disk quota.
+    pub(super) reserve: Option<Reserve>,
     /// The memory of all journals.
     #[serde(skip)]
     n_bytes: usize,
@@ -55,7 +56,15 @@ pub(crate) struct StepTable {
 #[serde(rename = "StepTable")]
 struct StoredTable {
     events: BTreeMap<TopicOffset, Arc<EventSteps>>,
-    result_bytes_at_quota: Option<usize>,
+    reserve: Option<Reserve>,
+}
+
+/// The disk space beyond a used-up quota. It is fixed when it starts, because the quota shrinks as the disk fills.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Reserve {
+    /// The size of the result rows at its start.
+    pub(super) start_bytes: usize,
+    pub(super) n_bytes: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,8 +85,8 @@ pub(crate) enum Cancelling {
 }
 
 impl From<StoredTable> for StepTable {
-    fn from(StoredTable { events, result_bytes_at_quota }: StoredTable) -> Self {
-        let mut table = Self { result_bytes_at_quota, ..Self::default() };
+    fn from(StoredTable { events, reserve }: StoredTable) -> Self {
+        let mut table = Self { reserve, ..Self::default() };
         for (&event, found) in &events {
             table.count(event, &found.journal);
         }
@@ -173,40 +182,39 @@ impl StepTable {
         FairQuota::new(ALL_STEPS_BYTES_MAX, quota.step_bytes(), self.n_bytes)
     }
 
-    /// The bytes of result rows beyond the disk quota.
-    pub(super) fn used_reserve_bytes(&self) -> usize {
-        self.result_bytes_at_quota.map_or(0, |at_quota| self.result_bytes.saturating_sub(at_quota))
+    /// The use of the reserve; `None` within the disk quota.
+    fn reserve_quota(&self) -> Option<FairQuota> {
+        let Reserve { start_bytes, n_bytes } = self.reserve?;
+        let used_bytes = self.result_bytes.saturating_sub(start_bytes);
+        Some(FairQuota::new(n_bytes, used_bytes, used_bytes))
     }
 
-    pub(super) fn reserve_quota(&self, reserve_bytes: usize) -> FairQuota {
-        let used_bytes = self.used_reserve_bytes();
-        FairQuota::new(reserve_bytes, used_bytes, used_bytes)
+    /// Whether events without steps have to wait for disk space.
+    pub(super) fn lacks_disk_space(&self) -> bool {
+        self.reserve_quota().is_some_and(|reserve| !reserve.admits(1))
     }
 
     /// Whether an attempt of an event may open its steps, and so make a call.
-    pub(super) fn may_open(&self, event: TopicOffset, quota: &Quota, reserve_bytes: usize) -> bool {
+    pub(super) fn may_open(&self, event: TopicOffset, quota: &Quota) -> bool {
         if self.events.contains_key(&event) {
-            return self.has_capacity(event, STEP_RESULT_BYTES_MAX, quota, reserve_bytes);
+            // A cancellation is the way to free the disk, and compensations seldom have large results.
+            let row_bytes = if self.is_cancelling(event) { 0 } else { STEP_RESULT_BYTES_MAX };
+            return self.has_capacity(event, row_bytes, quota);
         }
-        self.memory_quota(quota).admits(1) && self.reserve_quota(reserve_bytes).admits(1)
+        self.memory_quota(quota).admits(1) && !self.lacks_disk_space()
     }
 
     /// Whether an event may record another step, whose row has this size.
-    pub(super) fn has_capacity(
-        &self,
-        event: TopicOffset,
-        row_bytes: usize,
-        quota: &Quota,
-        reserve_bytes: usize,
-    ) -> bool {
+    pub(super) fn has_capacity(&self, event: TopicOffset, row_bytes: usize, quota: &Quota) -> bool {
         if self.memory_quota(quota).admits_burst(RECORD_BYTES_MAX)
-            && (row_bytes == 0 || self.reserve_quota(reserve_bytes).admits_burst(row_bytes))
+            && (row_bytes == 0 || self.reserve_quota().is_none_or(|it| it.admits_burst(row_bytes)))
         {
             return true;
         }
-        self.is_largest(event)
+        let result_bytes_max = self.reserve.map_or(usize::MAX, |it| it.start_bytes + it.n_bytes);
+        (self.is_largest(event) || self.is_cancelling(event))
             && quota.step_bytes() + RECORD_BYTES_MAX <= ALL_STEPS_BYTES_MAX
-            && self.used_reserve_bytes() + row_bytes <= reserve_bytes
+            && self.result_bytes + row_bytes <= result_bytes_max
     }
 
     /// Whether no other event has a larger journal.
