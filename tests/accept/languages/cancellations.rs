@@ -5,7 +5,9 @@
 use serde_json::json;
 
 use super::deployment::{Deployment, Hold, Language, PATIENCE, event};
-use super::exports::{begin_export, check_export, export, noted, wait_for_prints, wait_for_work};
+use super::exports::{
+    begin_export, check_export, export, n_logged, noted, wait_for_prints, wait_for_work,
+};
 use crate::harness::*;
 
 /// Publishes a parcel, and returns when it is held in its second step.
@@ -35,6 +37,7 @@ pub(super) fn a_cancelled_job_compensates_before_its_key_goes_on(it: &Deployment
     assert_eq!(check_export(it, "unwanted-next"), 1);
 
     assert_eq!(calls_until_cancelled(it, "unwanted"), [1, 1, 1]);
+    assert_eq!(n_logged(it, "ERROR", "the event was cancelled"), 0);
     assert!(it.journal("unwanted").is_sorted_by_key(|line| line.id == "unwanted-next"));
     assert_eq!(it.cancel("exports", &target)["outcome"], "cancelled");
 }

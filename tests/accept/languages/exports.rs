@@ -80,7 +80,7 @@ pub(super) fn check_records(it: &Deployment, id: &str, steps: &Value) {
 }
 
 /// The number of lines in the log of the exporter that have this level and this text.
-fn n_logged(it: &Deployment, level: &str, text: &str) -> usize {
+pub(super) fn n_logged(it: &Deployment, level: &str, text: &str) -> usize {
     it.log("exporter").lines().filter(|line| line.contains(level) && line.contains(text)).count()
 }
 

@@ -155,7 +155,9 @@ async def test_a_shutdown_starts_no_compensation_even_if_it_is_caught() -> None:
     assert not shop.effects and not leases.steps[0]
 
 
-async def test_a_cancellation_is_raised_once_and_spares_the_compensation() -> None:
+async def test_a_cancellation_is_raised_once_and_spares_the_compensation(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     shop = Shop(ship=[DOWN], refund=[DOWN])
     async with leasing_to(service_of(shop.order)) as leases:
         await leases.handle(Job())
@@ -163,6 +165,7 @@ async def test_a_cancellation_is_raised_once_and_spares_the_compensation() -> No
         assert await settle(leases) == "retry dead_letter"
     assert shop.effects == ["charge", "refund"]
     assert list(map(type, shop.caught)) == [tidings.StepCancelled] * 2
+    assert "ERROR" not in [record.levelname for record in caplog.records]
 
 
 async def test_a_retry_loop_cannot_swallow_a_suspension() -> None:

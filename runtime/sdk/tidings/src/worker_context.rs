@@ -212,6 +212,14 @@ impl WorkerContext {
             FailureAction::Unavailable => WorkerEvents::unavailable(delivery, message),
             FailureAction::Skip => DeliveryResult::Skipped { reason: message },
         };
+        // The leader settles this result as cancelled, so error trackers must not see it.
+        if failure.action() == FailureAction::Fatal
+            && failure.step_failed().is_some_and(|failed| failed.is_cancelled)
+        {
+            let event_id = delivery.event.id();
+            info!(service = self.context.service(), event_id, "the cancelled job has ended");
+            return result;
+        }
         let trace = if result.is_last_failure() { failure.trace() } else { None };
         let details = Details { text: None, trace: trace.as_ref(), error: failure.error() };
         self.log_with(delivery, &result, details);

@@ -3,7 +3,16 @@
 import { PagedAnswers } from "./answers.js";
 import { asHandler, inOwnContext } from "./context.js";
 import { type CallView, Delivery, type Host, logOf, warnOfKeptFields } from "./delivery.js";
-import { Fatal, RetryIn, Skip, Unavailable, Unstorable, describe, traceOf } from "./errors.js";
+import {
+  Fatal,
+  RetryIn,
+  Skip,
+  StepCancelled,
+  Unavailable,
+  Unstorable,
+  describe,
+  traceOf,
+} from "./errors.js";
 import { dataOf, isTombstone } from "./payload.js";
 import type { Handler, Plan } from "./plan.js";
 import type { Activity, EndedAsk, LeasedEvent, Outcome } from "./protocol.js";
@@ -336,6 +345,11 @@ export function outcomeOf(
     return { outcome: "retry", error: describe(error), delay_ms: error.delayMs };
   if (error instanceof Unavailable) return failed(host, event, "unavailable", describe(error));
   if (error instanceof Skip && isToBlame) return { outcome: "skip", error: describe(error) };
+  if (error instanceof StepCancelled && isToBlame) {
+    // The node settles this outcome as cancelled, so error trackers must not see it.
+    logOf(host, event).info("the cancelled job has ended", { step: error.step });
+    return { outcome: "dead_letter", error: describe(error) };
+  }
   if (error instanceof Unstorable && isToBlame) return failed(host, event, "unstorable", error);
   return failed(host, event, error instanceof Fatal && isToBlame ? "dead_letter" : "retry", error);
 }

@@ -192,6 +192,7 @@ suite("sagas", () => {
       [caught, journal()],
       [[new StepCancelled("ship")], "ship cancelled, refund succeeded"],
     );
+    assert.doesNotMatch(node.logger.text, /attempt has failed/);
   });
 
   for (const [call, expected] of [

@@ -34,6 +34,7 @@ from .failure import (
     NoCapacity,
     RetryIn,
     Skip,
+    StepCancelled,
     StepRetry,
     Unstorable,
     describe,
@@ -323,6 +324,11 @@ def outcome_of(
             raise error
         case Unstorable() if is_final:
             return failed(delivery, scope, "unstorable", describe(error), error)
+        case StepCancelled() if is_final:
+            # The node settles this outcome as cancelled, so error trackers must not see it.
+            topic, offset = delivery.topic, delivery.offset
+            log.info("%s has ended the cancelled job %s@%d", scope.service, topic, offset)
+            return Outcome(topic, offset, "dead_letter", describe(error))
         case Fatal() if is_final:
             return failed(delivery, scope, "dead_letter", describe(error), error)
         case Skip() if is_final:
