@@ -89,7 +89,7 @@ async fn an_operator_can_end_a_running_compensation() {
     assert_eq!((forced.outcome, forced.was_running), (CancelOutcome::Cancelled, true));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancellation_that_does_not_finish_becomes_a_problem() {
     let calls = Calls::default();
     let node = checkout(&calls).start().await;
@@ -102,7 +102,7 @@ async fn a_cancellation_that_does_not_finish_becomes_a_problem() {
         problems.into_iter().find(|it| it.kind == ProblemKind::StuckCancellation)
     };
     assert_eq!(problem().await, None);
-    node.set_wall_clock(200_000);
+    sleep(185.secs()).await;
     assert!(problem().await.unwrap().detail.contains("cancel jobs@0 --service jobs --force"));
     node.force_cancel_event(JOBS, &job).await;
     assert_eq!(problem().await, None);

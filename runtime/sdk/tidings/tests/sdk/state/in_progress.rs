@@ -7,7 +7,6 @@ use tidings::api::{ProblemKind, TimerState};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::{NodeInternals, RetrySelection};
-use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::name::GroupName;
@@ -218,9 +217,6 @@ async fn an_unknown_version_after_a_step_pauses_its_key() {
     let mut outage = Outage::start(&[Action::ChargeInStep]).await;
     outage.node =
         TestNode::builder().service(|| NewBilling).start_on(outage.node.stop().await).await;
-    let filters = vec![EventFilter::new(Bill::TOPIC.parse().unwrap(), Bill::TYPE)].into();
-    let forget = Command::ForgetType { group: GroupId::new(1), filters, n_unsettled: 0 };
-    outage.node.handle().run(forget).await.unwrap();
     sleep(12.secs()).await;
     let problem = outage.problem(ProblemKind::PausedKeys).await.unwrap();
     assert!(problem.contains("bill.due.v1 is unknown"), "{problem}");

@@ -197,6 +197,16 @@ fn a_cleanup_step_does_not_hide_a_failed_compensation() {
 }
 
 #[test]
+fn a_bulk_cancellation_does_not_displace_an_unfinished_one() {
+    let n_events = GROUP_CANCELLATIONS_MAX as u64 + 5;
+    let mut state = with_events(n_events as u32);
+    record(&mut state, "ship", StepResult::Running { is_after_failure: false });
+    command(&mut state, cancel(0..n_events)).unwrap();
+    let (_, events) = state.cancellations().cancelling_since(u64::MAX).next().unwrap();
+    assert_eq!(Vec::from_iter(events), [at(0)]);
+}
+
+#[test]
 fn a_compensation_waits_only_for_its_own_failures() {
     let mut state = with_events(1);
     command(&mut state, Command::RecordStep(charge(0))).unwrap();

@@ -118,8 +118,12 @@ impl Cancellations {
         }
     }
 
+    /// Spares pending records while they fill less than half of the list. Some never complete, so they need a limit too.
     fn drop_oldest(&mut self) {
-        let dropped = self.latest.pop_back();
+        let dropped = match self.latest.iter().rposition(|it| !it.is_pending) {
+            Some(idx) if idx >= self.latest.len() / 2 => self.latest.remove(idx),
+            _ => self.latest.pop_back(),
+        };
         self.n_bytes = dropped.map_or(0, |it| self.n_bytes.saturating_sub(it.n_bytes()));
     }
 
