@@ -58,6 +58,7 @@ pub(crate) struct Block {
 pub(crate) enum Update {
     Reply { group: GroupId, reply: Reply },
     Settled { group: GroupId, topic: TopicId, offsets: Range<Offset>, answer: Answer },
+    Cancelled(TopicOffset),
     Erased(TopicOffset),
 }
 
@@ -213,6 +214,13 @@ impl Pages {
     pub(crate) fn of_request(&self, request: TopicOffset) -> Option<(PageId, GroupId)> {
         let (id, block) = self.find_event(request).find(|(_, block)| block.role != Role::Origin)?;
         Some((id, block.group))
+    }
+
+    /// The group that has yet to handle this spilled request.
+    pub(crate) fn unsettled_by(&self, request: TopicOffset) -> Option<GroupId> {
+        let (_, block) =
+            self.find_event(request).find(|(_, block)| block.role == Role::UnsettledRequest)?;
+        Some(block.group)
     }
 
     /// The pages with asks that the cancellation of an event reaches.

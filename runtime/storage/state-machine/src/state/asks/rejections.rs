@@ -105,6 +105,18 @@ impl AskQueries<'_> {
                 TicketState::Unsettled(asked) => {
                     return Err(Rejection::Unsettled { asked: self.group_text(asked) });
                 }
+                TicketState::Unknown => {
+                    if let Some(asked) = self.state.asks.pages.unsettled_by(ticket.position)
+                        && asked != group
+                        && self
+                            .state
+                            .requests()
+                            .answer_without_handler(asked, ticket.position)
+                            .is_none()
+                    {
+                        return Err(Rejection::Unsettled { asked: self.group_text(asked) });
+                    }
+                }
                 _ => {}
             }
         }

@@ -21,8 +21,8 @@ use tidings_types::offset::TopicOffset;
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::state::asks::kept_ask::KeptAsk;
-use crate::state::asks::pages::{Page, PageId, PageRecords, Role, Update};
-use crate::state::asks::queries::{AskQueries, open_position};
+use crate::state::asks::pages::{Page, PageId, PageRecords, PendingErasure, Role, Update};
+use crate::state::asks::queries::{AskQueries, is_asker, open_position, places_in};
 use crate::state::requests::table::{AskId, Stage};
 use crate::state::{StateMachine, asks, requests};
 
@@ -73,11 +73,11 @@ pub(crate) fn spill(state: &mut StateMachine, effects: &mut Vec<Effect>) {
     };
     let groups = state.asks.n_bytes.iter().map(|(&group, _)| group);
     let crowded: Vec<_> = groups.filter(|&group| is_crowded(state, group)).collect();
-    // A partition move takes its asks from memory.
-    if crowded.is_empty() || state.moves().check_no_move().is_err() {
-        return;
-    }
     for group in crowded {
+        // Partition moves and a cell's recovery find asks only in memory.
+        if state.moves().moves_along(group) {
+            continue;
+        }
         while is_crowded(state, group) {
             let ids = choose_asks(state, group);
             if ids.is_empty() {
@@ -121,6 +121,9 @@ fn idle_until_ms(state: &StateMachine, ask: &KeptAsk) -> u64 {
     }
     let mut until_ms = ask.due_ms().unwrap_or(u64::MAX);
     for position in ask.items.iter().filter_map(open_position) {
+        if state.cells().is_shared(position.topic) {
+            return 0;
+        }
         let request = state.requests.get(position).filter(|request| request.return_to.is_empty());
         match request.map(|request| &request.stage) {
             Some(Stage::Unsettled) => {}
@@ -184,6 +187,16 @@ pub(crate) fn load_row(
         let key = PageRow { idx, ..row }.key();
         effects.push(Effect::Write(StoreWrite::Delete { table: Table::Asks(page.group), key }));
     }
+    // This comes before the updates, which can clear the hashes of erased keys.
+    let mut has_erased = false;
+    for PendingErasure { scope, through, .. } in &erasures {
+        if records.asks.iter().any(|ask| is_asker(scope, ask) || !places_in(scope, ask).is_empty())
+        {
+            has_erased = true;
+            // A wipe may have run already. Another one must cover the page's rows, and its copy in the log.
+            state.erasures.note_late_data(state.applied, |it| it.through == *through);
+        }
+    }
     let ids: Vec<_> = records.asks.iter().map(|ask| ask.id).collect();
     let positions: Vec<_> = records.requests.iter().map(|&(position, _)| position).collect();
     for ask in records.asks {
@@ -198,13 +211,8 @@ pub(crate) fn load_row(
     for position in positions {
         answer_if_abandoned(state, position, effects);
     }
-    let mut has_erased = false;
     for erasure in erasures {
-        if asks::erase_among(state, &ids, &erasure.scope, erasure.through, effects) > 0 {
-            has_erased = true;
-            // The log now has a copy of the page, which the wipe must cover.
-            state.erasures.note_late_data(state.applied, |it| it.through == erasure.through);
-        }
+        asks::erase_among(state, &ids, &erasure.scope, erasure.through, effects);
     }
     has_erased
 }
@@ -235,6 +243,9 @@ fn apply_update(state: &mut StateMachine, update: Update, effects: &mut Vec<Effe
                 let position = TopicOffset::new(topic, offset);
                 requests::close_request(state, position, answer.clone(), effects);
             }
+        }
+        Update::Cancelled(position) => {
+            requests::close_request(state, position, Answer::Cancelled, effects);
         }
         Update::Erased(position) => requests::erase_request(state, position, effects),
     }

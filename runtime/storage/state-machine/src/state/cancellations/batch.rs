@@ -13,6 +13,7 @@ use tidings_types::limits::{ALL_CANCELLED_TIMERS_MAX, KEPT_CANCELLATION_BYTES_MA
 use tidings_types::name::CredentialName;
 use tidings_types::offset::{Offset, TopicOffset};
 
+use crate::state::asks::pages::Update;
 use crate::state::cancellations::table::Cancellation;
 use crate::state::groups::table::{Groups, group_mut};
 use crate::state::requests::table::Asker;
@@ -102,6 +103,10 @@ impl Batch {
         found.cancellations.add(record);
         if state.requests.get(target.event).is_some_and(|it| it.group == self.group) {
             requests::close_request(state, target.event, Answer::Cancelled, effects);
+        } else if let Some((page, asked)) = state.asks.pages.of_request(target.event)
+            && asked == self.group
+        {
+            state.asks.pages.defer(page, Update::Cancelled(target.event), state.wall_ms);
         }
     }
 

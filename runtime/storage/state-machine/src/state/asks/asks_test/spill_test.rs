@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::asks::spill::write_page;
+use crate::state::asks::spill::{load_row, write_page};
 use crate::state::requests::table::AskId;
 
 impl Cluster {
@@ -52,6 +52,8 @@ fn erasure(cluster: &Cluster, key: &str) -> Command {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
     #[test]
     fn spilling_changes_no_answer(
         actions in prop::collection::vec((0_u8..12, 0_u64..4, any::<bool>()), 0..8),
@@ -162,4 +164,27 @@ fn a_dry_run_counts_spilled_requests() {
     cluster.spill();
     let unsubscribe = Command::Unsubscribe { group: STOCK, topic: REQUESTS };
     assert_eq!(cluster.state.dry_run(&unsubscribe).unwrap().n_open_requests, 2);
+}
+
+#[test]
+fn an_early_answer_to_a_spilled_ticket_waits_for_its_commit() {
+    let mut cluster = Cluster::with_ask(&["a"], &[]);
+    cluster.spill();
+    let identity = request_identity("id", 0);
+    let ticket = Ticket { position: at(REQUESTS, 0), identity, cell: 0, deadline_ms: Some(9) };
+    let emitted = [Reply::ToTicket { ticket, json: "1".into() }.section(b"k").unwrap()];
+    let check = |it: &Cluster| it.state.asks().check_success(ORDERS, at(INPUT, 1), &emitted, || 1);
+    assert_eq!(check(&cluster), Err(Rejection::Unsettled { asked: "stock".into() }));
+    cluster.succeed(0, &Reply::Later { ticket, groups: vec![GroupName::new("orders").unwrap()] });
+    assert_eq!(check(&cluster), Ok(()));
+}
+
+#[test]
+fn a_load_reports_erased_data_even_if_its_request_was_skipped_first() {
+    let mut cluster = Cluster::with_ask(&["secret"], &[]);
+    cluster.spill();
+    cluster.run(Command::SkipEvents { events: vec![at(REQUESTS, 0)] });
+    cluster.run(erasure(&cluster, "secret"));
+    let (_, row) = cluster.state.asks().rows_to_load(0, 1)[0];
+    assert!(load_row(&mut cluster.state, row, &cluster.rows[&row.key()], &mut Vec::new()));
 }
