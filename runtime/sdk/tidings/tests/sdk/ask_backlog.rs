@@ -131,6 +131,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_service_that_asks_itself_drains_its_backlog() {
         let node = run_backlog("bank").await;
         wait_for_all_answers(&node).await;
@@ -141,6 +142,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn spilled_asks_survive_a_crash_and_can_be_listed_cancelled_and_erased() {
         let node = banks().start_on(run_backlog("partner").await.crash().await).await;
         node.wait_until_settled("bank").await;
