@@ -162,7 +162,7 @@ async def test_a_refused_step_decides_the_outcome(status: int, retry: str, kind:
         assert ((await leases.handle(Job()))["outcome"], calls) == (kind, [])
 
 
-async def test_the_first_record_counts_and_a_running_step_ends_with_its_handler() -> None:
+async def test_the_first_record_counts_and_a_handler_can_cancel_a_running_step() -> None:
     service, tasks = Service("worker"), []
 
     @service.on
@@ -172,7 +172,9 @@ async def test_the_first_record_counts_and_a_running_step_ends_with_its_handler(
             return 8
 
         tasks.append(asyncio.create_task(cx.step("stray", lambda key: asyncio.sleep(60))))
-        return await cx.step("a", overtaken)
+        result = await cx.step("a", overtaken)
+        tasks[0].cancel()
+        return result
 
     async with leasing_to(service) as leases:
         assert (await leases.handle(Add(), wants_reply=True))["reply"] == 7

@@ -436,15 +436,19 @@ async def test_a_branch_can_store_its_result_while_another_step_waits_for_a_thre
 
 async def test_a_compensation_waits_for_the_thread_of_a_timed_out_call() -> None:
     cx: TestCx = TestCx()
-    has_shipped = threading.Event()
+    shipped: list[int] = []
 
-    def ship() -> None:
+    def ship(n: int) -> None:
         time.sleep(0.05)
-        has_shipped.set()
+        shipped.append(n)
+
+    async def ship_all(key: str) -> None:
+        for n in range(3):
+            await asyncio.to_thread(ship, n)
 
     with pytest.raises(StepFailed, match="timeout"):
-        await cx.step("ship", lambda key: asyncio.to_thread(ship), attempts=1, timeout=0.001)
-    assert has_shipped.is_set()
+        await cx.step("ship", ship_all, attempts=1, timeout=0.001)
+    assert shipped == [0]
 
 
 async def test_concurrent_steps_cannot_share_a_loop_variable() -> None:
@@ -454,6 +458,19 @@ async def test_concurrent_steps_cannot_share_a_loop_variable() -> None:
         await asyncio.gather(*[cx.step(it, lambda key: paid.append(it)) for it in "abc"])  # noqa: B023
 
     assert (await outcomes_of(handle), paid) == ("unstorable", [])
+
+
+async def test_concurrent_branches_can_share_a_counter() -> None:
+    cx: TestCx = TestCx()
+    n_started = 0
+
+    async def branch(name: str) -> None:
+        nonlocal n_started
+        n_started += 1
+        await asyncio.create_task(cx.step(name, lambda key: n_started))
+
+    await asyncio.gather(branch("a"), branch("b"))
+    assert cx.steps == {"a": 2, "b": 2}
 
 
 async def test_an_ack_does_not_cancel_a_running_step() -> None:

@@ -81,11 +81,10 @@ export function decodeResult(schema: Schema, json: Json): unknown {
   }
 }
 
-/** As {@link decodeResult}, for a result that an older schema may have recorded. */
-export function decodeReplayed(schema: Schema, json: Json): unknown {
+/** Throws a `DataError` if the schema seems to have renamed a field since this result was recorded. */
+export function checkReplayed(schema: Schema, json: Json): void {
   const known = withoutUnknownFields(schema, json);
   if (known !== json) rejectRename(schema, json, known, "result");
-  return decodeResult(schema, json);
 }
 
 /** The text that all languages hash: without white space, and with keys in the order of their code points. */

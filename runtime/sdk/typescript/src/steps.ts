@@ -31,7 +31,7 @@ import {
 import { STEPS_MAX, StepRecords, isFailure, isFinished } from "./step-records.js";
 import type { StepOptions } from "./step-types.js";
 import {
-  decodeReplayed,
+  checkReplayed,
   decodeResult,
   encodeResult,
   hashInput,
@@ -304,8 +304,14 @@ export class Steps {
     const { result = null } = record;
     if (!schema) return result;
     const misfit = `the recorded result of the step "${name}" does not fit its schema`;
-    const decode = record === earlier ? decodeReplayed : decodeResult;
-    return this.#orRefuse(misfit, () => decode(schema, result));
+    const value = this.#orRefuse(misfit, () => decodeResult(schema, result));
+    try {
+      if (record === earlier) checkReplayed(schema, result);
+    } catch (cause) {
+      // During a rolling deploy, another instance may know both fields.
+      throw this.#suspend({ outcome: "retry", error: new Error(misfit, { cause }) });
+    }
+    return value;
   }
 
   #useName(name: string): void {
@@ -594,7 +600,7 @@ export class Steps {
 
   #rejectRace(loser: ActiveStep, action: string): typeof ABANDON {
     const error = new Error(
-      `the handler ${action} while the step "${loser.name}" was still running in a race, but a retry might take another branch; use the step's timeout option, or wrap the race in a step`,
+      `the handler ${action} while the step "${loser.name}" was still running in a race, but a retry might take another branch; use the step's timeout option, or wrap the race in a step; in a concurrency pool, race the promises from finally()`,
     );
     return this.#suspend({ outcome: "retry", error });
   }

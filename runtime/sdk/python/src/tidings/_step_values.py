@@ -21,6 +21,10 @@ ResultType = TypeAdapter[Any] | None
 _RESULT_BYTES_MAX = 1024 * 1024
 
 
+class RenamedField(ValueError):
+    """A recorded result has a value that its type ignores, and lacks one of the type's fields."""
+
+
 def step_key(prefix: str, name: str) -> str:
     return sha256(f"{prefix}\n{name}".encode()).hexdigest()[:32]
 
@@ -120,5 +124,5 @@ def decode_result(adapter: ResultType, encoded: bytes) -> Any:
     known = dump_typed(adapter.serializer, value, "result", round_trip=True)
     unknown = None if known == encoded else _unknown_fields.find(adapter, encoded, known)
     if unknown and (rename := _unknown_fields.find_rename(adapter, encoded, unknown, "result")):
-        raise ValueError(f"{rename}; give a renamed field an alias")
+        raise RenamedField(f"{rename}; give a renamed field an alias")
     return value

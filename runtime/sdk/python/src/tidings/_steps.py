@@ -28,6 +28,7 @@ from ._step_guard import Guard, waits_for_thread
 from ._step_policy import StepPolicy, cancelled, remaining_backoff, suspended
 from ._step_testing import StepProbe
 from ._step_values import (
+    RenamedField,
     ResultType,
     decode_result,
     encode_result,
@@ -54,8 +55,6 @@ _NAME_BYTES_MAX = 128
 _STEPS_MAX = 1000
 # The seconds of a drain that are kept for the record of a step and for the report.
 _DRAIN_MARGIN = 0.25
-# The seconds between two checks whether a timed-out call still waits for its thread.
-_THREAD_POLL = 0.01
 _NO_POLICY = StepPolicy.of()
 
 
@@ -108,6 +107,7 @@ class _Closure:
     """A step's call, and the values of its captured variables at `cx.step`."""
 
     step: str
+    task: asyncio.Task[Any] | None
     call: FunctionType
     values: dict[str, object]
 
@@ -410,13 +410,13 @@ class Steps:
         if frame.deadline == math.inf:
             return await self.guard.wait(frame, awaitable)
         loop, timeout = asyncio.get_running_loop(), asyncio.timeout(None)
-        timer: asyncio.TimerHandle
 
         def expire() -> None:
-            nonlocal timer
+            # An event loop's timer can fire slightly early.
+            frame.deadline = -math.inf
             # A cancellation would leave the thread running beside the retry or the compensation.
             if waits_for_thread(awaitable):
-                timer = loop.call_later(_THREAD_POLL, expire)
+                frame.must_cancel = True
             else:
                 timeout.reschedule(loop.time())
 
@@ -426,9 +426,6 @@ class Steps:
                 return await self.guard.wait(frame, awaitable)
         finally:
             timer.cancel()
-            # An event loop's timer can fire slightly early.
-            if timeout.expired():
-                frame.deadline = -math.inf
 
     async def _record_error(self, spec: _Spec, running: Step, error: Exception) -> Step:
         now_ms = self._now_ms()
@@ -496,9 +493,9 @@ class Steps:
         """Closures that a loop creates for `gather` would all run with its last item."""
         if not isinstance(call, FunctionType) or not running_loop():
             return
-        earlier = self._closures.get(call.__code__)
-        self._closures[call.__code__] = _Closure(name, call, _captured(call))
-        if earlier is None or earlier.step not in self._unawaited:
+        earlier, task = self._closures.get(call.__code__), asyncio.current_task()
+        self._closures[call.__code__] = _Closure(name, task, call, _captured(call))
+        if earlier is None or earlier.task is not task or earlier.step not in self._unawaited:
             return
         for variable, value in _captured(earlier.call).items():
             if earlier.values.get(variable, value) is not value:
@@ -575,7 +572,9 @@ def _result_of(spec: _Spec, record: Step) -> Any:
         return decode_result(spec.adapter, bytes(record.result) or b"null")
     except Exception as error:
         reason = f"the recorded result of the step {record.name!r} does not fit its type"
-        raise Unstorable(reason) from error
+        # During a rolling deploy, another instance may know both fields.
+        kind = ServiceError if isinstance(error, RenamedField) else Unstorable
+        raise kind(reason) from error
 
 
 def unrecordable(name: str) -> Unstorable:

@@ -76,18 +76,20 @@ impl<'a> PlannedStep<'a> {
     pub(super) async fn run<T: Serialize + DeserializeOwned>(self, call: StepFn<'a>) -> Handled<T> {
         let active = self.steps.active.enter();
         let json = self.outcome(&active, call).await?;
-        let reason = match Json::decode(&json) {
-            Ok(value) if !self.steps.is_replayed(&self.name) => return Ok(value),
+        let name = &self.name;
+        let unfit = |reason: String| {
+            format!("the recorded result of the step {name:?} does not fit its type: {reason}")
+        };
+        let failure = match Json::decode(&json) {
+            Ok(value) if !self.steps.is_replayed(name) => return Ok(value),
             Ok(value) => match Rename::find(&json, rewrite::<T>) {
-                Some(rename) => format!("{rename}; give a renamed field an alias"),
+                // During a rolling deploy, another instance may know both fields.
+                Some(rename) => Failure::retryable(unfit(format!("{rename}; add an alias"))),
                 None => return Ok(value),
             },
-            Err(error) => error.reason,
+            Err(error) => Failure::unstorable(unfit(error.reason)),
         };
-        let name = &self.name;
-        let unfit =
-            format!("the recorded result of the step {name:?} does not fit its type: {reason}");
-        match self.steps.suspend(&active, self.own(Failure::unstorable(unfit))).await {}
+        match self.steps.suspend(&active, self.own(failure)).await {}
     }
 
     /// The recorded JSON or failure. The box keeps this code out of users' crates.
