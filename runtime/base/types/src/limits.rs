@@ -179,7 +179,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 1_088 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 1_216 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -494,7 +494,7 @@ pub const STEP_HISTORY: Duration = Duration::from_secs(24 * 3_600);
 /// An event together with the memory of its steps. Only an edited dead letter, which has two payloads, can exceed it.
 pub const EVENT_WITH_STEPS_BYTES_MAX: usize = DEAD_LETTER_BYTES_MAX - 32 * KIB;
 /// The memory of the steps of all groups, without their result rows. They are part of the checkpoint.
-pub const ALL_STEPS_BYTES_MAX: usize = 128 * MIB;
+pub const ALL_STEPS_BYTES_MAX: usize = 256 * MIB;
 /// Bytes of steps that are on their way between one process and the leader. Further handlers wait.
 pub const PROCESS_STEP_BYTES_MAX: usize = 8 * MIB;
 /// Bytes of steps that a leader is reading, or has proposed and not applied. Each group has a quota of them.
