@@ -272,7 +272,7 @@ mod tests {
         let Row { key, value, default, origin } =
             rows.iter().find(|row| row.key == "node.id").unwrap();
         assert_eq!([key, value, default, &origin.to_string()], ["node.id", "7", "1", set[1].0]);
-        assert_eq!(rows.len(), 57);
+        assert_eq!(rows.len(), 58);
     }
 
     /// Tokens must not reach a terminal: nothing that is printed contains one.

@@ -131,6 +131,7 @@ fn parsed(schema: &str, body: &Value) -> String {
         "NewSchedule" => print::<api::NewSchedule>(json),
         "NewState" => print::<api::NewState>(json),
         "NodeRemoval" => print::<api::NodeRemoval>(json),
+        "OpenStepsRequest" => print::<api::OpenStepsRequest>(json),
         "PauseRequest" => print::<api::PauseRequest>(json),
         "RecordStepRequest" => print::<api::RecordStepRequest>(json),
         "Report" => print::<api::ReportRequest>(json),

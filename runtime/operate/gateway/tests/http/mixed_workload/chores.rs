@@ -134,11 +134,12 @@ pub(super) async fn lose_archive_in_power_failure(cluster: &Cluster) {
     cluster.poll("/v1/topics/lost/events?from=0", |it| items(&it["events"]).is_empty()).await;
 }
 
-/// Proposes the two commands that need a newer binary or a broker to arise by themselves. The upgrade tests and the
-/// cell simulator cover their effects; here they only must not harm existing data.
+/// Proposes the commands that need a newer binary, a broker or a very large backlog to arise by themselves. The upgrade
+/// tests, the cell simulator and the ask backlog tests cover their effects; here they only must not harm existing data.
 pub(super) async fn propose_deployment_commands(cluster: &Cluster) {
     let leader = cluster.leader().await;
     leader.run(Command::RaiseVersion(ClusterVersion::NEWEST)).await.unwrap();
+    leader.run(Command::LoadAsks { rows: Vec::new() }).await.unwrap();
     let cell =
         Cell { number: 1, n_founders: 1, n_partitions: 2, partitioner: Partitioner::Murmur2 };
     let settings = CellSettings { cell, topics: [TopicName::new("shared").unwrap()].into() };
