@@ -19,6 +19,8 @@ use crate::wire::Message;
 
 /// The size from which on a message takes no further note.
 const MESSAGE_BYTES: usize = 256 << 10;
+/// The stored answers that one round reads for a channel. The rest follow when unconfirmed notes are resent.
+const ROUND_ROW_BYTES: usize = 8 << 20;
 /// How often the unconfirmed notes are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without a confirmation after which notes are sent again. It doubles each time, because the broker keeps
@@ -146,6 +148,7 @@ async fn send(
 ) -> Result<(), LinkError> {
     let mut notes = notes.into_iter().peekable();
     let mut result = Ok(());
+    let mut row_bytes = 0;
     while notes.peek().is_some() {
         let mut batch = Vec::new();
         let mut n_bytes = 0;
@@ -154,8 +157,14 @@ async fn send(
         {
             let mut note = outgoing.note.clone();
             if let (Note::Answer { answer, .. }, Some(row)) = (&mut note, outgoing.answer_row) {
+                if row_bytes >= ROUND_ROW_BYTES {
+                    continue;
+                }
                 match read_answer(&*link.host, row).await {
-                    Ok(stored) => *answer = stored,
+                    Ok(stored) => {
+                        row_bytes += codec::encoded_bytes(&stored);
+                        *answer = stored;
+                    }
                     // An unreadable row must not block other notes. Its note stays unconfirmed, and is retried.
                     Err(error) => {
                         result = Err(error.into());

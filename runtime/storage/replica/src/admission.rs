@@ -139,6 +139,8 @@ enum Writer {
     Releaser,
     /// The leader, which stores and deletes the rows of partitions that move.
     Mover,
+    /// The cell link, whose notes carry other cells' replies.
+    CellLink,
     /// The leader, which loads spilled asks, so that others spill in their place.
     AskLoader,
 }
@@ -212,6 +214,9 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
             Command::AppendFromSource { sections, .. } => {
                 let mut sections = sections.into_iter().flat_map(|it| Records::parse(it.body));
                 return Some((Writer::Topic(sections.find(Records::is_scheduled)?.topic), true));
+            }
+            Command::Cell(CellCommand::Receive(received)) if !received.notes.is_empty() => {
+                return Some((Writer::CellLink, true));
             }
             Command::RemoveScheduled { .. } => return Some((Writer::Releaser, true)),
             Command::LoadAsks { .. } => return Some((Writer::AskLoader, true)),

@@ -103,7 +103,7 @@ impl StateMachine {
                 late_data::find(self, section.kind, body, effects.split_at(n_earlier).1);
             }
         }
-        self.requests.answers.expire(self.ts_ms, effects);
+        self.requests.answers.expire(self.ts_ms, &self.link.notes.pinned_batches, effects);
         spill::spill(self, effects);
         if index.get().is_multiple_of(LIMIT_EVERY_ENTRIES) {
             replays::limit_replay_marks(self);

@@ -34,6 +34,8 @@ const UNCOMMITTED_FRACTION: u64 = 16;
 const STEP_HISTORY_FRACTION: u64 = 4;
 /// The time between two commands with archived sizes, if many topics have shrunk.
 const SHRINK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long expired answers wait for a log entry before the leader proposes one.
+const ANSWERS_OVERDUE_MS: u64 = 1_000;
 
 impl Replica {
     /// The bytes by which the state of a group may grow. Only a leader knows that.
@@ -169,6 +171,13 @@ impl Replica {
         let now_ms = self.clock.read_ms(now);
         if !state.retention().expired(&retention, now_ms).is_empty() {
             self.proposals.admit_own(Command::Trim { retention }, now.mono);
+        }
+        // Any log entry expires answers, but an idle cluster has none. This command changes nothing else.
+        if self.spare_bytes() > 0
+            && state.requests().has_expired_answers(now_ms.saturating_sub(ANSWERS_OVERDUE_MS))
+        {
+            self.proposals.admit_own(Command::ExpireTickets { wall_ms: 0 }, now.mono);
+            self.checkpoints.check_retention_soon();
         }
         // Otherwise a quarter of the log may be garbage.
         let is_low = self.spare_bytes() < DISK_LOW_BYTES.max(self.reader.log_bytes() / 4);

@@ -153,6 +153,7 @@ impl StateMachine {
         if !state.recent_ids.restore(state.schedule.last_sequence()) {
             return Err(unsound("recent ids"));
         }
+        state.link.notes.restore();
         if !state.requests.restore() {
             return Err(unsound("requests"));
         }

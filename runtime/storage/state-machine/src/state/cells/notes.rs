@@ -17,6 +17,7 @@ use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
 use crate::collections::chunked_map::ChunkedMap;
+use crate::collections::tally::Tally;
 
 /// The size of all notes, beyond which the largest channel loses its oldest ones. Their requests then expire. Unit tests
 /// reach a lower limit in less time.
@@ -43,6 +44,9 @@ pub(crate) struct Notes {
     pub(crate) last_number: u64,
     /// The size of the notes to each channel that has any.
     sizes: BTreeMap<Channel, usize>,
+    /// The number of notes that point into each batch of answers.
+    #[serde(skip)]
+    pub(crate) pinned_batches: Tally<u64>,
 }
 
 impl Notes {
@@ -78,9 +82,19 @@ impl Notes {
 
     pub(crate) fn remove(&mut self, number: u64) {
         let Some(removed) = self.by_number.remove(Offset::new(number)) else { return };
+        if let Some(row) = removed.answer_row {
+            self.pinned_batches.replace(row.batch, 1, 0);
+        }
         let n_bytes = self.sizes.remove(&removed.to).unwrap_or(0);
         let n_left = n_bytes.saturating_sub(codec::encoded_bytes(&removed));
         self.sizes.extend((n_left > 0).then_some((removed.to, n_left)));
+    }
+
+    /// Rebuilds derived fields after decoding.
+    pub(crate) fn restore(&mut self) {
+        for row in self.by_number.iter().filter_map(|(_, note)| note.answer_row) {
+            self.pinned_batches.replace(row.batch, 0, 1);
+        }
     }
 
     /// The notes with higher numbers, the oldest first.
@@ -133,6 +147,9 @@ impl Notes {
     }
 
     fn insert(&mut self, number: u64, outgoing: OutgoingNote) {
+        if let Some(row) = outgoing.answer_row {
+            self.pinned_batches.replace(row.batch, 0, 1);
+        }
         *self.sizes.entry(outgoing.to).or_default() += codec::encoded_bytes(&outgoing);
         self.by_number.insert(Offset::new(number), Arc::new(outgoing));
     }

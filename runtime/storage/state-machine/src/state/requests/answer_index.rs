@@ -18,6 +18,7 @@ use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::seam::millis;
 
 use crate::collections::chunked_map::ChunkedMap;
+use crate::collections::tally::Tally;
 use crate::state::duplicates::id_table::Fingerprint;
 use crate::state::requests::answer_batch::{AnswerBatch, Answered, Caller, NewAnswer, block_of};
 use crate::state::requests::usage::Usage;
@@ -28,6 +29,8 @@ pub(super) const BYTES_MAX: usize = if cfg!(test) { 1 << 18 } else { ANSWER_INDE
 pub(super) const ROW_KEPT_MS_MIN: u64 = 5_000;
 /// One log entry expires no further batch after this many answers, so that it does not stall the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
+/// The expired batches that can stay for unconfirmed notes to other cells.
+const PINNED_BATCHES_MAX: usize = 256;
 /// The bits of an [`IdIndex`] entry that hold the batch number.
 const NUMBER_MASK: u64 = (1 << 48) - 1;
 const ID_SHARDS: u64 = 4_096;
@@ -99,17 +102,27 @@ impl AnswerIndex {
     }
 
     /// Removes some of the batches whose time is over.
-    pub(crate) fn expire(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let expired_ms = now_ms.saturating_sub(millis(ANSWER_KEPT_FOR));
+    pub(crate) fn expire(&mut self, now_ms: u64, pinned: &Tally<u64>, effects: &mut Vec<Effect>) {
         let mut n_expired = 0;
-        while n_expired < EXPIRED_PER_ENTRY {
-            let Some((number, oldest)) = self.batches.iter().next() else { return };
-            if oldest.first_ms >= expired_ms {
-                return;
-            }
-            n_expired += oldest.n_answers();
-            effects.extend(self.remove(number).delete_rows());
+        while n_expired < EXPIRED_PER_ENTRY
+            && let Some(number) = self.next_expired(now_ms, pinned)
+        {
+            let batch = self.remove(number);
+            n_expired += batch.n_answers();
+            effects.extend(batch.delete_rows());
         }
+    }
+
+    /// The oldest batch whose time is over. A batch that another cell still waits for outlasts a broker outage.
+    pub(super) fn next_expired(&self, now_ms: u64, pinned: &Tally<u64>) -> Option<Offset> {
+        let expired_ms = now_ms.saturating_sub(millis(ANSWER_KEPT_FOR));
+        let expired = self.batches.iter().take_while(|(_, batch)| batch.first_ms < expired_ms);
+        for (n_skipped, (number, _)) in expired.enumerate() {
+            if n_skipped >= PINNED_BATCHES_MAX || pinned.of(&number.get()) == 0 {
+                return Some(number);
+            }
+        }
+        None
     }
 
     /// Drops a group's old rows until at most `bytes_max` are left, or until the next rows to go are too new.

@@ -68,6 +68,12 @@ impl RequestQueries<'_> {
         self.state.requests.answers.row_bytes(group)
     }
 
+    /// Whether a log entry at this cluster time would expire answers.
+    pub fn has_expired_answers(self, now_ms: u64) -> bool {
+        let pinned = &self.state.link.notes.pinned_batches;
+        self.state.requests.answers.next_expired(now_ms, pinned).is_some()
+    }
+
     /// Whether a ticket has reached its deadline at this wall time.
     pub fn has_expired_tickets(self, wall_ms: u64) -> bool {
         self.state.requests.deadlines.due(wall_ms).next().is_some()

@@ -11,6 +11,7 @@ use tidings_types::effect::{Effect, MissedTicket};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, TypeHash};
+use tidings_types::layout::cell_command::{Note, RequestName};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
@@ -351,6 +352,23 @@ fn disk_pressure_drops_only_the_old_replies_of_the_largest_caller() {
     pass(&mut node, millis(DUPLICATE_WINDOW));
     ask(&mut node, "greedy", &["2"]);
     assert_eq!(node.end(), 82, "a request without its reply is still a duplicate");
+}
+
+#[test]
+fn a_reply_outlasts_its_time_until_another_cell_confirms_it() {
+    let mut node = with_request();
+    reply_to(&mut node, 1, "1");
+    node.serve("app", 1, "2");
+    let Ticket { position, identity, .. } = ticket(9);
+    let watch = Note::Watch { position, identity, cell: 2, request: RequestName(1) };
+    requests::remote::apply_note(&mut node.state, watch, &mut Vec::new());
+    pass(&mut node, 2 * millis(ANSWER_KEPT_FOR));
+    assert_eq!((answer(&node, "web", 1, "a"), node.rows.len()), (replied("1"), 1));
+    assert!(!node.state.requests().has_expired_answers(node.state.ts_ms()));
+    node.state.link.notes.remove(1);
+    assert!(node.state.requests().has_expired_answers(node.state.ts_ms()));
+    pass(&mut node, 0);
+    assert!(node.rows.is_empty());
 }
 
 #[test]
