@@ -37,6 +37,7 @@ pub mod handle;
 pub mod service;
 
 mod pubsub;
+mod waiters;
 
 pub mod http_consumers;
 

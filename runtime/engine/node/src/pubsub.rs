@@ -36,9 +36,9 @@ use crate::peers::answers::PeerAnswers;
 use crate::peers::leaving::LeavingProcesses;
 use crate::replica::ToReplica;
 use crate::replica::backlogs::Backlogs;
-use crate::replica::waiters::Waiters;
 use crate::storage::disk_work::DiskWork;
 use crate::storage::log_writer::LogWriter;
+use crate::waiters::Waiters;
 
 /// Exit code of a node that must not start on its data directory again.
 const EXIT_REPLACE: i32 = 78;

@@ -3,7 +3,6 @@
 pub(crate) mod backlogs;
 pub(crate) mod cluster_time;
 pub mod progress;
-pub(crate) mod waiters;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};

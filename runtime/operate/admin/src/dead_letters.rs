@@ -215,7 +215,7 @@ impl DeadLetters<'_> {
         let Some(event) = only_event(dead_letter.records) else { return Ok(None) };
         let steps = match dead_letter.journal {
             Some(journal) => {
-                steps::with_results(self.admin, id, dead_letter.topic, journal, result_bytes)
+                steps::with_results(self.admin, id, dead_letter.topic, *journal, result_bytes)
                     .await?
             }
             None => Vec::new(),

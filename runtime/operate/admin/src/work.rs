@@ -187,7 +187,7 @@ impl Work<'_> {
             item.info.attempt = Some(row.attempts).filter(|&attempts| attempts > 0);
             item.info.ended_ms = Some(row.dead_at_ms);
             item.info.error = Some(row.message).filter(|error| !error.is_empty());
-            item.set_steps(row.journal.as_ref().map(Journal::outlines).unwrap_or_default());
+            item.set_steps(row.journal.as_deref().map(Journal::outlines).unwrap_or_default());
             items.push(item);
         }
         self.add_last_attempts(group, &mut items);

@@ -1007,6 +1007,8 @@ impl Model {
             return Err(Refused::GroupInUse { group });
         }
         found.is_removed = true;
+        let steps = StoreWrite::DeleteRange { table: Table::Steps(group), keys: KeyRange::ALL };
+        self.effects.push(Effect::Write(steps));
         self.effects.push(Effect::GroupRemoved { group });
         Ok(CommandReply::Done)
     }

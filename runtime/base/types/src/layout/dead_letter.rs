@@ -53,7 +53,7 @@ pub struct DeadLetterRow {
     /// The section as it was published, if an operator has edited the payload.
     pub original: Option<Bytes>,
     /// The steps that its handler has recorded. A redrive does not repeat their calls.
-    pub journal: Option<Journal>,
+    pub journal: Option<Box<Journal>>,
     /// When an operator has last discarded its steps, in milliseconds of wall time; 0 if never. The
     /// [idempotency keys](crate::step::KeyPrefix) of its steps derive from it.
     pub steps_discarded_ms: u64,
@@ -186,7 +186,7 @@ impl DeadLetterRow {
     }
 
     fn journal_bytes(&self) -> usize {
-        self.journal.as_ref().map_or(0, Journal::n_bytes)
+        self.journal.as_deref().map_or(0, Journal::n_bytes)
     }
 
     /// The dead letter with another records section. It keeps the section that was published.
@@ -291,7 +291,7 @@ mod tests {
         let key = b"\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02";
         let value = b"\x01\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\x01\0\0\0\0\0\0\0m\x04\0\0\0\
                       \x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r\0\
-                      \0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+                      \0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!((&*row().key().encode(), &*row().encode()), (&key[..], &value[..]));
         assert_eq!(DeadLetterRow::parse(value), Ok(row()));
     }

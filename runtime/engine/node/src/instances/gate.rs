@@ -37,9 +37,9 @@ use crate::instances::Instances;
 use crate::instances::answers::{Answer, Sources, answer, authorize_read};
 use crate::instances::links::{InstanceEvent, InstanceLink, LinkSender};
 use crate::peers::leaving::LeavingProcesses;
-use crate::replica::waiters::Waiters;
 use crate::storage::Storage;
 use crate::storage::keyed_state::Found;
+use crate::waiters::Waiters;
 
 /// How often the links are compared with the credentials. Each message is checked too.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

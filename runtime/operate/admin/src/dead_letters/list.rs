@@ -148,7 +148,7 @@ impl DeadLetters<'_> {
                 }
                 search.passed = Some(row.key());
                 if is_match {
-                    let result_bytes = row.journal.as_ref().map_or(0, Journal::result_bytes);
+                    let result_bytes = row.journal.as_deref().map_or(0, Journal::result_bytes);
                     search.n_bytes += row.n_bytes() + result_bytes.min(LISTED_BYTES_MAX) as u64;
                     let info = self.dead_letter_info(group.id, &group.name, row, LISTED_BYTES_MAX);
                     search.page.dead_letters.extend(info.await?);

@@ -274,7 +274,7 @@ impl Deliveries<'_> {
                     info.is_cancelling = dead_letter.is_cancelling;
                     info.settled_as = None;
                     info.error = Some(dead_letter.message).filter(|error| !error.is_empty());
-                    journal = dead_letter.journal;
+                    journal = dead_letter.journal.map(|it| *it);
                 }
             }
             if with_steps {

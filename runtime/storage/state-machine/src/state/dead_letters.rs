@@ -178,7 +178,7 @@ pub(crate) fn redrive(
             effects,
         );
         if let Some(journal) = row.journal.take() {
-            found.steps.insert(event, key_hash, journal, &mut state.quota);
+            found.steps.insert(event, key_hash, *journal, &mut state.quota);
         }
         found.steps.redrive(event);
         if row.is_cancelling && found.steps.of(event).is_empty() {

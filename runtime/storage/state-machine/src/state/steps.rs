@@ -175,7 +175,8 @@ pub(crate) fn keep_for_dead_letter(
     dead_letter: &DeadLetterRow,
     effects: &mut Vec<Effect>,
 ) {
-    let Some(journal) = dead_letter.journal.clone().filter(Journal::has_result_rows) else {
+    let Some(journal) = dead_letter.journal.as_deref().filter(|it| it.has_result_rows()).cloned()
+    else {
         return;
     };
     ended.add(RowKind::DeadLetter, journal.disk_bytes());

@@ -103,7 +103,7 @@ async fn a_cancellation_that_does_not_finish_becomes_a_problem() {
     };
     assert_eq!(problem().await, None);
     sleep(185.secs()).await;
-    assert!(problem().await.unwrap().detail.contains("cancel jobs@0 --service jobs --force"));
+    assert!(problem().await.unwrap().detail.contains("The first is jobs@0."));
     node.force_cancel_event(JOBS, &job).await;
     assert_eq!(problem().await, None);
 }

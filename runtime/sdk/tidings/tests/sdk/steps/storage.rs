@@ -15,7 +15,7 @@ use super::{Script, Settled, gives, order, shop};
 const HOUR_MS: i64 = 3_600_000;
 
 fn ticket() -> String {
-    "seat 12A ".repeat(99)
+    "gate 12A ".repeat(99)
 }
 
 fn reason() -> String {

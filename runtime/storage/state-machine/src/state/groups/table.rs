@@ -614,7 +614,8 @@ impl Group {
             None => self.check_open(topic, offset, topics)?,
         }
         // A copy, because the event keeps its steps if its dead letter is refused.
-        dead_letter.journal = self.steps.journal(TopicOffset { topic, offset }).cloned();
+        dead_letter.journal =
+            self.steps.journal(TopicOffset { topic, offset }).cloned().map(Box::new);
         dead_letter.is_cancelling = self.steps.is_cancelling(TopicOffset { topic, offset });
         let row =
             self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;

@@ -448,7 +448,7 @@ fn take_from_groups(
                 row.filter(|_| event.is_some() && catalog.topics.contains_key(&position.topic));
             let Some(mut row) = row else { continue };
             row.is_cancelling = found.steps.is_cancelling(position);
-            row.journal = found.steps.take(position, &mut state.quota);
+            row.journal = found.steps.take(position, &mut state.quota).map(Box::new);
             found.drop_redriven(position.topic, position.offset, &mut state.quota);
             let range = AckRange { start: position.offset, len: 1 };
             effects.push(Effect::MovedAway { group, events: vec![position] });
