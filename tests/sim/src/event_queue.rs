@@ -17,6 +17,7 @@ use crate::workers::WorkerKey;
 
 /// An event of the simulation.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most events are `To`, so a box would only add work")]
 pub(crate) enum SimEvent {
     /// An event for this start of a node's process. Ignored after it has ended.
     To {
