@@ -174,7 +174,10 @@ function stepRow({ step, from }, span) {
     h('p.soft', describe(step)),
     outcome ? h('pre', { tabindex: 0 }, error ?? indent(result)) : null,
     step.omitted_bytes
-      ? h('p.soft', `The full ${error ? 'error' : 'result'} (${bytes(step.omitted_bytes)}) is not shown here.`)
+      ? h(
+          'p.soft',
+          `The full ${error ? 'error' : 'result'} (${bytes(step.omitted_bytes)}) is not shown here.`,
+        )
       : null,
   );
 }
