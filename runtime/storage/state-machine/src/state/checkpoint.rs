@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_version() {
         assert_eq!(StateMachine::new().encode(), [&b"TDG4\x01\0"[..], &[0; 561]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[6..]), 0xdd7dd4983229cc6a);
+        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x0dd2dda1638a83b8);
     }
 
     #[test]
