@@ -92,6 +92,8 @@ impl Shop {
     /// Puts the marker into every kind of file, and shows that the search finds it there.
     fn prepare(&mut self, n_others: u64) {
         self.fill(n_others);
+        // Schedules are in memory, and so in each checkpoint.
+        self.run("schedule set due @yearly --topic parcels --type due.v1 --key Zq7Marker-1");
         // A wipe moves the events to the archive, and writes a checkpoint and the store.
         self.run("erase --key nobody --wait");
         self.fill(n_others);
