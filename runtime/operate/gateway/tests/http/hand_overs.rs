@@ -180,8 +180,9 @@ fn a_job_pauses_its_key_if_the_next_release_takes_its_type_from_another_topic() 
     next["plan"]["handlers"] =
         json!([{"topic": "users", "type": "b.v1"}, {"topic": "other", "type": "a.v1"}]);
     assert_eq!(node.post(LEASE, &next.to_string()).status, 200);
-    let forgotten = node.post("/v1/services/mail/forget", r#"{"topic":"users","type":"a.v1"}"#);
-    assert_eq!(forgotten.status, 200, "{}", forgotten.text());
+    // The node refuses until it knows that no instance handles the old type any more.
+    let forget = || node.post("/v1/services/mail/forget", r#"{"topic":"users","type":"a.v1"}"#);
+    assert!((0..6_000).any(|_| forget().status == 200 || pause()), "{}", forget().text());
     let is_paused = || {
         node.post(LEASE, &next.to_string());
         node.get("/v1/services/mail").json()["paused_events"] == 1
