@@ -6,6 +6,8 @@
 // In reading order; each module uses only the modules above it.
 pub mod limits;
 
+pub mod workflow;
+
 pub mod id;
 
 pub mod offset;

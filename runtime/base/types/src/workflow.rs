@@ -1,0 +1,307 @@
+//! How workflow runs are stored: as JSON entries in reserved maps of their key, beside reserved timers.
+//!
+//! ```text
+//!   map                entry name                        value
+//!   tidings.run        run                               the key's open Run
+//!   tidings.runs       TOKEN                             a queued or finished Run
+//!   tidings.queue      NUMBER                            QueuedRun
+//!   tidings.failed     TOKEN                             null; lets nodes count failed runs
+//!   tidings.signals    NUMBER                            Signal
+//!   tidings.journal    TOKEN/GENERATION/p NUMBER         a page: an array of Record
+//!                      TOKEN/GENERATION/v HASH NUMBER    a chunk of a large Value, as a base64 string
+//!   tidings.expiry     DUE_MS/TOKEN/GENERATION           Expiry
+//! ```
+//!
+//! Names have no spaces, and their numbers are [padded] so that they sort. The libraries for Rust, Python and
+//! TypeScript write these entries with an ordinary ack, so erasure, backups and partition moves treat them like any
+//! other keyed state. Nodes only read them. All times are cluster time, in milliseconds since 1970.
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use sha2::{Digest, Sha256};
+
+/// Maps and timers with this prefix belong to workflows. Handlers cannot name them, and deleting a state keeps them.
+pub const RESERVED_PREFIX: &str = "tidings.";
+
+pub const OPEN_RUN_MAP: &str = "tidings.run";
+/// The only entry in [`OPEN_RUN_MAP`].
+pub const OPEN_RUN_ENTRY: &str = "run";
+pub const RUNS_MAP: &str = "tidings.runs";
+pub const QUEUE_MAP: &str = "tidings.queue";
+pub const FAILED_MAP: &str = "tidings.failed";
+pub const SIGNALS_MAP: &str = "tidings.signals";
+pub const JOURNAL_MAP: &str = "tidings.journal";
+pub const EXPIRY_MAP: &str = "tidings.expiry";
+
+/// Ends the open run's sleep, times out its `receive`, or begins it.
+pub const WAKE_TIMER: &str = "tidings.wake";
+/// Dead-letters signals whose run never started.
+pub const SIGNALS_TIMER: &str = "tidings.signals";
+/// Processes the due entries in [`EXPIRY_MAP`].
+pub const EXPIRY_TIMER: &str = "tidings.expiry";
+/// Followed by a run's token or by its [parent's](Run::parent). A node sets this timer to cancel the run.
+pub const CANCEL_TIMER_PREFIX: &str = "tidings.cancel:";
+/// Like [`CANCEL_TIMER_PREFIX`], but ends the run without calling its function.
+pub const TERMINATE_TIMER_PREFIX: &str = "tidings.terminate:";
+
+/// The event type of reserved timers. It keeps them from instances that have no workflows.
+pub const WORKFLOW_TIMER_TYPE: &str = "tidings.workflow.timer.v1";
+/// The request type under which all asks of workflows are answered.
+pub const WORKFLOW_ASK_TYPE: &str = "tidings.workflow.v1";
+/// On a request: the [token](Wait::token) of the workflow ask that sent it.
+pub const PARENT_HEADER: &str = "workflowparent";
+/// On a signal: the token of the only run that may receive it.
+pub const RUN_HEADER: &str = "workflowrun";
+
+const HOUR_MS: u64 = 3_600_000;
+/// How long a finished run keeps its ID, result and timeline.
+pub const RUN_KEPT_MS: u64 = 24 * HOUR_MS;
+/// How long after that a key still rejects the run's late signals.
+pub const TOMBSTONE_KEPT_MS: u64 = 90 * 24 * HOUR_MS;
+/// How long a signal waits for its run to start.
+pub const EARLY_SIGNAL_KEPT_MS: u64 = HOUR_MS;
+
+/// Queued runs per key.
+pub const QUEUED_RUNS_MAX: u64 = 10_000;
+/// Buffered signals per key.
+pub const SIGNALS_MAX: u64 = 1_000;
+/// The size of a buffered [`Signal`].
+pub const SIGNAL_BYTES_MAX: usize = 240 << 10;
+/// Records per generation.
+pub const RECORDS_MAX: usize = 10_000;
+/// Pages and chunks per generation.
+pub const JOURNAL_BYTES_MAX: usize = 64 << 20;
+
+/// A [tail](Run::tail) that exceeds this size becomes pages.
+pub const TAIL_BYTES_MAX: usize = 4 << 10;
+pub const PAGE_BYTES_MAX: usize = 192 << 10;
+/// Larger values are stored as chunks.
+pub const INLINE_VALUE_BYTES_MAX: usize = 16 << 10;
+/// Once an activation has inlined this many bytes, its other values are stored as chunks.
+pub const INLINE_TOTAL_BYTES_MAX: usize = 128 << 10;
+/// The size of a chunk before base64.
+pub const CHUNK_BYTES: usize = 96 << 10;
+
+/// One execution of a workflow.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Run {
+    /// The start event's ID.
+    pub id: String,
+    /// The start event's type, which names the workflow.
+    pub workflow: String,
+    /// The start event's topic.
+    pub topic: String,
+    /// Distinguishes this run from all others in idempotency keys and ask tokens.
+    pub seed: String,
+    pub state: RunState,
+    /// The start event's payload, or the argument of the latest `continue_as_new`.
+    pub input: Value,
+    /// When the start event was handled.
+    pub started_ms: u64,
+    /// When it left the queue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dequeued_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub finished_ms: Option<u64>,
+    /// The start event's [`PARENT_HEADER`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+    /// The callers that wait for the result.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tickets: Vec<String>,
+    /// The callers of received signals that have no reply yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub signal_tickets: Vec<String>,
+    /// How often it has called `continue_as_new`.
+    #[serde(default)]
+    pub generation: u64,
+    /// Whether this generation has entries in [`JOURNAL_MAP`].
+    #[serde(default)]
+    pub has_journal: bool,
+    /// The newest records, which follow the pages. They save short runs a read and a write.
+    #[serde(default)]
+    pub tail: Vec<Record>,
+    /// An open run without a wait is about to begin its generation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait: Option<Wait>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cancellation: Option<Cancellation>,
+    /// A completed run's return value. Absent for `null`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<Box<RawValue>>,
+    /// Why it failed or was cancelled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunState {
+    Queued,
+    Open,
+    Completed,
+    Failed,
+    Cancelled,
+}
+
+/// How far a run's cancellation has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cancellation {
+    Requested,
+    /// The function has seen it, so everything that follows is compensation.
+    Raised,
+}
+
+/// The operation at which a run is suspended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wait {
+    pub name: String,
+    pub kind: Operation,
+    pub started_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until_ms: Option<u64>,
+    /// The event types that it receives, or the request types that it has asked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub types: Vec<String>,
+    /// The service that it has asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// Identifies an ask, as its context and in its requests' [`PARENT_HEADER`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Operation {
+    Step,
+    /// Code that commits with the next wait: a state change, an emitted event or a reply to a signal.
+    Once,
+    Sleep,
+    Receive,
+    Ask,
+}
+
+/// A finished operation, which every replay finds by its name.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Record {
+    pub name: String,
+    pub kind: Operation,
+    pub outcome: Outcome,
+    pub started_ms: u64,
+    pub duration_ms: u64,
+    /// The result of a step or a `once`, a signal's payload, or an array of [`AskResult`]. A failed step has its error
+    /// text here. Absent for `null`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<Value>,
+    /// A received signal's type.
+    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
+    pub event_type: Option<String>,
+    /// A received signal's caller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<String>,
+    /// A step's input hash, as 16 hex digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub input_hash: Option<String>,
+    /// Whether a failed or cancelled step may have taken effect.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub outcome_unknown: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    Succeeded,
+    /// A step failed, or one of an ask's requests got no reply.
+    Failed,
+    /// A `receive` got no signal in time.
+    TimedOut,
+    Cancelled,
+}
+
+/// JSON of any size.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Value {
+    /// The JSON text. It is a string, so that no language rounds its numbers while it rewrites a run.
+    Json(String),
+    /// The [token] and the size of a JSON text that is stored in [`JOURNAL_MAP`].
+    Chunks { hash: String, bytes: usize },
+}
+
+/// How one request of an ask has ended.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AskResult {
+    /// `replied`, or another answer outcome of the HTTP API.
+    pub outcome: String,
+    /// Absent for `null`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reply: Option<Box<RawValue>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// A run's place in its key's queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueuedRun {
+    /// The run's token.
+    pub run: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+}
+
+/// An event that no `receive` has taken yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signal {
+    pub topic: String,
+    pub offset: u64,
+    pub id: String,
+    #[serde(rename = "type")]
+    pub event_type: String,
+    /// The payload as JSON text.
+    pub json: String,
+    pub arrived_ms: u64,
+    /// The event's [`RUN_HEADER`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<String>,
+    /// Set if it arrived before its run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_ms: Option<u64>,
+}
+
+/// What to delete when an entry in [`EXPIRY_MAP`] is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Expiry {
+    /// A finished run, with its journal.
+    Run,
+    /// The journal of a generation that `continue_as_new` has ended.
+    Journal,
+    /// Only this entry, which shows that the key has had a run.
+    Tombstone,
+}
+
+/// The first 32 hex digits of a text's SHA-256. A run's token is that of its ID.
+pub fn token(text: &str) -> String {
+    let digest = Sha256::digest(text);
+    let first = digest.first_chunk().expect("SHA-256 has 32 bytes");
+    format!("{:032x}", u128::from_be_bytes(*first))
+}
+
+/// A number as it appears in entry names.
+pub fn padded(number: u64) -> String {
+    format!("{number:014}")
+}
+
+/// The prefix of all entries that one generation of a run has in [`JOURNAL_MAP`].
+pub fn journal_prefix(run_token: &str, generation: u64) -> String {
+    format!("{run_token}/{}/", padded(generation))
+}
+
+/// Whether a map or a timer belongs to workflows.
+pub fn is_reserved(name: &str) -> bool {
+    name.starts_with(RESERVED_PREFIX)
+}
