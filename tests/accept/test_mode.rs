@@ -130,6 +130,24 @@ fn another_node_refuses_to_advance() {
 }
 
 #[test]
+fn skipping_months_raises_no_problem() {
+    let node = TestNode::start();
+    // Each timer writes a row, so later jumps overlap with a flush.
+    let set_timer =
+        |_: &Value| json!({"outcome": "ack", "state": 1, "timers": {"next": 3 * DAY_MS}});
+    node.serve(&stateful(), set_timer, || {
+        node.publish("a");
+        node.publish("b");
+        node.advance(0);
+        node.cli().printed("erase --key b");
+        for _ in 0..12 {
+            node.advance(10 * DAY_MS);
+            assert_eq!(node.cli().status()["problems"], json!([]));
+        }
+    });
+}
+
+#[test]
 fn a_daily_timer_fires_thirty_times_in_thirty_days() {
     let node = TestNode::start();
     let set_timer = |_: &Value| json!({"outcome": "ack", "state": 1, "timers": {"daily": DAY_MS}});

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidings_actors::error::{CallError, CommandError};
-use tidings_api::{DrainState, InstanceInfo, Membership, NodeInfo, NodeRole, NodeState, time_text};
+use tidings_api::{
+    DrainState, InstanceInfo, Membership, NodeInfo, NodeRole, NodeState, ProblemKind, time_text,
+};
 use tidings_link::cluster::LinkInfo;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::control::Control;
@@ -318,8 +320,12 @@ impl Cluster<'_> {
         // A copy, so that the PubSub actor does not wait while percentiles are computed.
         let deliveries = self.recorder.deliveries.lock().select(&groups);
         let with_name = |(group, summary)| (self.reports.group_text(group), summary);
-        let problems =
-            findings.map(|it| node_problems(&report, &it, &self.reports.schemas(), wall_ms));
+        let mut problems = findings
+            .map(|it| node_problems(&report, &it, &self.reports.schemas(), wall_ms))
+            .unwrap_or_default();
+        if self.node.has_skipped_time() {
+            problems.retain(|it| it.kind != ProblemKind::DiskSlow);
+        }
         let uptime_ms = millis(report.uptime);
         Ok(LocalView {
             link: LinkView::of(self.node),
@@ -328,7 +334,7 @@ impl Cluster<'_> {
                 state: NodeState::Up,
                 state_since: Some(time_text(wall_ms.saturating_sub(uptime_ms))),
                 role: node_role(status.role),
-                problems: problems.unwrap_or_default(),
+                problems,
                 drain: drain_state(&report),
                 address: report.address.unwrap_or_default(),
                 instances_address: report.instances_address.map(|address| address.to_string()),

@@ -49,6 +49,12 @@ impl NodeHandle {
         }
     }
 
+    /// Whether a test has moved this node's clock. Background disk work continues across a jump, so the clock no longer
+    /// tells how long that work takes.
+    pub fn has_skipped_time(&self) -> bool {
+        self.parts.test_mode.as_ref().is_some_and(|it| !it.clock.skipped().is_zero())
+    }
+
     /// Skips this much time, with a stop for each timer, retry and scheduled event. Returns once the node is idle.
     ///
     /// # Errors

@@ -74,7 +74,7 @@ impl Erasures<'_> {
         let (n_pending, n_overdue) = self.node.read_state(count).await?;
         self.metrics.erasures_pending.set(n_pending as i64);
         self.metrics.erasures_overdue.set(n_overdue as i64);
-        if n_overdue == 0 {
+        if n_overdue == 0 || self.node.has_skipped_time() {
             return Ok(None);
         }
         let mut pending = self.pending(None).await?.erasures.into_iter().take(n_overdue);
