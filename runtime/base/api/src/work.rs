@@ -70,6 +70,9 @@ pub struct WorkInfo {
     pub kind: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
+    /// The timer's name, if the event is a fired timer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timer: Option<String>,
     pub state: WorkState,
     /// The instance or the node of the running attempt, or else of the last attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]

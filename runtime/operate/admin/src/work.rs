@@ -23,6 +23,8 @@ use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
 use tidings_types::step::Step;
 use tidings_types::store::KeyRange;
+use tidings_types::timer::{FiredTimer, TIMER_TYPE};
+use tidings_types::workflow::WORKFLOW_TIMER_TYPE;
 
 use crate::dead_letters::rows::Scope;
 use crate::error::FindError;
@@ -275,6 +277,7 @@ impl Work<'_> {
             id: event.id().to_owned(),
             kind: event.kind().to_owned(),
             key: (!key.is_empty()).then(|| String::from_utf8_lossy(key).into_owned()),
+            timer: timer_name(event),
             state,
             ..WorkInfo::default()
         };
@@ -381,4 +384,12 @@ fn first_waiting(
     }
     ranked.sort_unstable();
     ranked.into_iter().take(limit.saturating_mul(2)).map(|(_, event)| event).collect()
+}
+
+fn timer_name(event: &Event) -> Option<String> {
+    if !event.is_kind(TIMER_TYPE) && !event.is_kind(WORKFLOW_TIMER_TYPE) {
+        return None;
+    }
+    let timer: FiredTimer = serde_json::from_slice(event.payload()).ok()?;
+    Some(timer.name)
 }
