@@ -1,6 +1,7 @@
 //! Uses the dashboard of real nodes in a real browser, as people would.
 
 mod proxy;
+mod runs;
 mod truth;
 mod work;
 
@@ -24,6 +25,28 @@ impl Node {
     fn page(&self, hash: &str) -> String {
         format!("{}/ui/#{hash}", self.url())
     }
+}
+
+fn go_to(browser: &mut Browser, page: &str) {
+    browser.evaluate(&format!("location.hash = '#/{page}'"));
+}
+
+/// Waits until one element has all these texts.
+fn wait_for_one(browser: &mut Browser, selector: &str, texts: &[&str]) {
+    let has_all =
+        format!("(it) => {}.every((text) => it.textContent.includes(text))", json!(texts));
+    browser
+        .wait_for(&format!("[...document.querySelectorAll({})].some({has_all})", json!(selector)));
+}
+
+fn count(browser: &mut Browser, selector: &str) -> u64 {
+    number(&browser.evaluate(&format!("document.querySelectorAll({}).length", json!(selector))))
+}
+
+fn assert_fits(browser: &mut Browser) {
+    let overflow =
+        "(({ scrollWidth, clientWidth }) => scrollWidth - clientWidth)(document.documentElement)";
+    assert_eq!(browser.evaluate(overflow), 0, "the page scrolls sideways");
 }
 
 fn pictures_of_pages(browser: &mut Browser, demo: &Node, state: &str) {

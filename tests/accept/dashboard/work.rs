@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::dashboard::{NARROW, WIDE};
+use crate::dashboard::{NARROW, WIDE, assert_fits, count, go_to, wait_for_one};
 use crate::harness::*;
 
 const TOKEN: &str = "the-token-of-this-test";
@@ -29,28 +29,6 @@ impl Admin {
 fn sign_in(browser: &mut Browser, token: &str) {
     browser.fill("input[name=token]", token);
     browser.click("button", "Sign in");
-}
-
-fn go_to(browser: &mut Browser, page: &str) {
-    browser.evaluate(&format!("location.hash = '#/{page}'"));
-}
-
-/// Waits until one element has all these texts.
-fn wait_for_one(browser: &mut Browser, selector: &str, texts: &[&str]) {
-    let has_all =
-        format!("(it) => {}.every((text) => it.textContent.includes(text))", json!(texts));
-    browser
-        .wait_for(&format!("[...document.querySelectorAll({})].some({has_all})", json!(selector)));
-}
-
-fn count(browser: &mut Browser, selector: &str) -> u64 {
-    number(&browser.evaluate(&format!("document.querySelectorAll({}).length", json!(selector))))
-}
-
-fn assert_fits(browser: &mut Browser) {
-    let overflow =
-        "(({ scrollWidth, clientWidth }) => scrollWidth - clientWidth)(document.documentElement)";
-    assert_eq!(browser.evaluate(overflow), 0, "the page scrolls sideways");
 }
 
 fn running_and_waiting_events_differ(browser: &mut Browser) {
@@ -103,7 +81,7 @@ fn a_cancelled_job_frees_its_key(browser: &mut Browser) {
 
     go_to(browser, "services/exporter");
     wait_for_one(browser, ".work tr", &["cancelled", "exports@0"]);
-    wait_for_one(browser, ".work tr", &["done", "exports@1", "2 steps recorded"]);
+    wait_for_one(browser, ".work tr", &["handled", "exports@1", "2 steps recorded"]);
     wait_for_one(browser, ".keys tr", &["ann", r#"{"exports":1}"#]);
     wait_for_one(browser, ".keys tr", &["ann", "remind", "in 1 h"]);
 }
@@ -142,6 +120,7 @@ fn a_whole_key_is_cancelled(browser: &mut Browser, admin: &Admin) {
     browser.wait_for_text("2 events cancelled in exporter.");
     go_to(browser, "");
     browser.wait_for_text("All events are handled");
+    browser.wait_for_text("1 timer is pending.");
 }
 
 fn a_dead_timer_is_marked(browser: &mut Browser, admin: &Admin) {
@@ -150,6 +129,20 @@ fn a_dead_timer_is_marked(browser: &mut Browser, admin: &Admin) {
     wait_for_one(browser, ".state tr", &["purge", "dead letter; needs a redrive"]);
     wait_for_one(browser, ".state tr", &["remind", "in "]);
     browser.picture("dead-timer");
+    go_to(browser, "services/exporter");
+    wait_for_one(browser, ".work tr", &["dead letter", "timer purge"]);
+    wait_for_one(browser, ".facts", &["Keys with state2State size"]);
+}
+
+fn a_key_shows_its_steps_and_takes_events(browser: &mut Browser) {
+    go_to(browser, "keys/cid");
+    wait_for_one(browser, ".steps details", &["query", "rows for purge"]);
+    wait_for_one(browser, "td a", &["timer purge"]);
+    browser.click("button", "Send an event");
+    browser.fill("dialog textarea", r#"{"user":"cid","mode":"finish"}"#);
+    browser.wait_for_text("--type export.requested.v1 --key cid");
+    browser.click("dialog button", "Publish");
+    browser.wait_for_text("handled by exporter");
 }
 
 fn changes_are_no_incidents(browser: &mut Browser, admin: &Admin) {
@@ -188,6 +181,7 @@ fn long_jobs_are_watched_cancelled_and_fixed() {
     an_edit_asks_about_the_steps(&mut browser);
     a_whole_key_is_cancelled(&mut browser, &admin);
     a_dead_timer_is_marked(&mut browser, &admin);
+    a_key_shows_its_steps_and_takes_events(&mut browser);
     changes_are_no_incidents(&mut browser, &admin);
 
     // The page is refused before it has a token, and may ask once more for a dead letter that was just redriven.

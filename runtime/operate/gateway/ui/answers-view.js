@@ -8,7 +8,13 @@ import { get } from './store.js';
 
 const TIMER_TOPICS = 'tidings.timers.';
 const PAGE_ITEMS = 25;
-const TONES = { dead_letter: 'bad', expired: 'warn', timeout: 'warn', unavailable: 'warn' };
+const TONES = {
+  dead_letter: 'bad',
+  failed: 'bad',
+  expired: 'warn',
+  timeout: 'warn',
+  unavailable: 'warn',
+};
 
 /**
  * @param {string} topic

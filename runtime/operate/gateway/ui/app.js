@@ -10,15 +10,18 @@ import { keyPage } from './key-page.js';
 import { animate } from './map-motion.js';
 import { mapPage } from './map-page.js';
 import { map } from './map-view.js';
+import { runPage } from './run-page.js';
+import { runsPage } from './runs-view.js';
 import { openSearch } from './search.js';
 import { servicePage, servicesPage } from './services-page.js';
-import { connect, signIn, signOut, state } from './store.js';
+import { connect, signIn, signOut, state, workflowServices } from './store.js';
 import { topicPage, topicsPage } from './topics-page.js';
 
 const PAGES = [
   { name: 'Map', hash: '#/', key: 'm' },
   { name: 'Topics', hash: '#/topics', key: 't' },
   { name: 'Services', hash: '#/services', key: 's' },
+  { name: 'Workflows', hash: '#/runs', key: 'w' },
   { name: 'Dead letters', hash: '#/dead', key: 'd' },
   { name: 'Cluster', hash: '#/cluster', key: 'c' },
 ];
@@ -46,6 +49,8 @@ function page() {
       return rest[0] ? topicPage(rest[0]) : topicsPage();
     case 'services':
       return rest[0] ? servicePage(rest[0]) : servicesPage();
+    case 'runs':
+      return rest[1] ? runPage(rest[0], rest[1], rest[2]) : runsPage(rest[0]);
     case 'events':
       return eventPage(rest[0]);
     case 'at':
@@ -135,6 +140,8 @@ function frame() {
   const dead = sum(state.tick?.services ?? [], (group) => group.dead_letters);
   const isCurrent = ({ hash }) =>
     hash === `#/${first}` || (hash === '#/topics' && ['events', 'at', 'keys'].includes(first));
+  const hasWorkflows = state.tick && workflowServices().length > 0;
+  const pages = PAGES.filter((it) => it.hash !== '#/runs' || hasWorkflows || isCurrent(it));
   /** @param {(typeof PAGES)[number]} it */
   const tab = (it) =>
     h(
@@ -153,7 +160,7 @@ function frame() {
         h('img', { src: 'icon.svg', alt: '', width: 22, height: 22 }),
         'tidings',
       ),
-      h('nav', { 'aria-label': 'Pages' }, PAGES.map(tab)),
+      h('nav', { 'aria-label': 'Pages' }, pages.map(tab)),
       h(
         'div.tools',
         h(
@@ -266,7 +273,7 @@ function applyTheme() {
 }
 
 const HELP = [
-  ['g then m t s d c', 'map, topics, services, dead letters, cluster'],
+  ['g then m t s w d c', 'map, topics, services, workflows, dead letters, cluster'],
   ['/', 'search'],
   ['j k', 'next and previous row'],
   ['Enter', 'open it'],
@@ -300,7 +307,8 @@ function step(by) {
 }
 
 function levelAbove() {
-  const [first, second] = route();
+  const [first, second, third] = route();
+  if (first === 'runs' && third) return `#/runs/${second}`;
   if (['events', 'at', 'keys'].includes(first)) return '#/topics';
   return second ? `#/${first}` : '#/';
 }

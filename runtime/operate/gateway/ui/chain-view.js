@@ -3,17 +3,19 @@
 // The longest story runs straight down, and side effects branch off. So a saga of twenty steps still fits a phone.
 
 import { h } from './dom.js';
-import { clock, count, duration, eventLink, printable, until } from './format.js';
+import { eventName, timerName } from './event-names.js';
+import { clock, count, duration, eventLink, until } from './format.js';
 import {
   byAttention,
   durationOrResult,
+  isFinal,
   isPassive,
   merge,
   passiveText,
   resultOf,
   resultView,
 } from './results.js';
-import { colour, get, state, topicNamed } from './store.js';
+import { colour, get, isInternal, state, topicNamed } from './store.js';
 
 /** For so many milliseconds after an event, its consequences are expected at any moment. */
 const RECENT_MS = 10e3;
@@ -36,14 +38,17 @@ export function chainOf({ topic, event }) {
     step.request?.ticket_expires_at ||
     step.services.some((group) => group.state !== 'settled') ||
     state.tick.time_ms - Date.parse(step.stored_at) < RECENT_MS;
-  if (value && !value.events.some(canGrow)) return get(path, 60e3);
+  if (value && !value.events.some(canGrow)) {
+    const hasOpenRun = value.events.some((step) => !step.services.every(isFinal));
+    return get(path, hasOpenRun ? 15e3 : 60e3);
+  }
   return get(path, value?.gaps.length ? 15e3 : 2000);
 }
 
 /** @param {Partial<Api.ChainEvent>} event */
-export function stepName({ timer, answers, type }) {
-  if (timer) return `timer ${printable(timer)}`;
-  if (!answers) return type;
+export function stepName(event) {
+  const { answers } = event;
+  if (!answers || isInternal(answers.request_type)) return eventName(event);
   return `${answers.late ? count(answers.late, 'late answer') : 'answers'} to ${answers.request_type}`;
 }
 
@@ -159,10 +164,6 @@ const pendingView = ({ service: group, name, due_at: due }) =>
   h(
     'div.step.internal',
     h('i.timer'),
-    h(
-      'header',
-      h('span', `timer ${printable(name)}`),
-      h('span.soft', `set by ${group}, not fired yet`),
-    ),
+    h('header', h('span', timerName(name)), h('span.soft', `set by ${group}, not fired yet`)),
     h('time.soft', { title: due }, until(due)),
   );

@@ -2,6 +2,7 @@
 
 import { answersView, hasAnswers } from './answers-view.js';
 import { h } from './dom.js';
+import { eventName } from './event-names.js';
 import { inSteps, openDiscard, openRedrive, run } from './dialogs.js';
 import { command, count, eventLink, number, offsetOf, position, quote, since } from './format.js';
 import { JsonText } from './json.js';
@@ -214,7 +215,7 @@ function letterView(letter) {
   return h(
     'section.sheet',
     { key: path, class: colour(topic) },
-    h('div.title', h('h2', event.type), h('a.code', { href: eventLink(event) }, where)),
+    h('div.title', h('h2', eventName(event)), h('a.code', { href: eventLink(event) }, where)),
     h('p.bad', message),
     h(
       'p.soft',

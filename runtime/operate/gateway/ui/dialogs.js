@@ -88,7 +88,8 @@ export async function run(command, describe) {
  * @param {Served<'POST', Path>} path
  * @param {BodyOf<'POST', Path>} [body]
  */
-const post = (path, body) => () => request('POST', path, body ?? /** @type {typeof body} */ ({}));
+export const post = (path, body) => () =>
+  request('POST', path, body ?? /** @type {typeof body} */ ({}));
 
 export const resume = (group) =>
   run(post(`/v1/services/${group}/resume`), () => `${group} resumed.`);
@@ -122,7 +123,7 @@ async function untilDone(command) {
 }
 
 /** Submits a form unless it is pending. */
-function onSubmit(action) {
+export function onSubmit(action) {
   let isRunning = false;
   return async (event) => {
     event.preventDefault();
@@ -133,7 +134,7 @@ function onSubmit(action) {
   };
 }
 
-const buttons = (label, { isBad = false, isDisabled = false, dismiss = 'Cancel' } = {}) =>
+export const buttons = (label, { isBad = false, isDisabled = false, dismiss = 'Cancel' } = {}) =>
   h(
     'div.actions',
     h('button.button', { type: 'button', onclick: closeDialog }, dismiss),
@@ -672,6 +673,27 @@ export function openRetention({ name, retention }) {
   check();
 }
 
+/** @param {PayloadDraft} draft */
+export function payloadEditor(draft) {
+  const { error } = draft;
+  /** @param {FieldEvent} event */
+  const edit = (event) => {
+    draft.text = event.target.value;
+    update();
+  };
+  return [
+    h('textarea', {
+      value: draft.text,
+      rows: 8,
+      spellcheck: 'false',
+      'aria-label': 'Payload',
+      class: error ? 'bad' : '',
+      oninput: edit,
+    }),
+    error ? h('p.bad', `Not valid JSON: ${error}`) : null,
+  ];
+}
+
 /** Publishes an event, by default one like the last event of the topic. */
 export async function openPublish(
   name = ownTopics().toSorted((a, b) => b.published_per_second - a.published_per_second)[0]?.name ??
@@ -688,13 +710,16 @@ export async function openPublish(
     type: 'user.signed_up.v1',
     data: '{"user_id":"u-1","email":"ada@example.org"}',
   };
-  const form = { topic: name, type: last.type, key: last.key ?? '' };
-  const draft = new PayloadDraft(hasJson(last) ? last.data : '{}');
-  /** @param {FieldEvent} event */
-  const edit = (event) => {
-    draft.text = event.target.value;
-    update();
-  };
+  openPublishLike({ ...last, topic: name });
+}
+
+/**
+ * Publishes an event, starting from a copy of `model`.
+ * @param {Partial<TopicEvent>} model
+ */
+export function openPublishLike(model) {
+  const form = { topic: model.topic, type: model.type, key: model.key ?? '' };
+  const draft = new PayloadDraft(hasJson(model) ? model.data : '{}');
   /** @type {(field: string) => (event: FieldEvent) => void} */
   const set = (field) => (event) => {
     form[field] = event.target.value;
@@ -734,15 +759,7 @@ export async function openPublish(
           h('input', { value: form.key, placeholder: 'none: not ordered', oninput: set('key') }),
         ),
       ),
-      h('textarea', {
-        value: draft.text,
-        rows: 8,
-        spellcheck: 'false',
-        'aria-label': 'Payload',
-        class: error ? 'bad' : '',
-        oninput: edit,
-      }),
-      error ? h('p.bad', `Not valid JSON: ${error}`) : null,
+      payloadEditor(draft),
       h(
         'code.command',
         command(

@@ -13,6 +13,7 @@ import {
   offsetOf,
   position,
   printable,
+  runLink,
   runTime,
   since,
   until,
@@ -22,14 +23,16 @@ import { payloadBlock } from './payload.js';
 import {
   byAttention,
   durationOrResult,
+  isFinal,
   isPassive,
   merge,
   passiveText,
   prepositionOf,
   resultOf,
 } from './results.js';
-import { progressView, stackView, stepsView } from './steps-view.js';
+import { progressView, stackView, stepPeriods, stepsView } from './steps-view.js';
 import { colour, get, topicNamed } from './store.js';
+import { axisView, timeScale } from './time-scale.js';
 import { actionOf } from './work-view.js';
 
 export function eventPage(idOrTopic, offset) {
@@ -144,10 +147,11 @@ const pair = (name, value) => [h('dt', name), h('dd', value)];
  */
 function toneOf(groups) {
   const has = (name) => groups.some((group) => resultOf(group).name === name);
-  if (has('dead')) return 'bad';
+  if (has('dead') || has('failed')) return 'bad';
   if (has('retrying') || has('paused')) return 'warn';
-  if (groups.some((group) => group.state !== 'settled')) return 'soft';
-  return has('handled') && !has('unknown') && !has('dead_lettered') ? 'good' : 'soft';
+  if (!groups.every(isFinal)) return 'soft';
+  const isDone = has('handled') || has('completed');
+  return isDone && !has('unknown') && !has('dead_lettered') ? 'good' : 'soft';
 }
 
 /**
@@ -166,49 +170,30 @@ function resultText(groups) {
     return `${text} ${prepositionOf(alike[0])} ${who}`;
   };
   const named = groups.every(isPassive) ? groups : groups.filter((group) => !isPassive(group));
-  const byResult = Map.groupBy(named.toSorted(byAttention), (group) => resultOf(group).name);
+  const byResult = Map.groupBy(named.toSorted(byAttention), (group) => resultOf(group).text);
   return [...byResult.values()].map(describe).join('; ');
 }
 
 /**
- * Time grows by powers of ten, so that a handler of 2 ms and a back-off of 30 s both show.
+ * Attempts and steps share one scale, so each step lies below its attempt.
  * @param {Api.DeliveryHistory} history
  */
 function traceView({ topic, event, services: groups, note, stored_at: storedAt }) {
   if (!groups.length) return h('section', h('p.soft', 'No service subscribes to this topic.'));
-  const start = Date.parse(storedAt);
-  const times = groups.flatMap((group) => [
-    ...group.attempt_history.map((attempt) => attempt.at),
-    group.next_attempt_at ?? group.cancelled_at ?? storedAt,
+  const periods = groups.flatMap((group) => [
+    ...group.attempt_history.filter(hasRun).map(attemptPeriod),
+    ...stepPeriods(letterOf(topic, event, group) ?? group),
     group.state === 'running'
-      ? new Date(group.since_ms + group.duration_ms).toISOString()
-      : storedAt,
+      ? runningPeriod(group)
+      : [Date.parse(group.next_attempt_at ?? group.cancelled_at ?? storedAt)],
   ]);
-  const span = Math.max(20, ...times.map((time) => Date.parse(time) - start)) * 1.2;
-  const left = (ms) =>
-    Math.min(100, (Math.log10(Math.max(0, ms) + 1) / Math.log10(span + 1)) * 100);
-  /** @type {[number, string][]} */
-  const marks = [
-    [10, '10 ms'],
-    [100, '100 ms'],
-    [1e3, '1 s'],
-    [10e3, '10 s'],
-    [60e3, '1 min'],
-    [600e3, '10 min'],
-    [3600e3, '1 h'],
-    [86400e3, '1 day'],
-  ];
-  const shown = marks.filter(([ms]) => ms < span && left(ms) > 12 && left(ms) < 93);
+  const scale = timeScale([[Date.parse(storedAt)], ...periods]);
   /** @param {Api.ServiceDelivery[]} some */
-  const rows = (some) => merge(some).map((group) => groupRow(topic, event, group, start, left));
+  const rows = (some) => merge(some).map((group) => groupRow(topic, event, group, scale));
   const folded = groups.every(isPassive) ? [] : groups.filter(isPassive);
   return h(
     'section.trace',
-    h(
-      'div.axis',
-      h('span', 'stored'),
-      shown.map(([ms, name]) => h('span', { key: name, style: { left: `${left(ms)}%` } }, name)),
-    ),
+    axisView(scale, 'stored'),
     rows(groups.filter((group) => !folded.includes(group))),
     folded.length
       ? h('details', { key: 'passive' }, h('summary.soft', passiveText(folded)), rows(folded))
@@ -221,30 +206,25 @@ function traceView({ topic, event, services: groups, note, stored_at: storedAt }
  * @param {string} topic
  * @param {Api.Event} event
  * @param {ReturnType<typeof merge>[number]} group
+ * @param {import('./time-scale.js').Scale} scale
  */
-function groupRow(topic, event, group, start, left) {
-  // No handler ran for an ignored event, so there is no time to show.
-  const attempts = group.attempt_history.filter((attempt) => attempt.outcome !== 'ignored');
+function groupRow(topic, event, group, scale) {
+  const attempts = group.attempt_history.filter(hasRun);
   const failed = attempts.filter((attempt) => attempt.message);
   /** @param {Api.Attempt} attempt */
   const bar = (attempt) => {
-    const end = Date.parse(attempt.at) - start;
-    const from = left(end - attempt.duration_us / 1000);
     const title = `attempt ${attempt.attempt} on ${attempt.node}: ${attempt.outcome} after ${duration(attempt.duration_us / 1000)}`;
     return h('i.attempt', {
       class: attempt.outcome,
       title,
-      style: { left: `${from}%`, width: `${Math.max(0.7, left(end) - from)}%` },
+      style: scale.place(...attemptPeriod(attempt)),
     });
   };
   const { tone = 'soft', help } = resultOf(group);
   const isRunning = group.state === 'running';
   const showsNextAttempt =
     failed.length > 0 && group.next_attempt_at && group.waits_for?.reason === 'retry';
-  const letter =
-    group.state === 'dead'
-      ? get(`/v1/services/${group.service}/dead/${topic}/${offsetOf(event)}`, 5000).value
-      : null;
+  const letter = letterOf(topic, event, group);
   return h(
     'div',
     { key: group.service, class: colour(topic) },
@@ -259,18 +239,20 @@ function groupRow(topic, event, group, start, left) {
       h(
         'div.time',
         attempts.map(bar),
-        isRunning ? runningBar(group, start, left) : null,
+        isRunning
+          ? h('i.attempt.running', { key: 'running', style: scale.place(...runningPeriod(group)) })
+          : null,
         group.next_attempt_at
           ? h('i.next', {
               title: 'next attempt',
-              style: { left: `${left(Date.parse(group.next_attempt_at) - start)}%` },
+              style: { left: scale.place(Date.parse(group.next_attempt_at)).left },
             })
           : null,
         group.cancelled_at
           ? h('i.attempt.cancelled', {
               key: 'cancelled',
               title: 'cancelled',
-              style: { left: `${left(Date.parse(group.cancelled_at) - start)}%`, width: '0.7%' },
+              style: scale.place(Date.parse(group.cancelled_at)),
             })
           : null,
       ),
@@ -303,17 +285,32 @@ function groupRow(topic, event, group, start, left) {
         : null,
       actionsView(topic, event, group, letter),
     ),
-    stepsView(letter ?? group),
+    stepsView(letter ?? group, scale),
     stackView(letter?.trace),
   );
 }
 
-/** @param {Api.ServiceDelivery} delivery */
-function runningBar({ since_ms: sinceMs, duration_ms: ms }, start, left) {
-  const from = left(sinceMs - start);
-  const style = { left: `${from}%`, width: `${left(sinceMs + ms - start) - from}%` };
-  return h('i.attempt.running', { key: 'running', style });
-}
+/**
+ * No handler runs for an ignored event, so there is no time to show.
+ * @param {Api.Attempt} attempt
+ */
+const hasRun = (attempt) => attempt.outcome !== 'ignored';
+
+/** @type {(attempt: Api.Attempt) => [number, number]} */
+const attemptPeriod = ({ at, duration_us: us }) => [Date.parse(at) - us / 1000, Date.parse(at)];
+
+/** @type {(delivery: Api.ServiceDelivery) => [number, number]} */
+const runningPeriod = ({ since_ms: sinceMs, duration_ms: ms }) => [sinceMs, sinceMs + ms];
+
+/**
+ * @param {string} topic
+ * @param {Api.Event} event
+ * @param {Api.ServiceDelivery} delivery
+ */
+const letterOf = (topic, event, { service, state }) =>
+  state === 'dead'
+    ? get(`/v1/services/${service}/dead/${topic}/${offsetOf(event)}`, 5000).value
+    : null;
 
 /** @param {Api.Wait} wait */
 function waitView(wait) {
@@ -330,13 +327,17 @@ function waitView(wait) {
  * @param {Api.ServiceDelivery} delivery
  * @param {Api.DeadLetter} letter
  */
-function actionsView(topic, event, { base_service: service, service: group, state }, letter) {
+function actionsView(topic, event, delivery, letter) {
+  const { base_service: service, service: group, state } = delivery;
   // A redrive would deliver such an event from the same wrong topic again.
   const action =
     letter?.reason === 'wrong_topic' ? null : actionOf(service, group, { ...event, topic, state });
   const href = `#/dead/${group}/${topic}/${offsetOf(event)}`;
   const link = state === 'dead' ? h('a.button', { href }, 'Open the dead letter') : null;
-  return action || link ? h('div.actions', action, link) : null;
+  const run = delivery.run_status
+    ? h('a.button.primary', { href: runLink(group, event) }, 'Show the run')
+    : null;
+  return run || action || link ? h('div.actions', run, action, link) : null;
 }
 
 /**

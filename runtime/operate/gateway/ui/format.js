@@ -71,6 +71,14 @@ export function clock(time, isExact = false) {
   return isExact ? `${text}.${String(date.getMilliseconds()).padStart(3, '0')}` : text;
 }
 
+/** For example "2 Jan 17:30:05", with the year if it is not this one. */
+export function dateTime(time) {
+  const date = new Date(time);
+  const year = date.getFullYear() === new Date().getFullYear() ? undefined : 'numeric';
+  const day = date.toLocaleDateString('en-GB', { day: 'numeric', month: 'short', year });
+  return `${day} ${clock(time)}`;
+}
+
 /** When the next attempt is. One that is long due waits for the circuit breaker. */
 export function until(time) {
   const ms = Date.parse(time) - Date.now();
@@ -106,6 +114,13 @@ export const quote = (text) =>
 export const eventLink = ({ id }) => `#/events/${encodeURIComponent(id)}`;
 
 export const keyLink = (key) => `#/keys/${encodeURIComponent(key)}`;
+
+/**
+ * @param {string} service
+ * @param {{ key?: string, id?: string }} run
+ */
+export const runLink = (service, { key, id }) =>
+  `#/runs/${service}/${encodeURIComponent(key)}/${encodeURIComponent(id)}`;
 
 /** The URL of the node that served this page, with a reverse proxy's path prefix and no trailing slash. */
 export const home = location.origin + location.pathname.replace(/\/ui\/[^/]*$/, '');

@@ -12,7 +12,9 @@ const PAYLOAD_FIELDS = new Map([
   ['entries', ['value']],
   ['items', ['data', 'reply']],
   ['steps', ['result']],
-  [null, ['context']],
+  ['timeline', ['value']],
+  ['signals', ['data']],
+  [null, ['context', 'input', 'result']],
 ]);
 /** Deeper levels are not indented further, or the size of the text could grow quadratically. */
 const INDENT_LEVELS_MAX = 32;

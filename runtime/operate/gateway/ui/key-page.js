@@ -1,12 +1,28 @@
 // One key: what is its state, and which events does it have, in all topics?
 
+import { openPublishLike } from './dialogs.js';
 import { h } from './dom.js';
-import { clock, count, eventLink, position } from './format.js';
+import { eventName } from './event-names.js';
+import { clock, count, dateTime, eventLink, position } from './format.js';
 import { payloadLine } from './payload.js';
+import { keyRunsViews } from './runs-view.js';
 import { stateViews } from './state-view.js';
-import { colour, request, state, topicNamed, updateSoon } from './store.js';
+import { stepPeriods, stepsView } from './steps-view.js';
+import {
+  colour,
+  get,
+  isInternal,
+  ownTopics,
+  request,
+  state,
+  topicNamed,
+  updateSoon,
+} from './store.js';
+import { axisView, timeScale } from './time-scale.js';
 
 const EVENTS_PER_TOPIC = 100;
+/** The latest events whose steps are shown. Each one costs a request. */
+const STEP_EVENTS_MAX = 10;
 /** A browser has six connections to a node, and other requests need some too. */
 const SEARCHES_MAX = 3;
 
@@ -30,7 +46,7 @@ export function keyPage(key, notice = null) {
   }
   const { events, left, errors, isRunning } = search;
   const atBroker = state.tick.topics.filter((topic) => topic.broker).map((topic) => topic.name);
-  const states = stateViews(key);
+  const states = [...keyRunsViews(key), ...stateViews(key)];
   if (notice && !events.length && !states.length && !isRunning && !left.length) {
     return h(
       'div.empty',
@@ -47,15 +63,18 @@ export function keyPage(key, notice = null) {
       'div.title',
       h('h1', `Key ${key}`),
       h('span.soft', isRunning ? 'Searching…' : `${count(events.length, 'event')}, newest first`),
+      h(
+        'div.actions',
+        h('button.button', { onclick: () => openSend(key, events) }, 'Send an event…'),
+      ),
     ),
     notice && !events.length && !states.length ? h('p.notice', notice) : null,
     states,
+    isRunning ? null : recentStepsView(events),
     [...errors].map(([topic, detail]) =>
       h('p.notice.bad', `${topic} could not be searched: ${detail}`),
     ),
-    events.length
-      ? h('section', states.length ? h('h2', 'Events') : null, eventsView(events))
-      : null,
+    events.length ? h('section', h('h2', 'Events'), eventsView(events)) : null,
     left.length && !isRunning
       ? h(
           'div.actions',
@@ -66,6 +85,54 @@ export function keyPage(key, notice = null) {
     atBroker.length
       ? h('p.soft', `Topics at a broker cannot be searched: ${atBroker.join(', ')}.`)
       : null,
+  );
+}
+
+/** @param {TopicEvent[]} events */
+function openSend(key, events) {
+  const latest = events.find((event) => !isInternal(event.topic));
+  openPublishLike(latest ?? { topic: ownTopics()[0]?.name ?? '', type: '', key, data: '{}' });
+}
+
+/** @param {TopicEvent} event */
+function deliveriesOf({ topic, offset }) {
+  const path = /** @type {const} */ (`/v1/topics/${topic}/events/${offset}?related=false`);
+  const isSettled = get(path).value?.services.every((it) => it.state === 'settled');
+  return get(path, isSettled ? Infinity : 2000).value?.services ?? [];
+}
+
+/**
+ * The steps of the key's latest events, on one timeline.
+ * @param {TopicEvent[]} events
+ */
+function recentStepsView(events) {
+  const jobs = events
+    .slice(0, STEP_EVENTS_MAX)
+    .reverse()
+    .flatMap((event) => deliveriesOf(event).map((delivery) => ({ event, delivery })))
+    .filter(({ delivery }) => stepPeriods(delivery).length);
+  if (!jobs.length) return null;
+  const scale = timeScale(jobs.flatMap(({ delivery }) => stepPeriods(delivery)));
+  return h(
+    'section.steps',
+    { key: 'steps' },
+    h(
+      'h2',
+      events.length > STEP_EVENTS_MAX ? `Steps of the last ${STEP_EVENTS_MAX} events` : 'Steps',
+    ),
+    axisView(scale, dateTime(scale.start)),
+    jobs.map(({ event, delivery }) =>
+      h(
+        'div',
+        { key: `${position(event.topic, event)} ${delivery.service}`, class: colour(event.topic) },
+        h(
+          'p.intro.cut',
+          h('a', { href: `#/at/${event.topic}/${event.offset}` }, h('i.dot'), eventName(event)),
+          h('span.soft', ` in ${delivery.service}, ${dateTime(event.time)}`),
+        ),
+        stepsView(delivery, scale),
+      ),
+    ),
   );
 }
 
@@ -127,7 +194,12 @@ function eventsView(events) {
       h('td.soft.wide-only', { title: event.time }, clock(event.time, true)),
       h(
         'td',
-        h('a', { href: eventLink(event) }, h('i.dot', { class: colour(event.topic) }), event.type),
+        h(
+          'a',
+          { href: eventLink(event) },
+          h('i.dot', { class: colour(event.topic) }),
+          eventName(event),
+        ),
       ),
       h('td.code.wide-only', position(event.topic, event)),
       h('td.fill.code.payload', payloadLine(event)),

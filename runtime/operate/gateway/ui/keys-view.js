@@ -1,6 +1,7 @@
 // The keys and the timers of a stateful service.
 
 import { h } from './dom.js';
+import { timerPurpose } from './event-names.js';
 import { bytes, keyLink, printable, until } from './format.js';
 import { compact } from './json.js';
 import { pagerView, startOf } from './pager.js';
@@ -97,7 +98,9 @@ function timerRow({ key, name, due_at: due }) {
     'tr',
     { key: JSON.stringify([key, name]) },
     keyCell(key),
-    name === null ? h('td.fill', 'expiry') : h('td.fill.code', printable(name)),
+    name === null
+      ? h('td.fill', 'expiry')
+      : h('td.fill.code', timerPurpose(name) ?? printable(name)),
     h('td.number', { title: due }, until(due)),
   );
 }

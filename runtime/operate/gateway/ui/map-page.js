@@ -25,6 +25,7 @@ import { catchAllsView, legend, map, mapView } from './map-view.js';
 import { linkOf, prose, remedy, toneOf } from './problems.js';
 import {
   byAttention,
+  isFinal,
   isPassive,
   prepositionOf,
   resultOf,
@@ -97,6 +98,9 @@ function headline(worst) {
     published > 0 ? hasLastingWork(it) : it.running + it.waiting > 0,
   );
   if (busy.length) return workHeadline(busy);
+  if (runsText()) return runsHeadline();
+  // A workflow service without open runs still has cleanup timers.
+  const nTimers = sum(state.tick.services, (it) => (it.runs ? 0 : (it.keyed_state?.timers ?? 0)));
   const isRetrying = services().some((service) => service.retrying);
   const readers = services().filter((service) => service.topics.length).length;
   const ignored = sum(state.tick.services, (group) => group.ignored_per_second);
@@ -110,7 +114,8 @@ function headline(worst) {
       'p',
       published > 0
         ? `${perSecond(published)} events per second go to ${count(readers, 'service')}. ${rule}`
-        : `No events are being published${isRetrying ? '' : ', and none are pending'}.`,
+        : `No events are being published${isRetrying || nTimers ? '' : ', and none are pending'}.`,
+      nTimers ? ` ${count(nTimers, 'timer is', 'timers are')} pending.` : null,
     ),
     h(
       'div.actions',
@@ -138,7 +143,7 @@ function workHeadline(busy) {
   return h(
     'div.headline',
     h('h1', `${parts.filter(Boolean).join(', and ')}.`),
-    h('p', `This work is in ${where}. All other events are handled${exceptions()}.`),
+    h('p', `This work is in ${where}. All other events are handled${exceptions()}. `, runsText()),
     h(
       'div.actions',
       h(
@@ -146,6 +151,28 @@ function workHeadline(busy) {
         { href: `#/services/${oldest.name}` },
         `Show the work of ${oldest.name}`,
       ),
+      h('button.button', { onclick: () => openPublish() }, 'Publish an event'),
+    ),
+  );
+}
+
+/** A sentence about open and failed workflow runs, or null if there are none. */
+function runsText() {
+  const nOpen = sum(services(), (service) => service.openRuns);
+  const nFailed = sum(services(), (service) => service.main.runs?.failed ?? 0);
+  if (!nOpen) return nFailed ? `${count(nFailed, 'workflow run')} failed in the last day.` : null;
+  const failed = nFailed ? `, and ${number(nFailed)} failed in the last day` : '';
+  return `${count(nOpen, 'workflow run is', 'workflow runs are')} open${failed}.`;
+}
+
+function runsHeadline() {
+  return h(
+    'div.headline',
+    h('h1', runsText()),
+    h('p', `Every service has caught up with its events${exceptions()}.`),
+    h(
+      'div.actions',
+      h('a.button.primary', { href: '#/runs' }, 'Show the runs'),
       h('button.button', { onclick: () => openPublish() }, 'Publish an event'),
     ),
   );
@@ -322,9 +349,7 @@ function latestEvents() {
 function groupsOf({ topic, offset }) {
   const path = /** @type {const} */ (`/v1/topics/${topic}/events/${offset}?related=false`);
   const groups = get(path).value?.services ?? [];
-  return groups.every((group) => group.state === 'settled') && groups.length
-    ? groups
-    : (get(path, 2000).value?.services ?? []);
+  return groups.every(isFinal) && groups.length ? groups : (get(path, 2000).value?.services ?? []);
 }
 
 /**

@@ -276,26 +276,10 @@ function nodeView(node, isFar) {
 
 /** @param {ServiceSummary} service */
 function serviceCard(service, common) {
-  const { name, problem, tone, lag, dead, bridge, rate: handled } = service;
-  const handler = service.main.handler_ms;
-  const running = sum(service.places, (place) => place.running);
+  const { name, problem, tone, lag, dead, rate: handled } = service;
   // With only its rate, such a service would look idle.
   const hasLongJob = service.running > 0 && hasLastingWork(service) && handled < 1;
-  const status = problem
-    ? h(
-        'span.ink',
-        stateOf(service),
-        problem.since && !map.isSmall ? ` for ${since(problem.since)}` : '',
-      )
-    : bridge
-      ? h('span.soft.cut', otherEnd(bridge))
-      : hasLastingWork(service)
-        ? h('span.soft', `${short(service.running)} running, ${short(service.waiting)} waiting`)
-        : h(
-            'span.soft',
-            count(running, 'worker'),
-            handler ? `, ${duration(handler.p50)} each` : '',
-          );
+  const summary = service.openRuns ? `${short(service.openRuns)} open` : rate(handled);
   return h(
     'a.service',
     {
@@ -319,9 +303,29 @@ function serviceCard(service, common) {
     map.isSmall ? null : workersLine(service),
     !map.isSmall && isWaiting(service) ? trayView(service) : null,
     map.isSmall && !problem
-      ? h('p.soft', hasLongJob ? `${short(service.running)} running` : rate(handled))
-      : h('p', status, dead && !map.isSmall ? h('span.soft', `${short(dead)} dead`) : null),
+      ? h('p.soft', hasLongJob ? `${short(service.running)} running` : summary)
+      : h(
+          'p',
+          cardStatus(service),
+          dead && !map.isSmall ? h('span.soft', `${short(dead)} dead`) : null,
+        ),
   );
+}
+
+/** @param {ServiceSummary} service */
+function cardStatus(service) {
+  const { problem, bridge, openRuns, main, places } = service;
+  if (problem) {
+    const time = problem.since && !map.isSmall ? ` for ${since(problem.since)}` : '';
+    return h('span.ink', stateOf(service), time);
+  }
+  if (bridge) return h('span.soft.cut', otherEnd(bridge));
+  if (hasLastingWork(service))
+    return h('span.soft', `${short(service.running)} running, ${short(service.waiting)} waiting`);
+  if (openRuns) return h('span.soft', count(openRuns, 'open run'));
+  const nWorkers = sum(places, (place) => place.running);
+  const latency = main.handler_ms ? `, ${duration(main.handler_ms.p50)} each` : '';
+  return h('span.soft', count(nWorkers, 'worker'), latency);
 }
 
 /**

@@ -16,6 +16,7 @@ export const toneOf = (problem) =>
  */
 export function linkOf({ kind, base_service: service }) {
   if (kind === 'dead_letters') return '#/dead';
+  if (kind === 'failed_runs') return `#/runs/${service}`;
   return services().some(({ name }) => name === service) ? `#/services/${service}` : '#/cluster';
 }
 

@@ -9,9 +9,13 @@ import { duration, list } from './format.js';
  */
 const RESULTS = {
   dead: { text: 'dead letter', tone: 'bad' },
+  failed: { text: 'failed', tone: 'bad' },
   paused: { text: 'paused', tone: 'warn' },
   retrying: { text: 'retrying', tone: 'warn' },
   running: { text: 'running' },
+  cancelling: { text: 'cancelling' },
+  waiting: { text: 'waiting' },
+  queued: { text: 'queued' },
   pending: { text: 'pending' },
   redriven: { text: 'redriven' },
   dead_lettered: { text: 'dead-lettered', help: 'The dead letter was since removed.' },
@@ -34,6 +38,7 @@ const RESULTS = {
     isPassive: true,
     help: 'Its key belongs to another cell, which knows what has become of it.',
   },
+  completed: { text: 'completed' },
   handled: { text: 'handled', preposition: 'by' },
 };
 
@@ -42,9 +47,22 @@ const RESULTS = {
  * @param {Api.ServiceResult} group
  */
 export function resultOf(group) {
+  // A start event is handled at its run's first wait, so the run's status says more.
+  const run = group.state === 'settled' && group.run_status;
+  if (run) return { name: run, ...RESULTS[run], text: `run ${run}` };
   const name = group.settled_as ?? group.state;
   return { name, text: name, ...RESULTS[name] };
 }
+
+/** @param {Api.RunStatus} status */
+export const isFinished = (status) => ['completed', 'failed', 'cancelled'].includes(status);
+
+/**
+ * Whether the event is settled, and any run that it started has finished.
+ * @param {Api.ServiceResult} group
+ */
+export const isFinal = ({ state, run_status: run }) =>
+  state === 'settled' && (!run || isFinished(run));
 
 /** The word between a result and its service: "handled by mail", but "running in mail". */
 export const prepositionOf = (group) =>
@@ -62,7 +80,7 @@ export function byAttention(a, b) {
  */
 export function durationOrResult(group) {
   const done = group.attempt_history.findLast((attempt) => attempt.outcome === 'done');
-  return done && group.settled_as === 'handled'
+  return done && resultOf(group).name === 'handled'
     ? duration(done.duration_us / 1000)
     : resultOf(group).text;
 }

@@ -22,6 +22,7 @@ import { instancesView } from './instances-view.js';
 import { keysView } from './keys-view.js';
 import { workersView } from './map-view.js';
 import { problemView } from './problems.js';
+import { runsView } from './runs-view.js';
 import { schedulesView } from './schedules-view.js';
 import { colour, get, isInternal, services, state, stateOf } from './store.js';
 import { treeView } from './tree-view.js';
@@ -86,7 +87,14 @@ function row(service) {
       },
     },
     h('td', h('a', { href: `#/services/${name}` }, h('b', name))),
-    h('td', { class: tone }, stateOf(service)),
+    h(
+      'td',
+      { class: tone },
+      stateOf(service),
+      service.openRuns
+        ? h('span.soft.wide-only', `, ${count(service.openRuns, 'open run')}`)
+        : null,
+    ),
     h('td.wide-only', workersView(service)),
     h('td.number.wide-only', rate(service.rate)),
     h('td.number.wide-only', service.skippedRate ? rate(service.skippedRate) : '–'),
@@ -152,6 +160,7 @@ export function servicePage(name) {
     notices(service),
     h(
       'dl.facts',
+      main.runs ? fact('Open runs', number(service.openRuns)) : null,
       fact(isInbound(service) ? 'Published' : 'Handled', rate(service.rate)),
       service.skippedRate ? fact('Skipped', rate(service.skippedRate), SKIPPED_HELP) : null,
       service.ignoredRate ? fact('Ignored', rate(service.ignoredRate), IGNORED_HELP) : null,
@@ -168,7 +177,8 @@ export function servicePage(name) {
           ],
       main.keyed_state
         ? [
-            fact('Keys with state', number(main.keyed_state.keys), bytes(main.keyed_state.bytes)),
+            fact('Keys with state', number(main.keyed_state.keys)),
+            fact('State size', bytes(main.keyed_state.bytes)),
             fact('Timers', number(main.keyed_state.timers)),
             main.keyed_state.entries ? fact('Entries', number(main.keyed_state.entries)) : null,
             main.keyed_state.open_asks
@@ -190,6 +200,7 @@ export function servicePage(name) {
       fact('Restarts', number(service.restarts)),
       isInbound(service) ? null : h('div.hour', h('dt', 'Lag, last hour'), lagChart(service)),
     ),
+    runsView(service),
     isInbound(service) ? null : workView(service),
     h(
       'div.columns',

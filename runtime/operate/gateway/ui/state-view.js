@@ -14,7 +14,7 @@ import {
 } from './format.js';
 import { compact, indent } from './json.js';
 import { pagerView, startOf } from './pager.js';
-import { get, state } from './store.js';
+import { get, isInternal, state } from './store.js';
 
 const PAGE_ENTRIES = 20;
 
@@ -35,7 +35,13 @@ export const stateViews = (key) =>
     .map((group) => {
       const { value, error } = get(statePath(group, key), 2000);
       if (error) return h('p.notice.bad', `${group.name} could not be read: ${error.detail}`);
-      return value?.keys[0]?.key === key ? stateView(group.name, value.keys[0]) : null;
+      const row = value?.keys[0];
+      if (row?.key !== key) return null;
+      // A run's page explains its reserved timers and maps better.
+      const timers = row.timers.filter((it) => !isInternal(it.name ?? ''));
+      const maps = row.maps?.filter((it) => !isInternal(it.name));
+      const isEmpty = row.version === null && !timers.length && !maps?.length && !row.asks?.length;
+      return isEmpty ? null : stateView(group.name, { ...row, timers, maps });
     })
     .filter(Boolean);
 

@@ -1,15 +1,12 @@
 // How far a job has come: its progress, its steps on a time line, and the stack trace of its failure.
 
 import { h } from './dom.js';
-import { bytes, clock, count, number, printable, runTime, sum } from './format.js';
+import { bytes, clock, count, number, printable, runTime } from './format.js';
 import { compact, indent } from './json.js';
 import { update } from './store.js';
+import { axisView, timeScale } from './time-scale.js';
 
 const STEPS_SHOWN = 30;
-/** A pause is cut out of the time line if it is longer than this and than all steps together. */
-const PAUSE_MS_MIN = 1000;
-/** The width that is left of such a pause, as a share of the time of all steps. */
-const PAUSE_SHARE = 0.04;
 
 /** The text colour for each state of a step. */
 const TONES = { retrying: 'warn', interrupted: 'warn', failed: 'bad' };
@@ -59,43 +56,45 @@ export const stackView = (trace) =>
     : null;
 
 /**
- * The recorded steps of an entry in the `services` of a delivery history, or of a dead letter, and the running step.
- * @param {Partial<Api.ServiceDelivery>} delivery
+ * The end of a long timeline, and a button that reveals the rest.
+ * @template T
+ * @param {T[]} all
  */
-export function stepsView(delivery) {
-  const all = currentSteps(delivery);
-  if (!all.length) return null;
-  all.sort((a, b) => a.started_ms - b.started_ms);
+export function latestRows(all, noun) {
   const shown = showsAllSteps ? all : all.slice(-STEPS_SHOWN);
-  const { bars, span } = layOut(shown);
-  const showAll = () => {
+  const onclick = () => {
     showsAllSteps = true;
     update();
   };
+  const nHidden = all.length - shown.length;
+  const moreButton = nHidden
+    ? h('button.button', { key: 'more', onclick }, `Show ${count(nHidden, noun)}`)
+    : null;
+  return { shown, moreButton };
+}
+
+/** The start and end of each step, for a time scale. */
+export const stepPeriods = (delivery) =>
+  currentSteps(delivery).map((step) => [step.started_ms, endOf(step)]);
+
+/**
+ * The recorded and running steps of a delivery or a dead letter.
+ * @param {Partial<Api.ServiceDelivery>} delivery
+ * @param {import('./time-scale.js').Scale} [sharedScale] a scale whose axis the caller draws
+ */
+export function stepsView(delivery, sharedScale) {
+  const all = currentSteps(delivery).sort((a, b) => a.started_ms - b.started_ms);
+  if (!all.length) return null;
+  const { shown, moreButton } = latestRows(all, 'earlier step');
+  const scale = sharedScale ?? timeScale(stepPeriods(delivery));
   return h(
     'div.timeline',
     { key: 'steps' },
-    h(
-      'header',
-      h('b', count(all.length, 'step')),
-      h(
-        'span.soft.small',
-        h('span', clock(shown[0].started_ms)),
-        h('span', clock(Math.max(...shown.map(endOf)))),
-      ),
-    ),
-    shown.length < all.length
-      ? h(
-          'button.button',
-          { key: 'more', onclick: showAll },
-          `Show ${count(all.length - shown.length, 'earlier step')}`,
-        )
-      : null,
-    bars.map((bar) => [
-      bar.pauseMs
-        ? h('p.pause', { key: `pause ${bar.step.name}` }, `${runTime(bar.pauseMs)} later`)
-        : null,
-      stepRow(bar, span),
+    sharedScale ? null : [h('b', count(all.length, 'step')), axisView(scale, clock(scale.start))],
+    moreButton,
+    shown.map((step, index) => [
+      index ? pauseView(shown[index - 1], step, scale) : null,
+      stepRow(step, scale),
     ]),
   );
 }
@@ -135,31 +134,24 @@ function currentSteps(delivery) {
 const endOf = (step) => step.started_ms + step.duration_ms;
 
 /**
- * Places steps on a linear scale. Without its long pauses, the steps before a redrive would be too thin to see.
- * @param {Step[]} steps
+ * Names the time between two steps if the scale has collapsed it.
+ * @param {Step} previous
+ * @param {Step} step
+ * @param {import('./time-scale.js').Scale} scale
  */
-function layOut(steps) {
-  const workMs = Math.max(
-    1,
-    sum(steps, (step) => step.duration_ms),
-  );
-  let origin = steps[0].started_ms;
-  let end = origin;
-  const bars = steps.map((step) => {
-    const gapMs = step.started_ms - end;
-    const pauseMs = gapMs > Math.max(PAUSE_MS_MIN, workMs) ? gapMs : 0;
-    if (pauseMs) origin += pauseMs - workMs * PAUSE_SHARE;
-    end = Math.max(end, endOf(step));
-    return { step, pauseMs, from: step.started_ms - origin };
-  });
-  return { bars, span: Math.max(1, end - origin) };
+function pauseView(previous, { name, started_ms: startedMs }, { gaps }) {
+  if (!gaps.some(({ from }) => from >= endOf(previous) && from < startedMs)) return null;
+  return h('p.pause', { key: `pause ${name}` }, `${runTime(startedMs - endOf(previous))} later`);
 }
 
-/** @param {{ step: Step, from: number }} bar */
-function stepRow({ step, from }, span) {
+/**
+ * @param {Step} step
+ * @param {import('./time-scale.js').Scale} scale
+ */
+function stepRow(step, scale) {
   const { name, result, error, state, duration_ms: ms } = step;
   const tone = TONES[state] ?? 'soft';
-  const style = { left: `${(from / span) * 100}%`, width: `${(ms / span) * 100}%` };
+  const style = scale.place(step.started_ms, endOf(step));
   const outcome = error ?? (result === undefined ? '' : compact(result));
   return h(
     'details',

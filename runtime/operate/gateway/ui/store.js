@@ -279,6 +279,8 @@ export function services() {
   return derived.services;
 }
 
+export const workflowServices = () => services().filter((service) => service.main.runs);
+
 /**
  * Whether an entry of `workers_by_node` belongs to an instance.
  * @param {Api.NodeWorkers} place
@@ -354,6 +356,7 @@ export function describe(name, groups) {
     lag: bridge?.lag ?? total((it) => it.lag),
     running: total(runningIn),
     waiting: total(waitingIn),
+    openRuns: total(({ runs }) => (runs ? runs.open + runs.queued : 0)),
     retrying: total((it) => it.retrying),
     redriven: total((it) => it.redriven),
     dead: total((it) => it.dead_letters),
@@ -378,6 +381,7 @@ const STATES = {
   stuck_work: 'has stuck work',
   stuck_cancellation: 'has a stuck cancellation',
   paused_keys: 'needs an operator',
+  workflow_deadlock: 'has a deadlock',
   not_running: 'not running',
   blocking: 'blocks a thread',
   no_handler: 'lacks a handler',

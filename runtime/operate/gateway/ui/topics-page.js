@@ -2,6 +2,7 @@
 
 import { chart } from './chart.js';
 import { h } from './dom.js';
+import { eventName } from './event-names.js';
 import { openPublish, openRetention } from './dialogs.js';
 import {
   brief,
@@ -15,7 +16,7 @@ import {
   short,
 } from './format.js';
 import { payloadLine } from './payload.js';
-import { resultsLine } from './results.js';
+import { isFinal, resultsLine } from './results.js';
 import {
   colour,
   get,
@@ -296,8 +297,7 @@ async function readResults(topic, events) {
   const { results } = view;
   const listed = events.map((event) => String(event.offset));
   for (const offset of results.keys()) if (!listed.includes(offset)) results.delete(offset);
-  const isFinal = (offset) => results.get(offset)?.every((group) => group.state === 'settled');
-  const open = listed.filter((offset) => !isFinal(offset));
+  const open = listed.filter((offset) => !results.get(offset)?.every(isFinal));
   const asked = `${state.tick.time_ms} ${topic.name} ${listed}`;
   if (!open.length || view.isReadingResults || view.resultsAsked === asked) return;
   Object.assign(view, { isReadingResults: true, resultsAsked: asked });
@@ -422,7 +422,7 @@ function eventsView(topic) {
                 },
                 h('td.code', event.offset),
                 h('td.soft.wide-only', clock(event.time, true)),
-                h('td.type', h('div.cut', h('a', { href: eventLink(event) }, event.type))),
+                h('td.type', h('div.cut', h('a', { href: eventLink(event) }, eventName(event)))),
                 h('td.soft.code.wide-only', brief(event.key)),
                 hasResults
                   ? h(

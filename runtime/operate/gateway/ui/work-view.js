@@ -2,6 +2,7 @@
 
 import { openCancel, openRedrive } from './dialogs.js';
 import { h } from './dom.js';
+import { eventName } from './event-names.js';
 import {
   clock,
   command,
@@ -25,11 +26,13 @@ const PARTS = {
   waiting: { name: 'Waiting', states: ['waiting'], none: 'No event is waiting.' },
   failed: { name: 'Failed', states: ['retrying', 'dead'], none: 'No event has failed.' },
   done: {
-    name: 'Done',
+    name: 'Finished',
     states: ['done', 'cancelled'],
     none: 'The leader remembers no finished event.',
   },
 };
+/** A handled event is not called done, because the process that it started may still be open. */
+const LABELS = { dead: 'dead letter', done: 'handled' };
 /** The overview shows a few events of each unfinished part. Finished events fill it, so that its height stays. */
 const OVERVIEW_ROWS = 10;
 const OVERVIEW_PART_ROWS = 3;
@@ -79,6 +82,12 @@ export function workView(service) {
         Object.entries(PARTS).map(([it, { name }]) => tab(it, name)),
       ),
     ),
+    service.main.runs
+      ? h(
+          'p.soft.intro',
+          'These are single events. A run stays open after its start event is handled.',
+        )
+      : null,
     error ? h('p.notice.bad', `The work could not be read: ${error.detail}`) : null,
     shown.length ? tableView(service, shown) : null,
     shown.length || error
@@ -176,12 +185,12 @@ function row(service, item) {
     { key: `${group} ${where} ${state}`, class: colour(topic), onclick: open },
     h(
       'td.state',
-      h('span.result', { class: state }, state === 'dead' ? 'dead letter' : state),
+      h('span.result', { class: state }, LABELS[state] ?? state),
       time ? h('div.soft.small', timeOf(time)) : null,
     ),
     h(
       'td.event',
-      h('div.cut', h('a', { href }, h('i.dot'), h('b', item.type))),
+      h('div.cut', h('a', { href }, h('i.dot'), h('b', eventName(item)))),
       h('div.soft.code.cut', where, key ? ` · ${printable(key)}` : null),
     ),
     h('td.details', detailsOf(item)),
