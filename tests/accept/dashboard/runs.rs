@@ -78,7 +78,7 @@ fn milliseconds_show_beside_a_week(browser: &mut Browser) {
             return bars.map((it) => Math.round(parseFloat(it.width)));
         })",
     );
-    assert_eq!(widths, json!([17, 17, 67]));
+    assert_eq!(widths, json!([13, 33, 53]));
 }
 
 #[test]

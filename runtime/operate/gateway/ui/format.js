@@ -63,7 +63,16 @@ export function runTime(ms) {
   return ms < 60e3 || ms >= 3600e3 ? duration(ms) : `${age(ms)} ${Math.floor(ms / 1000) % 60} s`;
 }
 
-export const since = (time) => age(Math.max(0, Date.now() - Date.parse(time)));
+let clockOffsetMs = 0;
+
+/** The node's time. The browser's clock may be wrong, and a test may have skipped months. */
+export const now = () => Date.now() + clockOffsetMs;
+
+export function syncClock(nodeMs) {
+  clockOffsetMs = nodeMs - Date.now();
+}
+
+export const since = (time) => age(Math.max(0, now() - Date.parse(time)));
 
 export function clock(time, isExact = false) {
   const date = new Date(time);
@@ -81,7 +90,7 @@ export function dateTime(time) {
 
 /** When the next attempt is. One that is long due waits for the circuit breaker. */
 export function until(time) {
-  const ms = Date.parse(time) - Date.now();
+  const ms = Date.parse(time) - now();
   if (ms < -2000) return 'waiting';
   return ms < 1000 ? 'now' : `in ${age(ms)}`;
 }

@@ -8,6 +8,7 @@ import {
   dateTime,
   eventLink,
   keyLink,
+  now,
   position,
   printable,
   runLink,
@@ -19,7 +20,7 @@ import { isFinished } from './results.js';
 import { openCancelRun, openResumeRun, openSignal, runCommand } from './run-dialogs.js';
 import { activityOf, ago, deadlineOf, RUN_TONES, statusView } from './runs-view.js';
 import { latestRows, progressView } from './steps-view.js';
-import { canOperate, colour, get, state } from './store.js';
+import { canOperate, colour, get } from './store.js';
 import { axisView, timeScale } from './time-scale.js';
 
 const WAITS = ['sleep', 'receive', 'ask'];
@@ -81,10 +82,7 @@ function actionsView(service, detail) {
 function situationView(service, run) {
   const { status, event, behind, error, key, since_ms: sinceMs } = run;
   if (isFinished(status) && !error) return null;
-  const times = [
-    `Since ${dateTime(sinceMs)}, for ${age(state.tick.time_ms - sinceMs)}`,
-    deadlineOf(run),
-  ];
+  const times = [`Since ${dateTime(sinceMs)}, for ${age(now() - sinceMs)}`, deadlineOf(run)];
   return h(
     'div.notice',
     { key: 'situation', class: RUN_TONES[status] },

@@ -1,11 +1,11 @@
 // Lists of workflow runs: what is each run waiting for, and since when?
 
 import { h } from './dom.js';
-import { age, dateTime, printable, runLink, runTime, short } from './format.js';
+import { age, dateTime, now, printable, runLink, runTime, short } from './format.js';
 import { pagerView, startOf } from './pager.js';
 import { isFinished } from './results.js';
 import { progressView } from './steps-view.js';
-import { colour, get, state, update, workflowServices } from './store.js';
+import { colour, get, update, workflowServices } from './store.js';
 
 const TABS = [
   { label: 'Open', status: 'open', none: 'No open runs' },
@@ -150,11 +150,9 @@ function row(service, run) {
 /** @param {Api.Run} run */
 export const statusView = ({ status }) => h('span.result', { class: status }, status);
 
-/** Uses the node's clock, which a test may have moved by months. */
-export const ago = (ms) => `${age(state.tick.time_ms - ms)} ago`;
+export const ago = (ms) => `${age(now() - ms)} ago`;
 
-const due = (ms) =>
-  ms > state.tick.time_ms ? `in ${age(ms - state.tick.time_ms)}, on ${dateTime(ms)}` : 'now';
+const due = (ms) => (ms > now() ? `in ${age(ms - now())}, on ${dateTime(ms)}` : 'now');
 
 /**
  * What a run is doing or waiting for.

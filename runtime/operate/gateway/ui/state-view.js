@@ -7,6 +7,7 @@ import {
   count,
   eventLink,
   list,
+  now,
   number,
   printable,
   quote,
@@ -60,7 +61,7 @@ function stateView(
       name === null ? h('td', 'expiry, which deletes the key') : h('td.code', printable(name)),
       timerState === 'dead'
         ? h('td.bad', h('a', { href: '#/dead' }, h('u', 'dead letter')), '; needs a redrive')
-        : h('td', Date.parse(due) < Date.now() ? 'due; waits for its handler' : until(due)),
+        : h('td', Date.parse(due) < now() ? 'due; waits for its handler' : until(due)),
       h('td.soft.wide-only', due),
     );
   return h(

@@ -158,7 +158,7 @@ function stepRow(step, scale) {
     { key: `step ${name}` },
     h(
       'summary',
-      h('span.cut', { title: name }, printable(name)),
+      h('span.cut', { title: name }, h('span.soft', 'step '), printable(name)),
       h('span.time', h('i.attempt', { class: state, style })),
       h('span', { class: tone }, state === 'succeeded' ? runTime(ms) : state),
       outcome ? h('span.code.cut', { class: tone }, outcome.slice(0, 200)) : null,

@@ -1,7 +1,7 @@
 // What the page knows: the live stream, and responses of the node.
 
 import { noteOutages } from './failovers-view.js';
-import { home, isAtLeast, server, sum, switchServer } from './format.js';
+import { home, isAtLeast, server, sum, switchServer, syncClock } from './format.js';
 import { parseResponse, stringify } from './json.js';
 
 /**
@@ -189,6 +189,7 @@ async function readTicks(body, onTick) {
     }
     if (tick && messages.length) {
       onTick();
+      syncClock(tick.time_ms);
       noteOutages(tick.nodes);
       Object.assign(state, { link: 'live', tick, tickAt: Date.now() });
       update();

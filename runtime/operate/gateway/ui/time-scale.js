@@ -6,7 +6,7 @@ import { runTime, sum } from './format.js';
 /** An idle period is collapsed if it is longer than this, and longer than all the work. */
 const GAP_MS_MIN = 1000;
 /** A collapsed period's width, as a share of the time that stays linear. */
-const GAP_SHARE = 0.2;
+const GAP_SHARE = 0.5;
 
 /** @typedef {ReturnType<typeof timeScale>} Scale */
 

@@ -9,6 +9,7 @@ import {
   count,
   duration,
   eventLink,
+  now,
   number,
   offsetOf,
   position,
@@ -202,7 +203,7 @@ function row(service, item) {
 }
 
 const timeOf = (ms) =>
-  Date.now() - ms < 86400e3 ? clock(ms) : new Date(ms).toLocaleDateString('en-CA');
+  now() - ms < 86400e3 ? clock(ms) : new Date(ms).toLocaleDateString('en-CA');
 
 /** @param {Api.Work} work */
 function durationOf({ duration_us: us, duration_ms: ms }) {
