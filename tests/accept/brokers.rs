@@ -32,3 +32,4 @@ mod restored_cells;
 mod round_trip;
 mod topics;
 mod upgrade;
+mod workflows;

@@ -19,13 +19,15 @@
 //! | `customer` | it cancels exports, and writes the results |
 //! | `office` | it runs only `mails`, `chores` and `metered`, which have a priority, a timer and a rate |
 //! | `merchant` | it runs only `checkouts` and `payouts`, whose steps fail on demand |
+//! | `scripted` | it runs `scripted_workflow.*` instead |
+//! | `typical…` | it runs `typical_workflows.*` instead; `typical-v2` adds steps to them |
 //! | any other | nothing special |
 
 mod asks;
 mod backlog;
 mod blame;
 mod cancellations;
-mod deployment;
+pub(crate) mod deployment;
 mod exports;
 mod handlers;
 mod hosts;
@@ -41,6 +43,8 @@ mod state;
 mod steps;
 mod tickets;
 mod values;
+pub(crate) mod workflow_chaos;
+mod workflows;
 
 /// Makes a module with a test for each language out of each function, such as `cases_of_one_process::python`.
 macro_rules! in_each_language {
@@ -76,6 +80,15 @@ in_each_language!("acceptance", shared:
     cases_of_two_languages,
     cases_of_long_work,
     cases_of_failing_steps,
+    cases_of_workflows,
+);
+
+in_each_language!("acceptance", workflows:
+    a_run_continues_in_another_language,
+);
+
+in_each_language!("acceptance", workflow_chaos:
+    typical_workflows_survive_a_kill_and_a_deploy,
 );
 
 in_each_language!("acceptance", steps:
@@ -134,6 +147,10 @@ mod slow {
     in_each_language!("slow", steps:
         step_attempts_survive_a_crash,
         crashes_in_the_first_step_pause_the_key,
+    );
+
+    in_each_language!("slow", workflow_chaos:
+        typical_workflows_survive_chaos_on_three_nodes,
     );
 
     in_each_language!("slow", blame:

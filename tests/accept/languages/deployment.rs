@@ -21,11 +21,14 @@ const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --con
     --consume ledger=ledger --consume mirror=rows --publish copies --publish jobs \
     --consume newcomer=news --consume cache=prices --consume limited=calls --publish results --publish accounts \
     --consume trips=trips --consume hotels=hotels --consume shelves=shelves \
+    --consume subscription=subscription --consume approval=approval --consume checkout=checkout \
+    --consume fanout=fanout --consume agent=agent --consume parts=parts --consume squares=squares \
+    --consume scripts=scripts --publish parts --publish squares --publish scripts \
     --publish trips --publish hotels --publish shelves --consume checkouts=checkouts --consume payouts=payouts \
     --consume exports=exports --consume mails=mails --consume chores=chores --consume metered=metered";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Language {
+pub(crate) enum Language {
     Rust,
     Python,
     TypeScript,
@@ -44,7 +47,7 @@ impl Language {
 
 /// A line of the program's journal.
 #[derive(Debug, Deserialize)]
-pub(super) struct Line {
+pub(crate) struct Line {
     pub(super) process: String,
     /// The id of the event.
     pub(super) id: String,
@@ -61,9 +64,9 @@ impl Drop for Hold {
     }
 }
 
-pub(super) struct Deployment {
+pub(crate) struct Deployment {
     pub(super) language: Language,
-    pub(super) cluster: Cluster,
+    pub(crate) cluster: Cluster,
     /// The HTTP ports of the nodes.
     ports: Vec<u16>,
     /// The ports that the program calls, in this order.
@@ -81,7 +84,7 @@ impl Deployment {
         Self::in_cluster(Cluster::new(&[RELAXED]), nodes, language)
     }
 
-    pub(super) fn in_cluster(cluster: Cluster, nodes: &[&str], language: Language) -> Self {
+    pub(crate) fn in_cluster(cluster: Cluster, nodes: &[&str], language: Language) -> Self {
         cluster.up(&format!("-n {}", nodes.len())).text();
         let created = cluster.run(&format!("credential create cases {PERMISSIONS}"));
         let ports: Vec<_> = nodes.iter().map(|node| cluster.port(node)).collect();
@@ -109,7 +112,7 @@ impl Deployment {
     }
 
     /// Starts a process for each name, and waits until the cluster lists them as ready.
-    pub(super) fn start<const N: usize>(&self, names: [&str; N]) -> [Process; N] {
+    pub(crate) fn start<const N: usize>(&self, names: [&str; N]) -> [Process; N] {
         names.map(|name| self.spawn(name)).map(|mut process| {
             let pid = process.pid();
             let is_ready = |it: &Value| it["pid"] == pid && it["state"] == "ready";
@@ -125,7 +128,7 @@ impl Deployment {
 
     pub(super) fn spawn_with_secret(&self, name: &str, secret_file: PathBuf) -> Process {
         let folder = &self.cluster.folder;
-        let mut command = self.program();
+        let mut command = self.program(name);
         command.env("TIDINGS_CREDENTIAL_FILE", secret_file);
         command.envs(self.variables.iter().copied());
         command.env("TIDINGS_PROGRAM_VERSION", name);
@@ -138,12 +141,20 @@ impl Deployment {
         text_of(self.cluster.folder.join(format!("{name}.log")))
     }
 
-    fn program(&self) -> Command {
-        let over_http = |path| (script(path), "TIDINGS_CLIENT__SERVER", "http://");
+    fn program(&self, name: &str) -> Command {
+        let file = match name.split('-').next() {
+            Some("typical") => "typical_workflows",
+            Some("scripted") => "scripted_workflow",
+            _ => "program",
+        };
+        let over_http = |extension| {
+            let path = format!("tests/accept/languages/{file}.{extension}");
+            (script(&path), "TIDINGS_CLIENT__SERVER", "http://")
+        };
         let (mut command, variable, scheme) = match self.language {
             Language::Rust => (test_node("cases", ".".as_ref()), "TIDINGS_CONNECT", ""),
-            Language::Python => over_http("tests/accept/languages/program.py"),
-            Language::TypeScript => over_http("tests/accept/languages/program.mts"),
+            Language::Python => over_http("py"),
+            Language::TypeScript => over_http("mts"),
         };
         let addresses = self.program_ports.iter().map(|port| format!("{scheme}127.0.0.1:{port}"));
         command.env(variable, addresses.collect::<Vec<_>>().join(","));
@@ -241,13 +252,31 @@ impl Deployment {
         items(&page["keys"]).iter().find(|it| it["key"] == key).cloned().unwrap_or_default()
     }
 
+    /// Waits for a workflow run to finish, and returns its status with its result or error.
+    #[track_caller]
+    pub(super) fn finished_run(&self, service: &str, key: &str, id: &str) -> Value {
+        let path = format!("/v1/services/{service}/run/result?key={key}&id={id}&wait_ms=2000");
+        eventually(4 * PATIENCE, || {
+            let run = self.get(&path);
+            match run["status"].as_str() {
+                Some("completed" | "failed" | "cancelled") => Ok(run),
+                _ => Err(format!("{key}: {run}")),
+            }
+        })
+    }
+
+    /// Creates a file that steers the program.
+    pub(super) fn flag(&self, name: &str) -> Hold {
+        Hold(self.cluster.folder.write(name, ""))
+    }
+
     pub(super) fn hold(&self, id: &str) -> Hold {
-        Hold(self.cluster.folder.write(&format!("hold-{id}"), ""))
+        self.flag(&format!("hold-{id}"))
     }
 
     /// Makes the last step of an export fail.
     pub(super) fn jam(&self, id: &str) -> Hold {
-        Hold(self.cluster.folder.write(&format!("jam-{id}"), ""))
+        self.flag(&format!("jam-{id}"))
     }
 
     /// Cancels events as an operator.
@@ -257,7 +286,7 @@ impl Deployment {
     }
 
     /// The lines about the events whose ids have this prefix, in the order in which they were written.
-    pub(super) fn journal(&self, prefix: &str) -> Vec<Line> {
+    pub(crate) fn journal(&self, prefix: &str) -> Vec<Line> {
         let text = text_of(self.cluster.folder.join("handled"));
         let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         let lines = complete.map(|line| serde_json::from_str::<Line>(line).unwrap());

@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::deployment::{Deployment, Language};
 use super::{
     asks, blame, cancellations, exports, handlers, hosts, maps, operations, priorities, requests,
-    scheduled, state, steps, tickets, values,
+    scheduled, state, steps, tickets, values, workflows,
 };
 
 type Case = (&'static str, fn(&Deployment));
@@ -112,6 +112,26 @@ const FAILING_STEPS: &[Case] = cases![
     steps::a_result_that_does_not_round_trip_is_rejected,
 ];
 
+/// These cases share a node and the process `scripted`.
+const WORKFLOWS: &[Case] = cases![
+    workflows::a_wait_commits_and_frees_the_key,
+    workflows::deleting_the_state_keeps_the_run,
+    workflows::signals_are_buffered_and_filtered,
+    workflows::a_double_click_never_reaches_the_next_run,
+    workflows::a_signal_can_be_a_request,
+    workflows::a_full_signal_buffer_keeps_the_run,
+    workflows::an_outage_never_lets_a_timeout_overtake_a_step,
+    workflows::an_unhandled_failure_pauses_until_it_is_resumed,
+    workflows::a_failed_child_triggers_the_compensation,
+    workflows::a_cancelled_run_compensates,
+    workflows::a_parent_compensates_after_its_cancelled_child,
+    workflows::queued_and_forced_cancellations_run_no_code,
+    workflows::a_deploy_may_add_and_reorder_steps,
+    workflows::a_mistake_pauses_the_run_until_it_is_fixed,
+    workflows::continue_as_new_keeps_the_caller_and_the_signals,
+    workflows::results_may_exceed_one_commit,
+];
+
 const LARGE_ASKS: &[Case] = cases![asks::a_large_ask_is_read_in_pages,];
 
 pub(super) fn cases_of_one_process(language: Language) {
@@ -153,6 +173,12 @@ pub(super) fn cases_of_failing_steps(language: Language) {
     let deployment = Deployment::on_one_node(language);
     let _processes = deployment.start(["merchant"]);
     run_all(&deployment, FAILING_STEPS);
+}
+
+pub(super) fn cases_of_workflows(language: Language) {
+    let deployment = Deployment::on_one_node(language);
+    let _processes = deployment.start(["scripted"]);
+    run_all(&deployment, WORKFLOWS);
 }
 
 /// Goes on after a failure, and names all cases that have failed.
