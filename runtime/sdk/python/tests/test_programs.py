@@ -13,7 +13,7 @@ from support import python, until
 
 from tidings.testing import StartNode
 
-PAGE = Path(__file__).parents[4] / "docs/start/python.md"
+START = Path(__file__).parents[4] / "docs/start"
 
 FORKS = """
 import os, sys, tidings
@@ -29,7 +29,8 @@ print(client.publish(event).offset, flush=True)
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes a folder with the files of the page the working directory."""
-    blocks = re.findall(r"```python\n(.*?)\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    pages = (START / "python.md").read_text() + (START / "python-advanced.md").read_text()
+    blocks = re.findall(r"```python\n(.*?)\n(.*?)```", pages, re.DOTALL)
     files = {comment.removeprefix("# "): code for comment, code in blocks}
     tested = [
         "events",

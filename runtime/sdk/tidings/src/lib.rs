@@ -329,7 +329,7 @@ struct Replies;
 
 /// Makes the tests run the recipe for a process over several keys.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/recipes/process.md")]
+#[doc = include_str!("../../../../docs/recipes/asks.md")]
 struct Process;
 
 /// Makes the tests compile the page on the inbox.
@@ -386,6 +386,22 @@ struct LargeFiles;
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/recipes/agent.md")]
 struct Agent;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/workflows.md")]
+struct WorkflowsPage;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/saga.md")]
+struct Saga;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/approval.md")]
+struct Approval;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/tickets.md")]
+struct Tickets;
 
 /// Makes the tests run the page on live updates.
 #[cfg(doctest)]

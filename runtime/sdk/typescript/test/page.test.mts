@@ -8,7 +8,7 @@ import { testNode } from "tidings/testing";
 import { compilePage, execute, until } from "./support.mts";
 
 test("the code of the first page compiles and works", async (t) => {
-  const cwd = await compilePage(t, "start/typescript.md");
+  const cwd = await compilePage(t, "start/typescript.md", "start/typescript-advanced.md");
   const node = await testNode();
   t.after(() => node.stop());
   const env = {

@@ -66,8 +66,8 @@ export function filesOfPage(page: string): Map<string, string> {
 }
 
 /** Compiles the code of a page into a folder. */
-export function compilePage(t: TestContext, page: string): Promise<string> {
-  return compile(t, filesOfPage(page));
+export function compilePage(t: TestContext, ...pages: string[]): Promise<string> {
+  return compile(t, new Map(pages.flatMap((page) => [...filesOfPage(page)])));
 }
 
 /** Compiles files, given by their names, into a folder. */
