@@ -72,7 +72,7 @@ def test_the_migration_has_the_tables_of_the_other_languages() -> None:
 )
 def test_the_outbox_the_inbox_and_the_help_for_tests(driver: str, server: Server) -> None:
     output = manage("test django_project.cases --noinput", DRIVER=driver, DATABASE_PORT=server.port)
-    assert "Ran 11 tests" in output
+    assert "Ran 12 tests" in output
 
 
 @pytest.mark.slow

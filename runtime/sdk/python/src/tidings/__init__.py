@@ -1,4 +1,4 @@
-"""Event-driven services with order per key, retries, keyed state, timers, asks and replies.
+"""Event-driven services with order per key, retries, keyed state, timers, asks and workflows.
 
 Example:
     class SignedUp(tidings.Event, topic="users", type="user.signed_up.v1", key="user_id"):
@@ -13,6 +13,7 @@ Example:
     tidings.run(welcome)
 """
 
+from ._wire import RunStatus
 from .answers import Answer, AnswerOutcome, AnswerPages, Answers
 from .ask import Ask
 from .blocking import Client
@@ -31,6 +32,12 @@ from .errors import (
     NoReply,
     PlanError,
     Refused,
+    RequestFailed,
+    RunCancelled,
+    RunError,
+    RunFailed,
+    RunNotFound,
+    RunTimeout,
     ServiceError,
     TidingsError,
     TooManyRequests,
@@ -40,6 +47,7 @@ from .errors import (
 )
 from .event import AnyEvent, Event, RawEvent, Request, Tick, Timer
 from .failure import (
+    AskFailed,
     Fatal,
     FinalError,
     Interrupted,
@@ -54,10 +62,12 @@ from .key import Key, join_key, split_key
 from .maps import BlockingKeyMap, BlockingMapReader, KeyMap, Map, MapReader, StateWithEntries
 from .plan import Batching, Limit, Next, Retry
 from .postgres import Postgres
+from .run_handle import BlockingRunHandle, RunHandle
 from .service import Service
 from .settings import VERSION
 from .supervision import Resource
 from .ticket import Ticket
+from .workflow import BlockingWorkflow, Workflow
 
 __version__ = VERSION
 
@@ -71,6 +81,7 @@ __all__ = [
     "AskCancelled",
     "AskError",
     "AskExpired",
+    "AskFailed",
     "AskTimeout",
     "AskedByHandler",
     "AsyncClient",
@@ -79,6 +90,8 @@ __all__ = [
     "Batching",
     "BlockingKeyMap",
     "BlockingMapReader",
+    "BlockingRunHandle",
+    "BlockingWorkflow",
     "Cancelled",
     "Client",
     "Cx",
@@ -104,9 +117,17 @@ __all__ = [
     "RawEvent",
     "Refused",
     "Request",
+    "RequestFailed",
     "Resource",
     "Retry",
     "RetryIn",
+    "RunCancelled",
+    "RunError",
+    "RunFailed",
+    "RunHandle",
+    "RunNotFound",
+    "RunStatus",
+    "RunTimeout",
     "Scheduled",
     "Service",
     "ServiceError",
@@ -124,6 +145,7 @@ __all__ = [
     "TransactionError",
     "Unavailable",
     "UnreadableState",
+    "Workflow",
     "add_event_fields",
     "join_key",
     "lifespan",

@@ -11,7 +11,6 @@ from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from time import monotonic
 from types import TracebackType
-from typing import TypeAlias
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -25,6 +24,8 @@ from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._transport import warn_once
 from ._wire import TIMER_TYPE, Delivery, EndedAsk, Outcome, OutcomeKind, Place
+from ._workflow.router import Router
+from ._workflow.runner import Start
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
@@ -35,6 +36,7 @@ from .failure import (
     RetryIn,
     Skip,
     StepCancelled,
+    StepFailed,
     StepRetry,
     Unstorable,
     describe,
@@ -57,8 +59,6 @@ _FORGOTTEN_TICKET = "the handler has taken a ticket, but its caller would get no
 # These outcomes use an attempt, and those end the event at once.
 _COUNTED = ("retry", "timeout")
 _FINAL = ("dead_letter", "step_failed", "unstorable", "undecodable")
-
-_Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
 
 
 class Caller:
@@ -105,6 +105,8 @@ class Caller:
         """Calls the handler of a single event, or the reaction to its dead letter."""
         if postponed := self.stragglers.postpone(delivery):
             return postponed
+        if handler.workflow_role and not delivery.given_up:
+            return await self._call_workflow(handler, Cx(delivery, scope, host), row)
         try:
             event = handler.decode(delivery)
         except Exception as error:
@@ -150,6 +152,36 @@ class Caller:
             if cx._steps:
                 cx._steps.end()
 
+    async def _call_workflow(self, handler: Handler, cx: Cx, row: Row | None) -> Outcome:
+        delivery, scope = cx._delivery, cx._scope
+        cx._handler_timeout = handler.timeout
+        try:
+            router = Router(self.plan, handler, cx, row, self._start)
+            if state_type := self.plan.state_type:
+                before = _load_state(state_type, row, cx)
+            try:
+                handle = Function(router.handle, slice(0, 0), is_async=True)
+                await self._isolate(self._start_in_hooks, handle, (cx,))
+            except Exception as error:
+                router.check_hooks(error)
+            else:
+                router.check_hooks(None)
+            if state_type:
+                _store_state(state_type, before, cx)
+            return _outcome_of_failed_read(cx) or router.outcome()
+        except (Exception, CancelledError) as error:
+            if cx._steps:
+                _renew_attempts(handler, delivery, cx._steps)
+            if isinstance(error, CancelledError) and is_cancelling():
+                return outcome_of(error, delivery, scope)
+            if isinstance(error, StepFailed):
+                return _step_failed(error, delivery, scope)
+            return _outcome_of_failed_read(cx) or outcome_of(error, delivery, scope)
+        finally:
+            cx._has_ended = True
+            if cx._steps:
+                cx._steps.end()
+
     async def _call_batch(
         self, handler: Handler, deliveries: list[Delivery], scope: Scope, host: Host | None
     ) -> list[Outcome]:
@@ -185,14 +217,14 @@ class Caller:
         return await task()
 
     def _isolate(
-        self, start: _Start, function: Function, offered: tuple[object, ...]
+        self, start: Start, function: Function, offered: tuple[object, ...]
     ) -> Awaitable[object]:
         if _django.needs_thread():
             return isolate(self._call_with_django(start, function, offered), self._pid)
         return isolate(start(function, offered), self._pid)
 
     async def _call_with_django(
-        self, start: _Start, function: Function, offered: tuple[object, ...]
+        self, start: Start, function: Function, offered: tuple[object, ...]
     ) -> object:
         thread = _django.CallThread(self.threads)
         try:
@@ -396,6 +428,10 @@ async def _fail_with_steps(error: BaseException, handler: Handler, cx: Cx, steps
     error = unwrap(error) if attempt.suspension is None else attempt.suspension
     if not steps.is_unhandled(error):
         return outcome_of(error, delivery, scope)
+    return _step_failed(error, delivery, scope)
+
+
+def _step_failed(error: BaseException, delivery: Delivery, scope: Scope) -> Outcome:
     if scope.on_error:
         scope.on_error(error)
     return failed(delivery, scope, "step_failed", describe(error), error)

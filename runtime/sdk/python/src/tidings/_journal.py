@@ -26,6 +26,7 @@ _ENDINGS: dict[OutcomeKind, str] = {
     "undecodable": "dead",
     "unstorable": "dead",
     "release": "void",
+    "checkpoint": "void",
 }
 
 

@@ -247,8 +247,8 @@ class Run:
                 lease.outcomes.append(outcome)
             while failed_key and self._unstarted and self._unstarted[0].key == failed_key:
                 self._lease.outcomes.append(released(self._unstarted.popleft()))
-            if self._row and (state_type := self._lease.caller.plan.state_type):
-                self._row.apply(outcome, state_type.version)
+            if self._row and (version := self._lease.caller.plan.state_version) is not None:
+                self._row.apply(outcome, version)
 
     def _choose_row(self, delivery: Delivery) -> None:
         """The events of a key are adjacent, and only the first of them comes with the state."""

@@ -41,6 +41,8 @@ class Frame:
     n_waiting: int = 0
     # The call may have caught a suspension and returned a fallback, which must not be recorded.
     is_suspended: bool = False
+    # Its failure is raised before those of its siblings, which handler code may never see.
+    fails_first: bool = False
     task: asyncio.Task[Any] | None = None
     _token: "Token[Frame | None]" = field(init=False)
 
@@ -181,7 +183,9 @@ class Attempt:
                 return self._is_alone(frame) and next(waiting) is frame
 
         with self._lock:
-            insort(self._failing, frame, key=lambda it: (-len(it.parents), it.name))
+            insort(
+                self._failing, frame, key=lambda it: (-len(it.parents), not it.fails_first, it.name)
+            )
         try:
             with self._waiting(frame):
                 while True:

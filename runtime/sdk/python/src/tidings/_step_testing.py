@@ -26,6 +26,14 @@ class StepProbe:
         self.calls = Counter[str]()
         self._lock = threading.Lock()
         self._outages: dict[str, _Outage] = {}
+        self._lost_acks: set[tuple[str, str]] = set()
+
+    def loses_ack(self, service: str, event_id: str) -> bool:
+        """With `must_crash`, each workflow activation crashes once before its commit."""
+        if not self.must_crash or (service, event_id) in self._lost_acks:
+            return False
+        self._lost_acks.add((service, event_id))
+        return True
 
     def fail(
         self, name: str, times: int | None, during: Duration | None, error: Exception | None

@@ -97,7 +97,7 @@ def encode_result(adapter: ResultType, value: object) -> bytes:
             check_same(value, json.loads(encoded), "result")
             _reject_enums(value)
         except ValueError as error:
-            raise ValueError(f"{error}; pass the result's type to cx.step as `returns=`") from None
+            raise ValueError(f"{error}; pass the result's type as `returns=`") from None
     else:
         value = adapter.validate_python(value)
         encoded = dump_typed(adapter.serializer, value, "result", round_trip=True)

@@ -115,7 +115,7 @@ class _Closure:
 class Steps:
     """Only the first step of a call creates this. Tasks and threads of the call share it.
 
-    An `Exception` from a private method suspends the attempt.
+    An `Exception` from a private method suspends the attempt. Workflows use a subclass.
     """
 
     def __init__(
@@ -172,7 +172,7 @@ class Steps:
             step = self._unawaited[name] = self._run(_spec_of(name, call, returns, input, options))
         except Unstorable as error:
             self.attempt.suspend(error)
-            step = self._unwind(error)
+            step = self.unwind(error)
         return step if running_loop() else complete(step)
 
     async def wait_for_earlier_events(self) -> None:
@@ -180,13 +180,29 @@ class Steps:
         try:
             await self._open()
         except Exception as error:
-            await self._unwind(error)
+            await self.unwind(error)
 
-    def check_awaited(self) -> None:
+    async def unwind(self, error: Exception) -> NoReturn:
+        """Suspends the attempt from outside a step."""
+        with self.attempt.enter("") as frame:
+            await self._suspend(frame, error)
+
+    def check_none_dropped(self, name: str) -> None:
+        """Nothing may start after a step that the handler has cancelled."""
+        if self._dropped is not None:
+            raise ServiceError(
+                f"the handler cancelled the running step {self._dropped!r} and then started "
+                f"{name!r}, but a retry might take another branch; use the step's "
+                "`timeout` option, or wrap the race in a step"
+            )
+
+    def check_awaited(self, context: str = "cx") -> None:
         """An ack must not hide that the handler has forgotten an `await`."""
         for name, step in self._unawaited.copy().items():
             if inspect.getcoroutinestate(step) == inspect.CORO_CREATED:
-                raise Unstorable(f"the step {name!r} has not run; write `await cx.step(...)`")
+                raise Unstorable(
+                    f"the step {name!r} has not run; write `await {context}.step(...)`"
+                )
         if names := self.attempt.unawaited:
             raise Unstorable(
                 f"the handler returned while the step {names[0]!r} was running; await every step, "
@@ -231,10 +247,6 @@ class Steps:
                     self.guard.note_handler_code()
             await self._raise_failure(frame, record)
 
-    async def _unwind(self, error: Exception) -> NoReturn:
-        with self.attempt.enter("") as frame:
-            await self._suspend(frame, error)
-
     async def _suspend(self, frame: Frame, error: Exception) -> NoReturn:
         self.attempt.suspend(error)
         if not isinstance(error, Unstorable):
@@ -248,7 +260,7 @@ class Steps:
     async def _raise_failure(self, frame: Frame, record: Step) -> NoReturn:
         await self.attempt.wait_to_fail(frame)
         await self._stop_if_suspended(frame)
-        self._raised.append(record)
+        self._note_failure(frame, record)
         failure = failure_of(record)
         # The trace shows the original, but all attempts get the same error without a cause.
         failure.__context__ = self._errors.get(record.name)
@@ -260,6 +272,8 @@ class Steps:
             await self._stop_if_suspended(frame)
             if self.attempt.is_unwinding:
                 raise Interrupted
+        if replayed := self._replayed(frame):
+            return replayed
         opened = self._opened or await self._open()
         earlier = self._records.get(spec.name)
         if earlier and earlier.is_finished:
@@ -267,7 +281,7 @@ class Steps:
         await self._admit(frame)
         record = spec.policy.before_call(spec.name, earlier, self._attempt_number, self._now_ms())
         record.input_hash = spec.input_hash
-        if opened.cancelling and not self._raised:
+        if self._is_cancelled(spec.name, opened):
             record = cancelled(record, earlier)
         if record.is_finished:
             return await self._record(record)
@@ -309,12 +323,7 @@ class Steps:
             if self._running:
                 # The handler may just have cancelled one of them.
                 await yield_to_siblings()
-            if self._dropped is not None:
-                raise ServiceError(
-                    f"the handler cancelled the running step {self._dropped!r} and then started "
-                    f"{frame.name!r}, but a retry might take another branch; use the step's "
-                    "`timeout` option, or wrap the race in a step"
-                )
+            self.check_none_dropped(frame.name)
             if self._is_too_late():
                 raise Fenced("the instance is stopping", False)
         with self._lock:
@@ -333,7 +342,7 @@ class Steps:
 
     async def _record_start(self, frame: Frame, spec: _Spec, running: Step) -> Step | None:
         """Records `running` if anything depends on it. Returns a finished record that won."""
-        after_failure = not all(it.handled for it in self._raised)
+        after_failure = self._follows_failure(spec.name)
         # A cancellation and repeated crashes both treat work that has begun differently.
         must_show_work = not self._records and (self._is_cancellable or self._attempt_number > 1)
         if not (spec.policy.is_bounded or after_failure or must_show_work):
@@ -391,7 +400,8 @@ class Steps:
         task = frame.task
         n_cancellations = task.cancelling() if task else 0
         try:
-            value = self.guard.call(frame, spec.call, step_key(self._opened.key_prefix, spec.name))
+            key = step_key(self._key_prefix(self._opened), spec.name)
+            value = self.guard.call(frame, spec.call, key)
             return await self._await(frame, value) if inspect.isawaitable(value) else value
         except asyncio.CancelledError as error:
             is_task_cancelled = task is not None and task.cancelling() > n_cancellations
@@ -472,13 +482,24 @@ class Steps:
         except concurrent.futures.CancelledError:
             raise Interrupted from None
 
+    def _replayed(self, frame: Frame) -> Step | None:
+        """The step's record from an earlier event, which only a workflow has."""
+        return None
+
+    def _is_cancelled(self, name: str, opened: OpenSteps) -> bool:
+        return opened.cancelling and not self._raised
+
+    def _follows_failure(self, name: str) -> bool:
+        return not all(it.handled for it in self._raised)
+
+    def _key_prefix(self, opened: OpenSteps) -> str:
+        return opened.key_prefix
+
+    def _note_failure(self, frame: Frame, record: Step) -> None:
+        self._raised.append(record)
+
     def _use_name(self, name: str) -> None:
-        try:
-            is_valid = 1 <= len(name.encode()) <= _NAME_BYTES_MAX
-        except (AttributeError, UnicodeError):
-            is_valid = False
-        if not is_valid:
-            raise Unstorable(f"the name of a step must be a text of 1 to {_NAME_BYTES_MAX} bytes")
+        check_name(name, "a step")
         # A loop that catches `Suspended` and tries again must not turn a retry into a broken rule.
         frame = self.attempt.frame
         is_doomed = frame.is_suspended if frame else self.attempt.is_unwinding
@@ -520,6 +541,15 @@ class Steps:
 
     def _now_ms(self) -> int:
         return math.floor(monotonic() * 1000 + self._clock_offset_ms)
+
+
+def check_name(name: str, subject: str) -> None:
+    try:
+        is_valid = 1 <= len(name.encode()) <= _NAME_BYTES_MAX
+    except (AttributeError, UnicodeError):
+        is_valid = False
+    if not is_valid:
+        raise Unstorable(f"the name of {subject} must be a text of 1 to {_NAME_BYTES_MAX} bytes")
 
 
 def failure_of(record: Step) -> StepFailed:

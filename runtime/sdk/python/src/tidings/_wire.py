@@ -43,6 +43,19 @@ OutcomeKind: TypeAlias = Literal[
     "unreadable_state",
     "release",
     "overdue",
+    "checkpoint",
+]
+
+RunStatus: TypeAlias = Literal[
+    "queued",
+    "running",
+    "waiting",
+    "retrying",
+    "paused",
+    "cancelling",
+    "completed",
+    "failed",
+    "cancelled",
 ]
 
 
@@ -84,7 +97,7 @@ class NewAsk(Struct, omit_defaults=True):
     timeout_ms: int
     n_emitted_before: int
     requests: list[Raw]
-    # Only an ask without requests names their type.
+    # Chooses the answers' handler. The default is the first request's type.
     type: str | None = None
     context: Raw | None = None
 
@@ -119,9 +132,29 @@ class ReplyLater(Struct):
     services: list[str] = []
 
 
-class TicketReply(Struct):
+class ReplyFailure(Struct):
+    outcome: Literal["failed", "cancelled"]
+    error: str
+
+
+class TicketReply(Struct, omit_defaults=True):
     ticket: str
-    reply: Raw
+    reply: Raw = ABSENT
+    failure: ReplyFailure | None = None
+
+
+class AckedDeadLetter(Struct, omit_defaults=True):
+    id: str
+    type: str
+    data: Raw
+    error: str
+    headers: dict[str, str] | None = None
+
+
+class RunResult(Response):
+    status: RunStatus
+    result: Raw = ABSENT
+    error: str | None = None
 
 
 class Position(Response):
@@ -168,6 +201,8 @@ class StoredState(Struct, gc=False):
     revision: str | None = None
     # The number of entries in each map that has any.
     maps: dict[str, int] | None = None
+    # The pending timers that cancel workflow runs.
+    cancellations: tuple[str, ...] = ()
 
 
 class Entry(Struct, gc=False):
@@ -274,6 +309,8 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     steps_unopened: bool = False
     reply_is_null: bool = False
     state_is_null: bool = False
+    reply_failure: ReplyFailure | None = None
+    dead_letters: list[AckedDeadLetter] | None = None
 
     def flag_nulls(self) -> None:
         """Marks the values that are `null`, which a node would otherwise treat as absent."""
@@ -355,6 +392,8 @@ class Cancellation(Struct, omit_defaults=True):
     key: str | None = None
     spared: TopicOffset | None = field(name="except", default=None)
     force: bool = False
+    run: str | None = None
+    parent: str | None = None
 
 
 class CancellationResult(Response):

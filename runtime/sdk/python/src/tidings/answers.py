@@ -17,6 +17,7 @@ AnswerOutcome: TypeAlias = Literal[
     "replied",
     "no_reply",
     "dead_letter",
+    "failed",
     "timeout",
     "expired",
     "unavailable",
@@ -36,12 +37,13 @@ class Answer(Generic[_Request]):
             `replied`: The handler has replied.
             `no_reply`: The service has settled the request without a reply.
             `dead_letter`: The request has become a dead letter.
+            `failed`: The request's workflow run failed, or did not take the request.
             `timeout`: The ask has ended first. The answer follows in a late event.
             `expired`: The handler has taken a ticket, which nobody has answered in time.
             `unavailable`: The answer is unknown, for example because the service has unsubscribed.
             `undecodable`: The handler has replied, but not with the type of the request's reply.
             `cancelled`: The request was cancelled before its handler had finished.
-        error: The text of a dead letter, or the fault of an undecodable reply.
+        error: The text of a dead letter or a failure, or the fault of an undecodable reply.
         service: The service that was asked.
         index: The place of the request in its ask, from 0.
     """

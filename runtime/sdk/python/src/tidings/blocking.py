@@ -10,14 +10,15 @@ from typing import Any, Self, TypeVar, Unpack, overload
 from ._blocking_io import BlockingTransport, complete
 from ._postgres.outbox import Publication
 from ._schemas import BlockingSchemas
-from ._wire import Cancellation, EntryPage, EntryQuery
+from ._wire import Cancellation, EntryPage, EntryQuery, RunResult
 from .cancellation import Cancelled, EventRef
-from .client import AsyncClient, Published, Scheduled, ServiceRef, _Listing
+from .client import AsyncClient, Published, Scheduled, ServiceRef, _Listing, name_of_service
 from .duration import Duration
 from .event import Event, RawEvent, Reply, Request
-from .key import Key
+from .key import Key, text_of_key
 from .maps import BlockingMapReader, Map, MapReader, Name, Range, StateWithEntries, Value
 from .postgres import BlockingTransaction
+from .run_handle import BlockingRunHandle, RunRef
 from .settings import Settings
 from .state import State
 
@@ -201,6 +202,63 @@ class Client:
                 service, request_type, id=id, offset=offset, timeout=timeout
             )
         )
+
+    @overload
+    def start_workflow(
+        self,
+        service: str | ServiceRef,
+        event: Request[Reply],
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: BlockingTransaction = ...,
+    ) -> BlockingRunHandle[Reply]: ...
+
+    @overload
+    def start_workflow(
+        self,
+        service: str | ServiceRef,
+        event: Event,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: BlockingTransaction = ...,
+    ) -> BlockingRunHandle[Any]: ...
+
+    def start_workflow(
+        self,
+        service: str | ServiceRef,
+        event: Event,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> BlockingRunHandle[Any]:
+        """Starts a run and returns its handle; see `AsyncClient.start_workflow`."""
+        run = RunRef.of_start(name_of_service(service), event, id)
+        self.publish(event, id=run.id, headers=headers, within=within)
+        return BlockingRunHandle(self, run)
+
+    @overload
+    def workflow_run(
+        self, service: str | ServiceRef, start_type: type[Request[Reply]], key: Key, id: str
+    ) -> BlockingRunHandle[Reply]: ...
+
+    @overload
+    def workflow_run(
+        self, service: str | ServiceRef, start_type: type[Event], key: Key, id: str
+    ) -> BlockingRunHandle[Any]: ...
+
+    def workflow_run(
+        self, service: str | ServiceRef, start_type: type[Event], key: Key, id: str
+    ) -> BlockingRunHandle[Any]:
+        """A handle to a run that was started earlier. It sends no request."""
+        return BlockingRunHandle(
+            self, RunRef(name_of_service(service), start_type, text_of_key(key), id)
+        )
+
+    def _read_run(self, run: RunRef, timeout: Duration | None) -> RunResult:
+        return self._call(lambda client: client._read_run(run, timeout))
 
     @overload
     def state(

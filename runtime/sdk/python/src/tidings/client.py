@@ -29,6 +29,8 @@ from .errors import (
     DeadLettered,
     NoReply,
     Refused,
+    RequestFailed,
+    RunNotFound,
     Unavailable,
 )
 from .event import Event, RawEvent, Reply, Request, declaration_of, decode_reply, encode, new_id
@@ -36,6 +38,7 @@ from .failure import Unstorable, describe
 from .key import Key, text_of_key, text_of_prefix
 from .maps import Map, MapReader, Name, Range, StateWithEntries, Value
 from .postgres import AsyncTransaction
+from .run_handle import RunHandle, RunRef
 from .settings import Nodes, Settings
 from .state import State, StateType
 
@@ -389,7 +392,7 @@ class AsyncClient:
         gets the same reply, and is not handled again, until ten minutes after that reply. The
         default `timeout` is the timeout of the client.
 
-        After an `AskError`, such as `AskTimeout`, `NoReply`, `AskCancelled` or `DeadLettered`, the
+        After an `AskError`, such as `AskTimeout`, `NoReply`, `RequestFailed` or `DeadLettered`, the
         event is stored. `TooManyRequests` means that this caller has too many open requests. In a
         handler it raises `AskedByHandler`, because waiting handlers could take all workers.
         """
@@ -449,6 +452,95 @@ class AsyncClient:
         except Refused as error:
             reason = f"the wait for its reply was refused: {error}"
             raise AskError(request.id, request.offset, reason) from error
+
+    @overload
+    async def start_workflow(
+        self,
+        service: str | ServiceRef,
+        event: Request[Reply],
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: AsyncTransaction = ...,
+    ) -> RunHandle[Reply]: ...
+
+    @overload
+    async def start_workflow(
+        self,
+        service: str | ServiceRef,
+        event: Event,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: AsyncTransaction = ...,
+    ) -> RunHandle[Any]: ...
+
+    async def start_workflow(
+        self,
+        service: str | ServiceRef,
+        event: Event,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> RunHandle[Any]:
+        """Publishes a workflow's start event, and returns a handle to its run.
+
+        Example:
+            run = await client.start_workflow(approval, Claim(claim_id="7"), id="claim-7")
+            await run.signal(Decide(claim_id="7", is_approved=True))
+            print(await run.result(timeout=60))
+
+        `id` becomes the run's ID, and must be unique within the topic. Starting is idempotent: the
+        same ID names the same run while it is open, and for a day afterwards. Raises `ValueError`
+        if the event has no key.
+
+        With `within`, the run starts only if that transaction commits; see `publish`. The handle
+        finds it once the outbox has relayed the event.
+        """
+        run = RunRef.of_start(name_of_service(service), event, id)
+        await self.publish(event, id=run.id, headers=headers, within=within)
+        return RunHandle(self, run)
+
+    @overload
+    def workflow_run(
+        self, service: str | ServiceRef, start_type: type[Request[Reply]], key: Key, id: str
+    ) -> RunHandle[Reply]: ...
+
+    @overload
+    def workflow_run(
+        self, service: str | ServiceRef, start_type: type[Event], key: Key, id: str
+    ) -> RunHandle[Any]: ...
+
+    def workflow_run(
+        self, service: str | ServiceRef, start_type: type[Event], key: Key, id: str
+    ) -> RunHandle[Any]:
+        """A handle to a run that was started earlier. It sends no request."""
+        return RunHandle(self, RunRef(name_of_service(service), start_type, text_of_key(key), id))
+
+    async def _read_run(self, run: RunRef, timeout: Duration | None) -> _wire.RunResult:
+        """Waits until the run has finished or the timeout has passed."""
+        limit = self._timeout if timeout is None else seconds(timeout)
+        if limit > 0:
+            _refuse_in_handler(run.service)
+        end = time.monotonic() + limit
+        deadline = end + (_WAIT_MARGIN if limit > 0 else self._timeout)
+        get = partial(self._transport.request, "GET", deadline=deadline, wait=_WAIT_MAX)
+
+        def path() -> str:
+            query = _wait_query({"key": run.key, "id": run.id}, end)
+            return f"{_path_of(run.service)}/run/result{query}"
+
+        with await (self._asks if limit > 0 else self._requests).take(deadline):
+            while True:
+                try:
+                    found = await get(path, None, _wire.RunResult)
+                except Refused as refused:
+                    if refused.code != _NOT_FOUND:
+                        raise
+                    raise RunNotFound(run.key, run.id, f"was not found: {refused}") from None
+                if found.status in ("completed", "failed", "cancelled") or time.monotonic() >= end:
+                    return found
 
     @overload
     async def state(
@@ -722,6 +814,8 @@ def _reply_of(
             raise AskExpired(id, offset, f"nobody has answered the ticket of {service} in time")
         case "dead_letter":
             raise DeadLettered(id, offset, f"it is a dead letter of {service}: {answer.error}")
+        case "failed":
+            raise RequestFailed(id, offset, f"it failed in {service}: {answer.error}")
         case "cancelled":
             raise AskCancelled(id, offset, f"it was cancelled for {service}")
         case other:

@@ -36,6 +36,7 @@ from ._wire import (
     TicketReply,
     TopicOffset,
 )
+from ._workflow.format import RESERVED_PREFIX, is_reserved
 from .ask import AnsweredTypes, Ask, encode_context, types_of_handler
 from .blocking import Client
 from .cancellation import Cancelled, EventRef
@@ -588,7 +589,7 @@ class Cx(Generic[State, Db]):
     def delete_state(self) -> None:
         """Deletes the state, whatever the handler does with it, and the entries and timers so far.
 
-        The answers to open asks still come.
+        The answers to open asks still come, and workflow runs are kept.
         """
         ack = self._stateful_ack(CHANGES_STATE)
         ack.delete_state = True
@@ -655,6 +656,10 @@ class Cx(Generic[State, Db]):
         ack = self._stateful_ack("changes a timer")
         if not 1 <= len(name.encode()) <= _TIMER_NAME_BYTES_MAX:
             raise Unstorable(f"the name of a timer must have 1 to {_TIMER_NAME_BYTES_MAX} bytes")
+        if is_reserved(name):
+            raise Unstorable(
+                f"rename the timer {name!r}: the prefix {RESERVED_PREFIX!r} is reserved"
+            )
         if delay_ms is not None and not self._scope.handles_timer(name):
             raise Unstorable(f"{self.service} has no handler for the timer {name!r}")
         timers = ack.timers or {}

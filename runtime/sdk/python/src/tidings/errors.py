@@ -116,3 +116,41 @@ class DeadLettered(AskError):
 
 class AskCancelled(AskError):
     """The event was cancelled before its handler had finished."""
+
+
+class RequestFailed(AskError):
+    """The request's workflow run failed, or the request was skipped or never answered by a run."""
+
+
+class RunError(TidingsError):
+    """A workflow run has no result to return.
+
+    Attributes:
+        key: The run's key.
+        run_id: The run's ID.
+    """
+
+    def __init__(self, key: str, run_id: str, reason: str) -> None:
+        super().__init__(key, run_id, reason)
+        self.key = key
+        self.run_id = run_id
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"the run {self.run_id!r} of the key {self.key!r} {self.reason}"
+
+
+class RunFailed(RunError):
+    """The run ended with an error."""
+
+
+class RunCancelled(RunError):
+    """The run was cancelled."""
+
+
+class RunNotFound(RunError):
+    """The run never started, or it finished more than a day ago."""
+
+
+class RunTimeout(RunError):
+    """The run has not finished yet. It continues, so you can wait again."""

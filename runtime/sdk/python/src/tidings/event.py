@@ -196,6 +196,11 @@ def decode_reply(request: type, encoded: bytes) -> Any:
     return adapter_of(reply_type_of(request)).validate_json(encoded)
 
 
+def key_of(event: Event) -> str | None:
+    """The key under which the event is published."""
+    return _key_of(event, declaration_of(type(event)))
+
+
 def new_id() -> str:
     """A UUIDv7, whose time lets `tidings event show` find old events. Python has one from 3.14."""
     ms, noise = time.time_ns() // 1_000_000, os.urandom(10)

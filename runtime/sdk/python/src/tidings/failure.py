@@ -5,9 +5,10 @@ Any other exception retries the event with back-off, until its attempts are used
 
 import traceback
 from asyncio import CancelledError
+from collections.abc import Sequence
 from dataclasses import dataclass
 from types import TracebackType
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
@@ -59,7 +60,40 @@ class StepFailed(Fatal):
 
 
 class StepCancelled(StepFailed):
-    """The event was cancelled before this step finished. Compensate with steps, and re-raise it."""
+    """A cancellation interrupted this step or wait. Compensate with steps, and re-raise it.
+
+    Attributes:
+        results: For a workflow's ask that was already sent, each request's reply or `AskFailed`.
+    """
+
+    results: Sequence[Any] = ()
+
+
+class AskFailed(StepFailed):
+    """A workflow's ask got no reply. `except StepFailed` also catches it.
+
+    Attributes:
+        name: The ask's name.
+        outcome: An outcome of `Answer`, such as `failed`, `dead_letter` or `timeout`, or `erased`.
+        text: The request's error.
+        outcome_unknown: The request may have taken effect, or may still do so.
+        results: Each request's reply or `AskFailed`, in order. Use it to undo those that succeeded.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        text: str,
+        outcome_unknown: bool = False,
+        outcome: str = "failed",
+        results: Sequence[Any] = (),
+    ) -> None:
+        super().__init__(name, text, outcome_unknown)
+        self.outcome = outcome
+        self.results = results
+
+    def __str__(self) -> str:
+        return f"the ask {self.name!r} failed: {self.text}"
 
 
 class Suspended(BaseException):
@@ -68,6 +102,8 @@ class Suspended(BaseException):
     It passes `except Exception`, but `finally` and `with` blocks run, so never compensate there.
     Catching it changes nothing: no further step starts, and the handler's result is ignored. If
     the step runs in another task, as with `gather`, the handler's task is cancelled instead.
+
+    A workflow's wait ends its call in the same way.
 
     A test with a `TestCx` sees this exception, with the step's error as its `__cause__`.
     """
@@ -153,7 +189,8 @@ def trace_of(error: BaseException) -> str:
 def _from_handler(frames: TracebackType | None) -> TracebackType | None:
     """Leaves out the frames in which this library calls the handler, unless there are no others."""
     first = frames
-    while first and first.tb_frame.f_globals.get("__package__") == __package__:
+    own = (__package__, f"{__package__}._workflow")
+    while first and first.tb_frame.f_globals.get("__package__") in own:
         first = first.tb_next
     return first or frames
 

@@ -13,6 +13,7 @@ from ._entries import Entries, Fetch
 from ._row import MapDraft
 from ._transport import warn_once
 from ._wire import Entry, EntryQuery
+from ._workflow.format import RESERVED_PREFIX, is_reserved
 from .errors import PlanError, UnreadableState
 from .failure import Unstorable
 from .key import join_key, split_key
@@ -80,6 +81,8 @@ class Map(Generic[Name, Value]):
     ) -> None:
         if not 1 <= len(name.encode()) <= _MAP_NAME_BYTES_MAX:
             raise PlanError(f"the name of a map must have 1 to {_MAP_NAME_BYTES_MAX} bytes")
+        if is_reserved(name):
+            raise PlanError(f"rename the map {name!r}: the prefix {RESERVED_PREFIX!r} is reserved")
         self.name = name
         self._is_tuple = get_origin(name_type) is tuple
         self._parts: tuple[Any, ...] = get_args(name_type) if self._is_tuple else (name_type,)

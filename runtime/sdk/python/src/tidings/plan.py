@@ -1,14 +1,21 @@
 """The plan of a service: its handlers, resources and tasks, and its rules for failures."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeAlias, TypedDict
 
 from ._answer_reader import AnswersType
 from ._wire import TIMER_TOPIC_PREFIX, Delivery
+from ._workflow.format import (
+    RESERVED_PREFIX,
+    WORKFLOW_ANSWERS_TYPE,
+    WORKFLOW_TIMER_TYPE,
+    is_reserved,
+)
 from .cx import Cx
 from .duration import Duration, millis
 from .errors import PlanError
+from .event import Event, declaration_of
 from .postgres import Postgres
 from .state import StateType
 from .supervision import Resource, Restart
@@ -19,6 +26,9 @@ Hook: TypeAlias = Callable[[Cx, Next], Awaitable[None]]
 # The first annotation of a handler or a reaction.
 Model: TypeAlias = type | AnswersType
 
+WorkflowRole: TypeAlias = Literal["start", "signal", "timer", "answers"]
+
+_PRIORITIES = ("low", "normal", "high")
 # The longest stall that a node accepts, in seconds.
 _STALL_MAX = 24 * 3600
 
@@ -94,6 +104,23 @@ class HandlerOptions(TypedDict, total=False):
     cancellable: bool
 
 
+class WorkflowOptions(TypedDict, total=False):
+    """The keyword arguments of `Service.workflow` that handlers have too.
+
+    Attributes:
+        timeout: Limits the work between two waits. Waiting does not count. After its first wait, a
+            run gets the longest timeout and the highest priority of its service's workflows.
+        retry: As in `HandlerOptions`. All workflows of a service need the same policy.
+        priority: As in `HandlerOptions`.
+        cancellable: Lets those who may start a run cancel it. The default is `True`.
+    """
+
+    timeout: Duration
+    retry: Retry
+    priority: Literal["low", "normal", "high"]
+    cancellable: bool
+
+
 class Schedule(TypedDict):
     """A cron schedule, as the node takes it."""
 
@@ -125,6 +152,8 @@ class Handler:
     options: HandlerOptions
     schedule: Schedule | None = None
     takes_tombstones: bool = False
+    # These events go to the workflow router, which decides whose function runs.
+    workflow_role: WorkflowRole | None = None
 
     def decode(self, delivery: Delivery) -> object:
         """The argument of the function. Raises an exception if the payload does not fit."""
@@ -161,6 +190,15 @@ class Handler:
         }
 
 
+@dataclass(frozen=True, slots=True)
+class WorkflowPlan:
+    """A workflow: its start event's handler, and its signal classes by event type."""
+
+    handler: Handler
+    receives: dict[str, type[Event]]
+    if_running: Literal["queue", "skip"]
+
+
 @dataclass(slots=True)
 class Plan:
     """Everything that a service has declared. The node checks `options` and the policies."""
@@ -175,26 +213,77 @@ class Plan:
     handlers: list[Handler] = field(default_factory=list)
     # By the name of the timer. `None` takes all other names.
     timers: dict[str | None, Handler] = field(default_factory=dict)
-    # By the type of the event with the answers.
-    answers: dict[str | None, Handler] = field(default_factory=dict)
+    # The handlers of answers and of workflow timers, by event type.
+    internal: dict[str | None, Handler] = field(default_factory=dict)
     answered_types: dict[str, frozenset[str]] = field(default_factory=dict)
     reactions: dict[Model, Function] = field(default_factory=dict)
     hooks: list[Hook] = field(default_factory=list)
     resources: list[Resource[Any]] = field(default_factory=list)
     tasks: list[tuple[Callable[[], Awaitable[object]], Restart]] = field(default_factory=list)
+    # By the start event's type.
+    workflows: dict[str, WorkflowPlan] = field(default_factory=dict)
+
+    @property
+    def state_version(self) -> int | None:
+        """Runs are keyed state, so a service with workflows is stateful even without `state=`."""
+        if self.state_type:
+            return self.state_type.version
+        return 1 if self.workflows else None
 
     def add_handler(self, handler: Handler) -> None:
         """Raises `PlanError` if the events have a handler already."""
         for other in self.handlers:
+            is_workflow = handler.workflow_role or other.workflow_role
+            if is_workflow and other.event_type == handler.event_type:
+                raise PlanError(
+                    f"{handler.event_type} starts or signals a workflow of {self.name}, so it "
+                    "cannot have another handler; use another event type or another service"
+                )
+            if is_workflow and (handler.is_batch or other.is_batch):
+                raise PlanError(
+                    f"{self.name} cannot have both workflows and batch handlers; "
+                    "move the batch handlers to another service"
+                )
             if (other.topic, other.event_type) == (handler.topic, handler.event_type):
                 events = f"{handler.event_type or 'all events'} in {handler.topic}"
                 raise PlanError(f"{self.name} has two handlers for {events}")
         self.handlers.append(handler)
 
+    def add_workflow(self, event_type: str, workflow: WorkflowPlan) -> None:
+        """Raises `PlanError` if the workflow does not fit the service or its other handlers."""
+        start = workflow.handler
+        starts = [start, *(it.handler for it in self.workflows.values())]
+        if any(it.options["retry"] != start.options["retry"] for it in starts):
+            raise PlanError(
+                f"the workflows of {self.name} need the same `retry`; "
+                "give their steps their own retry policies, or use separate services"
+            )
+        self.add_handler(start)
+        self.workflows[event_type] = workflow
+        # Any workflow can be woken by these handlers, so they get the most generous options.
+        priorities = [it.options.get("priority", "normal") for it in starts]
+        options = start.options | {"cancellable": False}
+        options["priority"] = max(priorities, key=_PRIORITIES.index)
+        shared = replace(start, timeout=max(it.timeout for it in starts), options=options)
+        self.handlers = [it for it in self.handlers if it.workflow_role != "signal"]
+        signals = (model for it in self.workflows.values() for model in it.receives.values())
+        for model in dict.fromkeys(signals):
+            declared, parse = declaration_of(model), model.model_validate_json
+            signal = replace(shared, model=model, parse=parse, workflow_role="signal")
+            self.add_handler(replace(signal, topic=declared.topic, event_type=declared.type))
+        shared = replace(shared, topic=TIMER_TOPIC_PREFIX + self.name, model=bytes, parse=bytes)
+        timer = replace(shared, event_type=WORKFLOW_TIMER_TYPE, workflow_role="timer")
+        answers = replace(shared, event_type=WORKFLOW_ANSWERS_TYPE, workflow_role="answers")
+        self.internal |= {it.event_type: it for it in (timer, answers)}
+
     def add_timer(self, name: str | None, handler: Handler) -> None:
         """Raises `PlanError` if the handler does not fit the service or its other timers."""
         if self.state_type is None:
             raise PlanError(f"{self.name} needs `state=` to have timers")
+        if name and is_reserved(name):
+            raise PlanError(
+                f"rename the timer {name!r}: the prefix {RESERVED_PREFIX!r} is reserved"
+            )
         if name in self.timers:
             raise PlanError(f"{self.name} has two handlers for the timer {name!r}")
         if any(other.policy() != handler.policy() for other in self.timers.values()):
@@ -207,13 +296,17 @@ class Plan:
             raise PlanError(f"{self.name} needs `state=` to ask, since answers return to a key")
         if taken := handlers.keys() & self.answered_types.keys():
             raise PlanError(f"{self.name} has two handlers for the answers to {min(taken)}")
-        self.answers |= {handler.event_type: handler for handler in handlers.values()}
+        self.internal |= {handler.event_type: handler for handler in handlers.values()}
         self.answered_types |= dict.fromkeys(handlers, frozenset(handlers))
 
     def find(self, topic: str, event_type: str) -> Handler | None:
         """Chooses as the node does: the first handler of the type, or else the first catch-all."""
         if topic.startswith(TIMER_TOPIC_PREFIX):
-            return self.answers.get(event_type)
+            # A buffered signal becomes a dead letter of this topic, so it is redriven from here.
+            redriven = (it for it in self.handlers if it.event_type == event_type)
+            return (
+                self.internal.get(event_type) if is_reserved(event_type) else next(redriven, None)
+            )
         for wanted in (event_type, None):
             for handler in self.handlers:
                 if handler.event_type == wanted and handler.reads(topic):
@@ -229,7 +322,7 @@ class Plan:
         if not self.handlers:
             raise PlanError(f"{self.name} has no handler of events")
         # To the node, all timers are one type with one handler.
-        handlers = self.handlers + list(self.timers.values())[:1] + list(self.answers.values())
+        handlers = self.handlers + list(self.timers.values())[:1] + list(self.internal.values())
         if unhandled := self.reactions.keys() - {handler.model for handler in handlers}:
             name = name_of_model(unhandled.pop())
             raise PlanError(
@@ -238,7 +331,7 @@ class Plan:
         return self.options | {
             "workers": self.workers,
             "propagate": self.propagate,
-            "state_version": self.state_type.version if self.state_type else None,
+            "state_version": self.state_version,
             "handlers": [
                 {
                     **handler.events(),
@@ -246,10 +339,17 @@ class Plan:
                     "on_dead_letter": handler.model in self.reactions,
                     "stall_ms": self._stall_ms(handler),
                     **handler.policy(),
+                    **self._workflow_fields(handler),
                 }
                 for handler in handlers
             ],
         }
+
+    def _workflow_fields(self, handler: Handler) -> dict[str, object]:
+        if handler.event_type not in self.workflows:
+            return {}
+        signals = map(declaration_of, self.workflows[handler.event_type].receives.values())
+        return {"workflow": {"receives": [{"topic": it.topic, "type": it.type} for it in signals]}}
 
     def _stall_ms(self, handler: Handler) -> int:
         """Until its timeout, a handler may hold the GIL, which stops the heartbeats too."""

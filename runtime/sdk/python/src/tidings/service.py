@@ -5,7 +5,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import asdict, replace
-from typing import Any, Generic, Literal, TypeVar, Unpack, get_args, overload
+from typing import Any, Generic, Literal, TypeVar, Unpack, cast, get_args, overload
 
 from pydantic import TypeAdapter
 
@@ -31,6 +31,8 @@ from .plan import (
     Plan,
     Retry,
     Schedule,
+    WorkflowOptions,
+    WorkflowPlan,
     name_of_model,
 )
 from .postgres import AsyncTransaction, Postgres
@@ -42,10 +44,13 @@ _Hook = TypeVar("_Hook", bound=Hook)
 _Task = TypeVar("_Task", bound=Callable[[], Awaitable[object]])
 
 _EVENT_FORMS = {"(event, cx)": slice(0, 2), "(event)": slice(0, 1)}
+_WORKFLOW_FORMS = {"(event, wf)": slice(0, 2)}
 _BATCH_FORMS = {"(batch)": slice(0, 1)}
 _TIMER_FORMS = {"(timer, cx)": slice(0, 2), "(cx)": slice(1, 2)}
 _TICK_FORMS = {"(tick, cx)": slice(0, 2), "(tick)": slice(0, 1), "no arguments": slice(0, 0)}
 _REACTION_FORMS = {"(event, error, cx)": slice(0, 3), "(event, error)": slice(0, 2)}
+
+_WORKFLOW_DEFAULTS = HandlerOptions(cancellable=True, on_max_attempts="pause_key")
 
 
 class Service(Generic[State]):
@@ -192,6 +197,74 @@ class Service(Generic[State]):
 
         return add(function) if function else add
 
+    @overload
+    def workflow(self, function: _Function, /) -> _Function: ...
+
+    @overload
+    def workflow(
+        self,
+        /,
+        *,
+        receives: Iterable[type[Event]] = (),
+        if_running: Literal["queue", "skip"] = "queue",
+        **options: Unpack[WorkflowOptions],
+    ) -> Callable[[_Function], _Function]: ...
+
+    def workflow(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        receives: Iterable[type[Event]] = (),
+        if_running: Literal["queue", "skip"] = "queue",
+        **options: Unpack[WorkflowOptions],
+    ) -> Any:
+        """Adds a workflow: a function that can wait for months. Its event starts a run.
+
+        Example:
+            @approval.workflow(receives=[Decide])
+            async def claim(request: Claim, wf: tidings.Workflow) -> bool:
+                await wf.step("mail", send_mail)
+                decision = await wf.receive("decision", Decide, timeout=timedelta(days=3))
+                return decision is not None and decision.is_approved
+
+        See `Workflow` for the rules. A plain `def` takes a `BlockingWorkflow`. A key has one open
+        run at a time, and its other handlers keep working while that run waits.
+
+        The return value, at most 64 KiB, is the run's result and the request's reply. `Fatal`, or a
+        `StepFailed` that is re-raised after a compensation, fails the run. An uncaught `StepFailed`
+        pauses the key. Other exceptions are retried, and then pause it too.
+
+        Args:
+            receives: The signal types for `Workflow.receive`. They have the run's key.
+            if_running: What happens to a start with another ID while the key has an open run.
+            options: `timeout`, `retry`, `priority` and `cancellable`; see `WorkflowOptions`.
+        """
+
+        def add(function: _Function) -> _Function:
+            annotation = event_of(function)
+            model = annotation.model
+            if not isinstance(model, type) or annotation.is_batch or annotation.takes_tombstones:
+                raise PlanError(
+                    f"annotate the first parameter of {name_of(function)} with one start event"
+                )
+            _check_workflow(self._plan, [model, *signals.values()])
+            declared, bound = declaration_of(model), bind(function, _WORKFLOW_FORMS)
+            chosen = _WORKFLOW_DEFAULTS | cast(HandlerOptions, options)
+            start = self._handler(bound, declared.topic, declared.type, model, False, chosen)
+            workflow = WorkflowPlan(replace(start, workflow_role="start"), signals, if_running)
+            self._open_plan().add_workflow(declared.type, workflow)
+            return function
+
+        if unknown := options.keys() - WorkflowOptions.__optional_keys__:
+            raise PlanError(f"a workflow has no option {min(unknown)!r}")
+        if if_running not in ("queue", "skip"):
+            raise PlanError(f"if_running is {if_running!r}, but must be 'queue' or 'skip'")
+        if isinstance(receives, type):
+            raise PlanError(f"write receives=[{receives.__name__}]")
+        signals = {declaration_of(model).type: model for model in receives}
+        return add(function) if function else add
+
     def on_any(
         self, topics: str, **options: Unpack[HandlerOptions]
     ) -> Callable[[_Function], _Function]:
@@ -302,6 +375,9 @@ class Service(Generic[State]):
 
         If the hook returns, the event is acknowledged, also if the hook has caught an exception.
         The first hook is the outermost. For a batch, it gets the context of the first event.
+
+        For a workflow, it runs around each event that reaches a run. It can reject a new start or
+        signal, but cannot suppress a run's failure.
         """
         self._open_plan().hooks.append(hook)
         return hook
@@ -483,6 +559,22 @@ def _check_database(name: str, database: object, has_state: bool, is_broadcast: 
         )
     if is_broadcast:
         raise PlanError(f"{name} cannot broadcast, because each event changes its database once")
+
+
+def _check_workflow(plan: Plan, models: list[type]) -> None:
+    if plan.database:
+        raise PlanError(
+            f"{plan.name} has a database, which cannot commit together with a workflow; move the "
+            "workflow to another service, and let it ask this one or write in a step"
+        )
+    if plan.options["broadcast"]:
+        raise PlanError(
+            f"{plan.name} is a broadcast service, which cannot store runs; "
+            "move the workflow to another service"
+        )
+    for model in models:
+        if declaration_of(model).key is None:
+            raise PlanError(f"runs belong to keys, so declare {model.__name__} with a `key`")
 
 
 def _check_initial(name: str, state_type: StateType) -> None:

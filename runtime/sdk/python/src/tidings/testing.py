@@ -137,7 +137,8 @@ class TestNode(AsyncClient):
         discarded, as after a crash. That reveals handlers that are not idempotent.
 
         With `crash_after_each_step`, a handler ends whenever it has recorded a step, and its event
-        comes again without using an attempt. That reveals effects outside of steps.
+        comes again without using an attempt. That reveals effects outside of steps. A workflow also
+        crashes once at each wait and at its end.
 
         `outbox` is the URL of a database for tests, with the tables of `tidings bridge outbox-sql`.
         The node relays its outbox, after it has emptied those tables of the rows of earlier tests.

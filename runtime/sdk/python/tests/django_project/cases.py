@@ -386,6 +386,26 @@ class Captured(TestCase):
             events.deliver(service)
         self.assertEqual((len(refunds), events.step_calls("ship")), (1, 2))
 
+    def test_a_workflow_starts_with_its_transaction_and_uses_the_orm_in_steps(self) -> None:
+        service = tidings.Service("flows")
+
+        @service.workflow(receives=[Job])
+        def flow(add: Add, wf: tidings.BlockingWorkflow) -> int:
+            wf.step("first", lambda _: Note.objects.create(text="first").pk)
+            job = wf.receive("job", Job)
+            wf.step("second", lambda _: Note.objects.create(text=job.action).pk)
+            return add.by
+
+        with self.assertRaisesRegex(tidings.PlanError, "has a database.* another service"):
+            service_of().workflow(flow)
+        with capture_events(crash_after_each_step=True) as events:
+            with transaction.atomic():
+                run = client.start_workflow(service, Add(by=3), within=connection)
+            run.signal(Job(action="second"))
+            events.deliver(service)
+            self.assertEqual(client.ask(service, Add(), id=run.id), 3)
+        self.assertEqual(notes(), ["first", "second"])
+
     def test_handlers_keep_their_hooks_and_their_states(self) -> None:
         counter, seen = tidings.Service("counter", state=int), []
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from time import monotonic, time
-from typing import Any, TypeVar, overload
+from typing import Any, NoReturn, TypeVar, cast, overload
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -27,10 +27,11 @@ from ..cancellation import Cancelled, EventRef
 from ..client import Published, Scheduled, ServiceRef, name_of_service
 from ..cx import Scope
 from ..duration import Duration, due_time
-from ..errors import Refused, ServiceError
+from ..errors import Refused, RequestFailed, ServiceError
 from ..event import Event, RawEvent, Request, declaration_of, decode_reply, encode, new_id
 from ..failure import Skip, StepCancelled, StepRetry
-from ..key import Key
+from ..key import Key, text_of_key
+from ..run_handle import BlockingRunHandle, RunHandle, RunRef
 from ..service import Service
 from ..ticket import made_up_text
 from . import _clients
@@ -58,6 +59,7 @@ class _Record:
     cancelled_for: set[str] = field(default_factory=set)
     # The steps of each service, which outlast a call that has failed.
     hosts: dict[str, MemoryHost] = field(default_factory=dict)
+    time: datetime = field(default_factory=lambda: datetime.now(UTC))
 
     def note_commit(self) -> None:
         self.db = None
@@ -160,11 +162,16 @@ class CapturedEvents:
         return next((it for it in same if it.event.topic == event.topic), None)
 
     def _reply(self, service: Service[Any], record: _Record, model: type) -> Any:
-        reply = self._call(service, record).reply
-        return decode_reply(model, bytes(reply)) if reply else None
+        outcome = self._call(service, record)
+        if failure := outcome.reply_failure:
+            reason = f"it failed in {service.name}: {failure.error}"
+            raise RequestFailed(record.event.id or "", record.offset, reason)
+        return decode_reply(model, bytes(outcome.reply)) if outcome.reply else None
 
     def _cancel(self, service: Service[Any], request: Cancellation) -> Cancelled:
         """Acts as for a publisher, who can cancel only the events of `cancellable` handlers."""
+        if service._plan.workflows:
+            raise ServiceError(f"{service.name} has workflows, so cancelling needs a live_node")
         chosen = [it for it in self._records if it.is_kept and _is_meant(it, request)]
         is_single = request.key is None
         if is_single and not chosen:
@@ -205,7 +212,7 @@ class CapturedEvents:
         if database and not isinstance(database, Database):
             raise ServiceError(f"{service.name} has a database outside Django; use live_node")
         using = database.using if isinstance(database, Database) else DEFAULT_DB_ALIAS
-        delivery = _delivery_of(record.event, record.offset)
+        delivery = _delivery_of(record, has_steps=bool(host.records))
         with (
             TestCase.captureOnCommitCallbacks(using=using, execute=True),
             transaction.atomic(using) if database else nullcontext(),
@@ -235,20 +242,20 @@ class CapturedEvents:
             plan.name, clients, time() - monotonic(), plan.handles_timer, None, set(), db, _reraise
         )
         row = None
-        if plan.state_type:
-            empty = Row(delivery.key, StoredState(plan.state_type.version))
+        if (version := plan.state_version) is not None:
+            empty = Row(delivery.key, StoredState(version))
             row = self._rows[plan.name].setdefault(delivery.key, empty)
         token = _django.current_thread.set(_ThreadOfTest())
         try:
             [outcome] = await caller.call(handler, [delivery], scope, row, host)
         finally:
             _django.current_thread.reset(token)
-        if outcome.outcome == "release":
+        if row and version is not None:
+            row.apply(outcome, version)
+        if outcome.outcome in ("release", "checkpoint"):
             raise _Released
         if outcome.outcome not in ("ack", "skip"):
             raise ServiceError(f"{plan.name} reports {outcome.outcome}: {outcome.error}")
-        if row and plan.state_type:
-            row.apply(outcome, plan.state_type.version)
         return outcome
 
 
@@ -266,6 +273,7 @@ def capture_events(*, crash_after_each_step: bool = False) -> Iterator[CapturedE
                 self.assertEqual(Invoice.objects.count(), 1)
 
     `client.ask` calls the handler at once. Reading a state through a client needs a `live_node`.
+    A workflow starts and receives signals, but its sleeps, asks and result need one too.
 
     Steps are kept in memory. With `crash_after_each_step`, a handler ends whenever it has recorded
     one, and is called again. That reveals effects outside of steps.
@@ -384,6 +392,22 @@ class _Client:
         record = self._events._add(encode(request, id or new_id(), headers))
         return self._events._reply(asked, record, type(request))
 
+    def start_workflow(
+        self, service: str | ServiceRef, event: Event, *, id: str | None = None, **options: Any
+    ) -> BlockingRunHandle[Any]:
+        run = RunRef.of_start(name_of_service(service), event, id)
+        self.publish(event, id=run.id, **options)
+        return self.workflow_run(service, run.start_type, run.key, run.id)
+
+    def workflow_run(
+        self, service: str | ServiceRef, start_type: type[Event], key: Key, id: str
+    ) -> BlockingRunHandle[Any]:
+        run = RunRef(name_of_service(service), start_type, text_of_key(key), id)
+        return BlockingRunHandle(cast(Any, self), run)
+
+    def _read_run(self, run: RunRef, timeout: Duration | None) -> NoReturn:
+        raise ServiceError("reading a run needs a node; use live_node, not capture_events")
+
     def close(self) -> None:
         pass
 
@@ -394,6 +418,13 @@ class _AsyncClient:
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         return sync_to_async(getattr(self._client, name))
+
+    async def start_workflow(self, *arguments: Any, **options: Any) -> RunHandle[Any]:
+        started = await sync_to_async(self._client.start_workflow)(*arguments, **options)
+        return RunHandle(cast(Any, self), started._run)
+
+    def workflow_run(self, *arguments: Any, **options: Any) -> RunHandle[Any]:
+        return RunHandle(cast(Any, self), self._client.workflow_run(*arguments, **options)._run)
 
 
 class _ThreadOfTest(_django.PinnedThread):
@@ -421,14 +452,16 @@ def _is_meant(record: _Record, request: Cancellation) -> bool:
     return event.key == request.key
 
 
-def _delivery_of(event: NewEvent, offset: int) -> Delivery:
+def _delivery_of(record: _Record, has_steps: bool) -> Delivery:
+    event = record.event
     return Delivery(
         topic=event.topic,
-        offset=offset,
+        offset=record.offset,
         id=event.id or "",
         type=event.type,
         key=event.key or "",
-        time=datetime.now(UTC).isoformat(),
+        time=record.time.isoformat(),
+        has_steps=has_steps,
         headers=tuple(event.headers or ()),
         data=event.data,
         data_base64=None if event.data_base64 is None else b64encode(event.data_base64).decode(),

@@ -1,0 +1,1 @@
+"""The workflow runtime, built on maps, timers, asks, tickets and steps."""

@@ -1,0 +1,519 @@
+"""A workflow is one function that can sleep, wait for events and ask other actors."""
+
+import random
+import uuid
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Generic, Never, NoReturn, TypeAlias, Unpack, overload
+from uuid import UUID
+
+from typing_extensions import TypeVar
+
+from ._blocking_io import complete
+from ._workflow.activation import Activation
+from .client import ServiceRef, name_of_service
+from .cx import Cx, StepOptions
+from .duration import Duration
+from .event import Event, RawEvent, Request
+from .failure import AskFailed
+from .state import State
+
+if TYPE_CHECKING:
+    from .cx import _PlainResult
+
+_Result = TypeVar("_Result")
+# Without the bound, mypy would infer `Any` for a lambda that returns a coroutine.
+_Plain = TypeVar("_Plain", bound="_PlainResult")
+_Reply = TypeVar("_Reply")
+_A = TypeVar("_A", bound=Event)
+_B = TypeVar("_B", bound=Event, default=Never)
+_C = TypeVar("_C", bound=Event, default=Never)
+
+_Async: TypeAlias = Coroutine[Any, Any, _Result]
+_Types: TypeAlias = (
+    type[_A] | tuple[type[_A], type[_B]] | tuple[type[_A], type[_B], type[_C]] | list[type[_A]]
+)
+
+_ASK_TIMEOUT = timedelta(days=90)
+
+
+class _Context:
+    def __init__(self, activation: Activation) -> None:
+        self._activation = activation
+
+    @property
+    def key(self) -> str:
+        """The start event's key."""
+        return self._activation.cx.key
+
+    @property
+    def run_id(self) -> str:
+        """The start event's ID, which `continue_as_new` keeps."""
+        return self._activation.run.id
+
+    def progress(self, done: float, total: float | None = None, message: str | None = None) -> None:
+        """Shows operators how far a running step has come; see `Cx.progress`."""
+        self._activation.cx.progress(done, total, message)
+
+    def raise_if_cancelled(self) -> None:
+        """Lets a blocking step notice a timeout or an interruption; see `Cx.raise_if_cancelled`."""
+        self._activation.cx.raise_if_cancelled()
+
+
+class Workflow(_Context, Generic[State]):
+    """The context of an `async def` workflow; see `Service.workflow`.
+
+    A waiting run holds no worker. `sleep`, `receive` and the asks commit the run's journal and end
+    the call. When the wait is over, the function runs again from its top, and each operation that
+    has finished returns its recorded result. That leads to three rules:
+
+    - Every operation needs a name of 1 to 128 bytes that is unique within the run, such as
+      `f"charge {month}"`. A deploy can add, remove and reorder steps; see `patched` for waits.
+    - Code between operations runs many times. Put effects into `step` or `once`, and use `now`,
+      `random` and `uuid` instead of the standard library.
+    - Steps can run concurrently, but a wait must be the only running operation. Use its `timeout`
+      option: `asyncio.timeout` and `asyncio.sleep` are not durable.
+
+    A broken rule pauses the key with an error that names the run, until you fix and resume it.
+
+    A wait ends the call by raising `Suspended`, so **`finally` and `with` blocks run at every
+    wait**. Operations in such a block take effect only when the function really leaves it:
+
+        try:
+            await wf.sleep("rental", timedelta(days=7))
+        finally:
+            await wf.step("return", give_back)  # once, after the week or a cancellation
+
+    Plain code in the block runs each time, so acquire locks and transactions inside a step.
+    `finally` also runs for a bug that will be retried, so compensate in `except StepFailed`.
+    """
+
+    @overload
+    def step(  # type: ignore[overload-overlap]
+        self,
+        name: str,
+        call: Callable[[str], object],
+        *,
+        returns: type[_Result],
+        input: object = ...,
+        **options: Unpack[StepOptions],
+    ) -> _Async[_Result]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], Awaitable[_Result]],
+        *,
+        returns: object = ...,
+        input: object = ...,
+        **options: Unpack[StepOptions],
+    ) -> _Async[_Result]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], _Plain],
+        *,
+        returns: object = ...,
+        input: object = ...,
+        **options: Unpack[StepOptions],
+    ) -> _Async[_Plain]: ...
+
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], object],
+        *,
+        returns: object = ...,
+        input: object = ...,
+        **options: Unpack[StepOptions],
+    ) -> Any:
+        """Runs a call and records its result.
+
+        It retries and fails exactly like `Cx.step`. `call` gets an idempotency key that is unique
+        to the run and the name. At most 1,000 steps can run between two waits.
+        """
+        return self._activation.cx.step(name, call, returns=returns, input=input, **options)
+
+    def sleep(self, name: str, duration: Duration) -> _Async[None]:
+        """Waits for a number of seconds or a `timedelta`.
+
+        Like every wait, it keeps its original deadline across deploys, and raises `StepCancelled`
+        if the run is cancelled.
+        """
+        return self._activation.sleep(name, duration)
+
+    def sleep_until(self, name: str, time: datetime) -> _Async[None]:
+        """Waits until a time, which needs a time zone."""
+        return self._activation.sleep(name, time)
+
+    @overload
+    def receive(
+        self,
+        name: str,
+        types: _Types[_A, _B, _C],
+        *,
+        timeout: None = None,
+        where: Callable[[_A | _B | _C], object] | None = None,
+    ) -> _Async[_A | _B | _C]: ...
+
+    @overload
+    def receive(
+        self,
+        name: str,
+        types: _Types[_A, _B, _C],
+        *,
+        timeout: Duration | None,
+        where: Callable[[_A | _B | _C], object] | None = None,
+    ) -> _Async[_A | _B | _C | None]: ...
+
+    def receive(
+        self,
+        name: str,
+        types: object,
+        *,
+        timeout: Duration | None = None,
+        where: Callable[[Any], object] | None = None,
+    ) -> Any:
+        """Returns the oldest matching signal, or `None` after the timeout.
+
+        Example:
+            decision = await wf.receive("decision", (Approve, Reject), timeout=timedelta(days=3))
+
+        A signal is an event with the run's key and one of the workflow's `receives` types. Up to
+        1,000 signals are buffered until a `receive` takes them or the run finishes.
+
+        Args:
+            types: An event class, a tuple of two or three, or a list of any length.
+            timeout: Seconds or a `timedelta`. By default, the run waits forever.
+            where: A filter without side effects. Rejected signals stay buffered.
+        """
+        return self._activation.receive(name, types, timeout, where)
+
+    def reply(self, signal: Request[_Reply], reply: _Reply) -> _Async[None]:
+        """Answers a request that `receive` returned.
+
+        The reply is sent with the next wait or the run's end. If the run ends without replying,
+        the caller gets `RequestFailed`.
+        """
+        return self._activation.reply(signal, reply)
+
+    def ask(
+        self,
+        name: str,
+        service: str | ServiceRef,
+        request: Request[_Reply],
+        *,
+        timeout: Duration = _ASK_TIMEOUT,
+    ) -> _Async[_Reply]:
+        """Sends a request and waits for its reply.
+
+        Asking a workflow starts a child run. Raises `AskFailed` if the request fails, or if no
+        reply arrives within `timeout`, which is at most 90 days. A timeout does not cancel it.
+
+        Cancelling the run also cancels the request. The ask keeps waiting for its answer, so a
+        compensation never overlaps the work that it undoes.
+        """
+        return self._activation.ask(
+            name, name_of_service(service), [request], timeout, _only_result
+        )
+
+    def ask_all(
+        self,
+        name: str,
+        service: str | ServiceRef,
+        requests: Iterable[Request[_Reply]],
+        *,
+        timeout: Duration = _ASK_TIMEOUT,
+    ) -> _Async[list[_Reply]]:
+        """Sends requests concurrently, and returns their replies in order.
+
+        It waits for all answers, and then raises the first `AskFailed`, if any; see `ask`. The
+        requests can have 1 MiB together. Every replay must list them in the same order, so sort
+        a set first.
+        """
+        return self._activation.ask(name, name_of_service(service), requests, timeout, _all_replies)
+
+    def ask_all_settled(
+        self,
+        name: str,
+        service: str | ServiceRef,
+        requests: Iterable[Request[_Reply]],
+        *,
+        timeout: Duration = _ASK_TIMEOUT,
+    ) -> _Async[list[_Reply | AskFailed]]:
+        """Like `ask_all`, but returns each failure in its place."""
+        return self._activation.ask(name, name_of_service(service), requests, timeout, list)
+
+    @overload
+    def once(  # type: ignore[overload-overlap]
+        self, name: str, change: Callable[[Cx[State]], object], *, returns: type[_Result]
+    ) -> _Async[_Result]: ...
+
+    @overload
+    def once(
+        self, name: str, change: Callable[[Cx[State]], Awaitable[_Result]], *, returns: object = ...
+    ) -> _Async[_Result]: ...
+
+    @overload
+    def once(
+        self, name: str, change: Callable[[Cx[State]], _Plain], *, returns: object = ...
+    ) -> _Async[_Plain]: ...
+
+    def once(
+        self, name: str, change: Callable[[Cx[State]], object], *, returns: object = ...
+    ) -> Any:
+        """Reads or changes the key's state, and records the result.
+
+        Example:
+            cents = await wf.once("price", lambda cx: cx.state.cents)
+
+        `change` can emit events, and in a service with `state=` use the state, maps and timers. It
+        may be async. Its changes commit exactly once, with the next wait or the run's end. Until
+        then a retry calls it again, so it must depend only on the state and on recorded values.
+
+        It cannot contain steps or waits, and the workflow cannot catch its errors. `returns` works
+        as in `Cx.step`.
+        """
+        return self._activation.once(name, change, returns)
+
+    def emit(
+        self,
+        name: str,
+        event: Event | RawEvent,
+        *,
+        delay: Duration | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> _Async[None]:
+        """Publishes an event with the next wait or the run's end.
+
+        The options are those of `Cx.emit`.
+        """
+        return self.once(name, lambda cx: cx.emit(event, delay=delay, id=id, headers=headers))
+
+    def now(self, name: str) -> _Async[datetime]:
+        """Records the cluster time, in UTC."""
+        time: _Async[datetime] = self._activation.value(name, self._activation.cx.now, datetime)
+        return time
+
+    def random(self, name: str) -> _Async[float]:
+        """Records a random number from 0 up to, but excluding, 1."""
+        number: _Async[float] = self._activation.value(name, random.random, float)
+        return number
+
+    def uuid(self, name: str) -> _Async[UUID]:
+        """Records a random UUID."""
+        id: _Async[UUID] = self._activation.value(name, uuid.uuid4, UUID)
+        return id
+
+    def patched(self, name: str) -> _Async[bool]:
+        """Returns `False` in runs that passed this place before it existed.
+
+        Example:
+            if await wf.patched("cooling-off"):
+                await wf.sleep("cool off", timedelta(days=1))
+
+        Use it when a deploy adds, removes or renames a wait. The answer is recorded.
+        """
+        is_new: _Async[bool] = self._activation.value(name, self._activation.is_past_history, bool)
+        return is_new
+
+    def continue_as_new(self, event: Event) -> _Async[NoReturn]:
+        """Restarts the function with an empty journal.
+
+        A journal holds at most 10,000 records and 64 MiB, so an endless loop calls this regularly.
+        `event` is the new input, with the same type and key. The run keeps its ID, its callers and
+        its buffered signals. The call never returns, and operations in `finally` blocks don't run.
+        """
+        return self._activation.continue_as_new(event)
+
+
+class BlockingWorkflow(_Context, Generic[State]):
+    """The context of a plain `def` workflow, which runs in a thread.
+
+    Example:
+        @trials.workflow
+        def trial(event: SignedUp, wf: tidings.BlockingWorkflow) -> None:
+            wf.sleep("trial", timedelta(days=14))
+            wf.step("end", lambda key: User.objects.filter(pk=wf.key).update(is_trial=False))
+
+    It has the methods and rules of `Workflow`, without `await`. A waiting run holds no thread.
+    `finally` and `with` blocks run at every wait, so put `transaction.atomic` inside a step.
+    """
+
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], object],
+        *,
+        returns: type[_Result],
+        input: object = ...,
+        **options: Unpack[StepOptions],
+    ) -> _Result: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], _Result],
+        *,
+        returns: object = ...,
+        input: object = ...,
+        **options: Unpack[StepOptions],
+    ) -> _Result: ...
+
+    def step(
+        self,
+        name: str,
+        call: Callable[[str], object],
+        *,
+        returns: object = ...,
+        input: object = ...,
+        **options: Unpack[StepOptions],
+    ) -> Any:
+        """Runs a call and records its result; see `Workflow`."""
+        return self._activation.cx.step(name, call, returns=returns, input=input, **options)
+
+    def sleep(self, name: str, duration: Duration) -> None:
+        """Waits for a number of seconds or a `timedelta`; see `Workflow`."""
+        complete(self._activation.sleep(name, duration))
+
+    def sleep_until(self, name: str, time: datetime) -> None:
+        """Waits until a time, which needs a time zone."""
+        complete(self._activation.sleep(name, time))
+
+    @overload
+    def receive(
+        self,
+        name: str,
+        types: _Types[_A, _B, _C],
+        *,
+        timeout: None = None,
+        where: Callable[[_A | _B | _C], object] | None = None,
+    ) -> _A | _B | _C: ...
+
+    @overload
+    def receive(
+        self,
+        name: str,
+        types: _Types[_A, _B, _C],
+        *,
+        timeout: Duration | None,
+        where: Callable[[_A | _B | _C], object] | None = None,
+    ) -> _A | _B | _C | None: ...
+
+    def receive(
+        self,
+        name: str,
+        types: object,
+        *,
+        timeout: Duration | None = None,
+        where: Callable[[Any], object] | None = None,
+    ) -> Any:
+        """Returns the oldest matching signal, or `None` after the timeout; see `Workflow`."""
+        return complete(self._activation.receive(name, types, timeout, where))
+
+    def reply(self, signal: Request[_Reply], reply: _Reply) -> None:
+        """Answers a request that `receive` returned; see `Workflow`."""
+        complete(self._activation.reply(signal, reply))
+
+    def ask(
+        self,
+        name: str,
+        service: str | ServiceRef,
+        request: Request[_Reply],
+        *,
+        timeout: Duration = _ASK_TIMEOUT,
+    ) -> _Reply:
+        """Sends a request and waits for its reply; see `Workflow`."""
+        return complete(Workflow(self._activation).ask(name, service, request, timeout=timeout))
+
+    def ask_all(
+        self,
+        name: str,
+        service: str | ServiceRef,
+        requests: Iterable[Request[_Reply]],
+        *,
+        timeout: Duration = _ASK_TIMEOUT,
+    ) -> list[_Reply]:
+        """Sends requests concurrently, and returns their replies in order; see `Workflow`."""
+        return complete(
+            Workflow(self._activation).ask_all(name, service, requests, timeout=timeout)
+        )
+
+    def ask_all_settled(
+        self,
+        name: str,
+        service: str | ServiceRef,
+        requests: Iterable[Request[_Reply]],
+        *,
+        timeout: Duration = _ASK_TIMEOUT,
+    ) -> list[_Reply | AskFailed]:
+        """Like `ask_all`, but returns each failure in its place."""
+        return complete(
+            Workflow(self._activation).ask_all_settled(name, service, requests, timeout=timeout)
+        )
+
+    @overload
+    def once(
+        self, name: str, change: Callable[[Cx[State]], object], *, returns: type[_Result]
+    ) -> _Result: ...
+
+    @overload
+    def once(
+        self, name: str, change: Callable[[Cx[State]], _Result], *, returns: object = ...
+    ) -> _Result: ...
+
+    def once(
+        self, name: str, change: Callable[[Cx[State]], object], *, returns: object = ...
+    ) -> Any:
+        """Reads or changes the key's state, and records the result; see `Workflow`."""
+        return complete(self._activation.once(name, change, returns))
+
+    def emit(
+        self,
+        name: str,
+        event: Event | RawEvent,
+        *,
+        delay: Duration | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        """Publishes an event with the next wait or the run's end; see `Workflow`."""
+        return self.once(name, lambda cx: cx.emit(event, delay=delay, id=id, headers=headers))
+
+    def now(self, name: str) -> datetime:
+        """Records the cluster time, in UTC."""
+        time: datetime = self._activation.value(name, self._activation.cx.now, datetime)
+        return time
+
+    def random(self, name: str) -> float:
+        """Records a random number from 0 up to, but excluding, 1."""
+        number: float = self._activation.value(name, random.random, float)
+        return number
+
+    def uuid(self, name: str) -> UUID:
+        """Records a random UUID."""
+        id: UUID = self._activation.value(name, uuid.uuid4, UUID)
+        return id
+
+    def patched(self, name: str) -> bool:
+        """Returns `False` in runs that passed this place before it existed; see `Workflow`."""
+        is_new: bool = self._activation.value(name, self._activation.is_past_history, bool)
+        return is_new
+
+    def continue_as_new(self, event: Event) -> NoReturn:
+        """Restarts the function with an empty journal; see `Workflow`."""
+        complete(self._activation.continue_as_new(event))
+
+
+def _only_result(results: list[object]) -> object:
+    return results[0]
+
+
+def _all_replies(results: list[object]) -> object:
+    return next((it for it in results if isinstance(it, AskFailed)), results)
