@@ -41,8 +41,7 @@ pub struct TicketReplyRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AskRequest {
-    /// The type of the first request, which is needed only without requests. The answers have the type
-    /// `tidings.answers.TYPE`.
+    /// The answers have the type `tidings.answers.TYPE`. The default is the first request's type.
     #[serde(rename = "type")]
     pub kind: Option<String>,
     /// The time after which missing answers count as timeouts. The cluster waits at most 90 days.

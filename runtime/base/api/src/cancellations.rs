@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::open_enum::open_enum;
 
-/// The events to cancel: one event by `topic` with `offset` or `id`, or the events of a `key`.
+/// The events to cancel: one event by `topic` with `offset` or `id`, or the events and workflow runs of a `key`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -17,13 +17,19 @@ pub struct CancellationRequest {
     /// If several events of the topic have this id, it means the newest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// It means all events with this key that are stored and not settled.
+    /// It means all events with this key that are stored and not settled, and its open and queued runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
+    /// With `key`: cancels only the workflow run with this ID.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub run: Option<String>,
+    /// With `key`: cancels only the runs and requests whose header `workflowparent` has this token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
     /// An event that is not cancelled, such as the event of the calling handler.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub except: Option<EventPlace>,
-    /// Settles events with steps at once, without their compensation. Only the service's operators may set it.
+    /// Ends runs, and events with steps, without their compensation. Only the service's operators may set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub force: Option<bool>,
 }
@@ -65,7 +71,7 @@ open_enum! {
     pub enum CancellationOutcome {
         /// No further result of a handler is committed for these events.
         Cancelled = "cancelled",
-        /// An event or an ask's request has steps, so it stays unsettled while its handler compensates. If that handler
+        /// A workflow run, or an event or request with steps, stays open while its handler compensates. If that handler
         /// succeeds instead, its result is committed.
         Cancelling = "cancelling",
         /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.

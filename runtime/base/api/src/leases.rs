@@ -196,6 +196,9 @@ pub struct LeasedStateInfo {
     /// The number of entries in each map that has some. Absent if the key has no entries.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub maps: BTreeMap<String, u64>,
+    /// The key's pending `tidings.cancel:TOKEN` and `tidings.terminate:TOKEN` timers. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cancellations: Vec<String>,
 }
 
 /// Why an event becomes a dead letter.

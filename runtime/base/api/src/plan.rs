@@ -46,8 +46,7 @@ pub struct PlanRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HandlerRequest {
-    /// A topic, or a pattern such as `orders.*`. The handlers of `tidings.timer.v1` and of `tidings.answers.TYPE` have
-    /// none.
+    /// A topic, or a pattern such as `orders.*`. Handlers of timers and answers have none.
     pub topic: Option<String>,
     /// The event type that the handler gets. Without a type, it gets all events of its topics that no other handler
     /// takes.
@@ -80,6 +79,30 @@ pub struct HandlerRequest {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub cancellable: bool,
+    /// Makes its events start workflow runs. It needs `topic` and `type`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workflow: Option<HandlerWorkflowRequest>,
+}
+
+/// A workflow. Its plan also needs `state_version`, and handlers for `tidings.workflow.timer.v1`,
+/// `tidings.answers.tidings.workflow.v1` and each signal.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct HandlerWorkflowRequest {
+    /// The signals that its runs can receive.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub receives: Vec<SignalTypeRequest>,
+}
+
+/// The topic and type of a workflow's signal.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SignalTypeRequest {
+    pub topic: String,
+    #[serde(rename = "type")]
+    pub kind: String,
 }
 
 /// A cron schedule of a service. Its ticks have the type `tidings.tick.NAME.v1`, and the data `name`, `due` and `due_ms`.

@@ -19,6 +19,7 @@ use crate::layout::records::Event;
 use crate::layout::row::RowTimer;
 use crate::step::{EventIdentity, EventTag};
 use crate::timer::TIMER_TYPE;
+use crate::workflow::WORKFLOW_TIMER_TYPE;
 
 /// The ids of the events that one handler call emits.
 #[derive(Debug)]
@@ -33,7 +34,7 @@ pub struct DerivedIds {
 impl DerivedIds {
     /// For the call in which `group` handles the event `cause` of `topic`.
     pub fn new(group: &str, topic: &str, cause: &Event) -> Self {
-        let is_timer = cause.is_kind(TIMER_TYPE);
+        let is_timer = cause.is_kind(TIMER_TYPE) || cause.is_kind(WORKFLOW_TIMER_TYPE);
         let source = cause.header(SOURCE).unwrap_or_default();
         // The group names its timer topic already.
         let topic = if is_timer { "" } else { topic };

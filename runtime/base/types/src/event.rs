@@ -128,6 +128,13 @@ impl NewEvent<'_> {
 pub const TIMER_TYPE: &str = "tidings.timer.v1";
 /// The type of the event that deletes a row. Every stateful service handles it, and no other service.
 pub const EXPIRY_TYPE: &str = "tidings.expiry.v1";
+/// The event type of reserved timers. It keeps them from instances that have no workflows.
+pub const WORKFLOW_TIMER_TYPE: &str = "tidings.workflow.timer.v1";
+
+/// Whether events of this type are fired timers that need a handler, unlike a state's expiry.
+pub fn is_timer_type(kind: &str) -> bool {
+    kind == TIMER_TYPE || kind == WORKFLOW_TIMER_TYPE
+}
 
 /// An event type without its version: `user.signed_up` for `user.signed_up.v1`. A type without a
 /// version is returned as it is.

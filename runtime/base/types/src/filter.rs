@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ask::is_answers_type;
 use crate::credential::TopicPattern;
-use crate::event::{EXPIRY_TYPE, TIMER_TYPE, kind_without_version};
+use crate::event::{EXPIRY_TYPE, is_timer_type, kind_without_version};
 use crate::limits::{GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX};
 
 /// Stands for the type of a catch-all wherever people read or write one.
@@ -39,7 +39,7 @@ impl EventFilter {
     /// A type in all topics where it belongs.
     pub fn of_type(event_type: &str) -> Self {
         let is_fired =
-            [TIMER_TYPE, EXPIRY_TYPE].contains(&event_type) || is_answers_type(event_type);
+            is_timer_type(event_type) || event_type == EXPIRY_TYPE || is_answers_type(event_type);
         Self::new(if is_fired { TopicPattern::timers() } else { TopicPattern::all() }, event_type)
     }
 
@@ -163,6 +163,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::event::TIMER_TYPE;
 
     #[test]
     fn only_the_filter_of_timers_takes_a_timer_topic() {

@@ -1,9 +1,10 @@
 //! Requests to the leader. A request never reaches the log; only the [`Command`] that the leader proposes for it does.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::cron::ScheduleRequest;
-use crate::id::TopicId;
+use crate::id::{GroupId, TopicId, TypeHash};
 use crate::layout::command::Command;
 use crate::layout::scheduled::ScheduleKey;
 use crate::name::CredentialName;
@@ -35,6 +36,19 @@ pub enum LeaderRequest {
     /// Opens the steps of a running attempt, or records one. The leader checks the attempt, and proposes a
     /// [`Command::RecordStep`] for a new step.
     Steps(Box<StepRequest>),
+    /// Adds due cancellation timers to a key's row. The leader replies when they are committed. Repeating it is safe.
+    CancelRuns(Box<CancelRuns>),
+}
+
+/// Cancels or terminates workflow runs of one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CancelRuns {
+    pub group: GroupId,
+    pub key: Bytes,
+    /// The full names of the [cancellation timers](crate::workflow::is_cancellation).
+    pub timers: Vec<String>,
+    /// If a timer is new, the key's running events of these types are interrupted and redelivered.
+    pub interrupts: Vec<TypeHash>,
 }
 
 impl LeaderRequest {
@@ -45,7 +59,8 @@ impl LeaderRequest {
             Self::CancelScheduled { .. }
             | Self::Cron(_)
             | Self::CountPublished { .. }
-            | Self::Steps(_) => ClusterVersion::FIRST,
+            | Self::Steps(_)
+            | Self::CancelRuns(_) => ClusterVersion::FIRST,
         }
     }
 }

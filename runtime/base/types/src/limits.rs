@@ -396,6 +396,10 @@ pub const STORE_PAGE_ITEMS_MAX: usize = 1_000;
 pub const STORE_PAGE_BYTES_MAX: usize = 256 * KIB;
 /// Timers of one key, including its expiry.
 pub const KEY_TIMERS_MAX: usize = 16;
+/// Pending run cancellations of one key. It can have as many pending terminations.
+pub const KEY_CANCELLATIONS_MAX: usize = 16;
+/// All timers in a row. Cancellations have their own capacity, so they never make a handler exceed its limit.
+pub const ROW_TIMERS_MAX: usize = KEY_TIMERS_MAX + 2 * KEY_CANCELLATIONS_MAX;
 /// Longest name of a timer.
 pub const TIMER_NAME_BYTES_MAX: usize = 128;
 /// Timers of one group that are read and fired at a time.

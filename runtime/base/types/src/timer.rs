@@ -6,11 +6,12 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::event::{EXPIRY_TYPE, TIMER_TYPE};
+pub use crate::event::{EXPIRY_TYPE, TIMER_TYPE, is_timer_type};
 use crate::layout::records::Event;
 use crate::layout::row::RowTimer;
+use crate::workflow::{WORKFLOW_TIMER_TYPE, is_reserved};
 
-/// The payload of both types, as JSON.
+/// The payload of all timer events, as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FiredTimer {
     /// The key, with invalid UTF-8 replaced.
@@ -29,13 +30,19 @@ impl FiredTimer {
     }
 
     pub fn event_type(&self) -> &'static str {
-        if self.name == RowTimer::EXPIRY { EXPIRY_TYPE } else { TIMER_TYPE }
+        if self.name == RowTimer::EXPIRY {
+            EXPIRY_TYPE
+        } else if is_reserved(&self.name) {
+            WORKFLOW_TIMER_TYPE
+        } else {
+            TIMER_TYPE
+        }
     }
 }
 
 /// The timer that became this event, which must come from a timer topic.
 pub fn timer_of(event: &Event) -> Option<RowTimer> {
-    if !event.is_kind(TIMER_TYPE) && !event.is_kind(EXPIRY_TYPE) {
+    if !is_timer_type(event.kind()) && !event.is_kind(EXPIRY_TYPE) {
         return None;
     }
     serde_json::from_slice::<FiredTimer>(event.payload()).ok().map(RowTimer::from)

@@ -20,6 +20,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
+pub use crate::event::WORKFLOW_TIMER_TYPE;
+use crate::filter::{EventFilter, EventFilters};
+
 /// Maps and timers with this prefix belong to workflows. Handlers cannot name them, and deleting a state keeps them.
 pub const RESERVED_PREFIX: &str = "tidings.";
 
@@ -44,10 +47,10 @@ pub const CANCEL_TIMER_PREFIX: &str = "tidings.cancel:";
 /// Like [`CANCEL_TIMER_PREFIX`], but ends the run without calling its function.
 pub const TERMINATE_TIMER_PREFIX: &str = "tidings.terminate:";
 
-/// The event type of reserved timers. It keeps them from instances that have no workflows.
-pub const WORKFLOW_TIMER_TYPE: &str = "tidings.workflow.timer.v1";
 /// The request type under which all asks of workflows are answered.
 pub const WORKFLOW_ASK_TYPE: &str = "tidings.workflow.v1";
+/// The event type of their answers.
+pub const WORKFLOW_ANSWERS_TYPE: &str = "tidings.answers.tidings.workflow.v1";
 /// On a request: the [token](Wait::token) of the workflow ask that sent it.
 pub const PARENT_HEADER: &str = "workflowparent";
 /// On a signal: the token of the only run that may receive it.
@@ -81,6 +84,30 @@ pub const INLINE_VALUE_BYTES_MAX: usize = 16 << 10;
 pub const INLINE_TOTAL_BYTES_MAX: usize = 128 << 10;
 /// The size of a chunk before base64.
 pub const CHUNK_BYTES: usize = 96 << 10;
+
+/// The events that drive one workflow of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclaredWorkflow {
+    pub start: EventFilter,
+    /// Its signals.
+    pub receives: EventFilters,
+}
+
+impl DeclaredWorkflow {
+    pub fn is_started_by(&self, topic: &str, event_type: &str) -> bool {
+        self.start.kind() == event_type && self.start.topic.includes(topic)
+    }
+
+    /// The start filter and the signal filters.
+    pub fn filters(&self) -> impl Iterator<Item = &EventFilter> {
+        std::iter::once(&self.start).chain(self.receives.iter())
+    }
+}
+
+/// Counts the starts and signals of these workflows. A shared signal counts once per workflow.
+pub fn n_workflow_filters(workflows: &[DeclaredWorkflow]) -> usize {
+    workflows.iter().map(|workflow| 1 + workflow.receives.len()).sum()
+}
 
 /// One execution of a workflow.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -304,4 +331,9 @@ pub fn journal_prefix(run_token: &str, generation: u64) -> String {
 /// Whether a map or a timer belongs to workflows.
 pub fn is_reserved(name: &str) -> bool {
     name.starts_with(RESERVED_PREFIX)
+}
+
+/// Whether a timer cancels or terminates runs.
+pub fn is_cancellation(timer_name: &str) -> bool {
+    timer_name.starts_with(CANCEL_TIMER_PREFIX) || timer_name.starts_with(TERMINATE_TIMER_PREFIX)
 }

@@ -13,6 +13,7 @@ use tidings_types::hand_over::ClientKey;
 use tidings_types::limits::DELIVERY_EVENTS_DEFAULT;
 pub use tidings_types::priority::Priority;
 use tidings_types::timer::EXPIRY_TYPE;
+use tidings_types::workflow::DeclaredWorkflow;
 
 /// The event types and limits of one member's service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +41,8 @@ pub struct Declaration {
     pub low: EventFilters,
     /// The events that their publishers may cancel. Each filter is one of `handled`.
     pub cancellable: EventFilters,
+    /// Its workflows. Each of their filters is one of `handled`.
+    pub workflows: Vec<DeclaredWorkflow>,
 }
 
 /// How batches are formed for handlers that take several events in one call.

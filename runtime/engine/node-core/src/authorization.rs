@@ -28,10 +28,12 @@ use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::records::Records;
 use tidings_types::leader_request::LeaderRequest;
 use tidings_types::limits::{
-    CREDENTIAL_INSTANCES_MAX, GROUP_SCHEDULES_MAX, HUNG_EVENTS_MAX, RETRY_DELAY_MAX,
+    CREDENTIAL_INSTANCES_MAX, GROUP_SCHEDULES_MAX, GROUP_TYPES_MAX, HUNG_EVENTS_MAX,
+    RETRY_DELAY_MAX,
 };
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
 use tidings_types::schema::SchemaOwner;
+use tidings_types::workflow::{DeclaredWorkflow, n_workflow_filters};
 
 use crate::screening::{Claims, Findings};
 
@@ -185,7 +187,9 @@ impl<'a> Principal<'a> {
                 }
                 _ => Err(Forbidden::Command.into()),
             },
-            LeaderRequest::CountPublished { .. } => Err(Forbidden::Command.into()),
+            LeaderRequest::CountPublished { .. } | LeaderRequest::CancelRuns(_) => {
+                Err(Forbidden::Command.into())
+            }
             // The leader then checks that the instance holds the attempt.
             LeaderRequest::Steps(request) => self.check_membership(request.group),
         }
@@ -220,8 +224,10 @@ impl<'a> Principal<'a> {
                 check_own(ProcessId { node, incarnation })
                     .and_then(|()| self.check_membership(group))
             }
-            Command::DeclareCancellable { group, handled, cancellable }
-                if handled.is_within_limits() && cancellable.is_within_limits() =>
+            Command::DeclareHandlers { group, handled, cancellable, workflows }
+                if handled.is_within_limits()
+                    && cancellable.is_within_limits()
+                    && are_handled(workflows, handled) =>
             {
                 self.check_membership(*group)
             }
@@ -393,9 +399,20 @@ impl<'a> Principal<'a> {
     }
 }
 
+/// Whether workflows stay within their limit, and name only handled events.
+fn are_handled(workflows: &[DeclaredWorkflow], handled: &EventFilters) -> bool {
+    let mut filters = workflows.iter().flat_map(DeclaredWorkflow::filters);
+    n_workflow_filters(workflows) <= GROUP_TYPES_MAX
+        && filters.all(|it| handled.position(it).is_some())
+}
+
 fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
     let fits = declaration.filter_sets().all(EventFilters::is_within_limits)
         && declaration.cancellable.is_within_limits()
+        && are_handled(
+            &declaration.workflows,
+            declaration.handled.as_ref().unwrap_or(&EventFilters::default()),
+        )
         && are_within_limits(&declaration.schedules);
     if fits && declaration.batching.wait <= DURATION_MAX {
         Ok(())

@@ -76,7 +76,7 @@ use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::outcomes::pending_proposals::PendingProposals;
 use crate::dispatcher::turn::{BatchIds, Sessions, TurnContext};
 use crate::held_keys::HeldKeys;
-use crate::input::StateEdit;
+use crate::key_edit::KeyEdit;
 use crate::task::{EventRead, ReadResult, StoreResult};
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
 
@@ -260,14 +260,8 @@ impl Dispatcher {
         });
     }
 
-    /// Sets or removes the state of a key. The [reply](Outbox::replies) comes unless leadership ends.
-    pub(crate) fn edit_state(
-        &mut self,
-        now: Clocks,
-        token: Token,
-        group: GroupId,
-        edit: StateEdit,
-    ) {
+    /// Edits a key's row. The [reply](Outbox::replies) comes unless leadership ends.
+    pub(crate) fn edit_state(&mut self, now: Clocks, token: Token, group: GroupId, edit: KeyEdit) {
         self.turn(now, |this| {
             let failure = match this.groups.get(&group) {
                 None => CommandFailure::Refused(Refused::NoSuchGroup { group }),
@@ -275,7 +269,7 @@ impl Dispatcher {
                     CommandFailure::Refused(Refused::NotStateful)
                 }
                 // A removal may be the only way to get capacity.
-                Some(found) if edit.state.is_some() && !found.commits.has_capacity() => {
+                Some(found) if !edit.is_removal() && !found.commits.has_capacity() => {
                     CommandFailure::NotProposed
                 }
                 Some(_) => {

@@ -31,6 +31,7 @@ mod authorization;
 pub mod task;
 
 mod input;
+mod key_edit;
 
 mod output;
 

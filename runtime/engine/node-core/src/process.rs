@@ -60,8 +60,9 @@ use tidings_types::seam::TurnTime;
 use crate::backlog::Backlog;
 use crate::dispatcher::{Dispatcher, GroupCounts};
 use crate::failure_detector::FailureDetector;
-use crate::input::{NodeInput, StateEdit};
+use crate::input::NodeInput;
 use crate::jobs::{JobId, JobRunner};
+use crate::key_edit::KeyEdit;
 use crate::output::NodeOutput;
 use crate::process::connected_peers::ConnectedPeers;
 use crate::process::instance_monitor::InstanceMonitor;
@@ -154,7 +155,7 @@ enum Work {
     EventsRead(EventRead, ReadResult),
     StoreRead(StoreResult),
     OfferStateCapacity,
-    EditState(Token, GroupId, StateEdit),
+    EditState(Token, GroupId, KeyEdit),
     /// A message from the member of another process.
     FromMember(NodeId, SessionId, ToLeader),
     MemberDisconnected(NodeId, SessionId),

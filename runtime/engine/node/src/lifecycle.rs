@@ -234,7 +234,7 @@ pub enum StartError {
     Cell(#[from] CellConflict),
     /// With a broker each process has its own log, so the state could not follow a partition.
     #[error(
-        "service {group} is stateful, so it needs fixed partitions; write [cell] in place of \
+        "service {group} is stateful or has workflows, so it needs fixed partitions; write [cell] in place of \
          [broker] (docs/operations/cells.md)"
     )]
     StatefulWithBroker { group: String },

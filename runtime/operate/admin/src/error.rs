@@ -281,7 +281,7 @@ pub enum SeekError {
     CannotBeReset { group: String },
     /// A replay would send the group's requests again.
     #[error(
-        "service {group} uses asks, so it cannot replay handled events, even with --emit-again: answers are not kept, \
+        "service {group} uses asks or workflows, so it cannot replay handled events, even with --emit-again: answers are not kept, \
          and every request would take effect twice; pause the service and repair its keys instead: see \
          `tidings state set --help`, and \"Repair a service that asks\" in the book"
     )]

@@ -14,7 +14,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, TopicName, service_of};
 use tidings_types::schema::{RegisteredSchema, TopicReader, TopicTypes};
-use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
+use tidings_types::timer::{EXPIRY_TYPE, is_timer_type};
 
 use crate::admin::Admin;
 use crate::error::FindError;
@@ -66,7 +66,7 @@ impl Schemas<'_> {
                 .flat_map(|it| &it.types)
                 .chain(types.schemas.iter().map(|it| &it.event_type));
             let is_built_in =
-                |name: &str| [TIMER_TYPE, EXPIRY_TYPE].contains(&name) || is_answers_type(name);
+                |name: &str| is_timer_type(name) || name == EXPIRY_TYPE || is_answers_type(name);
             let names: BTreeSet<_> = names.filter(|name| !is_built_in(name)).collect();
             let owners = types.schemas.iter().filter(|it| it.owner.is_publisher());
             let mut publishers: BTreeSet<_> = owners.map(|it| it.owner.name().to_owned()).collect();

@@ -141,6 +141,7 @@ impl ErasedPlan {
             high: with_priority(Priority::High),
             low: with_priority(Priority::Low),
             cancellable: cancellable.flat_map(PlannedHandler::types).filter_map(filter).collect(),
+            workflows: Vec::new(),
         }
     }
 

@@ -584,7 +584,7 @@ impl Model {
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
             Command::GiveUpEvents { .. } => unreachable!("`retention_test` covers lost events"),
             Command::RaiseVersion(_) => unreachable!("`versions_test` covers versions"),
-            Command::Cancel(_) | Command::DeclareCancellable { .. } => {
+            Command::Cancel(_) | Command::DeclareHandlers { .. } => {
                 unreachable!("`cancellations_test` covers cancellations")
             }
             Command::Cell(_) => unreachable!("`cells_test` covers cells"),

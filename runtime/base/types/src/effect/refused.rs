@@ -163,12 +163,13 @@ pub enum Refused {
     #[error("the service has dead letters of this topic; redrive or discard them first")]
     HasDeadLetters,
     #[error(
-        "the service keeps no state per key, and cannot begin to; give the stateful service a new name"
+        "the service keeps no state per key, and cannot begin to, so it cannot gain workflows either; put the state or \
+         the workflow in a service with a new name"
     )]
     NotStateful,
     #[error(
         "the service keeps state per key, so each of its versions must be stateful and keep \
-         its timer topic; give a service without state another name"
+         its timer topic; give a service without state another name, or declare a state if you removed its last workflow"
     )]
     Stateful,
     /// The proposer has to read the dead letters again.
@@ -258,6 +259,8 @@ pub enum Refused {
     TooManyHandOvers,
     #[error(transparent)]
     Move(Box<MoveRefused>),
+    #[error("the key has too many pending run cancellations")]
+    TooManyCancellations,
 }
 
 impl DiskQuotas {
@@ -366,6 +369,7 @@ impl Refused {
             | Self::MatchesPattern { .. }
             | Self::TopicLeft { .. }
             | Self::NotStateful
+            | Self::TooManyCancellations
             | Self::Stateful
             | Self::AppliesTwice
             | Self::DropsTimers

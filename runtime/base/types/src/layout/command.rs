@@ -41,6 +41,7 @@ use crate::schema::RegisteredSchema;
 use crate::stack_trace::StackTrace;
 use crate::step::StepRecord;
 use crate::version::ClusterVersion;
+use crate::workflow::DeclaredWorkflow;
 
 /// A change of the replicated state, as the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -357,9 +358,14 @@ pub enum Command {
     // Cancellations
     /// Settles events of one group without a handler and without a dead letter. Settled events stay as they are.
     Cancel(CancelEvents),
-    /// Says of each filter in `handled` whether publishers may cancel its events. The other filters of the group stay as
-    /// they are, because they belong to other versions of its service.
-    DeclareCancellable { group: GroupId, handled: EventFilters, cancellable: EventFilters },
+    /// Says of each filter in `handled` whether publishers may cancel its events, and whether it starts a workflow. The
+    /// group's other filters stay as they are, because they belong to other versions of its service.
+    DeclareHandlers {
+        group: GroupId,
+        handled: EventFilters,
+        cancellable: EventFilters,
+        workflows: Vec<DeclaredWorkflow>,
+    },
 
     // Hand-overs of leases
     /// Keeps unsettled events and their keys for the client that runs them. A node that drains proposes it.
@@ -578,7 +584,7 @@ impl Command {
             | Self::CreateAuditTopic
             | Self::AppendAudit { .. }
             | Self::Cancel(_)
-            | Self::DeclareCancellable { .. }
+            | Self::DeclareHandlers { .. }
             | Self::SkipEvents { .. }
             | Self::Erase { .. }
             | Self::ReportWipes { .. }
@@ -688,7 +694,7 @@ impl Command {
             | Self::CloseInstance { .. }
             | Self::CreateAuditTopic
             | Self::Cancel(_)
-            | Self::DeclareCancellable { .. }
+            | Self::DeclareHandlers { .. }
             | Self::SkipEvents { .. }
             | Self::Erase { .. }
             | Self::ReportWipes { .. }

@@ -483,7 +483,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::RaiseVersion(_) => 46,
         Command::RecordStep(_) => 47,
         Command::Cancel(_) => 48,
-        Command::DeclareCancellable { .. } => 49,
+        Command::DeclareHandlers { .. } => 49,
         Command::HandOver { .. } => 50,
         Command::EndHandOver { .. } => 51,
         Command::GiveUpEvents { .. } => 52,

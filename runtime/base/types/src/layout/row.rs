@@ -25,7 +25,7 @@ use super::byte_reader::{ByteReader, Malformed};
 use super::compression::{Compressed, compress};
 use super::entries::Revision;
 use crate::limits::{
-    COMPRESSED_BYTES_MIN, KEY_MAPS_MAX, KEY_TIMERS_MAX, MAP_NAME_BYTES_MAX, STATE_BYTES_MAX,
+    COMPRESSED_BYTES_MIN, KEY_MAPS_MAX, MAP_NAME_BYTES_MAX, ROW_TIMERS_MAX, STATE_BYTES_MAX,
     TIMER_NAME_BYTES_MAX,
 };
 
@@ -36,6 +36,7 @@ const COMPRESSED_BIT: u8 = 0x80;
 /// The bit in the number of timers which says that the row has maps and a revision.
 const REVISION_BIT: u8 = 0x40;
 const N_TIMERS_MASK: u8 = !(COMPRESSED_BIT | REVISION_BIT);
+const _: () = assert!(ROW_TIMERS_MAX <= N_TIMERS_MASK as usize);
 const REVISION_BYTES: usize = 16;
 /// The size of a map besides its name.
 const MAP_FIXED_BYTES: usize = 17;
@@ -154,7 +155,7 @@ impl<'a> AroundMaps<'a> {
 }
 
 impl Row {
-    /// Encodes a row that keeps [`KEY_TIMERS_MAX`] and [`TIMER_NAME_BYTES_MAX`], without compression.
+    /// Encodes a row that keeps [`ROW_TIMERS_MAX`] and [`TIMER_NAME_BYTES_MAX`], without compression.
     pub fn encode(&self) -> Bytes {
         if self.n_bytes() == 0 {
             return Bytes::new();
@@ -365,7 +366,7 @@ pub(super) fn read_timers(
     reader: &mut ByteReader,
 ) -> Result<Vec<RowTimer>, Malformed> {
     let n_timers = usize::from(n_timers);
-    if n_timers > KEY_TIMERS_MAX {
+    if n_timers > ROW_TIMERS_MAX {
         return Err(reader.malformed("too many timers"));
     }
     let mut timers: Vec<RowTimer> = Vec::with_capacity(n_timers);

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_api::AuditRecord;
+use tidings_types::limits::KEY_CANCELLATIONS_MAX;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::retry::RetryClass;
@@ -19,7 +20,7 @@ pub struct CancelRequest {
     /// Whether the caller operates the group. Other callers reach only the events of cancellable handlers, in the topics
     /// to which they may publish, or which they consume in this group.
     pub is_operator: bool,
-    /// Whether events with steps are settled without their compensation. It counts only for an operator.
+    /// Whether runs, and events with steps, end without their compensation. It counts only for an operator.
     pub is_forced: bool,
     /// The record of an operator's request, for the audit topic of another cell that cancels events for it.
     #[serde(skip)]
@@ -47,10 +48,20 @@ pub enum CancelTarget {
         topic: TopicName,
         id: String,
     },
-    /// All unsettled events with this key, in one topic or in all topics of the group.
+    /// All unsettled events and unfinished workflow runs with this key, in one topic or in all topics of the group.
     Key {
         topic: Option<TopicName>,
         key: String,
+    },
+    /// The key's workflow run with this ID.
+    Run {
+        key: String,
+        id: String,
+    },
+    /// The key's runs and unsettled requests that the workflow ask with this token has sent.
+    Parent {
+        key: String,
+        token: String,
     },
 }
 
@@ -89,7 +100,7 @@ pub struct Cancelled {
 pub enum CancelOutcome {
     /// No further result of a handler is committed for these events.
     Cancelled,
-    /// An event or an ask's request has steps, so it stays unsettled while its handler compensates. If that handler
+    /// A workflow run, or an event or request with steps, stays open while its handler compensates. If that handler
     /// succeeds instead, its result is committed.
     Cancelling,
     /// Nothing was cancelled: the event was handled or is a dead letter, or the key has no event to cancel.
@@ -156,6 +167,25 @@ pub enum CancelError {
         /// The cause.
         reason: String,
     },
+    /// The event is a workflow's signal, timer or answers. Dropping it would strand its run.
+    #[error(
+        "the event belongs to a workflow of {service}; cancel the run by its key and ID instead"
+    )]
+    PartOfRun {
+        /// The name of the service.
+        service: String,
+    },
+    /// The service has not yet handled the key's earlier cancellations. Some of the requested runs may be cancelling.
+    #[error(
+        "{n_left} of the requested runs could not be cancelled, because a key can have only {KEY_CANCELLATIONS_MAX} pending \
+         cancellations; check that {service} is running and the key is not paused, and repeat the request"
+    )]
+    TooManyPending {
+        /// The name of the service.
+        service: String,
+        /// The number of runs that were not cancelled.
+        n_left: usize,
+    },
 }
 
 impl CancelTarget {
@@ -164,6 +194,7 @@ impl CancelTarget {
         match self {
             Self::Offset { topic, .. } | Self::Id { topic, .. } => Some(topic),
             Self::Key { topic, .. } => topic.as_ref(),
+            Self::Run { .. } | Self::Parent { .. } => None,
         }
     }
 }
@@ -243,10 +274,11 @@ impl CancelError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::Unfinished { .. } | Self::OwnerUnavailable { .. } => RetryClass::SameRequest,
-            Self::NotFound { .. } => RetryClass::AfterRefresh,
+            Self::NotFound { .. } | Self::TooManyPending { .. } => RetryClass::AfterRefresh,
             Self::Forbidden { .. }
             | Self::NotCancellable { .. }
             | Self::EmptyKey
+            | Self::PartOfRun { .. }
             | Self::AtBroker { .. } => RetryClass::Never,
         }
     }

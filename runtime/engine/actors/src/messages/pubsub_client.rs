@@ -42,7 +42,8 @@ impl PubSubClient {
         // The log keeps this, so that it also holds while no instance runs.
         if let Some(handled) = declaration.handled.clone() {
             let cancellable = declaration.cancellable.clone();
-            self.run(Command::DeclareCancellable { group, handled, cancellable }).await?;
+            let workflows = declaration.workflows.clone();
+            self.run(Command::DeclareHandlers { group, handled, cancellable, workflows }).await?;
         }
         self.submit(|reply| Input::JoinGroup { group, declaration: Box::new(declaration), reply })
             .await

@@ -9,6 +9,7 @@ use tidings_types::layout::entries::{BadEntry, EntryWrites, Revision};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::limits::{KEY_MAPS_MAX, KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX};
 use tidings_types::timer::FiredTimer;
+use tidings_types::workflow::is_cancellation;
 
 /// The delays for an event whose state this process cannot read. The first ones are short, because during a
 /// deploy the next process may be a newer one.
@@ -80,7 +81,7 @@ impl RowEdits {
             row.take_timer(&name);
             row.timers.extend(due_ms.map(|due_ms| RowTimer { due_ms, token: token(), name }));
         }
-        match row.timers.len() {
+        match row.timers.iter().filter(|timer| !is_cancellation(&timer.name)).count() {
             0..=KEY_TIMERS_MAX => {
                 revise(row, origin, self.entries).map_err(|error| error.to_string())
             }
@@ -134,6 +135,11 @@ fn revise(
 }
 
 fn checked(name: String) -> Result<String, String> {
+    if is_cancellation(&name) {
+        return Err(format!(
+            "handlers cannot change the timer {name}, because it cancels a workflow run"
+        ));
+    }
     match name.len() {
         1..=TIMER_NAME_BYTES_MAX => Ok(name),
         n_bytes => Err(format!(

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::ask::is_answers_type;
 use tidings_types::disk_quota::Emission;
-use tidings_types::event::TIMER_TYPE;
+use tidings_types::event::is_timer_type;
 use tidings_types::hand_over::Resumption;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
@@ -73,7 +73,7 @@ impl Delivery {
     /// Whether dropping the event would leave a business process half done: it has started a step, is a timer, or
     /// carries an ask's answers.
     pub fn is_work_in_progress(&self) -> bool {
-        self.has_steps || self.event.is_kind(TIMER_TYPE) || is_answers_type(self.event.kind())
+        self.has_steps || is_timer_type(self.event.kind()) || is_answers_type(self.event.kind())
     }
 
     /// The attempts that count against the retry policy, including this one.

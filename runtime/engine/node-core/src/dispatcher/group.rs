@@ -138,6 +138,13 @@ impl GroupDispatcher {
             self.scan_reported(turn);
         }
         let rest = self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, turn);
+        if !rest.interrupted.is_empty() {
+            let is_selected = |id| {
+                rest.interrupted.contains(&self.scheduler.key_hash(id))
+                    && self.commits.has_interrupted(id, &self.scheduler)
+            };
+            self.interrupt(is_selected, turn);
+        }
         for (id, mut result) in rest.failures {
             self.apply_result(id, &mut result, turn);
         }

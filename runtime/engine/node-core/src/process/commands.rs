@@ -10,6 +10,7 @@ use tidings_types::leader_request::LeaderRequest;
 use tidings_types::seam::TurnTime;
 
 use crate::input::StateEdit;
+use crate::key_edit::KeyEdit;
 use crate::output::NodeOutput;
 use crate::process::requests::Requester;
 use crate::process::step_calls::StepCall;
@@ -51,13 +52,23 @@ impl<R> NodeProcess<R> {
                 let sender = self.requests.sender_of(token).expect("only a process sends it");
                 self.delivery.work.push_back(Work::StepCall(StepCall { token, sender, request }));
             }
+            LeaderRequest::CancelRuns(request) => {
+                let group = request.group;
+                let edit = KeyEdit::CancelRuns { request, wall_ms: now.wall_ms };
+                self.delivery.work.push_back(Work::EditState(token, group, edit));
+            }
             // Each start of a service declares this, and few starts change it.
-            LeaderRequest::Propose(Command::DeclareCancellable { group, handled, cancellable })
-                if self.replica.state().cancellations().has_declared_cancellable(
-                    group,
-                    &handled,
-                    &cancellable,
-                ) =>
+            LeaderRequest::Propose(Command::DeclareHandlers {
+                group,
+                handled,
+                cancellable,
+                workflows,
+            }) if self.replica.state().cancellations().has_declared(
+                group,
+                &handled,
+                &cancellable,
+                &workflows,
+            ) =>
             {
                 self.reply(now, token, Ok(CommandReply::Done), out);
             }
@@ -99,7 +110,9 @@ impl<R> NodeProcess<R> {
     ) {
         let token = self.requests.issue_for(Requester::Caller(reply));
         match self.leader() {
-            Leader::This => self.delivery.work.push_back(Work::EditState(token, group, edit)),
+            Leader::This => {
+                self.delivery.work.push_back(Work::EditState(token, group, KeyEdit::State(edit)))
+            }
             _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
         }
     }

@@ -5,6 +5,7 @@
 
 mod cells;
 mod outboxes;
+mod runs;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -24,10 +25,15 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::cancellation::{CancelEvents, CancelledEvent};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::{Event, only_event};
+use tidings_types::leader_request::LeaderRequest;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::CellFilter;
 use tidings_types::timer::{EXPIRY_TYPE, timer_of};
+use tidings_types::workflow::{
+    DeclaredWorkflow, PARENT_HEADER, WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE,
+};
+use tokio::sync::SemaphorePermit;
 use tokio::time::sleep;
 
 use crate::error::ReadError;
@@ -61,6 +67,8 @@ struct Scope {
     /// At least one topic, until the topics for another cell are taken out.
     topics: Vec<ReadTopic>,
     has_redriven: bool,
+    /// `None` if the group cannot have runs.
+    workflows: Option<Vec<DeclaredWorkflow>>,
 }
 
 /// A topic of the group, as it was when the request came.
@@ -101,8 +109,14 @@ impl ServerParts {
         let scope = self.scope_of(request).await?;
         let first = scope.topics.first().expect("a scope has a topic");
         match &request.target {
-            CancelTarget::Key { key, .. } if key.is_empty() => Err(CancelError::EmptyKey),
-            CancelTarget::Key { key, .. } => self.cancel_key_at_owner(request, scope, key).await,
+            CancelTarget::Key { key, .. }
+            | CancelTarget::Run { key, .. }
+            | CancelTarget::Parent { key, .. } => {
+                if key.is_empty() {
+                    return Err(CancelError::EmptyKey);
+                }
+                self.cancel_key_at_owner(request, scope, key).await
+            }
             // This comes before the search, whose result would tell which events exist.
             _ if scope.handlers.as_ref().is_some_and(|it| !it.read(first.name.shown())) => {
                 Err(not_cancellable(request))
@@ -140,6 +154,12 @@ impl ServerParts {
         if topic.spared == Some(offset) {
             return Ok(result);
         }
+        if scope.starts_run(topic, &event) {
+            return Ok(self
+                .cancel_run(request, scope, event.key(), event.id())
+                .await?
+                .unwrap_or_default());
+        }
         // A settled event needs no entry, so no caller can fill the log with requests that change nothing.
         let is_cancelled_already = move |state: &StateMachine| {
             let is_settled = state.subscriptions().event_state(group, at.topic, offset)
@@ -150,6 +170,9 @@ impl ServerParts {
         if let Some(is_cancelled) = self.query(is_cancelled_already).await? {
             result.add_events(is_cancelled.into(), false);
             return Ok(result);
+        }
+        if scope.is_workflow_event(topic, &event) {
+            return Err(CancelError::PartOfRun { service: request.group.to_string() });
         }
         let command = CancelEvents {
             group,
@@ -168,18 +191,46 @@ impl ServerParts {
         Ok(result)
     }
 
+    /// Cancels the runs and events of a key that the request's target selects.
     async fn cancel_key(
         &self,
         request: &CancelRequest,
         scope: &Scope,
         key: &str,
     ) -> Result<Cancelled, CancelError> {
-        let n_unsettled: u64 = scope.topics.iter().map(|topic| topic.n_unsettled).sum();
-        let _turn = if n_unsettled < LARGE_BACKLOG_EVENTS {
-            None
-        } else {
-            self.large_searches.acquire().await.ok()
+        let parent = match &request.target {
+            CancelTarget::Run { id, .. } => {
+                let result = self.cancel_run(request, scope, key.as_bytes(), id).await?;
+                return result
+                    .ok_or_else(|| CancelError::NotFound { what: format!("the run {id}") });
+            }
+            CancelTarget::Parent { token, .. } => Some(token.as_str()),
+            _ => None,
         };
+        // Runs go first, so that none begins when the event ahead of it is cancelled.
+        let runs = self.cancel_runs(request, scope, key.as_bytes(), parent).await;
+        let mut result = self.cancel_events_of_key(request, scope, key, parent).await?;
+        result.merge(runs?);
+        Ok(result)
+    }
+
+    /// Waits for a turn if these topics have a large backlog.
+    async fn turn_to_search(&self, topics: &[ReadTopic]) -> Option<SemaphorePermit<'_>> {
+        if topics.iter().map(|topic| topic.n_unsettled).sum::<u64>() < LARGE_BACKLOG_EVENTS {
+            return None;
+        }
+        self.large_searches.acquire().await.ok()
+    }
+
+    /// Cancels a key's events of ordinary handlers, or only those that the ask `parent` has sent.
+    async fn cancel_events_of_key(
+        &self,
+        request: &CancelRequest,
+        scope: &Scope,
+        key: &str,
+        parent: Option<&str>,
+    ) -> Result<Cancelled, CancelError> {
+        let _turn = self.turn_to_search(&scope.topics).await;
         let command = CancelEvents {
             group: scope.group,
             by: request.by.clone(),
@@ -194,13 +245,15 @@ impl ServerParts {
             // The expiry of a state is no work that anybody waits for.
             let is_target = event.key() == key.as_bytes()
                 && topic.spared != Some(offset)
+                && parent.is_none_or(|token| event.header(PARENT_HEADER) == Some(token))
+                && !scope.is_workflow_event(topic, event)
                 && !(topic.name.is_timer_topic() && event.is_kind(EXPIRY_TYPE));
             let is_allowed = if is_target { scope.allows(topic, event)? } else { return None };
             n_refused += u64::from(!is_allowed);
             is_allowed.then(|| topic.cancelled(offset, event))
         };
         let mut found = Vec::new();
-        for (at, event) in self.redriven_of_key(scope, key).await? {
+        for (at, event) in self.redriven_of_key(scope, key.as_bytes()).await? {
             let topic = scope.topics.iter().find(|topic| topic.span.topic == at.topic);
             found.extend(topic.and_then(|topic| select(topic, at.offset, &event)));
         }
@@ -247,7 +300,7 @@ impl ServerParts {
             if command.events.iter().all(|it| it.timer.is_none()) {
                 command.timer_key = Bytes::new();
             }
-            let reply = self.run_repeatable(Command::Cancel(command)).await;
+            let reply = self.run_repeatable(Command::Cancel(command).into()).await;
             match reply.map_err(CancelError::unfinished)? {
                 CommandReply::Cancelled(counts) => {
                     result.add_events(counts.n_events.into(), counts.was_running);
@@ -272,10 +325,10 @@ impl ServerParts {
         Ok(())
     }
 
-    /// Runs a command that may be applied twice, again if the leader changes before its reply.
-    async fn run_repeatable(&self, command: Command) -> Result<CommandReply, CommandError> {
+    /// Runs a request that may be applied twice, again if the leader changes before its reply.
+    async fn run_repeatable(&self, request: LeaderRequest) -> Result<CommandReply, CommandError> {
         for _ in 0..PROPOSALS_MAX {
-            let reply = self.pubsub.run(command.clone()).await;
+            let reply = self.pubsub.run(request.clone()).await;
             if reply != Err(CommandError::Unknown) {
                 return reply;
             }
@@ -376,13 +429,13 @@ impl ServerParts {
     async fn redriven_of_key(
         &self,
         scope: &Scope,
-        key: &str,
+        key: &[u8],
     ) -> Result<Vec<(TopicOffset, Event)>, CancelError> {
         if !scope.has_redriven {
             return Ok(Vec::new());
         }
         let group = scope.group;
-        let keys = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
+        let keys = ErasureScope { keys: [KeyDigest::of(key)].into(), topics: None };
         self.query(move |state| {
             let own =
                 state.dead_letters().redriven_in(&keys).into_iter().filter(|&(of, _)| of == group);
@@ -508,7 +561,30 @@ impl Scope {
             handlers: state.cancellations().cancellable_handlers(group.id).filter(|_| !is_operator),
             topics,
             has_redriven: group.n_redriven > 0,
+            workflows: state
+                .groups()
+                .has_workflows(group.id)
+                .then(|| state.groups().workflows(group.id)),
         })
+    }
+
+    fn starts_run(&self, topic: &ReadTopic, event: &Event) -> bool {
+        let mut workflows = self.workflows.iter().flatten();
+        !event.key().is_empty()
+            && workflows.any(|it| it.is_started_by(topic.name.shown(), event.kind()))
+    }
+
+    /// Whether an event can activate a run. No cancellation settles such an event.
+    fn is_workflow_event(&self, topic: &ReadTopic, event: &Event) -> bool {
+        let mut filters = self.workflows.iter().flatten().flat_map(DeclaredWorkflow::filters);
+        if topic.name.is_timer_topic() {
+            // Signals that were buffered and then dead-lettered are redriven in this topic.
+            return event.is_kind(WORKFLOW_TIMER_TYPE)
+                || event.is_kind(WORKFLOW_ANSWERS_TYPE)
+                || filters.any(|it| event.is_kind(it.kind()));
+        }
+        !event.key().is_empty()
+            && filters.any(|it| event.is_kind(it.kind()) && it.topic.includes(topic.name.shown()))
     }
 
     /// The topics in which the caller may cancel some events.

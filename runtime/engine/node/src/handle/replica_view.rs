@@ -10,14 +10,12 @@ use tidings_actors::cluster::{
 };
 use tidings_actors::error::{CallError, CommandError};
 use tidings_state_machine::StateMachine;
-use tidings_types::ask::is_answers_type;
 use tidings_types::effect::Refused;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::timer::TIMER_TYPE;
 use tracing::warn;
 
 use crate::handle::parts::ServerParts;
@@ -161,13 +159,11 @@ impl ServerParts {
     ) -> Result<(), CommandError> {
         let name = group.clone();
         let read = move |state: &StateMachine| {
-            state.group(&name).map(|group| (state.asks().n_kept(group.id) > 0, group))
+            let known = state.group(&name)?;
+            Some((known.id, known.filters.select(|it| !state.groups().must_keep(known.id, it))))
         };
-        let Some((has_asks, known)) = self.replica.read_state(read).await? else { return Ok(()) };
-        let has_timers = known.state.is_some_and(|totals| totals.n_timers > 0);
-        let is_expected =
-            |kind: &str| (has_timers && kind == TIMER_TYPE) || (has_asks && is_answers_type(kind));
-        let retired = known.filters.select(|it| !handled.covers(it) && !is_expected(it.kind()));
+        let Some((id, forgettable)) = self.replica.read_state(read).await? else { return Ok(()) };
+        let retired = forgettable.select(|it| !handled.covers(it));
         // Otherwise the group would leave the topics of a retired pattern that the new handlers take over.
         if !retired.patterns().is_empty() {
             self.run(add_handled).await?;
@@ -179,7 +175,7 @@ impl ServerParts {
                 topic = %filter.topic,
                 "the service no longer handles this type; its pending and later events are skipped"
             );
-            let group = known.id;
+            let group = id;
             let filters = EventFilters::from(vec![filter.clone()]);
             let unsettled = self
                 .reader()

@@ -13,7 +13,8 @@ use tidings_types::event::kind_without_version;
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
+use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE, is_timer_type};
+use tidings_types::workflow::DeclaredWorkflow;
 
 /// The service of a client. The gateway has checked its limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +36,8 @@ pub struct Plan {
     pub state_version: Option<u32>,
     /// The schedules of the service, each of which has a handler with the pattern [`TopicPattern::ticks`].
     pub schedules: DeclaredSchedules,
+    /// Its workflows. Each of their filters has a handler.
+    pub workflows: Vec<DeclaredWorkflow>,
 }
 
 /// A handler takes each of its types from each of its topics.
@@ -65,7 +68,7 @@ impl Plan {
 
     /// Whether the leader appends the events of this type to the timer topic of their group. Their handler has no topic.
     pub fn is_fired(kind: &str) -> bool {
-        kind == TIMER_TYPE || is_answers_type(kind)
+        is_timer_type(kind) || is_answers_type(kind)
     }
 
     /// The topics that it names without a pattern.
@@ -104,6 +107,7 @@ impl Plan {
             high: self.filters_with(Priority::High),
             low: self.filters_with(Priority::Low),
             cancellable: cancellable.flat_map(PlannedHandler::filters).collect(),
+            workflows: self.workflows.clone(),
         }
     }
 
@@ -135,7 +139,7 @@ impl Plan {
             return Ok(handler);
         }
         let is_forged = is_fired && !topic.is_timer_topic();
-        if self.ignored.contains(kind) || kind == TIMER_TYPE || is_forged {
+        if self.ignored.contains(kind) || is_timer_type(kind) || is_forged {
             return Err(DeliveryResult::Ignored);
         }
         if let Some(catch_all) = self.handlers.iter().filter(reads).find(|it| it.types.is_empty()) {

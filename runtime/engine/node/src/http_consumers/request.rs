@@ -263,7 +263,10 @@ pub struct LeaseState {
 pub enum LeaseError {
     #[error("topic {topic} does not exist")]
     NoSuchTopic { topic: TopicName },
-    #[error("a broker stores the topic {topic}; consume it with a client of that broker")]
+    #[error(
+        "a broker stores the topic {topic}; consume it with a client of that broker, or, for state and workflows, \
+         write [cell] in place of [broker] (docs/operations/cells.md)"
+    )]
     AtBroker { topic: TopicName },
     #[error("the name {group} belongs to a Rust service or a bridge; choose another name")]
     GroupOfService { group: GroupName },

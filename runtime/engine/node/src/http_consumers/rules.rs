@@ -15,7 +15,7 @@ use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{STATE_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::name::TopicName;
-use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
+use tidings_types::timer::{EXPIRY_TYPE, is_timer_type};
 
 use crate::http_consumers::request::{Ack, Consumer, Outcome};
 use crate::http_consumers::run::{Ending, KeyChange};
@@ -136,7 +136,7 @@ impl Rules<'_> {
         };
         let seen = row_of(delivery);
         let mut row = seen.clone();
-        if delivery.event.is_kind(TIMER_TYPE) {
+        if is_timer_type(delivery.event.kind()) {
             // The row had the timer when the event was admitted.
             let _ = take_fired(&mut row, delivery);
         }

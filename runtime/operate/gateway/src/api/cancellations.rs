@@ -1,4 +1,4 @@
-//! `POST /v1/services/{service}/cancellations`: cancel an event, or the unsettled events of a key.
+//! `POST /v1/services/{service}/cancellations`: cancel an event, a workflow run, or all work of a key.
 
 use tidings_actors::cluster::{
     CancelError, CancelOutcome, CancelRequest, CancelTarget, SparedEvent,
@@ -83,7 +83,17 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
 }
 
 fn target(body: CancellationRequest) -> Result<CancelTarget, Problem> {
-    let CancellationRequest { topic, offset, id, key, .. } = body;
+    let CancellationRequest { topic, offset, id, key, run, parent, .. } = body;
+    if run.is_some() || parent.is_some() {
+        let names_event = topic.is_some() || offset.is_some() || id.is_some();
+        return match (key.filter(|_| !names_event), run, parent) {
+            (Some(key), Some(id), None) => Ok(CancelTarget::Run { key, id }),
+            (Some(key), None, Some(token)) => Ok(CancelTarget::Parent { key, token }),
+            _ => {
+                Err(wrong("give key with either run or parent, and leave out topic, offset and id"))
+            }
+        };
+    }
     let topic: Option<TopicName> =
         topic.map(|name| field(error_codes::WRONG_SHAPE, "topic", name)).transpose()?;
     match (topic, offset, id, key) {
@@ -102,7 +112,9 @@ fn problem(error: CancelError) -> Problem {
         CancelError::Forbidden { .. } => error_codes::FORBIDDEN,
         CancelError::NotCancellable { .. } => error_codes::NOT_CANCELLABLE,
         CancelError::EmptyKey => error_codes::WRONG_SHAPE,
-        CancelError::AtBroker { .. } => error_codes::COMMAND_REFUSED,
+        CancelError::AtBroker { .. }
+        | CancelError::PartOfRun { .. }
+        | CancelError::TooManyPending { .. } => error_codes::COMMAND_REFUSED,
         CancelError::OwnerUnavailable { .. } => error_codes::CELL_OUTCOME_UNKNOWN,
         _ => error_codes::COMMAND_UNKNOWN,
     };

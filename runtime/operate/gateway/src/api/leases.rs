@@ -20,6 +20,7 @@ use tidings_types::layout::row::Row;
 use tidings_types::offset::TopicOffset;
 use tidings_types::quota::Quota;
 use tidings_types::seam::millis;
+use tidings_types::workflow::is_cancellation;
 
 use crate::api::answers::FirstPages;
 use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
@@ -174,6 +175,13 @@ fn describe<'a>(
         value: serde_json::from_slice(&row.state).ok(),
         revision: row.revision.map(revision_text),
         maps: row.maps.iter().map(|map| (map.name.clone(), map.n_entries)).collect(),
+        cancellations: row
+            .timers
+            .iter()
+            .map(|it| &it.name)
+            .filter(|it| is_cancellation(it))
+            .cloned()
+            .collect(),
     };
     let wants_reply = wants_reply(delivery, group.as_str());
     let position = TopicOffset::new(delivery.topic, delivery.offset);

@@ -25,6 +25,7 @@ use tidings_types::layout::entries::MapEntry;
 use tidings_types::limits::KEY_TIMERS_MAX;
 use tidings_types::seam::millis;
 use tidings_types::stack_trace::StackTrace;
+use tidings_types::workflow::{WORKFLOW_TIMER_TYPE, is_reserved};
 
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
@@ -247,8 +248,12 @@ fn check_fields(
             "an ack cannot have both expire_in_ms and cancel_expiry",
         ),
         (
-            !body.timers.is_empty() && !plan.handles_timers(),
+            body.timers.keys().any(|name| !is_reserved(name)) && !plan.handles_timers(),
             "the handler has set a timer, but the plan has no handler of timers",
+        ),
+        (
+            body.timers.keys().any(|name| is_reserved(name)) && !plan.handles(WORKFLOW_TIMER_TYPE),
+            "timer names that start with `tidings.` are reserved for workflows",
         ),
     ];
     check_mistakes(&mistakes)

@@ -30,6 +30,7 @@ mod times;
 mod values;
 mod versions;
 mod work;
+mod workflows;
 mod wrong_events;
 
 use std::io::{Read, Write};

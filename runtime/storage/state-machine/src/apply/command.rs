@@ -258,8 +258,8 @@ fn execute(
         Command::CreateAuditTopic => audit::create_topic(state, effects),
         Command::AppendAudit { records } => audit::append(state, records, effects),
         Command::Cancel(events) => cancellations::cancel(state, events, effects),
-        Command::DeclareCancellable { group, handled, cancellable } => {
-            cancellations::declare(state, group, &handled, &cancellable)
+        Command::DeclareHandlers { group, handled, cancellable, workflows } => {
+            cancellations::declare(state, group, &handled, &cancellable, &workflows)
         }
         Command::SkipEvents { events } => Ok(erasures::skip(state, &events, effects)),
         Command::Erase { scope, through, cut, is_urgent } => {

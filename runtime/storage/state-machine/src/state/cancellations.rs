@@ -25,9 +25,10 @@ use tidings_types::layout::cancellation::{
     CancelCounts, CancelEvents, CancelledEvent, CancelledTimer,
 };
 use tidings_types::layout::records::{Event, Records};
-use tidings_types::limits::{ALL_TYPES_MAX, KEY_BYTES_MAX, TIMER_NAME_BYTES_MAX};
+use tidings_types::limits::{ALL_TYPES_MAX, GROUP_TYPES_MAX, KEY_BYTES_MAX, TIMER_NAME_BYTES_MAX};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::timer::timer_of;
+use tidings_types::workflow::DeclaredWorkflow;
 
 use crate::state::StateMachine;
 use crate::state::cancellations::batch::{Batch, Target};
@@ -140,17 +141,25 @@ pub(crate) fn cancel_repeated_timers(
     }
 }
 
-/// Notes which handlers of a service are cancellable.
+/// Notes which handlers of a service are cancellable, and which belong to workflows.
 ///
 /// # Errors
-/// If the group does not exist.
+/// If the group does not exist, or the workflows have too many event types.
 pub(crate) fn declare(
     state: &mut StateMachine,
     group: GroupId,
     handled: &EventFilters,
     cancellable: &EventFilters,
+    workflows: &[DeclaredWorkflow],
 ) -> Result<CommandReply, Refused> {
+    let others = state.groups.iter().filter(|&(&id, _)| id != group);
+    let n_elsewhere: usize = others.map(|(_, it)| it.workflows.n_filters()).sum();
     let found = group_mut(&mut state.groups, group)?;
+    let workflows = found.workflows.after(&found.filters, handled, workflows);
+    if workflows.n_filters() > GROUP_TYPES_MAX.min(ALL_TYPES_MAX.saturating_sub(n_elsewhere)) {
+        return Err(Refused::TooManyTypes);
+    }
+    found.workflows = workflows;
     for filter in handled.iter() {
         found.cancellations.set_cancellable(filter, cancellable.position(filter).is_some());
     }

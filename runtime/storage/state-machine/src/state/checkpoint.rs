@@ -29,6 +29,7 @@ use crate::state::cells::link::LINK_BYTES_MAX;
 use crate::state::duplicates::id_table::KNOWN_ID_BYTES;
 use crate::state::erasures::erased_keys::ERASED_KEYS_BYTES_MAX;
 use crate::state::groups::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
+use crate::state::groups::workflows::ALL_WORKFLOWS_BYTES_MAX;
 use crate::state::losses::table::LOSSES_MAX;
 use crate::state::requests::answer_index;
 use crate::state::topics::readers::Readers;
@@ -68,6 +69,7 @@ const _: () = assert!(
         + ERASED_KEYS_BYTES_MAX
         + LINK_BYTES_MAX
         + ALL_CANCELLATIONS_BYTES_MAX
+        + ALL_WORKFLOWS_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
         + DUPLICATE_WINDOW_BYTES_MAX
         + (RECENTLY_SCHEDULED_IDS_MAX + WAITING_IDS_MAX) * KNOWN_ID_BYTES

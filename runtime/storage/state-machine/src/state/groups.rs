@@ -4,11 +4,11 @@ pub(crate) mod hand_overs;
 pub(crate) mod queries;
 pub(crate) mod quota;
 pub(crate) mod table;
+pub(crate) mod workflows;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tidings_types::ask::is_answers_type;
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::filter::EventFilters;
@@ -19,7 +19,6 @@ use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, serv
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::schema::SchemaOwner;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
-use tidings_types::timer::TIMER_TYPE;
 
 use crate::state::groups::quota::Quota;
 use crate::state::groups::table::{Group, group_mut};
@@ -219,15 +218,11 @@ fn filters_after(
     known: Option<GroupId>,
     declared: &DeclaredTypes,
 ) -> Result<EventFilters, Refused> {
-    let has_asks = known.is_some_and(|group| state.asks().n_kept(group) > 0);
-    let known = known.and_then(|group| state.groups.get(&group));
-    let before = known.map(|group| Arc::clone(&group.filters)).unwrap_or_default();
-    let has_timers = known.and_then(|group| group.state).is_some_and(|it| it.n_timers > 0);
-    // After a rollback, fired timers and answers wait for their handler instead of being skipped.
+    let found = known.and_then(|group| state.groups.get(&group));
+    let before = found.map(|group| Arc::clone(&group.filters)).unwrap_or_default();
     let kept = before.iter().filter(|filter| {
         matches!(declared, DeclaredTypes::Add(_))
-            || (has_timers && filter.kind() == TIMER_TYPE)
-            || (has_asks && is_answers_type(filter.kind()))
+            || known.is_some_and(|group| state.groups().must_keep(group, filter))
     });
     let filters: EventFilters = declared.filters().iter().chain(kept).cloned().collect();
     if filters.iter().any(|filter| filter.kind().len() > ID_BYTES_MAX) {

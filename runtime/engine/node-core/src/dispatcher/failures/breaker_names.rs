@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::{GROUP_TYPES_MAX, TIMER_NAME_BYTES_MAX};
-use tidings_types::timer::{FiredTimer, TIMER_TYPE};
+use tidings_types::timer::{FiredTimer, is_timer_type};
+use tidings_types::workflow::is_cancellation;
 
 /// The maximum number of event types with a breaker of their own. A bridge handles every type, so publishers could
 /// otherwise add breakers without a limit.
@@ -81,7 +82,7 @@ impl BreakerNames {
         }
         let earlier = self.timers_of_one_key.insert(name.clone(), event.key_hash);
         earlier.filter(|&key_hash| key_hash != event.key_hash)?;
-        let id = self.add(format!("{TIMER_TYPE}:{name}"));
+        let id = self.add(format!("{}:{name}", event.kind()));
         self.timers.insert(name, id);
         Some(id)
     }
@@ -94,16 +95,17 @@ impl BreakerNames {
 }
 
 fn timer_name(event: &Event) -> Option<String> {
-    if event.kind() != TIMER_TYPE {
+    if !is_timer_type(event.kind()) {
         return None;
     }
     let FiredTimer { name, .. } = serde_json::from_slice(event.payload()).ok()?;
-    (name.len() <= TIMER_NAME_BYTES_MAX).then_some(name)
+    // Every cancellation has a new name, so they would use up the breakers.
+    (name.len() <= TIMER_NAME_BYTES_MAX && !is_cancellation(&name)).then_some(name)
 }
 
 #[cfg(test)]
 mod tests {
-    use tidings_types::event::NewEvent;
+    use tidings_types::event::{NewEvent, TIMER_TYPE};
     use tidings_types::layout::records::{Records, single_event};
 
     use super::*;

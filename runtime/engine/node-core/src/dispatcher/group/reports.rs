@@ -98,6 +98,12 @@ impl GroupDispatcher {
         outcome: &mut Outcome,
         turn: &TurnContext<'_>,
     ) {
+        // This attempt has not seen its run's cancellation, which must not wait behind a backoff or a paused key.
+        if matches!(outcome.result, DeliveryResult::Retry { .. })
+            && self.commits.has_interrupted(id, &self.scheduler)
+        {
+            outcome.result = DeliveryResult::NotStarted;
+        }
         let must_wait = self.is_stateful()
             && !self.scheduler.get(id).is_settled
             && (outcome.result.is_success()

@@ -11,7 +11,8 @@
 //!
 //! Otherwise its events are delivered again, which uses no attempt. These rules do not depend on where and
 //! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
-//! and for a handler that succeeds while an operator changes its row. A failure counts whichever row it has seen.
+//! and for a handler that succeeds while an operator changes its row. A failure counts whichever row it has seen,
+//! unless a run's cancellation has interrupted its handler.
 //!
 //! A key is [locked](Scheduler::lock_key) while it has an outcome, an edit or the removal of a cancelled timer that is
 //! not committed.
@@ -30,7 +31,7 @@ use tidings_core::message::CommandFailure;
 use tidings_core::worker_batches::{DeliveryResult, Outcome, StateChange};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::ErasureScope;
-use tidings_types::id::Token;
+use tidings_types::id::{Token, TypeHash};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckKind, FailureClass, NextAttempt};
 use tidings_types::layout::cancellation::CancelledTimer;
@@ -57,7 +58,7 @@ use crate::dispatcher::outcomes::pending_proposals::{
 };
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::turn::TurnContext;
-use crate::input::StateEdit;
+use crate::key_edit::{KeyEdit, with_cancellations};
 
 /// The maximum number of proposed sections of one group. Further outcomes wait, and share the next section.
 const SECTIONS_IN_FLIGHT_MAX: usize = 3;
@@ -96,8 +97,10 @@ pub(crate) struct KeyCommits {
 struct HeldKey {
     /// The results of its events, in the order of their reports.
     results: VecDeque<HeldResult>,
-    /// The edits of operators, which follow the results.
-    edits: VecDeque<(Token, StateEdit)>,
+    /// The edits, which follow the results.
+    edits: VecDeque<(Token, KeyEdit)>,
+    /// The event types that an edit has interrupted. The key stays held until its handlers have reported.
+    interrupted: Vec<TypeHash>,
     /// The timers that leave the row after the edits, once no handler of the key runs.
     cancelled_timers: VecDeque<CancelledTimer>,
     /// Whether the key had a row when the first edit was proposed. A repeated removal no longer finds that row.
@@ -156,8 +159,8 @@ enum Verdict {
     Reject {
         n_events: usize,
     },
-    /// The first edit is impossible.
-    RefuseEdit,
+    /// The first edit is impossible, or would change nothing.
+    EndEdit(Result<(), Refused>),
     /// The first cancelled timer cannot be removed.
     KeepTimer,
     /// The key has no result and no edit left.
@@ -203,10 +206,10 @@ impl KeyCommits {
         tokens
     }
 
-    /// Queues the edit of an operator.
-    pub(crate) fn add_edit(&mut self, token: Token, edit: StateEdit, scheduler: &mut Scheduler) {
+    /// Queues an edit.
+    pub(crate) fn add_edit(&mut self, token: Token, edit: KeyEdit, scheduler: &mut Scheduler) {
         self.n_bytes += edit.n_bytes();
-        self.hold(key_hash(&edit.key, ""), scheduler).edits.push_back((token, edit));
+        self.hold(key_hash(edit.key(), ""), scheduler).edits.push_back((token, edit));
     }
 
     /// Queues the removal of a timer whose event is cancelled.
@@ -238,6 +241,12 @@ impl KeyCommits {
         }
     }
 
+    /// Whether an edit has interrupted the running attempt of this event.
+    pub(crate) fn has_interrupted(&self, id: TrackedId, scheduler: &Scheduler) -> bool {
+        let held = self.keys.get(&scheduler.key_hash(id));
+        held.is_some_and(|held| held.interrupted.contains(&scheduler.get(id).type_hash))
+    }
+
     fn hold(&mut self, hash: u64, scheduler: &mut Scheduler) -> &mut HeldKey {
         self.keys.entry(hash).or_insert_with(|| {
             scheduler.lock_key(hash);
@@ -259,7 +268,7 @@ impl KeyCommits {
     /// Checks that the log has not left the first edit of a key out.
     fn check_edit(&self, hash: u64) -> Result<(), CommandFailure> {
         let key =
-            self.keys.get(&hash).and_then(|held| held.edits.front()).map(|(_, edit)| &edit.key);
+            self.keys.get(&hash).and_then(|held| held.edits.front()).map(|(_, edit)| edit.key());
         match self.ownership.as_ref().zip(key).filter(|(ownership, key)| ownership.is_moving(key)) {
             Some((ownership, key)) => ownership
                 .check_key(key)
@@ -296,6 +305,15 @@ impl KeyCommits {
 }
 
 impl HeldKey {
+    /// Notes the event types that its first edit interrupts. Returns whether that needs a new interruption.
+    fn begin_interruption(&mut self) -> bool {
+        let Some((_, edit)) = self.edits.front().filter(|_| self.interrupted.is_empty()) else {
+            return false;
+        };
+        self.interrupted = edit.interrupts().to_vec();
+        !self.interrupted.is_empty()
+    }
+
     /// The last result of its first run.
     fn end_of_run(&mut self) -> &mut HeldResult {
         self.results
@@ -309,6 +327,11 @@ impl HeldKey {
             return match (self.edits.front(), self.cancelled_timers.front()) {
                 (Some((_, edit)), _) => edit_verdict(hash, edit, scheduler),
                 (None, Some(timer)) => timer_verdict(hash, timer, scheduler),
+                (None, None)
+                    if !self.interrupted.is_empty() && scheduler.is_key_in_flight(hash) =>
+                {
+                    Verdict::Wait
+                }
                 (None, None) => Verdict::Unlock,
             };
         };
@@ -415,14 +438,23 @@ fn transaction_of<'a>(
     (transaction.uncompressed_bytes() <= TRANSACTIONS_BYTES_MAX).then_some(transaction)
 }
 
-fn edit_verdict(hash: u64, edit: &StateEdit, scheduler: &Scheduler) -> Verdict {
-    let key = edit.key.clone();
+fn edit_verdict(hash: u64, edit: &KeyEdit, scheduler: &Scheduler) -> Verdict {
+    let key = edit.key().clone();
     let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
-    let write =
-        Row::parse(old.clone()).and_then(|row| RowWrite::new(old, edit.apply(row).encode()));
-    let Ok(write) = write else { return Verdict::RefuseEdit };
+    let malformed = Verdict::EndEdit(Err(Refused::Malformed));
+    let Ok(row) = Row::parse(old.clone()) else { return malformed };
+    let write = match edit {
+        KeyEdit::State(edit) => RowWrite::new(old, edit.apply(row).encode()),
+        KeyEdit::CancelRuns { request, wall_ms } => {
+            match with_cancellations(row, &request.timers, *wall_ms) {
+                Ok(Some(row)) => RowWrite::new(old, row.encode()),
+                result => return Verdict::EndEdit(result.map(drop)),
+            }
+        }
+    };
+    let Ok(write) = write else { return malformed };
     if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-        return Verdict::RefuseEdit;
+        return malformed;
     }
     let transaction =
         KeyTransaction { key, events: Vec::new(), write: Some(write), emitted: Vec::new() };
@@ -479,6 +511,8 @@ pub(crate) struct Rest {
     pub(crate) unread: Vec<(u64, Bytes)>,
     /// The failures whose events are the next ones of their keys now. They count like any failure.
     pub(crate) failures: Vec<(TrackedId, DeliveryResult)>,
+    /// The keys with newly [interrupted](KeyCommits::has_interrupted) events.
+    pub(crate) interrupted: Vec<u64>,
 }
 
 impl KeyCommits {
@@ -537,6 +571,13 @@ impl KeyCommits {
                 {
                     self.capacity.proposed(proposed.growth_bytes());
                     section.add(ProposedKey { hash, proposed }, transaction);
+                    // This precedes the commit, so that a failover cannot separate the two.
+                    if matches!(proposed, Proposed::Edit { .. })
+                        && scheduler.is_key_in_flight(hash)
+                        && self.held(hash).begin_interruption()
+                    {
+                        rest.interrupted.push(hash);
+                    }
                     continue;
                 }
                 Verdict::NeedsRow(key) => {
@@ -570,9 +611,10 @@ impl KeyCommits {
                     self.reject(hash, n_events, scheduler, outcome_queue);
                 }
                 Verdict::KeepTimer => drop(self.held(hash).cancelled_timers.pop_front()),
-                Verdict::RefuseEdit => {
-                    let failure = CommandFailure::Refused(Refused::Malformed);
-                    turn.out.replies.push((self.take_edit(hash), Err(failure)));
+                Verdict::EndEdit(result) => {
+                    let reply =
+                        result.map(|()| CommandReply::Done).map_err(CommandFailure::Refused);
+                    turn.out.replies.push((self.take_edit(hash), reply));
                 }
             }
             // The key needs another verdict.
@@ -708,8 +750,12 @@ impl KeyCommits {
                 }
                 Proposed::Run { .. } | Proposed::TimerRemoval => {}
             }
-            let HeldKey { results, edits, cancelled_timers, .. } = self.held(hash);
-            if results.is_empty() && edits.is_empty() && cancelled_timers.is_empty() {
+            let HeldKey { results, edits, cancelled_timers, interrupted, .. } = self.held(hash);
+            if results.is_empty()
+                && edits.is_empty()
+                && cancelled_timers.is_empty()
+                && interrupted.is_empty()
+            {
                 self.unlock(hash, scheduler);
             } else {
                 scheduler.forget_row(hash);

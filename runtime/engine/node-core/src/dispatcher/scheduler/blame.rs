@@ -1,6 +1,6 @@
 //! Blame: decides whether a failure is the fault of its event. Only then does it use an attempt.
 
-use tidings_types::timer::TIMER_TYPE;
+use tidings_types::timer::is_timer_type;
 
 use super::Scheduler;
 use crate::dispatcher::events::key_table::{Purpose, Route};
@@ -52,7 +52,7 @@ impl Scheduler {
         let tracked = self.get(id);
         // Timers share one type but not one handler, and a redriven event's order is not that of its arrival.
         let is_comparable = tracked.redrive().is_none()
-            && self.payload(id).is_some_and(|it| !it.is_kind(TIMER_TYPE));
+            && self.payload(id).is_some_and(|it| !is_timer_type(it.kind()));
         let Some(order) = tracked.order.filter(|_| is_comparable) else {
             return FailurePlace::Outage;
         };

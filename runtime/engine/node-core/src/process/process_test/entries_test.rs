@@ -13,15 +13,18 @@ use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
+use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
 use tidings_types::layout::entries::{EntryWrites, MapEntry};
 use tidings_types::layout::entry_change::EntryTotals;
 use tidings_types::layout::row::{MapTotals, Row};
+use tidings_types::leader_request::{CancelRuns, LeaderRequest};
 use tidings_types::limits::ROW_READ_ENTRIES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::store::{KeyRange, Table};
 use tidings_types::sync::ByteGate;
 use tidings_types::timer::EXPIRY_TYPE;
+use tidings_types::workflow::CANCEL_TIMER_PREFIX;
 
 use super::{Node, TOPIC, WORKER, at};
 use crate::input::{NodeInput, StateEdit};
@@ -109,6 +112,11 @@ impl Subject {
 
     /// Publishes an event whose handler reports these writes, and changes the row besides.
     fn handle_with(&mut self, writes: EntryWrites, change: impl FnOnce(&mut Row)) {
+        self.publish();
+        self.report(writes, change);
+    }
+
+    fn publish(&mut self) {
         self.reads.clear();
         let event =
             NewEvent { id: "e", kind: "t.v1", key: KEY, time_ms: 0, headers: b"", payload: b"" };
@@ -116,7 +124,6 @@ impl Subject {
         self.node.batches.of(TOPIC).push_all(&[event], &[], permit, self.node.now);
         self.node.turn(Input::BatchReady(TOPIC));
         self.run();
-        self.report(writes, change);
     }
 
     /// Reports a success for the delivered event.
@@ -251,4 +258,35 @@ fn the_member_decides_what_becomes_of_an_event_whose_result_is_rejected() {
     let (_, deliveries) = subject.delivered.take().expect("it is not a dead letter yet");
     assert_eq!(deliveries[0].given_up.as_ref().unwrap().reason, DeadReason::Unstorable);
     assert!(deliveries[0].row.is_some());
+}
+
+/// The failure is already on its way when the leader interrupts the handler.
+#[test]
+fn a_failure_that_has_missed_its_runs_cancellation_does_not_pause_the_key() {
+    let mut subject = Subject::new();
+    subject.publish();
+    let (batch, deliveries) = subject.delivered.take().unwrap();
+    let group = subject.group;
+    let timer = format!("{CANCEL_TIMER_PREFIX}a");
+    let interrupts = vec![deliveries[0].event.type_hash()];
+    let cancel = CancelRuns { group, key: KEY.into(), timers: vec![timer.clone()], interrupts };
+    subject
+        .node
+        .turn(Input::Request { request: LeaderRequest::CancelRuns(Box::new(cancel)), reply: 3 });
+    subject.run();
+
+    let now = subject.node.now;
+    let mut batches = WorkerBatches::new();
+    batches.deliver(batch, deliveries);
+    batches.next(now, true).unwrap();
+    let class = FailureClass::Error;
+    batches
+        .finish(DeliveryResult::Retry { after: Duration::MAX, class, message: "down".into() }, now);
+    let report = batches.take_report(now).unwrap();
+    subject.node.turn(Input::Member(member::Input::Report { group, worker: WORKER, report }));
+    subject.run();
+
+    let again = subject.delivered.unwrap().1.remove(0);
+    assert_eq!((again.event.kind(), again.attempt), ("t.v1", 1));
+    assert_eq!(Row::timers_in(Bytes::clone(&again.row.unwrap())).unwrap()[0].name, timer);
 }

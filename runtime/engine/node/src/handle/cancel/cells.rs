@@ -35,12 +35,16 @@ impl ServerParts {
             return self.cancel_key(request, &scope, key).await;
         }
         let Some(partition) = self.indirect_partition(key).await? else {
-            let result = self.cancel_key(request, &scope, key).await?;
-            return self.indirect_partition(key).await?.map_or(Ok(result), |it| Err(has_moved(it)));
+            let result = self.cancel_key(request, &scope, key).await;
+            return self.indirect_partition(key).await?.map_or(result, |it| Err(has_moved(it)));
         };
         let at_owner = scope.topics.extract_if(.., |topic| topic.is_at_owner);
         let rpc = self.forwarded(request, at_owner.map(|topic| topic.name).collect(), None);
-        let mut result = self.cancel_key(request, &scope, key).await?;
+        let mut result = match (&request.target, self.cancel_key(request, &scope, key).await) {
+            (CancelTarget::Run { .. }, Err(CancelError::NotFound { .. })) => Cancelled::default(),
+            (CancelTarget::Run { .. }, result) => return result,
+            (_, result) => result?,
+        };
         result.merge(self.call_owner(partition, &rpc).await?);
         Ok(result)
     }
@@ -206,7 +210,12 @@ impl NodeHandle {
         let scope = parts.query(move |state| Scope::of(state, &asked, Some(&topics))).await??;
         let topic = scope.topics.first().expect("a scope has a topic");
         let result = match (&request.target, event) {
-            (CancelTarget::Key { key, .. }, _) => {
+            (
+                CancelTarget::Key { key, .. }
+                | CancelTarget::Run { key, .. }
+                | CancelTarget::Parent { key, .. },
+                _,
+            ) => {
                 let cancelling = parts.cancel_key(&request, &scope, key);
                 self.audit_for_cell(record, cancelling, CancelError::retry).await
             }

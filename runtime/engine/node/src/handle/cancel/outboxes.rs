@@ -27,7 +27,9 @@ impl ServerParts {
     ) -> Result<Cancelled, CancelError> {
         let has_outbox = self.bridges.has_outbox();
         match &request.target {
-            CancelTarget::Key { key, .. } if has_outbox && !key.is_empty() => {
+            CancelTarget::Key { key, .. } | CancelTarget::Run { key, .. }
+                if has_outbox && !key.is_empty() =>
+            {
                 self.cancel_key_with_rows(&request, key).await
             }
             CancelTarget::Id { .. } if has_outbox => self.cancel_id_with_rows(&request).await,
@@ -41,7 +43,13 @@ impl ServerParts {
         key: &str,
     ) -> Result<Cancelled, CancelError> {
         let is_flushed = self.flush_for(request, Some(key)).await?;
-        Ok(self.cancel_stored(request).await?.with_outbox_behind(!is_flushed))
+        match self.cancel_stored(request).await {
+            // The run's start event may still be in an outbox.
+            Err(CancelError::NotFound { .. }) if !is_flushed => {
+                Ok(Cancelled::default().with_outbox_behind(true))
+            }
+            result => Ok(result?.with_outbox_behind(!is_flushed)),
+        }
     }
 
     async fn cancel_id_with_rows(&self, request: &CancelRequest) -> Result<Cancelled, CancelError> {

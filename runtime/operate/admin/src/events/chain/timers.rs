@@ -13,7 +13,8 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::name::{GroupName, TIMER_TOPIC_PREFIX};
-use tidings_types::timer::{FiredTimer, TIMER_TYPE};
+use tidings_types::timer::{FiredTimer, is_timer_type};
+use tidings_types::workflow::is_cancellation;
 
 use crate::error::FindError;
 use crate::events::chain::handle::Chains;
@@ -30,12 +31,16 @@ impl Chains<'_> {
     /// The timer that an event stands for; `None` unless the event is a timer. Only the leader appends to timer topics,
     /// so nobody can forge one.
     pub(super) fn timer_of(self, stored: &StoredEvent) -> Option<Timer> {
-        if !stored.event.is_kind(TIMER_TYPE) {
+        if !is_timer_type(stored.event.kind()) {
             return None;
         }
         let topic = self.reader.topic_text(stored.topic);
         let group = topic.strip_prefix(TIMER_TOPIC_PREFIX)?.strip_prefix('.')?.to_owned();
         let FiredTimer { name, token, .. } = serde_json::from_slice(stored.event.payload()).ok()?;
+        // No handler has set a cancellation, so there is no cause to search for.
+        if is_cancellation(&name) {
+            return None;
+        }
         Some(Timer { group, name, key: stored.event.key().to_vec(), token })
     }
 

@@ -34,6 +34,7 @@ use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::priority::Priority;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::ticket::{Ticket, request_identity};
+use tidings_types::workflow::DeclaredWorkflow;
 
 use crate::naive_test::records;
 use crate::state::asks::table::BYTES_MAX;
@@ -148,10 +149,11 @@ impl Cluster {
             types: DeclaredTypes::Add(handled.clone()),
             credential: None,
         });
-        cluster.run(Command::DeclareCancellable {
+        cluster.run(Command::DeclareHandlers {
             group: STOCK,
             cancellable: handled.clone(),
             handled,
+            workflows: Vec::new(),
         });
         cluster
     }
@@ -645,6 +647,24 @@ fn a_dry_run_counts_discarded_asks_and_requests() {
     assert_eq!(dry_run(reset), Inventory { n_asks: 1, ..requests });
     let unsubscribe = Command::Unsubscribe { group: STOCK, topic: REQUESTS };
     assert_eq!(dry_run(unsubscribe), Inventory { n_unhandled_events: 2, ..requests });
+}
+
+#[test]
+fn a_cancellation_does_not_propagate_to_a_workflows_start_event() {
+    let mut cluster = Cluster::with_cancellable_stock();
+    let handled = filters("stock", ["t.v1"]);
+    let workflows =
+        vec![DeclaredWorkflow { start: handled[0].clone(), receives: Vec::new().into() }];
+    cluster.run(Command::DeclareHandlers {
+        group: STOCK,
+        cancellable: handled.clone(),
+        handled,
+        workflows,
+    });
+    cluster.commit("order", 0, sections("stock", &["a"], &[]));
+    cluster.run(cancel_first_event());
+    assert_eq!(cluster.state.asks.iter().next().unwrap().n_awaited, 1);
+    assert!(cluster.state.cancellations().of_event(STOCK, at(REQUESTS, 0)).is_none());
 }
 
 #[test]

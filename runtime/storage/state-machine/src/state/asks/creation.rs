@@ -19,6 +19,7 @@ use tidings_types::layout::headers::AskPlace;
 use tidings_types::layout::key_transactions::KeyTransaction;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::offset::TopicOffset;
+use tidings_types::workflow::WORKFLOW_ANSWERS_TYPE;
 
 use crate::state::asks::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk, Unsent};
 use crate::state::requests::table::{AskId, Asker};
@@ -169,7 +170,8 @@ fn make(state: &mut StateMachine, group: GroupId, emitted: EmittedAsk, effects: 
     if state.groups.get(&group).is_some_and(|it| it.cancellations.n_cancellable() > 0)
         || ask.items.iter().any(|item| item.is_cancellable)
     {
-        ask.origin = origin;
+        // A run forwards its own cancellation, unless the ask is part of a compensation.
+        ask.origin = origin.filter(|_| !event.is_kind(WORKFLOW_ANSWERS_TYPE));
     }
     state.asks.insert(ask);
 }

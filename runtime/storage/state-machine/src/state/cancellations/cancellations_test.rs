@@ -351,8 +351,9 @@ fn the_handler_of_an_event_decides_and_a_version_speaks_only_for_its_own_handler
     let mut declare = |handled: &[&str], cancellable: &[&str]| {
         let handled = filters("topic-0", handled);
         let cancellable = filters("topic-0", cancellable);
-        assert!(!state.cancellations().has_declared_cancellable(GROUP, &handled, &cancellable));
-        let declare = Command::DeclareCancellable { group: GROUP, handled, cancellable };
+        assert!(!state.cancellations().has_declared(GROUP, &handled, &cancellable, &[]));
+        let declare =
+            Command::DeclareHandlers { group: GROUP, handled, cancellable, workflows: Vec::new() };
         command(&mut state, declare).unwrap();
         let handlers = state.cancellations().cancellable_handlers(GROUP).unwrap();
         assert_eq!(handlers.allow("unread", "job.v1"), None);

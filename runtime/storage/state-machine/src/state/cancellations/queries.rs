@@ -7,6 +7,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::step::StepResult;
+use tidings_types::workflow::DeclaredWorkflow;
 
 use crate::state::StateMachine;
 use crate::state::cancellations::table::{CancellableHandlers, Cancellation};
@@ -92,15 +93,14 @@ impl<'a> CancellationQueries<'a> {
         asks.filter_map(|ask| ask.origin).filter(|&event| self.awaits_asks(group, event)).collect()
     }
 
-    /// Whether the handler of this topic and type is cancellable.
+    /// Whether a cancellation may settle requests of this topic and type. It never settles a workflow's events.
     pub(crate) fn is_cancellable(self, group: GroupId, topic: TopicId, event_type: &str) -> bool {
         let found = self.state.groups.get(&group).filter(|it| it.cancellations.n_cancellable() > 0);
         let Some(found) = found else { return false };
         let topic = self.state.topic_name(topic).map_or("", |name| name.shown());
-        found
-            .filters
-            .find(topic, event_type)
-            .is_some_and(|it| found.cancellations.is_cancellable(it))
+        found.filters.find(topic, event_type).is_some_and(|it| {
+            found.cancellations.is_cancellable(it) && !found.workflows.contains(it)
+        })
     }
 
     /// The latest cancellations of a group, the newest first.
@@ -113,17 +113,19 @@ impl<'a> CancellationQueries<'a> {
         self.state.groups.get(&group).map(|found| found.cancellations.handlers(&found.filters))
     }
 
-    /// Whether a declaration of cancellable handlers would change nothing.
-    pub fn has_declared_cancellable(
+    /// Whether a declaration of handlers would change nothing.
+    pub fn has_declared(
         self,
         group: GroupId,
         handled: &EventFilters,
         cancellable: &EventFilters,
+        workflows: &[DeclaredWorkflow],
     ) -> bool {
         self.state.groups.get(&group).is_some_and(|found| {
             let is_known =
                 |it| found.cancellations.is_cancellable(it) == cancellable.position(it).is_some();
             handled.iter().all(is_known)
+                && found.workflows.after(&found.filters, handled, workflows) == found.workflows
         })
     }
 }

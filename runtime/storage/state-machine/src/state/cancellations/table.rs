@@ -174,6 +174,6 @@ impl Cancellations {
     }
 }
 
-fn filter_hash(filter: &EventFilter) -> u64 {
+pub(crate) fn filter_hash(filter: &EventFilter) -> u64 {
     xxh3_64_with_seed(filter.kind().as_bytes(), xxh3_64(filter.topic.as_str().as_bytes()))
 }

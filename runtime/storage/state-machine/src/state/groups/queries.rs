@@ -2,14 +2,17 @@
 
 use std::sync::Arc;
 
+use tidings_types::ask::is_answers_type;
 use tidings_types::credential::Permissions;
 use tidings_types::effect::GroupSnapshot;
-use tidings_types::filter::EventFilters;
+use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::hand_over::HandedOverEvent;
 use tidings_types::id::{GroupId, NodeId, ProcessId, TopicId};
 use tidings_types::name::{GroupName, groups_named};
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::ownership::CellFilter;
+use tidings_types::timer::TIMER_TYPE;
+use tidings_types::workflow::{DeclaredWorkflow, WORKFLOW_TIMER_TYPE};
 
 use crate::state::StateMachine;
 use crate::state::groups::table::Group;
@@ -89,6 +92,33 @@ impl StateMachine {
 }
 
 impl<'a> GroupQueries<'a> {
+    /// The workflows that some version of a service has declared.
+    pub fn workflows(self, group: GroupId) -> Vec<DeclaredWorkflow> {
+        let found = self.state.groups.get(&group).filter(|it| it.workflows.n_filters() > 0);
+        found.map(|it| it.workflows.resolve(&it.filters)).unwrap_or_default()
+    }
+
+    /// Whether a service has workflows, or may still have runs of workflows that a deploy has removed.
+    pub fn has_workflows(self, group: GroupId) -> bool {
+        self.state.groups.get(&group).is_some_and(|found| found.has_workflows())
+    }
+
+    /// Whether a filter outlasts a deploy that removes its handler, because unfinished work depends on it. Its events
+    /// then wait for a handler instead of being skipped.
+    pub fn must_keep(self, group: GroupId, filter: &EventFilter) -> bool {
+        let Some(found) = self.state.groups.get(&group) else { return false };
+        let totals = found.state.unwrap_or_default();
+        match filter.kind() {
+            TIMER_TYPE => totals.n_timers > 0,
+            kind if is_answers_type(kind) => self.state.asks().n_kept(group) > 0,
+            // A run that waits for a signal has no timer, and one in its first activation has only steps.
+            kind if kind == WORKFLOW_TIMER_TYPE || found.workflows.contains(filter) => {
+                totals.n_timers > 0 || totals.n_entries > 0 || found.steps.n_events() > 0
+            }
+            _ => false,
+        }
+    }
+
     /// All groups, by id.
     pub fn all(self) -> impl Iterator<Item = GroupView> {
         self.state.groups.iter().map(move |(&id, group)| self.view(id, group))

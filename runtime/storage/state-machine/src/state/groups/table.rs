@@ -28,11 +28,13 @@ use tidings_types::limits::GROUP_SHARED_SUBSCRIPTIONS_MAX;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
+use tidings_types::workflow::WORKFLOW_TIMER_TYPE;
 
 use crate::state::cancellations::table::Cancellations;
 use crate::state::dead_letters::table::DeadLetters;
 use crate::state::disk::balances::Balances;
 use crate::state::groups::quota::Quota;
+use crate::state::groups::workflows::Workflows;
 use crate::state::keyed_state::large_states::LargeStates;
 use crate::state::keyed_state::totals::StateTotals;
 use crate::state::replays::marks::DroppedMarks;
@@ -102,6 +104,7 @@ pub(crate) struct Group {
     pub(crate) steps: StepTable,
     pub(crate) ended_journals: EndedJournals,
     pub(crate) cancellations: Cancellations,
+    pub(crate) workflows: Workflows,
 }
 
 impl Group {
@@ -132,6 +135,7 @@ impl Group {
             steps: StepTable::default(),
             ended_journals: EndedJournals::default(),
             cancellations: Cancellations::default(),
+            workflows: Workflows::default(),
         }
     }
 
@@ -673,6 +677,11 @@ impl Group {
     /// Whether some version of its service handles answers to asks.
     pub(crate) fn asks(&self) -> bool {
         self.filters.iter().any(|filter| is_answers_type(filter.kind()))
+    }
+
+    /// Whether some version of its service has workflows.
+    pub(crate) fn has_workflows(&self) -> bool {
+        !self.filters.with_type(Some(WORKFLOW_TIMER_TYPE)).is_empty()
     }
 
     /// Settles the cancelled events again after a seek to `to`. Those that still have steps continue their compensation.

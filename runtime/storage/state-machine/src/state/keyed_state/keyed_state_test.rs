@@ -25,6 +25,7 @@ use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::retention::TopicRetention;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::timer::TIMER_TYPE;
+use tidings_types::workflow::{WAKE_TIMER, WORKFLOW_TIMER_TYPE};
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
@@ -324,6 +325,17 @@ fn rollback_keeps_the_type_of_timers_while_there_are_timers() {
         state.groups().all().next().unwrap().filters.len()
     };
     assert_eq!([types_after_rollback(&["unpaid"]), types_after_rollback(&[])], [1, 0]);
+}
+
+#[test]
+fn removing_all_workflows_keeps_their_timer_type_while_there_are_runs() {
+    let has_workflows_after_deploy = |timers| {
+        let mut state = after_first_event(&[WORKFLOW_TIMER_TYPE], row(timers));
+        declare(&mut state, &[]);
+        state.groups().has_workflows(GROUP)
+    };
+    assert!(has_workflows_after_deploy(&[WAKE_TIMER]));
+    assert!(!has_workflows_after_deploy(&[]));
 }
 
 #[test]

@@ -53,7 +53,7 @@ const MARKS_PER_TYPE: usize = 2;
 /// Why a group cannot get events again without emitting again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SilenceRefused {
-    /// Its handlers would wait for the answers to their asks, and the earlier answers are not kept.
+    /// Its handlers or workflows would wait for the answers to their asks, and the earlier answers are not kept.
     Asks,
     /// It no longer knows which events it has handled below this offset.
     Forgotten { below: Offset },

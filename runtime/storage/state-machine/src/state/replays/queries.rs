@@ -38,7 +38,7 @@ impl ReplayQueries<'_> {
         let Some(retained) = retained else { return Ok(0) };
         let marks = subscription.marks.after_seek(subscription.cursor(), retained.start, to, emits);
         let n_handled = marks.n_handled_in(to..retained.end);
-        if n_handled > 0 && found.asks() {
+        if n_handled > 0 && (found.asks() || found.has_workflows()) {
             return Err(SilenceRefused::Asks);
         }
         if emits == ReplayEmits::Again {
