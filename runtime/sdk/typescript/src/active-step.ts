@@ -21,6 +21,8 @@ export class ActiveStep {
   /** Its call broke a rule or saw a failed read, so its result must not be recorded. */
   isTainted = false;
   isAwaited = false;
+  /** Its failure is a run's cancellation, which a sibling's failure must not hide. */
+  isUrgent = false;
   /** Where its promise was last awaited or passed to a combinator. */
   awaitedAt: Error | undefined;
   /** Whether handler code is known to have run concurrently. */

@@ -11,8 +11,8 @@ import { type Output, type Schema, decode } from "./schema.js";
 export type AnswerOutcome<Reply> =
   | { readonly outcome: "replied"; readonly reply: Reply; readonly error?: undefined }
   | {
-      /** The asked service has given the request up, or its reply does not match the schema. */
-      readonly outcome: "dead_letter" | "undecodable";
+      /** The asked service has given the request up, its workflow run has failed, or its reply does not match the schema. */
+      readonly outcome: "dead_letter" | "failed" | "undecodable";
       readonly reply?: undefined;
       readonly error: string;
     }
@@ -74,6 +74,7 @@ const OUTCOMES = new Set([
   "replied",
   "no_reply",
   "dead_letter",
+  "failed",
   "timeout",
   "expired",
   "unavailable",
@@ -140,6 +141,17 @@ export class PagedAnswers implements Answers<RequestType> {
     } catch (cause) {
       throw new Unstorable("cannot decode the context of the ask", { cause });
     }
+  }
+
+  /** All pages as one, including erased requests. */
+  async undecoded(): Promise<AnswersPage> {
+    let page = (this.#first ??= await this.#read(0));
+    const all = { ...page, items: [...page.items], next: null };
+    while (typeof page.next === "number") {
+      page = await this.#read(page.next);
+      all.items.push(...page.items);
+    }
+    return all;
   }
 
   /** It does not use `pages`, because a generator costs several promises for the only page of a small ask. */

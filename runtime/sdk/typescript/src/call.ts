@@ -2,7 +2,14 @@
 
 import { PagedAnswers } from "./answers.js";
 import { asHandler, inOwnContext } from "./context.js";
-import { type CallView, Delivery, type Host, logOf, warnOfKeptFields } from "./delivery.js";
+import {
+  type CallView,
+  Delivery,
+  type Host,
+  logOf,
+  tellOfError,
+  warnOfKeptFields,
+} from "./delivery.js";
 import {
   Fatal,
   RetryIn,
@@ -75,6 +82,7 @@ export class Call implements CallView {
   /** Rejects the promises with which this call, its hooks and its span wait for the handler. */
   #waiters: ((error: unknown) => void)[] | undefined;
   #isAbandoned = false;
+  #hasReachedHandler = false;
 
   constructor(
     private readonly host: CallHost,
@@ -110,7 +118,7 @@ export class Call implements CallView {
   }
 
   get replySchema(): Schema | undefined {
-    return this.handler.type?.reply;
+    return this.handler.role ? undefined : this.handler.type?.reply;
   }
 
   get timeoutMs(): number {
@@ -204,14 +212,17 @@ export class Call implements CallView {
     } catch (error) {
       if (isTombstone(event))
         return { outcome: "skip", error: "the event is a tombstone, and its handler takes none" };
-      return failed(this.host, event, "undecodable", describe(error));
+      // A malformed start or signal must not pause its key's run.
+      const outcome = this.handler.role && !event.has_steps ? "dead_letter" : "undecodable";
+      return failed(this.host, event, outcome, describe(error));
     }
     const codec = this.host.plan.state;
-    if (!codec || !row || event.given_up) return delivery;
+    if (!row || event.given_up) return delivery;
+    delivery.row = row;
+    if (!codec) return delivery;
     try {
       this.#stateBefore = row.takeState(codec);
       warnOfKeptFields(this.host, "a state", this.#stateBefore.unknown);
-      delivery.row = row;
       delivery.rawState = this.#stateBefore.state;
       return delivery;
     } catch (error) {
@@ -225,6 +236,7 @@ export class Call implements CallView {
     if (cx.event.given_up) return onDeadLetter?.(cx.data, cx.event.given_up, cx);
     const hook = this.host.plan.hooks[hookIndex];
     if (hook) return hook(cx, () => this.#next(cx, hookIndex + 1));
+    this.#hasReachedHandler = true;
     const result = handle(isBatch ? [...this.#deliveries] : cx.data, cx);
     if (!this.replySchema) return result;
     const reply = (value: unknown) => (isBatch ? this.#replyToAll(value) : cx.reply(value));
@@ -289,6 +301,11 @@ export class Call implements CallView {
       if (!(part instanceof Delivery)) return part;
       const forced = part.forcedFailure;
       if (forced) return suspended(this.host, part.event, forced);
+      if (this.#wouldStrandRun(part, thrown)) {
+        const error =
+          "a hook cannot drop an event that a workflow run depends on; call next(), and throw neither Fatal nor Skip";
+        return failed(this.host, part.event, "unstorable", error);
+      }
       if (thrown && part.usedSteps?.isUnhandledFailure(thrown.error))
         return failed(this.host, part.event, "step_failed", thrown.error);
       if (part.failure) return this.#outcomeOf(part.event, part.failure.error, true);
@@ -296,6 +313,18 @@ export class Call implements CallView {
         ? this.#outcomeOf(part.event, thrown.error, this.nEvents === 1)
         : this.#ack(part);
     });
+  }
+
+  /** Whether a hook would settle an event without which a workflow run can never continue. */
+  #wouldStrandRun({ event, failure }: Delivery, thrown: { error: unknown } | undefined): boolean {
+    const { role } = this.handler;
+    if (!role || failure) return false;
+    const isNeeded =
+      role === "timer" || role === "answers" || event.has_steps || this.#hasReachedHandler;
+    const isDropped = thrown
+      ? thrown.error instanceof Fatal || thrown.error instanceof Skip
+      : !this.#hasReachedHandler;
+    return isNeeded && isDropped;
   }
 
   /** After a finished step, the node counts this attempt as the first. */
@@ -306,20 +335,22 @@ export class Call implements CallView {
     first.event.is_last_attempt = attempts === 1;
   }
 
-  #ack({ event, effects, rawState, writes, usedSteps }: Delivery): Outcome {
+  #ack({ event, effects, rawState, row, writes, checkpoint, usedSteps }: Delivery): Outcome {
+    if (checkpoint) return { outcome: "checkpoint", maps: checkpoint.encode()! };
     const outcome: Outcome = { outcome: "ack", ...effects };
     if (event.has_steps && !event.given_up) {
       const unreached = usedSteps?.unreached;
       if (unreached?.length) outcome.unreached_steps = unreached;
       if (!usedSteps) outcome.steps_unopened = true;
     }
-    if (!this.#stateBefore) return outcome;
+    if (!row) return outcome;
     const maps = writes?.encode();
     if (maps) outcome.maps = maps;
     try {
-      const change = effects.delete_state
-        ? undefined
-        : this.host.plan.state?.encodeChange(rawState, this.#stateBefore);
+      const change =
+        effects.delete_state || !this.#stateBefore
+          ? undefined
+          : this.host.plan.state?.encodeChange(rawState, this.#stateBefore);
       if (change?.json !== undefined) outcome.state = change.json;
       this.handover = { state: change?.next, writes };
       return outcome;
@@ -385,16 +416,8 @@ export function failed(
     return { outcome, error };
   }
   log.error("the last attempt has failed", { outcome, error, err });
-  tellOfError(host, event, err ?? new Error(error)).catch((cause: unknown) =>
-    log.warn("onError has failed", { error: describe(cause) }),
-  );
+  void tellOfError(host, event, err ?? new Error(error));
   return err ? { outcome, error, trace: traceOf(err) } : { outcome, error };
-}
-
-async function tellOfError(host: Host, event: LeasedEvent, error: Error): Promise<void> {
-  const { topic, offset, id: eventId, type: eventType, key = "", attempt } = event;
-  const service = host.service;
-  await host.onError?.(error, { service, topic, offset, eventId, eventType, key, attempt });
 }
 
 /** The queries of many database libraries are no promises, and run only when they are awaited. */

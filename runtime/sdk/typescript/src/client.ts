@@ -3,7 +3,7 @@
 import { ClientMap, type CommittedMap } from "./committed-map.js";
 import { isInHandler } from "./context.js";
 import { limitOf } from "./entries.js";
-import { AskError, AskedByHandler, RequestError } from "./errors.js";
+import { AskError, AskedByHandler, DataError, RequestError } from "./errors.js";
 import {
   type EventFields,
   type EventType,
@@ -37,6 +37,7 @@ import { type ServiceRef, nameOf } from "./ticket.js";
 import { type Duration, endsWithin, millis, monotonicMs, optionalMillis } from "./time.js";
 import { injectTrace } from "./tracing.js";
 import { Transport } from "./transport.js";
+import { type ResultOf, RunHandle, type RunResponse, hasFinished } from "./workflow/handle.js";
 
 /** An `ask` waits in parts of this length, so that it notices a node that hangs. */
 const ASK_WAIT_MS = 2_000;
@@ -355,7 +356,7 @@ export class Client {
    * Publishes an event, and returns the reply of one service once that is committed. The event is published once,
    * however long the wait takes. A repeat with the same `id` gets the same reply, until ten minutes after that reply.
    *
-   * @throws {AskError} if the event is stored, but became a dead letter, was cancelled, has expired, or has no reply within the timeout.
+   * @throws {AskError} if the event is stored, but became a dead letter, failed in a workflow, was cancelled, has expired, or has no reply within the timeout.
    * @throws {RequestError} with the status 429 if this caller has too many open requests until the timeout. The
    * message names the limit.
    * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers. A handler uses `cx.ask`.
@@ -407,6 +408,50 @@ export class Client {
       signal: options.signal,
     };
     return replyOf(await this.#wait(wait), schema, wait);
+  }
+
+  /**
+   * Publishes a workflow's start event, and returns a handle for its run. The event's `id` becomes the run's ID, so a
+   * repeat with the same `id` finds the same run, until a day after its end.
+   *
+   * ```ts
+   * const run = await client.startWorkflow(approval, Claim, claim, { id: "claim-7" });
+   * const isApproved = await run.result({ timeout: "1m" });
+   * ```
+   *
+   * @throws {DataError} if the event has no key.
+   */
+  async startWorkflow<Start extends EventType>(
+    service: ServiceRef,
+    type: Start,
+    data: Input<Start["data"]>,
+    options: PublishOptions = {},
+  ): Promise<RunHandle<ResultOf<Start>>> {
+    const event = encodeEvent(type, data, options);
+    if (!event.key) throw new DataError(`${type.type} needs a key to start a workflow`);
+    const publication = this.#prepare(type, [event], options);
+    await this.#store(publication);
+    return this.workflowRun(service, type, event.key, publication.ids[0]!);
+  }
+
+  /** Returns a handle for a run that any process has started. It sends no request. */
+  workflowRun<Start extends EventType>(
+    service: ServiceRef,
+    type: Start,
+    key: Key,
+    id: string,
+  ): RunHandle<ResultOf<Start>> {
+    const text = keyText(key);
+    return new RunHandle(type, text, id, {
+      read: (options, waits) =>
+        this.#readRun(
+          route`/v1/services/${nameOf(service)}/run/result?key=${text}&id=${id}`,
+          options,
+          waits,
+        ),
+      publish: (signal, data, options) => this.publish(signal, data, options),
+      cancel: (options) => this.#cancel(service, { key: text, run: id }, options),
+    });
   }
 
   /**
@@ -536,7 +581,7 @@ export class Client {
     this.transport.close();
   }
 
-  /** Runs before states or entries are read. */
+  /** Runs before states, entries or a run's status are read. */
   protected async beforeRead(): Promise<void> {}
 
   /** The time from which a delay in the outbox counts. */
@@ -574,6 +619,31 @@ export class Client {
       mayContinue: response.may_continue ?? 0,
       isOutboxBehind: response.is_outbox_behind ?? false,
     };
+  }
+
+  async #readRun(
+    path: string,
+    options: CallOptions,
+    waits: boolean,
+  ): Promise<RunResponse | undefined> {
+    if (!waits) await this.beforeRead();
+    const deadline = this.#deadline(options);
+    try {
+      for (;;) {
+        const waitMs = waits ? nextWaitMs(deadline) : 0;
+        const request: Request = {
+          method: "GET",
+          path: `${path}&wait_ms=${waitMs}`,
+          waitMs,
+          signal: options.signal,
+        };
+        const response = await this.#send<RunResponse>(request, deadline + ASK_GRACE_MS);
+        if (!waits || hasFinished(response) || monotonicMs() >= deadline) return response;
+      }
+    } catch (error) {
+      if (hasCode(error, NOT_FOUND)) return undefined;
+      throw error;
+    }
   }
 
   #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {
@@ -700,6 +770,7 @@ function replyOf<Reply extends Schema>(
     no_reply: "has settled it without a reply",
     expired: "has taken a ticket for it, and nobody has replied to that in time",
     cancelled: "will not reply, because it was cancelled",
+    failed: `has answered with a failure: ${error}`,
     dead_letter: `has made it a dead letter: ${error}`,
   };
   const reason = reasons[outcome] ?? `has no reply for it: ${error ?? outcome}`;

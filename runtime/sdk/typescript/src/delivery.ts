@@ -5,7 +5,7 @@ import { type Ask, AskBuilder } from "./ask.js";
 import { CallMap, type KeyMap } from "./call-maps.js";
 import type { Cancelled, Client } from "./client.js";
 import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
-import { Unstorable } from "./errors.js";
+import { Unstorable, describe } from "./errors.js";
 import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
 import { encodeInput } from "./input.js";
 import { type Key, keyText } from "./key.js";
@@ -22,6 +22,7 @@ import {
   type Place,
   type Progress,
   type ReplyLater,
+  isReserved,
 } from "./protocol.js";
 import { CallReader, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
@@ -92,6 +93,10 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   /** Set once the call has changed entries. */
   writes: Writes | undefined;
   readonly effects: Effects = {};
+  /** Set if only these writes commit, after which the event is delivered again. */
+  checkpoint: Writes | undefined;
+  /** Names the workflow run that this event has activated. */
+  runName: string | undefined;
   /** The tickets that this call has made, by their texts. */
   protected deferrals: Map<string, ReplyLater> | undefined;
   #ticketServices: string[] | undefined;
@@ -176,7 +181,10 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
   /** The failure of a read or a step that decides the outcome, whatever the handler has made of it. */
   get forcedFailure(): Suspension | undefined {
-    return this.#steps?.suspension ?? this.#reader?.failure;
+    const failure = this.#steps?.suspension ?? this.#reader?.failure;
+    if (!this.runName || failure?.outcome !== "unstorable") return failure;
+    const { outcome, error: cause } = failure;
+    return { outcome, error: new Unstorable(`${this.runName}: ${describe(cause)}`, { cause }) };
   }
   /** Set once the handler has used a step. */
   get usedSteps() {
@@ -203,7 +211,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   step(name: string, call: (key: string) => unknown, options?: AnyStepOptions): Promise<never> {
-    return this.#useSteps().run(name, call, options) as Promise<never>;
+    return this.useSteps().run(name, call, options) as Promise<never>;
   }
 
   progress(done: number, total?: number, message?: string): void {
@@ -225,7 +233,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     // A cancellation of its own key must not reach the events that ran before this call.
     const isOwn = nameOf(service) === this.service && keyText(key) === this.key;
     if (isOwn && !this.#call.isBatch && !this.event.given_up) {
-      await this.#useSteps().whenEarlierCommitted();
+      await this.useSteps().whenEarlierCommitted();
     }
     return this.client.cancelKey(service, key, { topic: options?.topic, except: this.event });
   }
@@ -337,6 +345,16 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     this.failure = { error };
   }
 
+  offerSchema(type: EventType): void {
+    this.#host.offerSchema(type);
+  }
+
+  /** Tells the log and `onError` of a final failure, although the event is acknowledged. */
+  reportError(message: string, err: Error, fields: object): void {
+    this.log.error(message, { ...fields, error: describe(err), err });
+    void tellOfError(this.#host, this.event, err);
+  }
+
   setTimer(name: string, delay: Duration): void {
     if (!this.#host.hasTimer(name)) {
       throw new Unstorable(`the timer "${name}" has no handler; add one with onTimer`);
@@ -359,14 +377,16 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   deleteState(): void {
     const effects = this.#openEffects("delete the state");
     effects.delete_state = true;
-    delete effects.timers;
+    const kept = Object.entries(effects.timers ?? {}).filter(([name]) => isReserved(name));
+    if (kept.length > 0) effects.timers = Object.fromEntries(kept);
+    else delete effects.timers;
     delete effects.expire_in_ms;
     if (this.#call.hasReturned) return;
     this.#openWrites().clearAll();
     this.#maps?.forEach((map) => map.forgetReads());
   }
 
-  #useSteps(): Steps {
+  useSteps(): Steps {
     if (this.#steps) return this.#steps;
     this.#steps = new Steps(this.#host, this.#call, this);
     if (this.#reader?.failure) this.#steps.fail(this.#reader.failure);
@@ -428,6 +448,10 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
         `the name of a timer has ${nBytes} bytes; it must have 1 to ${TIMER_NAME_BYTES_MAX}`,
       );
     }
+    if (isReserved(name))
+      throw new Unstorable(
+        `the timer name "${name}" is reserved for workflows; choose one without the prefix "tidings."`,
+      );
     const effects = this.#openEffects("change a timer");
     effects.timers = { ...effects.timers, [name]: delayMs };
   }
@@ -467,6 +491,17 @@ export function warnOfKeptFields(
     host.warn(
       `${subject} of ${host.service} has the field ${path.at(-1)}, which this version does not know and keeps; that is expected after a rollback; if the field was renamed, raise \`version\` and convert it in \`upgrade\``,
     );
+  }
+}
+
+/** Calls `onError`, and never rejects. */
+export async function tellOfError(host: Host, event: LeasedEvent, error: Error): Promise<void> {
+  const { topic, offset, id: eventId, type: eventType, key = "", attempt } = event;
+  const service = host.service;
+  try {
+    await host.onError?.(error, { service, topic, offset, eventId, eventType, key, attempt });
+  } catch (cause) {
+    logOf(host, event).warn("onError has failed", { error: describe(cause) });
   }
 }
 

@@ -32,12 +32,67 @@ export class StepFailed extends Fatal {
   }
 }
 
-/** The event was cancelled before this step finished. Compensate in further steps, and then rethrow this error. */
+/** The event or workflow run was cancelled before this step or wait finished. Compensate in further steps, and then rethrow this error. */
 export class StepCancelled extends StepFailed {
   override readonly name = "StepCancelled";
 
-  constructor(step: string) {
+  constructor(
+    step: string,
+    /** If a workflow was waiting for an ask: each request's reply or `AskFailed`, in order. */
+    readonly results: readonly unknown[] = [],
+  ) {
     super(step, "the event was cancelled", { outcomeUnknown: true });
+  }
+}
+
+/** A workflow's request has ended without a reply. `step` is the ask's name. Compensate as for any `StepFailed`. */
+export class AskFailed extends StepFailed {
+  override readonly name = "AskFailed";
+
+  constructor(
+    step: string,
+    /** Except after `failed`, `dead_letter` and `no_reply`, `outcomeUnknown` is set. */
+    readonly outcome:
+      | "failed"
+      | "dead_letter"
+      | "no_reply"
+      | "timeout"
+      | "expired"
+      | "cancelled"
+      | "unavailable"
+      | "erased"
+      | (string & {}),
+    text = `the request has ended with the outcome ${outcome}`,
+    /** Each request's reply or `AskFailed`, in order. */
+    readonly results: readonly unknown[] = [],
+  ) {
+    super(step, text, { outcomeUnknown: !["failed", "dead_letter", "no_reply"].includes(outcome) });
+    this.message = `the ask "${step}" has failed: ${text}`;
+  }
+}
+
+/** Where a workflow run stands. The last three are final. */
+export type RunStatus =
+  | "queued"
+  | "running"
+  | "waiting"
+  | "retrying"
+  | "paused"
+  | "cancelling"
+  | "completed"
+  | "failed"
+  | "cancelled";
+
+/** A workflow run has no result. */
+export class RunError extends Error {
+  override readonly name = "RunError";
+
+  constructor(
+    message: string,
+    /** Unless it is `failed`, `cancelled` or `unknown`, the wait has timed out and the run continues. */
+    readonly status: Exclude<RunStatus, "completed"> | "unknown",
+  ) {
+    super(message);
   }
 }
 
@@ -147,11 +202,13 @@ export class AskError extends Error {
     /**
      * With `pending`, the time ran out: pass this error to `waitForReply` to wait longer. With `expired`, the handler
      * has taken a ticket, and nobody has replied to that in time. With `cancelled`, somebody has cancelled the event.
+     * With `failed`, a workflow run has failed or has rejected the request.
      */
     readonly outcome:
       | "pending"
       | "no_reply"
       | "dead_letter"
+      | "failed"
       | "expired"
       | "cancelled"
       | "unavailable"

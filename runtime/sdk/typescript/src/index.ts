@@ -39,17 +39,20 @@ export type { MapReader } from "./entries.js";
 export {
   AskedByHandler,
   AskError,
+  AskFailed,
   DataError,
   Fatal,
   PlanError,
   RequestError,
   RetryIn,
+  RunError,
   Skip,
   StepCancelled,
   StepFailed,
   TransactionError,
   Unavailable,
 } from "./errors.js";
+export type { RunStatus } from "./errors.js";
 export { event } from "./event.js";
 export type {
   DataOf,
@@ -88,3 +91,12 @@ export type { AsJson, HasSteps, StepOptions } from "./step-types.js";
 export { isTicket } from "./ticket.js";
 export type { ServiceRef, HasTicket, Ticket, TicketOptions } from "./ticket.js";
 export type { Duration } from "./time.js";
+export type { ResultOf, RunHandle } from "./workflow/handle.js";
+export type {
+  AskOptions,
+  OnceCx,
+  ReceiveOptions,
+  Signal,
+  Workflow,
+  WorkflowOptions,
+} from "./workflow/types.js";

@@ -3,6 +3,7 @@
 import { utf8Length } from "#platform";
 import { DataError, PlanError } from "./errors.js";
 import { compareUtf8, endOfPrefix, joinKey, prefixText, splitKey, successor } from "./key.js";
+import { isReserved } from "./protocol.js";
 import type { Output, Schema } from "./schema.js";
 import { Codec } from "./state.js";
 
@@ -69,7 +70,7 @@ export class MapType<Name = unknown, Value = unknown> {
   constructor(
     readonly name: string,
     private readonly kind: NameKind,
-    readonly codec: Codec<Value>,
+    readonly codec: Pick<Codec<Value>, "version" | "decode" | "encode">,
   ) {}
 
   encodeName(name: Name): string {
@@ -162,6 +163,10 @@ export function map<Value extends Schema, const Kind extends NameKind = "string"
       `the name of the map "${name}" has ${nBytes} bytes; it must have 1 to ${MAP_NAME_BYTES_MAX}`,
     );
   }
+  if (isReserved(name))
+    throw new PlanError(
+      `the map name "${name}" is reserved for workflows; choose one without the prefix "tidings."`,
+    );
   if (!schema?.["~standard"])
     throw new PlanError(`the value of the map ${name} needs a Standard Schema, such as z.int()`);
   if (![kind].flat().every((part) => ["string", "integer", "bigint"].includes(part))) {

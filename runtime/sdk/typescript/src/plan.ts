@@ -6,9 +6,19 @@ import { PlanError } from "./errors.js";
 import type { EventType, RequestType } from "./event.js";
 import type { Limit, Policy, Retry, StatelessOptions, TaskOptions } from "./options.js";
 import type { Postgres } from "./postgres.js";
-import { ANSWERS_PREFIX, type LeasedEvent, TIMER_TYPE, type TimerData } from "./protocol.js";
+import {
+  ANSWERS_PREFIX,
+  type LeasedEvent,
+  TIMER_TYPE,
+  type TimerData,
+  WORKFLOW_ASK_TYPE,
+  WORKFLOW_TIMER_TYPE,
+  isReserved,
+} from "./protocol.js";
 import type { StateCodec } from "./state.js";
 import { millis, optionalMillis } from "./time.js";
+import { type WorkflowRole, handleForWorkflow } from "./workflow/handlers.js";
+import type { Definition } from "./workflow/types.js";
 
 const WORKERS_DEFAULT = 8;
 const WORKERS_MAX = 1_024;
@@ -24,6 +34,8 @@ export interface Handler {
   requests?: ReadonlyMap<string, RequestType>;
   isBatch?: true;
   schedule?: Schedule;
+  /** Set if it belongs to workflows. */
+  role?: WorkflowRole;
   policy: Policy;
   timeoutMs: number;
   handle(data: unknown, cx: Delivery): unknown;
@@ -68,6 +80,9 @@ export class Plan {
   readonly #answers = new Map<string, Handler>();
   /** By the type of their ticks. */
   readonly #schedules = new Map<string, Handler>();
+  /** By the name of their start type. */
+  readonly #workflows = new Map<string, Definition>();
+  #workflowTimers: Handler | undefined;
   #hasStarted = false;
 
   constructor(
@@ -86,6 +101,11 @@ export class Plan {
       options.batch?.size ?? BATCH_SIZE_DEFAULT,
       LEASE_EVENTS_MAX,
     );
+  }
+
+  /** Whether the node keeps a row for each key. */
+  get isStateful(): boolean {
+    return this.state !== undefined || this.#workflows.size > 0;
   }
 
   get types(): EventType[] {
@@ -108,6 +128,10 @@ export class Plan {
 
   addTimer(name: string, handler: NewHandler): void {
     if (!this.state) throw this.#error("only a stateful service has timers");
+    if (isReserved(name))
+      throw this.#error(
+        `the timer name "${name}" is reserved for workflows; choose one without the prefix "tidings."`,
+      );
     this.#add(this.#timers, name, handler);
   }
 
@@ -127,6 +151,25 @@ export class Plan {
     this.#add(this.#schedules, tickType(schedule), { ...handler, schedule });
   }
 
+  addWorkflow(workflow: Definition): void {
+    const { type, options } = workflow;
+    this.#checkNew(this.#workflows.has(type.type), type.type);
+    if (this.options.broadcast)
+      throw this.#error(
+        "a broadcast service has no keyed state for workflow runs; move the workflow to its own service",
+      );
+    if (this.database)
+      throw this.#error(
+        "a service with a database has no keyed state for workflow runs; move the workflow to its own service, and let it ask this one or query in a step",
+      );
+    const keyless = [type, ...(options.receives ?? [])].find(({ key }) => !key);
+    if (keyless)
+      throw this.#error(
+        `${keyless.type} has no key, so it cannot find its workflow run; give the type a key`,
+      );
+    this.#workflows.set(type.type, workflow);
+  }
+
   timer(name: string): Handler | undefined {
     return this.#timers.get(name) ?? this.#timers.get(ANY_TIMER);
   }
@@ -139,6 +182,10 @@ export class Plan {
   handlerOf({ topic, type, data }: LeasedEvent): Handler | undefined {
     // Any publisher can give an event the type of timers or answers, but none can publish to their topic.
     if (topic.startsWith("tidings.timers.")) {
+      if (type === WORKFLOW_TIMER_TYPE) return this.#workflowTimers;
+      // An early signal that has expired is redriven in this topic.
+      if (!isReserved(type))
+        return [...(this.#typed.get(type)?.values() ?? [])].find(({ role }) => role === "signal");
       return type.startsWith(ANSWERS_PREFIX)
         ? this.answersTo(type.slice(ANSWERS_PREFIX.length))
         : this.timer((data as TimerData).name);
@@ -149,6 +196,7 @@ export class Plan {
 
   /** The `plan` of a lease request. No handler can be added afterwards. */
   seal() {
+    if (this.#workflows.size > 0 && !this.#workflowTimers) this.#addWorkflowHandlers();
     if (this.#typed.size + this.#catchAlls.size + this.#schedules.size === 0)
       throw this.#error("it has no handler for events");
     this.#hasStarted = true;
@@ -171,6 +219,9 @@ export class Plan {
         ...this.#rulesOf(handler),
       })),
       ...this.#timerRules(),
+      ...(this.#workflowTimers
+        ? [{ type: WORKFLOW_TIMER_TYPE, ...this.#rulesOf(this.#workflowTimers) }]
+        : []),
       ...[...this.#answers].map(([type, handler]) => ({
         type: ANSWERS_PREFIX + type,
         ...this.#rulesOf(handler),
@@ -186,8 +237,64 @@ export class Plan {
       limit: limit && limitJson(limit),
       limit_per_key_prefix: tenants && { separator: tenants.separator, ...limitJson(tenants) },
       batch: batch && { size: batch.size, wait_ms: millis(batch.wait ?? 0) },
-      state_version: this.state?.version,
+      state_version: this.isStateful ? (this.state?.version ?? 1) : undefined,
     };
+  }
+
+  #addWorkflowHandlers(): void {
+    const ordinary = [...this.#typed.values()].flatMap((topics) => [...topics.values()]);
+    if (this.options.batch || ordinary.some(({ isBatch }) => isBatch))
+      throw this.#error(
+        "a service with batch handlers has no keyed state for workflow runs; move the workflow to its own service",
+      );
+    const shared = this.#sharedWorkflowPolicy();
+    const handlerFor = (role: WorkflowRole, policy: Policy): NewHandler => ({
+      role,
+      policy: { ...policy, onMaxAttempts: "pause_key" },
+      handle: (_, cx) => handleForWorkflow(role, this.#workflows, cx),
+    });
+    const add = (type: EventType, role: WorkflowRole, policy: Policy) => {
+      const other = firstMatch(this.#typed.get(type.type), type.topic);
+      if (!other) return this.addTyped(type, handlerFor(role, policy));
+      if (role !== "signal" || other.role !== "signal")
+        throw this.#error(
+          `${type.type} is a workflow's ${role}, so it cannot have another handler; use a separate event type or service`,
+        );
+    };
+    for (const { type, options } of this.#workflows.values()) {
+      add(type, "start", {
+        ...options,
+        cancellable: options.cancellable ?? this.options.cancellable ?? true,
+      });
+      for (const signal of options.receives ?? []) add(signal, "signal", shared);
+    }
+    this.#answers.set(
+      WORKFLOW_ASK_TYPE,
+      this.#withTimeout({ ...handlerFor("answers", shared), requests: new Map() }),
+    );
+    this.#workflowTimers = this.#withTimeout(handlerFor("timer", shared));
+  }
+
+  /** Signals, timers and answers can wake any of the workflows, so their policy must suit all. */
+  #sharedWorkflowPolicy(): Policy {
+    const all = Array.from(this.#workflows.values(), ({ options }) => options);
+    const retries = all.map(({ retry }) =>
+      JSON.stringify(retryJson({ ...this.options.retry, ...retry })),
+    );
+    if (new Set(retries).size > 1)
+      throw this.#error(
+        "all its workflows need the same retry; set it on the service, give steps their own policies, or use separate services",
+      );
+    const policy: Policy = {
+      ...all[0],
+      timeout: Math.max(...all.map((it) => this.#timeoutMs(it))),
+      cancellable: false,
+    };
+    const priorities = new Set(
+      all.map(({ priority }) => priority ?? this.options.priority ?? "normal"),
+    );
+    if (priorities.size > 1) policy.priority = priorities.has("high") ? "high" : "normal";
+    return policy;
   }
 
   /** For the node, all timers are one event type. */
@@ -207,7 +314,8 @@ export class Plan {
     return rules.slice(0, 1);
   }
 
-  #rulesOf({ policy, isBatch, onDeadLetter }: Handler) {
+  #rulesOf({ type, role, policy, isBatch, onDeadLetter }: Handler) {
+    const workflow = role === "start" ? this.#workflows.get(type!.type) : undefined;
     const { retry, waitLimit, onMaxAttempts, priority, cancellable } = {
       ...this.options,
       ...policy,
@@ -220,6 +328,9 @@ export class Plan {
       batch: isBatch,
       priority,
       cancellable: cancellable || undefined,
+      workflow: workflow && {
+        receives: (workflow.options.receives ?? []).map(({ topic, type }) => ({ topic, type })),
+      },
     };
   }
 
@@ -240,8 +351,11 @@ export class Plan {
   }
 
   #withTimeout(handler: NewHandler): Handler {
-    const timeoutMs = millis(handler.policy.timeout ?? this.options.timeout ?? "30s");
-    return { ...handler, timeoutMs };
+    return { ...handler, timeoutMs: this.#timeoutMs(handler.policy) };
+  }
+
+  #timeoutMs({ timeout }: Policy): number {
+    return millis(timeout ?? this.options.timeout ?? "30s");
   }
 
   #checkedCount(name: string, count: number, max: number): number {

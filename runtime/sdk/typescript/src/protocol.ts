@@ -6,8 +6,16 @@ import type { Request } from "./link.js";
 export const TIMER_TYPE = "tidings.timer.v1";
 /** With the type of the first request of an ask, it is the type of the event with the answers. */
 export const ANSWERS_PREFIX = "tidings.answers.";
+export const WORKFLOW_TIMER_TYPE = "tidings.workflow.timer.v1";
+/** The request type under which all asks of workflows are answered. */
+export const WORKFLOW_ASK_TYPE = "tidings.workflow.v1";
 /** The most entries or keys in one page. */
 export const PAGE_ITEMS_MAX = 1_000;
+
+/** Whether a map or a timer belongs to workflows. Handlers cannot name it, and deleting a state keeps it. */
+export function isReserved(name: string): boolean {
+  return name.startsWith("tidings.");
+}
 
 /** The position of an event. */
 export interface Place {
@@ -50,6 +58,8 @@ export interface StoredState {
   revision?: string;
   /** The number of entries of each map that has any. */
   maps?: Record<string, number>;
+  /** The names of the pending timers that cancel this key's workflow runs. */
+  cancellations?: string[];
 }
 
 export interface LeasedEvent extends StoredEvent {
@@ -243,6 +253,22 @@ export interface ReplyLater {
   services: string[];
 }
 
+export interface ReplyFailure {
+  outcome: "failed" | "cancelled";
+  error: string;
+}
+
+export type ReplyBody = { reply: Json; failure?: never } | { reply?: never; failure: ReplyFailure };
+
+/** An acknowledged event that becomes a dead letter after all. */
+export interface AckedDeadLetter {
+  id: string;
+  type: string;
+  data: Json;
+  headers: Record<string, string> | undefined;
+  error: string;
+}
+
 /** The changes that are committed together with an ack. */
 export interface Effects {
   emit?: NewEvent[];
@@ -252,7 +278,9 @@ export interface Effects {
   expire_in_ms?: number | null;
   reply?: Json;
   reply_later?: ReplyLater;
-  ticket_replies?: { ticket: string; reply: Json }[];
+  reply_failure?: ReplyFailure;
+  ticket_replies?: ({ ticket: string } & ReplyBody)[];
+  dead_letters?: AckedDeadLetter[];
   asks?: NewAsk[];
   maps?: Record<string, MapChange>;
 }
@@ -261,6 +289,7 @@ export interface Outcome extends Effects {
   outcome:
     | "ack"
     | "skip"
+    | "checkpoint"
     | "retry"
     | "step_retry"
     | "step_failed"

@@ -32,14 +32,19 @@ export class CallReader {
     return this.host.service;
   }
 
-  async read<T>(request: Request): Promise<T> {
+  /** Like {@link read}, but leaves a failure to the caller. */
+  send<T>(request: Request): Promise<T> {
     const { signal, timeoutMs } = this.call;
+    return this.host.read<T>({ ...request, signal }, Math.max(timeoutMs / 2, READ_MS_MIN));
+  }
+
+  async read<T>(request: Request): Promise<T> {
     try {
-      return await this.host.read<T>({ ...request, signal }, Math.max(timeoutMs / 2, READ_MS_MIN));
+      return await this.send<T>(request);
     } catch (cause) {
       // A handler with steps might compensate for an error that its retry does not see.
       const steps = this.cx?.usedSteps;
-      if (steps && signal.aborted) return steps.abandonCaller();
+      if (steps && this.call.signal.aborted) return steps.abandonCaller();
       if (!(cause instanceof RequestError)) throw cause;
       // An ask that is gone does not come back, so its key must not wait for it.
       const outcome = cause.code === ASK_GONE ? "unstorable" : "unavailable";

@@ -27,6 +27,10 @@ export class Row {
     return this.delivered?.revision;
   }
 
+  get cancellations(): readonly string[] | undefined {
+    return this.delivered?.cancellations;
+  }
+
   /** The number of entries that a map had at the delivery. */
   sizeOf(map: string): number {
     const { maps = {} } = this.delivered ?? {};
@@ -41,9 +45,10 @@ export class Row {
   }
 
   /** Applies an ack that counts. */
-  apply(codec: StateCodec, ack: Outcome, handover: Handover | undefined): void {
+  apply(codec: StateCodec | undefined, ack: Outcome, handover: Handover | undefined): void {
     if (ack.delete_state) this.#stored = undefined;
-    if (ack.state !== undefined) this.#stored = { version: codec.version, value: ack.state };
+    if (codec && ack.state !== undefined)
+      this.#stored = { version: codec.version, value: ack.state };
     this.#decoded = handover?.state;
     if (!handover?.writes) return;
     (this.writes ??= new Writes()).append(handover.writes);

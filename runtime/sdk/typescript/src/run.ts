@@ -209,7 +209,7 @@ export class Run implements StepLog {
         continue;
       }
       if (event.key !== this.events[this.#next - 1]?.key || event.state || !this.#row)
-        this.#row = this.host.plan.state && new Row(event.state);
+        this.#row = this.host.plan.isStateful ? new Row(event.state) : undefined;
       const events = this.#take(handler);
       for (const started of events)
         this.host.journal?.start(this.host.service, this.#worker, started);
@@ -264,7 +264,7 @@ export class Run implements StepLog {
     const durationUs = Math.ceil(((monotonicMs() - startedAt) * 1e3) / events.length);
     events.forEach((event, index) => {
       const outcome = this.#record(event, outcomes[index]!, durationUs);
-      if (outcome.outcome === "ack") this.#row?.apply(this.host.plan.state!, outcome, handover);
+      if (outcome.outcome === "ack") this.#row?.apply(this.host.plan.state, outcome, handover);
       this.host.journal?.end(this.host.service, this.#worker, event, outcome);
     });
   }

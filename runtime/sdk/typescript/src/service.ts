@@ -23,6 +23,7 @@ import type { TickData, TimerData } from "./protocol.js";
 import type { Output, Schema } from "./schema.js";
 import { StateCodec, type StateOptions } from "./state.js";
 import type { HasTicket, Ticket } from "./ticket.js";
+import type { Definition, WorkflowFunction, WorkflowOptions } from "./workflow/types.js";
 
 type Awaitable<T> = T | PromiseLike<T>;
 type Without<Names extends string> = { [Name in Names]?: never };
@@ -100,6 +101,41 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
     options: HandlerOptions<Output<Data>, Resources, Db> = {},
   ): this {
     this.plan.addTyped(type, untyped(handler, options));
+    return this;
+  }
+
+  /**
+   * Adds a workflow: one function that can sleep, receive signals and ask other services, for seconds or months. While
+   * it waits it holds no worker, and its key handles other events. See `Workflow` for the rules.
+   *
+   * ```ts
+   * service("approval").workflow(Claim, { receives: [Decide] }, async (claim, wf) => {
+   *   await wf.step("mail", () => sendMail(claim));
+   *   const decision = await wf.receive("decision", Decide, { timeout: "3d" });
+   *   return decision?.data.approved ?? false;
+   * });
+   * ```
+   *
+   * Each event of this type starts a run, and a key has one open run at a time. A start with the same ID shares the
+   * first run's result, until a day after its end. Returning completes the run, and `Fatal` fails it. A `StepFailed`
+   * pauses the key, or fails the run if it is rethrown after a compensation. Other errors are retried.
+   *
+   * The service needs no `state`, but it cannot have `broadcast`, a `database` or batch handlers.
+   */
+  workflow<Start extends EventType, Receives extends EventType = never>(
+    type: Start,
+    options: WorkflowOptions<Receives>,
+    call: NoInfer<WorkflowFunction<Start, Receives, State, Resources>>,
+  ): this;
+  /** Adds a workflow without signals, with the service's options. */
+  workflow<Start extends EventType>(
+    type: Start,
+    call: NoInfer<WorkflowFunction<Start, never, State, Resources>>,
+  ): this;
+  workflow(type: EventType, ...rest: unknown[]): this {
+    if (typeof rest.at(-1) !== "function")
+      throw new PlanError(`service ${this.name}: the function is the last argument of workflow`);
+    this.plan.addWorkflow({ type, options: rest.at(-2) ?? {}, call: rest.at(-1) } as Definition);
     return this;
   }
 
@@ -234,6 +270,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
    * own result counts: if it catches the handler's error, the event is acknowledged. The first hook is outermost.
    *
    * If a step suspends the attempt, `next()` rejects so that the hook can clean up, and the hook's result is ignored.
+   * For workflows, it wraps each start, signal, timer and answer event, and catching their errors changes nothing.
    */
   around(
     hook: (cx: WithDb<HookCx<Resources>, Db>, next: () => Promise<void>) => PromiseLike<unknown>,

@@ -32,6 +32,10 @@ export class StepRecords {
     return this.#records.size === 0;
   }
 
+  get finished(): StoredStep[] {
+    return [...this.#records.values()].filter(isFinished);
+  }
+
   /** The cluster's time. It never jumps within an attempt. */
   nowMs(): number {
     return Math.floor(monotonicMs() + this.#clockOffsetMs);

@@ -72,7 +72,7 @@ type Encodable<T> = unknown extends T
           ? readonly Exclude<Encodable<T[number]>, undefined>[]
           : { [Name in keyof T]: Encodable<T[Name]> };
 
-type IfEncodable<T> = [T] extends [Exclude<Encodable<T>, Method>]
+export type IfEncodable<T> = [T] extends [Exclude<Encodable<T>, Method>]
   ? unknown
   : "JSON cannot hold the result of this step; return plain data, or add a result schema";
 

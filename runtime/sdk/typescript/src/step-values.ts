@@ -99,6 +99,6 @@ function canonical(json: Json): string {
 /** It is set on first use, because a program that only publishes may have no such module. */
 let hash: typeof import("node:crypto").hash | undefined;
 
-function sha256(text: string): string {
+export function sha256(text: string): string {
   return (hash ??= builtin("node:crypto").hash)("sha256", text, "hex");
 }

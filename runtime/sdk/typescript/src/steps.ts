@@ -14,7 +14,7 @@ import {
   describe,
   traceOf,
 } from "./errors.js";
-import { type Json, parse } from "./json.js";
+import { type Json, copy, parse } from "./json.js";
 import { compareUtf8 } from "./key.js";
 import type { Log } from "./log.js";
 import type { LeasedEvent, NewStep, OpenedSteps, StepHistory, StoredStep } from "./protocol.js";
@@ -39,7 +39,7 @@ import {
 } from "./step-values.js";
 import { backoffMs, endsWithin, monotonicMs, sleep } from "./time.js";
 
-const NAME_BYTES_MAX = 128;
+export const NAME_BYTES_MAX = 128;
 const BACKOFF_MS_MAX = 500;
 /** The part of a drain that is kept for the record of a step and for the report. */
 const DRAIN_MARGIN_MS = 250;
@@ -61,6 +61,8 @@ export interface StepProbe {
   /** Runs before each call. If it throws, the call fails with that error. */
   called(service: string, event: LeasedEvent, name: string, nowMs: number): void;
   finished(service: string, event: LeasedEvent, step: StoredStep): void;
+  /** Whether this event should lose the ack that suspends or ends its workflow run. */
+  losesAck(service: string, event: LeasedEvent): boolean;
 }
 
 export interface StepHost {
@@ -96,6 +98,22 @@ export interface AnyStepOptions extends StepOptions {
   result?: Schema | undefined;
 }
 
+/** What a workflow run adds to one of its steps. */
+interface RunScope {
+  /** Replaces the event's prefix, so that the idempotency key does not depend on which event woke the run. */
+  readonly keyPrefix: string;
+  /** The step's record, if an earlier event has finished it. */
+  readonly recorded: StoredStep | undefined;
+  /** Whether it is cancelled unless it has finished. */
+  readonly isCancelled: boolean;
+  /** It only records a value, so it is never a compensation. */
+  readonly isValue: boolean;
+  /** Runs just before the failure is thrown. */
+  onFailure(failure: StepFailed): void;
+  /** Ends the run, because skipping the waking event would leave it suspended forever. */
+  onSkip(error: Skip): void;
+}
+
 type StepCall = (key: string) => unknown;
 
 /** A step with its validated arguments. */
@@ -105,6 +123,7 @@ interface Task {
   readonly policy: StepPolicy;
   readonly inputHash: string | undefined;
   readonly schema: Schema | undefined;
+  readonly scope: RunScope | undefined;
   /** The outermost steps that were in a race when this one began. */
   readonly racing: readonly ActiveStep[];
   /** What its call threw in this attempt. */
@@ -165,14 +184,48 @@ export class Steps {
     return this.#records?.unreached(this.#names) ?? [];
   }
 
+  /** The event's finished steps, once they are opened. */
+  get finished(): StoredStep[] {
+    return this.#records?.finished ?? [];
+  }
+
+  /** A step whose outcome is still open. */
+  get unsettled(): ActiveStep | undefined {
+    for (const step of this.#active) if (!this.#failed.has(step)) return step;
+    return undefined;
+  }
+
+  /** Whether the attempt is suspended or interrupted. */
+  get isOver(): boolean {
+    return this.suspension !== undefined || this.call.cancellation !== undefined;
+  }
+
+  hasFinished(name: string): boolean {
+    const record = this.#records?.get(name);
+    return record !== undefined && isFinished(record);
+  }
+
+  /** Throws if a test wants a workflow run to crash before its ack. */
+  crashIfTesting(): void {
+    if (!this.host.probe?.losesAck(this.host.service, this.cx.event)) return;
+    const error = new Error("the test crashes the workflow before its ack");
+    this.#suspend({ outcome: "release", error });
+    throw error;
+  }
+
   /** Whether an error is a step's final failure that the handler has not started to compensate. */
   isUnhandledFailure(error: unknown): boolean {
     const record = error instanceof StepFailed ? this.#records?.get(error.step) : undefined;
     return record?.state === "failed" && !record.handled;
   }
 
-  run(name: string, call: StepCall, options: AnyStepOptions = {}): Promise<unknown> {
-    if (this.call.hasReturned && this.#active.size === 0 && !this.#isOver) {
+  run(
+    name: string,
+    call: StepCall,
+    options: AnyStepOptions = {},
+    scope?: RunScope,
+  ): Promise<unknown> {
+    if (this.call.hasReturned && this.#active.size === 0 && !this.isOver) {
       this.cx.log.warn(
         `the step "${name}" was not run, because its handler had ended; is an await missing?`,
       );
@@ -184,21 +237,21 @@ export class Steps {
     this.#active.add(step);
     const promise = new StepPromise(async (resolve, reject) => {
       try {
-        resolve(await this.#run(step, call, options));
+        resolve(await this.#run(step, call, options, scope));
       } catch (error) {
         if (error instanceof StepFailed) return reject(error);
         if (error !== ABANDON) this.#suspend({ outcome: "retry", error });
         step.abandon();
-        this.#isHandlerStuck ||= this.#isOver;
+        this.#isHandlerStuck ||= this.isOver;
       } finally {
         this.#active.delete(step);
-        if (!step.parent && !this.#isOver) this.noteHandlerCode();
+        if (!step.parent && !this.isOver) this.noteHandlerCode();
         this.#reviewSoon();
       }
     });
     // The handler may still await another step, and an unhandled rejection would end the process.
     promise.catch(ignore);
-    if (!step.parent) promise.onAdopt = () => (step.awaitedAt = new Error());
+    if (!step.parent && !scope?.recorded) promise.onAdopt = () => (step.awaitedAt = new Error());
     promise.onAwait = () => {
       step.isAwaited = true;
       const { enclosing } = this;
@@ -210,10 +263,9 @@ export class Steps {
 
   /** The handler has returned normally. Its ack must not hide a step whose outcome it never saw. */
   checkAwaited(): void {
-    if (this.#isOver) return;
+    if (this.isOver) return;
     for (const step of this.#active) {
-      const record = this.#records?.get(step.name);
-      if (step.parent || (record && isFinished(record))) continue;
+      if (step.parent || this.#failed.has(step) || this.hasFinished(step.name)) continue;
       if (step.isRaced) this.#rejectRace(step, "returned");
       else
         this.#refuse(
@@ -263,16 +315,17 @@ export class Steps {
     for (const step of this.#active) step.hasCompany ||= step.startedMs !== undefined;
   }
 
-  get #isOver(): boolean {
-    return this.suspension !== undefined || this.call.cancellation !== undefined;
-  }
-
   /** In a suspended attempt, only inner steps continue, so that the step around them can finish. */
   #check({ parent }: ActiveStep): void {
     if (this.call.cancellation || (parent ? parent.isFutile : this.suspension)) throw ABANDON;
   }
 
-  async #run(step: ActiveStep, call: StepCall, options: AnyStepOptions): Promise<unknown> {
+  async #run(
+    step: ActiveStep,
+    call: StepCall,
+    options: AnyStepOptions,
+    scope: RunScope | undefined,
+  ): Promise<unknown> {
     const { name } = step;
     this.#check(step);
     this.#useName(name);
@@ -284,10 +337,10 @@ export class Steps {
     );
     const schema = options.result;
     const racing = step.parent ? [] : [...this.#active].filter((it) => it.isAwaited && it.isRaced);
-    const task: Task = { step, call, policy, inputHash, schema, racing };
-    await this.#open();
+    const task: Task = { step, call, policy, inputHash, schema, scope, racing };
+    await (scope?.recorded ?? this.#open());
     this.#check(step);
-    const earlier = this.#records!.get(name);
+    const earlier = scope?.recorded ?? this.#records!.get(name);
     const record = earlier && isFinished(earlier) ? earlier : await this.#resume(task, earlier);
     this.#check(step);
     // A deploy may add or remove the input of a step, so only two hashes can differ.
@@ -302,7 +355,8 @@ export class Steps {
       this.cx.log.warn(text, { step: name });
     }
     const { result = null } = record;
-    if (!schema) return result;
+    // A run copies the record into its journal later, so the function must not be able to change it.
+    if (!schema) return scope && !scope.recorded ? copy(result) : result;
     const misfit = `the recorded result of the step "${name}" does not fit its schema`;
     const value = this.#orRefuse(misfit, () => decodeResult(schema, result));
     try {
@@ -359,8 +413,11 @@ export class Steps {
     const loser = task.racing.find((other) => other.startedMs !== undefined);
     if (loser) throw this.#rejectRace(loser, `started the step "${step.name}"`);
     if (!records.reserve(step.name)) {
+      const advice = task.scope
+        ? "add a short wf.sleep between them"
+        : "emit an event that continues the work";
       throw this.#refuse(
-        `the step "${step.name}" was not run, because an event can have only ${STEPS_MAX} steps; emit an event that continues the work`,
+        `the step "${step.name}" was not run, because an event can have only ${STEPS_MAX} steps; ${advice}`,
       );
     }
     const { history, isExhausted, waitMs } = resume(
@@ -370,7 +427,7 @@ export class Steps {
       records.nowMs(),
     );
     // After a failure, steps may be compensations, which are never cancelled.
-    if (records.isCancelling && this.#raised.length === 0) {
+    if (task.scope?.isCancelled ?? (records.isCancelling && this.#raised.length === 0)) {
       const cancelled = { ...history, calls: history.calls || 1, outcome_unknown: true };
       return this.#record(task, {
         ...cancelled,
@@ -398,9 +455,10 @@ export class Steps {
     const { step, policy } = task;
     const records = this.#records!;
     step.startedMs = records.nowMs();
-    const after_failure = this.#raised.some(({ handled }) => !handled);
+    const after_failure = !task.scope?.isValue && this.#raised.some(({ handled }) => !handled);
     // A cancellation and repeated crashes both treat work that has begun differently.
-    const mustShowWork = records.isEmpty && (this.call.isCancellable || this.cx.event.attempt > 1);
+    const isCancellable = this.call.isCancellable && !task.scope;
+    const mustShowWork = records.isEmpty && (isCancellable || this.cx.event.attempt > 1);
     if (policy.isBounded || after_failure || mustShowWork) {
       const record = await this.#record(task, { ...history, state: "running", after_failure });
       if (isFinished(record)) return record;
@@ -430,14 +488,14 @@ export class Steps {
   }
 
   /** Runs the call, and checks that it leaves the state unchanged. */
-  async #invoke({ step, call }: Task): Promise<CallEnding> {
+  async #invoke({ step, call, scope }: Task): Promise<CallEnding> {
     // Handler code that is ready to run may still store an earlier step's result.
     if (this.cx.isStateShared) await new Promise((resolve) => process.nextTick(resolve));
     const { rawState, event } = this.cx;
     const state = typeof rawState === "object" && rawState ? new Snapshot(rawState) : undefined;
     const running = step.call(() => {
       this.host.probe?.called(this.host.service, event, step.name, step.startedMs!);
-      return call(idempotencyKey(this.#records!.keyPrefix, step.name));
+      return call(idempotencyKey(scope?.keyPrefix ?? this.#records!.keyPrefix, step.name));
     });
     // Until the call's first `await`, no other code can have run.
     if (state?.hasChanged) this.#blame(step, "change the state");
@@ -473,6 +531,10 @@ export class Steps {
   }
 
   async #recordFailure(task: Task, before: StepHistory, thrown: unknown): Promise<StoredStep> {
+    if (thrown instanceof Skip && task.scope) {
+      task.scope.onSkip(thrown);
+      throw ABANDON;
+    }
     if (thrown instanceof Skip) throw this.#suspend({ outcome: "skip", error: thrown });
     if (thrown instanceof Unstorable) throw this.#suspend({ outcome: "unstorable", error: thrown });
     task.thrown = thrown;
@@ -531,13 +593,14 @@ export class Steps {
   }
 
   /** Throws a recorded failure once no sibling step runs, so that no compensation overlaps one. */
-  async #raise({ step, thrown }: Task, record: StoredStep): Promise<never> {
+  async #raise({ step, thrown, scope }: Task, record: StoredStep): Promise<never> {
+    step.isUrgent = scope !== undefined && record.state === "cancelled";
     if (!step.parent) this.#failed.set(step, record);
     this.#nWaitingFailures += 1;
     this.#reviewSoon();
     await new Promise<void>((resolve) => (step.wake = resolve));
     this.#nWaitingFailures -= 1;
-    if (this.#isOver) throw ABANDON;
+    if (this.isOver) throw ABANDON;
     this.#raised.push(record);
     if (this.call.hasReturned)
       this.cx.log.warn("a step has failed after its handler had ended", {
@@ -547,6 +610,7 @@ export class Steps {
     const failure = failureOf(record);
     // As a `cause`, it would invite the handler to take a branch that no later attempt takes.
     if (thrown instanceof Error) failure.stack += `\nCaused by: ${traceOf(thrown)}`;
+    scope?.onFailure(failure);
     throw failure;
   }
 
@@ -572,7 +636,12 @@ export class Steps {
     const blocked = new Set(failed.flatMap((step) => [...step.blocked]));
     if (!active.every((step) => blocked.has(step))) return;
     // Inner failures go first. The order must not depend on timing, or `Promise.all` would replay another error.
-    failed.sort((a, b) => b.blocked.size - a.blocked.size || compareUtf8(a.name, b.name));
+    failed.sort(
+      (a, b) =>
+        b.blocked.size - a.blocked.size ||
+        Number(b.isUrgent) - Number(a.isUrgent) ||
+        compareUtf8(a.name, b.name),
+    );
     failed[0]!.wake!();
   }
 

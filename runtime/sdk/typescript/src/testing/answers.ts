@@ -14,7 +14,7 @@ import { NAME_BYTES, type Ticket, textOfTicket } from "../ticket.js";
 export type TestAnswer<R extends RequestType> = R extends RequestType
   ? { type?: R; service?: string; request: Input<R["data"]> } & (
       | { reply: ReplyOf<R>; outcome?: "replied" }
-      | { outcome: "dead_letter"; error?: string }
+      | { outcome: "dead_letter" | "failed"; error?: string }
       | { outcome: "timeout" | "no_reply" | "expired" | "unavailable" | "cancelled" | "erased" }
     )
   : never;
@@ -75,6 +75,7 @@ function itemOf(types: RequestType[], answer: TestAnswer<RequestType>, index: nu
   const { key = "", data = null } = encodeEvent(type, request, {});
   const item: AnswerItem = { index, service, type: type.type, key, data, outcome };
   if ("reply" in answer) item.reply = encodeInput(type.reply, answer.reply, "reply");
-  if (answer.outcome === "dead_letter") item.error = answer.error ?? "the handler has failed";
+  if (answer.outcome === "dead_letter" || answer.outcome === "failed")
+    item.error = answer.error ?? "the handler has failed";
   return item;
 }

@@ -28,7 +28,8 @@ export interface TestNodeOptions {
   repeatEveryEvent?: boolean;
   /**
    * Ends the attempt after each recorded step, as a crash would: the step never returns, no further step runs, and the event
-   * comes again at once. A handler that has effects outside its steps then fails its test.
+   * comes again at once. A handler that has effects outside its steps then fails its test. A workflow also crashes
+   * once at each wait and at its end.
    */
   crashAfterEachStep?: boolean;
   /**

@@ -39,6 +39,8 @@ interface Outage {
 export class TestProbe implements StepProbe {
   readonly #outages = new Map<string, Outage>();
   readonly #steps = new Map<string, TestStep>();
+  /** The events that have already lost an ack. */
+  readonly #crashed = new Set<string>();
 
   constructor(readonly mustCrash: boolean) {}
 
@@ -69,6 +71,13 @@ export class TestProbe implements StepProbe {
     // A redrive can turn a failure into a success.
     delete step.error;
     Object.assign(step, error === undefined ? { result: copy(result) } : { error });
+  }
+
+  losesAck(service: string, { topic, offset }: LeasedEvent): boolean {
+    const identity = `${service} ${topic} ${offset}`;
+    if (!this.mustCrash || this.#crashed.has(identity)) return false;
+    this.#crashed.add(identity);
+    return true;
   }
 
   #stepOf(service: string, { topic, id: eventId }: LeasedEvent, name: string): TestStep {
