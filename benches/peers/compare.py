@@ -1,4 +1,4 @@
-"""Compares the libraries with Restate (counters, steps), DBOS (steps) and JetStream (a consumer).
+"""Compares the libraries with Restate (counters, steps, workflows), DBOS and JetStream.
 
 benches/README.md has the set-up and the method. The exit code is 3 if a target is missed.
 """
@@ -15,6 +15,7 @@ import socket
 import statistics
 import subprocess
 import sys
+import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,9 +31,10 @@ from step_programs import N_AT_ONCE, N_STEPS, make_job, results_of
 
 HERE = Path(__file__).resolve().parent
 SERVE_POSTGRES = HERE.parents[1] / "tests/postgres/serve"
-WORKLOADS = ("consumer", "counter", "fan-out", "steps", "python-steps")
+WORKLOADS = ("consumer", "counter", "fan-out", "steps", "workflows", "python-steps")
 N_KEYS = 1_000
 N_ASKED = 10
+N_OPEN_RUNS = 500
 N_WARM_UP = 2_048
 FETCH_SIZES = (32, 256)
 
@@ -45,6 +47,7 @@ TARGETS = {
     "ask ten keys, 64 callers: requests/s": 4,
     "64 jobs at once: steps/s": 4,
     "64 jobs in one process: steps/s": 5,
+    "workflows/s": 3,
 }
 # The greatest ratio, for times.
 LIMITS = {"idle: one step, p50, µs": 1}
@@ -80,9 +83,9 @@ def named(name: str, figures: Figures) -> Figures:
     return {f"{name}: {row}": value for row, value in figures.items()}
 
 
-def serve_tidings(processes: Processes, options: Options) -> tuple[Process, int]:
+def serve_tidings(processes: Processes, options: Options, **settings: str) -> tuple[Process, int]:
     port = next(ports)
-    server = processes.spawn(options.tidings, "serve", TIDINGS_HTTP__PORT=port)
+    server = processes.spawn(options.tidings, "serve", TIDINGS_HTTP__PORT=port, **settings)
     wait_until(lambda: call(port, "/readyz"))
     return server, port
 
@@ -97,8 +100,10 @@ class Deployment:
     progress_port: int
 
 
-def deploy_at_tidings(processes: Processes, options: Options, program: str) -> Deployment:
-    server, port = serve_tidings(processes, options)
+def deploy_at_tidings(
+    processes: Processes, options: Options, program: str, **settings: str
+) -> Deployment:
+    server, port = serve_tidings(processes, options, **settings)
     progress = next(ports)
     handler = processes.spawn(
         "node",
@@ -314,6 +319,74 @@ def measure_steps(workflow: Workflow, options: Options) -> Figures:
     return figures | {"idle: one step, p50, µs": job_ms * 1e3 / N_STEPS}
 
 
+@dataclass
+class Orders(Deployment):
+    """A running system whose workflows have three steps, a sleep and a signal."""
+
+    start: Callable[[dict[str, str]], Request]
+    signal: Callable[[dict[str, str]], Request]
+    result: Callable[[str], Request]
+    result_in: Callable[[bytes], Any]
+
+
+def tidings_orders(processes: Processes, options: Options) -> Orders:
+    def publish(kind: str, job: dict[str, str], **fields: str) -> Request:
+        event = {"type": kind, "key": job["customer"], "data": job, **fields}
+        return "/v1/topics/jobs/events", event
+
+    deployment = deploy_at_tidings(processes, options, "workflows.mts")
+    wait_until(lambda: call(deployment.port, "/v1/services/jobs"))
+    return Orders(
+        **vars(deployment),
+        start=lambda job: publish("order.v1", job, id=job["customer"]),
+        signal=lambda job: publish("approve.v1", job),
+        result=lambda key: (f"/v1/services/jobs/run/result?key={key}&id={key}&wait_ms=30000", None),
+        result_in=lambda body: json.loads(body)["result"],
+    )
+
+
+def restate_orders(processes: Processes, options: Options) -> Orders:
+    deployment = deploy_at_restate(processes, options, "restate-workflows.mts")
+    wait_until(lambda: call(deployment.port, "/orders/probe/approve", {"note": ""}))
+    return Orders(
+        **vars(deployment),
+        start=lambda job: (f"/orders/{job['customer']}/run/send", job),
+        signal=lambda job: (f"/orders/{job['customer']}/approve/send", job),
+        result=lambda key: (f"/restate/workflow/orders/{key}/attach", None),
+        result_in=json.loads,
+    )
+
+
+def measure_workflows(orders: Orders, options: Options) -> Figures:
+    def run_wave() -> None:
+        def has_called(n_steps: int) -> bool:
+            nonlocal n_calls
+            n_calls += json.loads(call(orders.progress_port, "/tally"))["calls"]
+            return n_calls >= n_steps * N_OPEN_RUNS
+
+        n_calls = 0
+        keys = [uuid.uuid4().hex for _ in range(N_OPEN_RUNS)]
+        jobs = [make_job() | {"customer": key} for key in keys]
+        load(orders.port, map(orders.start, jobs), N_AT_ONCE, 60)
+        wait_until(lambda: has_called(N_STEPS - 1))
+        signals = (orders.signal({"customer": key, "note": f"ok {key}"}) for key in keys)
+        load(orders.port, signals, N_AT_ONCE, 60)
+        exchanges = load(orders.port, map(orders.result, keys), N_AT_ONCE, 60)
+        exchanges.sort(key=lambda exchange: exchange.began)
+        for job, exchange in zip(jobs, exchanges, strict=True):
+            expected = [*results_of(job), f"ok {job['customer']}"]
+            assert orders.result_in(exchange.body) == expected, f"wrong results of {job}"
+        assert has_called(N_STEPS) and n_calls == N_STEPS * N_OPEN_RUNS, "each step must run once"
+
+    for _ in range(options.warm_up // N_OPEN_RUNS):
+        run_wave()
+    stopwatch, n_runs = Stopwatch(orders.server.pid, orders.handler.pid), 0
+    while perf_counter() < stopwatch.began + options.seconds:
+        run_wave()
+        n_runs += N_OPEN_RUNS
+    return stopwatch.figures(n_runs, "workflow")
+
+
 def run_python_steps(python: Path | str, library: str, port: int, options: Options) -> Figures:
     command = [python, HERE / "step_programs.py", library, port, options.seconds]
     figures = json.loads(subprocess.check_output(list(map(str, command)), timeout=300))
@@ -427,6 +500,12 @@ def steps_round(options: Options) -> Iterator[Figures]:
             yield measure_steps(start(processes, options), options)
 
 
+def workflows_round(options: Options) -> Iterator[Figures]:
+    for start in (tidings_orders, restate_orders):
+        with Processes() as processes:
+            yield measure_workflows(start(processes, options), options)
+
+
 def python_steps_round(options: Options) -> Iterator[Figures]:
     yield tidings_python_steps(options)
     yield dbos_steps(options)
@@ -484,8 +563,8 @@ def parse_options() -> Options:
     parser.add_argument("--warm-up", type=int, default=3_000, help="the first jobs in TypeScript")
     parser.add_argument("--backlog", type=int, default=30_000, help="the events for the consumer")
     options = parser.parse_args()
-    if {"counter", "fan-out", "steps"} & set(options.only) and not options.restate:
-        parser.error("the counter, the fan-out and the steps need --restate")
+    if {"counter", "fan-out", "steps", "workflows"} & set(options.only) and not options.restate:
+        parser.error("the counter, the fan-out, the steps and the workflows need --restate")
     if "python-steps" in options.only and not (options.dbos and shutil.which("postgres")):
         parser.error("the steps in Python need --dbos, and postgres on the PATH")
     if "consumer" in options.only and not shutil.which("nats-server"):
@@ -504,6 +583,8 @@ def main() -> None:
             n_missed += compare(f"a {name} in TypeScript", "Restate", one_round, options)
     if "steps" in options.only:
         n_missed += compare("steps in TypeScript", "Restate", steps_round, options)
+    if "workflows" in options.only:
+        n_missed += compare("workflows in TypeScript", "Restate", workflows_round, options)
     if "python-steps" in options.only:
         n_missed += compare("steps in Python", "DBOS", python_steps_round, options)
     sys.exit(3 if n_missed else 0)

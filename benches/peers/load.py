@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from time import perf_counter
 
-# A path and a body.
+# A path and a body. Without a body, it is a GET.
 Request = tuple[str, object]
 
 
@@ -56,8 +56,11 @@ def load(port: int, requests: Iterable[Request], n_callers: int, seconds: float)
 
     def send_next(connection: socket.socket) -> None:
         if perf_counter() < end and (request := next(unsent, None)):
-            path, body = request[0], json.dumps(request[1])
-            head = f"POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+            path, data = request
+            method, body = ("GET", "") if data is None else ("POST", json.dumps(data))
+            head = (
+                f"{method} {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n"
+            )
             waiting[connection] = Exchange(perf_counter())
             connection.sendall(f"{head}content-length: {len(body)}\r\n\r\n{body}".encode())
 

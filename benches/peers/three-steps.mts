@@ -11,6 +11,9 @@ export interface Job {
 /** Runs a call as a durable step of the system under test. */
 type Step = (name: string, call: () => Promise<string>) => PromiseLike<string>;
 
+/** How long a workflow sleeps between its first two steps. */
+export const SLEEP_MS = 10;
+
 let tally = { calls: 0, jobMs: [] as number[] };
 
 export async function runJob({ customer, note }: Job, step: Step): Promise<string[]> {
