@@ -73,6 +73,7 @@ export abstract class Entries<Name, Value> implements MapReader<Name, Value> {
     const limit = limitOf(range);
     const bounds = this.type.boundsOf(range);
     const { layers, nStored } = this.overlay();
+    if (nStored === 0 && layers.length === 0) return [];
     const written = merge(layers);
     const inserted = present(written).filter(({ name }) => isWithin(name, bounds));
     const stored: StoredEntry[] = [];

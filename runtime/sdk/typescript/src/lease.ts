@@ -19,7 +19,7 @@ import {
 } from "./protocol.js";
 import { type Reservations, withoutLease } from "./reservations.js";
 import { type Finished, INTERRUPTED, RUN_MS_MAX, Run, type RunHost, type RunOwner } from "./run.js";
-import { endsWithin, monotonicMs, sleep } from "./time.js";
+import { endsWithin, monotonicMs, nextTurn, sleep } from "./time.js";
 import type { Cursor, Transport } from "./transport.js";
 import type { Slot, Watchdog } from "./watchdog.js";
 
@@ -271,7 +271,7 @@ export class Lease implements RunOwner {
   #flushSoon(isFirst: boolean): void {
     if (this.#nUnfinished === 0) void this.#flush();
     // Other runs may end in this turn of the event loop, and then share the report.
-    else if (isFirst) setImmediate(() => this.#queue.length > 0 && this.#flush());
+    else if (isFirst) void nextTurn().then(() => this.#queue.length > 0 && void this.#flush());
   }
 
   #end(): void {

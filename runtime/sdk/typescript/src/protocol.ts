@@ -60,6 +60,8 @@ export interface StoredState {
   maps?: Record<string, number>;
   /** The names of the pending timers that cancel this key's workflow runs. */
   cancellations?: string[];
+  /** The key's open workflow run, if the node has read it. */
+  open_run?: Json;
 }
 
 export interface LeasedEvent extends StoredEvent {

@@ -1,6 +1,6 @@
 // Durations, the monotonic clock, and waiting.
 
-import { clearTimeout, readClock, setTimeout } from "#platform";
+import { clearTimeout, readClock, setImmediate, setTimeout } from "#platform";
 
 /** A timer for a longer time would fire at once. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
@@ -93,4 +93,16 @@ export class Alarm {
     this.#time = Infinity;
     this.onRing(monotonicMs());
   }
+}
+
+let turn: Promise<void> | undefined;
+
+/** Resolves in the event loop's next turn. All waiters resume together, so their requests share a system call. */
+export function nextTurn(): Promise<void> {
+  return (turn ??= new Promise((resolve) =>
+    setImmediate(() => {
+      turn = undefined;
+      resolve();
+    }),
+  ));
 }

@@ -343,6 +343,22 @@ suite("starts and signals", () => {
     ]);
   });
 
+  test("a long backlog of signals is drained in order, in several commits", async () => {
+    const texts = Array.from({ length: 70 }, (_, n) => String(n));
+    let nCalls = 0;
+    const key = keyFor(async (wf) => {
+      nCalls += 1;
+      const received = [];
+      for (const name of texts) received.push((await wf.receive(name, Ping)).data.text);
+      return received;
+    });
+    await node.publishAll(
+      Ping,
+      texts.map((text) => ({ key, text })),
+    );
+    assert.deepEqual([await node.ask(flows, Start, { key }), nCalls], [texts, 3]);
+  });
+
   test("a finished run's signals never reach the next run", async () => {
     const first = await start(nextPing);
     const { key } = first;
@@ -379,7 +395,7 @@ suite("starts and signals", () => {
     assert.equal(await run.result(), "early");
     assert.match(await deadLettersOf(tardy), /no run started within an hour/);
     const late = await startAt(tardy);
-    await post("/v1/services/flows/dead/redrive", { topic: "tidings.timers.flows" });
+    await post("/v1/services/flows/dead/redrive", { where: { topic: "tidings.timers.flows" } });
     assert.equal(await late.result(), "early");
   });
 
@@ -513,7 +529,7 @@ suite("cancellation", () => {
   test("a parent compensates only after its children have", async () => {
     const calls: string[] = [];
     const child = { key: keyFor(saga(calls, nextPing, nap)), text: " child" };
-    const requests = [{ key: keyFor(async () => "done") }, child, child];
+    const requests = [{ key: keyFor(async () => "done") }, ...Array(19).fill(child)];
     let results: readonly unknown[] = [];
     const run = await start(
       saga(calls, (wf) =>
@@ -535,7 +551,7 @@ suite("cancellation", () => {
     ]);
     assert.deepEqual(
       results.map((it) => (it instanceof AskFailed ? it.outcome : it)),
-      ["done", "cancelled", "cancelled"],
+      ["done", ...Array(19).fill("cancelled")],
     );
   });
 
@@ -579,6 +595,11 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
     "a wait in a step": [(wf) => wf.step("a", () => sleep(wf)), /beside or inside/],
     "an emit in a step": [(wf) => wf.step("a", () => wf.emit("b", Noted, "")), /inside the step/],
     "a step in a once": [(wf) => wf.once("b", () => step(wf)), /inside the once/],
+    "a deleted state": [
+      (wf) =>
+        wf.once("a", (cx) => cx.deleteState()).then(() => wf.once("b", (cx) => (cx.state = 1))),
+      /has deleted the state/,
+    ],
     "Fatal in a once": [(wf) => wf.once("b", refuse), /threw Fatal/],
     "a reserved timer": [(wf) => wf.once("b", (cx) => cx.cancelTimer("tidings.wake")), /reserved/],
     "an unawaited wait": [async (wf) => void sleep(wf), /missing await/],

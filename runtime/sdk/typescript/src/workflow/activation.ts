@@ -17,7 +17,7 @@ import {
 } from "./format.js";
 import { RunJournal } from "./journal.js";
 import { Replay, type Stop } from "./replay.js";
-import type { RunStore } from "./store.js";
+import { CANCELLED_IN_QUEUE, type RunStore } from "./store.js";
 import type { Definition } from "./types.js";
 
 /** Runs the open run until its next wait or its end. If this throws, nothing commits. */
@@ -33,6 +33,8 @@ export async function activate(store: RunStore, run: StoredRun, trigger: Trigger
       cx.event.has_steps && steps.whenEarlierCommitted(),
     ]);
   const replay = new Replay(run, journal, steps);
+  if (run.cancellation && !run.wait && !run.generation)
+    return finish(store, replay, trigger, CANCELLED_IN_QUEUE);
   const cancellation = store.cancellationOf(run);
   if (cancellation === "terminate")
     return finish(store, replay, trigger, {
@@ -100,7 +102,7 @@ function completion(replay: Replay, { type: { reply } }: Definition, value: unkn
 async function suspend(
   store: RunStore,
   replay: Replay,
-  { signal }: Trigger,
+  { signal, dueMs }: Trigger,
   stop: Extract<Stop, { kind: "waiting" | "continued" }>,
 ): Promise<void> {
   let { run, journal } = replay;
@@ -113,8 +115,9 @@ async function suspend(
     store.setTimer(WAKE_TIMER, 0);
   } else {
     const { wait } = stop;
+    if (stop.isReady) store.setTimer(WAKE_TIMER, 0);
     // An ask has its own timeout, and a wait that continues keeps its timer.
-    if (wait !== run.wait)
+    else if (wait !== run.wait || dueMs !== undefined)
       store.setTimer(WAKE_TIMER, wait.kind === "ask" ? undefined : wait.until_ms);
     run.wait = wait;
     record(replay);

@@ -37,10 +37,13 @@ import {
   receives,
 } from "./types.js";
 
+/** Draining a whole buffer at once could exceed the timeout, or the steps and bytes that one event may have. */
+const SIGNALS_PER_EVENT = 32;
+
 /** What the waking event brings to a run. */
 export interface Trigger {
-  /** The wake timer has fired. */
-  readonly isDue?: true;
+  /** The wake timer's due time, if it has fired. */
+  readonly dueMs?: number;
   /** Cleared when a `receive` takes it. */
   signal?: StoredSignal | undefined;
   /** The open ask's results. */
@@ -58,6 +61,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
   readonly #trigger: Trigger;
   /** The signals that `reply` accepts. */
   readonly #requests = new Map<object, { record: StoredRecord; schema: Schema }>();
+  #nTaken = 0;
 
   constructor(store: RunStore, replay: Replay, definition: Definition, trigger: Trigger) {
     this.#cx = store.cx;
@@ -199,7 +203,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
         );
       const wait = open ?? this.#begin(name, "receive", timeout);
       wait.types = types.map(({ type }) => type);
-      const signal = await this.#takeSignal(matches);
+      const signal = await this.#takeSignal(wait, matches);
       if (!signal) return this.#suspendUnlessDue(wait, open, "timed_out");
       const { type, json, ticket } = signal;
       if (ticket) this.#keepTicket(ticket);
@@ -308,14 +312,23 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     open: Wait | undefined,
     ifDue: StoredRecord["outcome"],
   ): Promise<StoredRecord> {
-    if (open?.until_ms !== undefined && this.#trigger.isDue) return this.#finish(wait, ifDue);
+    const { dueMs } = this.#trigger;
+    // A receive can also be woken early, to drain its buffer.
+    const isDue =
+      dueMs !== undefined && (wait.kind === "sleep" || dueMs >= (wait.until_ms ?? Infinity));
+    if (open && isDue) return this.#finish(wait, ifDue);
     if (this.#replay.isCancelling) return this.#finish(wait, "cancelled");
     return this.#replay.stop({ kind: "waiting", wait });
   }
 
-  async #takeSignal(matches: (signal: StoredSignal) => boolean): Promise<StoredSignal | undefined> {
+  async #takeSignal(
+    wait: Wait,
+    matches: (signal: StoredSignal) => boolean,
+  ): Promise<StoredSignal | undefined> {
     for await (const [name, signal] of this.#store.signals()) {
       if (!matches(signal)) continue;
+      if (++this.#nTaken > SIGNALS_PER_EVENT)
+        return this.#replay.stop({ kind: "waiting", wait, isReady: true });
       this.#store.removeSignal(name);
       return signal;
     }

@@ -23,7 +23,7 @@ import {
   token,
 } from "./format.js";
 import { RunJournal } from "./journal.js";
-import { RunStore } from "./store.js";
+import { CANCELLED_IN_QUEUE, RunStore } from "./store.js";
 import { type Definitions, receives } from "./types.js";
 
 const HANDLERS = { start, signal, timer, answers };
@@ -73,7 +73,7 @@ async function start(store: RunStore): Promise<void> {
   const journal = new RunJournal(cx, run);
   run.input = journal.place(run.input);
   if (store.cancellationOf(run)) {
-    await store.finish(run, { state: "cancelled", error: "the run was cancelled before it began" });
+    await store.finish(run, CANCELLED_IN_QUEUE);
   } else {
     await store.enqueue(run, open);
     store.save(run);
@@ -140,11 +140,12 @@ async function timer(store: RunStore): Promise<void> {
   if (name === EXPIRY_TIMER) return store.expire(nowMs);
   if (name === SIGNALS_TIMER) return store.expireSignals(nowMs);
   const open = await store.openRun();
-  if (name === WAKE_TIMER) return open && activate(store, open, { isDue: true });
+  if (name === WAKE_TIMER) return open && activate(store, open, { dueMs: due_ms });
   const prefix = [CANCEL_TIMER_PREFIX, TERMINATE_TIMER_PREFIX].find((it) => name.startsWith(it));
   if (!prefix) throw new Error(`this library does not know the timer "${name}"; upgrade it`);
   // The queued runs go first, so that none of them is opened.
   await store.cancelQueued(name.slice(prefix.length));
+  if (store.cx.checkpoint) return;
   const cancellation = open && store.cancellationOf(open);
   if (!cancellation || (cancellation === "cancel" && open.cancellation === "raised")) return;
   await activate(store, open, {});

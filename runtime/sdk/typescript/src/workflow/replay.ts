@@ -1,10 +1,11 @@
 // One call of a workflow function: it finds operations by name, enforces the rules, and decides where the call stops.
 
 import type { AsyncLocalStorage } from "node:async_hooks";
-import { builtin, setImmediate, utf8Length } from "#platform";
+import { builtin, utf8Length } from "#platform";
 import { StepPromise } from "../active-step.js";
 import { Fatal, Skip, StepCancelled, StepFailed, Unstorable } from "../errors.js";
 import { type AnyStepOptions, NAME_BYTES_MAX, type Steps } from "../steps.js";
+import { nextTurn } from "../time.js";
 import {
   type Operation,
   RECORDS_MAX,
@@ -14,11 +15,11 @@ import {
 } from "./format.js";
 import { type RunJournal, recordOf } from "./journal.js";
 
-/** Why a call has stopped. Nothing commits after `aborted`. */
+/** Why a call has stopped. A wait that `isReady` wakes at once. Nothing commits after `aborted`. */
 export type Stop =
   | { kind: "returned"; value: unknown }
   | { kind: "threw"; error: unknown }
-  | { kind: "waiting"; wait: Wait }
+  | { kind: "waiting"; wait: Wait; isReady?: true }
   | { kind: "continued"; json: string }
   | { kind: "aborted"; error: unknown };
 
@@ -192,7 +193,7 @@ export class Replay {
     if (this.#hasStopped || this.steps.isOver) return this.#ignore();
     let isAwaited = false;
     const yieldOnce = async () => {
-      await new Promise((resolve) => setImmediate(resolve));
+      await nextTurn();
       if (this.#hasStopped) return this.#ignore();
       if (!isAwaited) throw new Unstorable(`${subject} is not awaited; add the missing await`);
     };

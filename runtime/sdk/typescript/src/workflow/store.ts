@@ -8,6 +8,7 @@ import { type Json, copy, parse, stringify } from "../json.js";
 import { MapType } from "../map.js";
 import type { ReplyBody } from "../protocol.js";
 import { deadlineOf } from "../ticket.js";
+import { Writes } from "../writes.js";
 import {
   CANCEL_TIMER_PREFIX,
   EXPIRY_TIMER,
@@ -37,6 +38,7 @@ import { type Definitions, receives } from "./types.js";
 /** Bulk work is cut into slices, so that each fits into one ack. */
 export const SLICE_BYTES = 512 << 10;
 const SLICE_ENTRIES = 500;
+const SLICE_RUNS = 16;
 /** The size of an entry's name and framing in an ack, rounded up. */
 export const ENTRY_OVERHEAD_BYTES = 128;
 /** A scan often ends early, so it reads small pages. */
@@ -49,6 +51,11 @@ const FAILED = reservedMap<null>("tidings.failed");
 const SIGNALS = reservedMap<StoredSignal>("tidings.signals");
 const EXPIRY = reservedMap<Expiry>("tidings.expiry");
 export const JOURNAL = reservedMap<StoredRecord[] | string>("tidings.journal");
+
+export const CANCELLED_IN_QUEUE: RunEnding = {
+  state: "cancelled",
+  error: "the run was cancelled before it began",
+};
 
 export class RunStore {
   /** This event's ticket, if a caller waits for its reply. */
@@ -68,7 +75,10 @@ export class RunStore {
     return this.cx.now().getTime();
   }
 
-  openRun(): Promise<StoredRun | undefined> {
+  /** Call it before changing the open run. */
+  async openRun(): Promise<StoredRun | undefined> {
+    const delivered = this.cx.row?.openRun;
+    if (delivered) return OPEN_RUN.codec.decode(1, delivered).state;
     return this.cx.map(OPEN_RUN).get(OPEN_RUN_ENTRY);
   }
 
@@ -130,25 +140,28 @@ export class RunStore {
     await append(queue, { run: token(run.id), parent: run.parent });
   }
 
-  /** Ends the queued runs that have this token, or this parent. */
+  /**
+   * Cancels the queued runs that have this token or this parent. One ack can end only a few, so checkpoints first mark
+   * the others, which end when they leave the queue.
+   */
   async cancelQueued(target: string): Promise<void> {
-    const queue = this.cx.map(QUEUE);
+    const { cx } = this;
+    const queued = (await cx.map(QUEUE).range()).filter(
+      ([, { run, parent }]) => run === target || parent === target,
+    );
+    const runs = await cx.map(RUNS).getAll(queued.map(([, { run }]) => run));
     let nBytes = 0;
-    for (const [name, queued] of await queue.range()) {
-      if (queued.run !== target && queued.parent !== target) continue;
-      if (nBytes > SLICE_BYTES)
-        return this.cx.log.warn(
-          "too many queued runs for one cancellation; repeat it to cancel the rest",
-        );
-      queue.delete(name);
-      const run = await this.otherRun(queued.run);
-      if (!run) continue;
-      await this.finish(run, {
-        state: "cancelled",
-        error: "the run was cancelled while it was queued",
-      });
-      nBytes += utf8Length(stringify(run)) + 3 * (utf8Length(this.cx.key) + ENTRY_OVERHEAD_BYTES);
+    for (const run of runs.slice(SLICE_RUNS)) {
+      if (!run || run.cancellation || nBytes > SLICE_BYTES) continue;
+      const name = token(run.id);
+      const value = RUNS.codec.encode({ ...run, cancellation: "requested" }, []);
+      (cx.checkpoint ??= new Writes()).set(RUNS.name, name, { name, version: 1, value });
+      nBytes += utf8Length(stringify(value)) + utf8Length(cx.key) + ENTRY_OVERHEAD_BYTES;
     }
+    if (cx.checkpoint) return;
+    for (const [name] of queued.slice(0, SLICE_RUNS)) cx.map(QUEUE).delete(name);
+    for (const run of runs.slice(0, SLICE_RUNS))
+      if (run) await this.finish(run, CANCELLED_IN_QUEUE);
   }
 
   /** Answers a run's callers, keeps its result for a day, and opens the next run. */
