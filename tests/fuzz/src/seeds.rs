@@ -14,7 +14,7 @@ use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::key_transactions::{
     KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
 };
-use tidings_types::layout::reply::Reply;
+use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::layout::row::Row;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
@@ -147,7 +147,7 @@ fn key_transactions(seeds: &mut Seeds) {
 
     let ticket = Ticket { position, identity: 7, cell: 0, deadline_ms: Some(9_000) };
     let later = Reply::Later { ticket, groups: vec![group] };
-    let answer = Reply::ToTicket { ticket, json: "true".into() };
+    let answer = Reply::ToTicket { ticket, body: ReplyBody::Json("true".into()) };
     let [later, answer] = [later, answer].map(|reply| reply.section(key).expect("it is small"));
 
     let transaction = KeyTransaction {

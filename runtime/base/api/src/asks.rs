@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_types::answer::Answer;
 use tidings_types::ask::{AnswerItem, AnswersPage, AskedRequest};
+use tidings_types::layout::reply::ReplyBody;
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::fields::{is_false, null_as_default, present};
@@ -34,6 +35,40 @@ pub struct TicketReplyRequest {
     /// Any JSON of at most 64 KiB. The default is `null`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub reply: Option<Box<RawValue>>,
+    /// Instead of `reply`: tells the caller that its work failed or was cancelled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<ReplyFailure>,
+}
+
+/// Tells a caller that its work ended without a result.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ReplyFailure {
+    pub outcome: FailureOutcome,
+    /// The reason for `failed`, truncated to 512 bytes. It is ignored for `cancelled`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// The outcome that the caller sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum FailureOutcome {
+    Failed,
+    Cancelled,
+}
+
+impl From<&ReplyFailure> for ReplyBody {
+    fn from(failure: &ReplyFailure) -> Self {
+        match failure.outcome {
+            FailureOutcome::Failed => Self::Failed(
+                failure.error.as_deref().unwrap_or("the handler gave no reason").into(),
+            ),
+            FailureOutcome::Cancelled => Self::Cancelled,
+        }
+    }
 }
 
 /// Requests whose answers return to the key of the handled event, as one event.
@@ -127,7 +162,7 @@ pub struct AnswerInfo {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub reply: Option<Box<RawValue>>,
-    /// The reason for the outcomes `dead_letter` and `unavailable`, if it is known.
+    /// The reason for the outcomes `dead_letter`, `failed` and `unavailable`, if it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -141,6 +176,8 @@ open_enum! {
         NoReply = "no_reply",
         /// The service has given the request up, and `error` says why.
         DeadLetter = "dead_letter",
+        /// The work that the request started, such as a workflow run, failed. `error` says why.
+        Failed = "failed",
         /// The handler has taken a ticket, and no handler has answered it before its deadline.
         Expired = "expired",
         /// The request was cancelled before the service had settled it.
@@ -201,6 +238,7 @@ impl From<AnswerItem> for AnswerInfo {
                 (AnswerOutcome::DeadLetter, None, Some(why.to_string()))
             }
             Some(Answer::Unavailable) => (AnswerOutcome::Unavailable, None, None),
+            Some(Answer::Failed(why)) => (AnswerOutcome::Failed, None, Some(why.to_string())),
             Some(Answer::Expired) => (AnswerOutcome::Expired, None, None),
             Some(Answer::Cancelled) => (AnswerOutcome::Cancelled, None, None),
             None => (AnswerOutcome::Timeout, None, None),

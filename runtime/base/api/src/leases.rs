@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::asks::{AnswerPage, AskRequest, ReplyLaterRequest, TicketReplyRequest};
+use crate::asks::{AnswerPage, AskRequest, ReplyFailure, ReplyLaterRequest, TicketReplyRequest};
 use crate::cancellations::EventPlace;
 use crate::dead_letters::DeadLetterReason;
 use crate::entries::MapChangeRequest;
@@ -254,6 +254,9 @@ pub struct ReportedOutcome {
     /// Instead of `reply`: replies with the JSON value `null`.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
     pub reply_is_null: bool,
+    /// Instead of `reply`: tells the caller that its work failed or was cancelled. The event is still acked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reply_failure: Option<ReplyFailure>,
     /// Only with `ack`, and not with `reply`: keeps the request open for a reply to its ticket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reply_later: Option<ReplyLaterRequest>,
@@ -315,6 +318,7 @@ impl ReportedOutcome {
             emit: Vec::new(),
             reply: None,
             reply_is_null: false,
+            reply_failure: None,
             reply_later: None,
             ticket_replies: Vec::new(),
             asks: Vec::new(),
@@ -350,6 +354,7 @@ impl ReportedOutcome {
             || !self.emit.is_empty()
             || self.reply.is_some()
             || self.reply_is_null
+            || self.reply_failure.is_some()
             || self.reply_later.is_some()
             || !self.ticket_replies.is_empty()
             || !self.asks.is_empty()

@@ -87,6 +87,8 @@ open_enum! {
         NoReply = "no_reply",
         /// The service has given the event up, and `error` says why.
         DeadLetter = "dead_letter",
+        /// The work that the request started, such as a workflow run, failed. `error` says why.
+        Failed = "failed",
         /// The handler has taken a ticket, and no handler has answered it before its deadline.
         Expired = "expired",
         /// The event was cancelled before the service had settled it.

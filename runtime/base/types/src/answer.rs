@@ -23,8 +23,10 @@ pub enum Answer {
     Unavailable,
     /// The handler has taken a ticket, and nobody has answered it before its deadline.
     Expired,
-    /// The event was cancelled before the group had settled it.
+    /// The event, or the workflow run that it started, was cancelled.
     Cancelled,
+    /// The service handled the request and reported this error, as a failed workflow run does.
+    Failed(Arc<str>),
 }
 
 /// The hash of the id of a request. A position alone does not identify a request, because a restored cluster, a
@@ -50,7 +52,7 @@ pub enum AnswerSource {
     Row(AnswerRow),
 }
 
-/// The address of a reply, or of a dead letter's error, in [`Table::Replies`].
+/// The address of a reply, or of an error text, in [`Table::Replies`].
 ///
 /// The key is `batch u64 · slot u16`, big-endian, and the value is the encoded [`Answer`]. Batch numbers count up, so
 /// new rows land at the table's end and old rows leave by range.

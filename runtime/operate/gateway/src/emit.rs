@@ -23,7 +23,7 @@ use tidings_types::ask::answers_type;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::layout::reply::Reply;
+use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::TopicOffset;
@@ -65,7 +65,11 @@ impl Emitted {
     pub(crate) async fn of(ack: &ReportedOutcome, call: HandlerCall<'_>) -> Result<Self, Problem> {
         let mut emitted = Self::default();
         if let Some(json) = value_or_null("reply", ack.reply.as_deref(), ack.reply_is_null)? {
-            emitted.reply(json, call).map_err(|it| call.blame(it, "the reply"))?;
+            let body = ReplyBody::Json(json.get().into());
+            emitted.reply(body, call).map_err(|it| call.blame(it, "the reply"))?;
+        }
+        if let Some(failure) = &ack.reply_failure {
+            emitted.reply(failure.into(), call).map_err(|it| call.blame(it, "reply_failure"))?;
         }
         if let Some(later) = &ack.reply_later {
             emitted.reply_later(later, call).map_err(|it| call.blame(it, "reply_later"))?;
@@ -103,13 +107,13 @@ impl Emitted {
     }
 
     /// Sets the reply to the handled event, if it is wanted.
-    fn reply(&mut self, json: &RawValue, call: HandlerCall<'_>) -> Result<(), Problem> {
+    fn reply(&mut self, body: ReplyBody, call: HandlerCall<'_>) -> Result<(), Problem> {
         let delivery = &call.cause.delivery;
         if !wants_reply(delivery, call.group()) {
             return Ok(());
         }
         let position = TopicOffset::new(delivery.topic, delivery.offset);
-        self.push_reply(&Reply::Now { position, json: json.get().into() }, call)
+        self.push_reply(&Reply::Now { position, body }, call)
     }
 
     /// Keeps the handled event open, if a reply is wanted.
@@ -129,15 +133,17 @@ impl Emitted {
 
     fn reply_to_ticket(
         &mut self,
-        TicketReplyRequest { ticket, reply }: &TicketReplyRequest,
+        TicketReplyRequest { ticket, reply, failure }: &TicketReplyRequest,
         call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
-        let reply = reply.as_deref().unwrap_or(RawValue::NULL);
+        let body = match failure {
+            Some(failure) => failure.into(),
+            None => ReplyBody::Json(reply.as_deref().unwrap_or(RawValue::NULL).get().into()),
+        };
         let dropped = match Ticket::parse(ticket).map_err(bad_ticket) {
             Ok(None) => return Ok(()),
             Ok(Some(ticket)) if !ticket.is_expired(call.node.wall_ms()) => {
-                return self
-                    .push_reply(&Reply::ToTicket { ticket, json: reply.get().into() }, call);
+                return self.push_reply(&Reply::ToTicket { ticket, body }, call);
             }
             Ok(Some(_)) => "the ticket has expired".to_owned(),
             // A reaction to a dead letter is not repeated, so its other effects would be lost.

@@ -110,13 +110,16 @@ pub enum NoAnswer {
     /// The request has become a dead letter, with this last error of its handler.
     #[error("the request has become a dead letter: {0}")]
     DeadLetter(String),
+    /// The workflow run that the request started or signalled failed with this error.
+    #[error("the request failed: {0}")]
+    Failed(String),
     /// The time of the ask was over first. The request will still be handled, and its answer follows as a late one.
     #[error("the request was not answered in time")]
     Timeout,
     /// The handler has taken a ticket, and nobody has answered it before its deadline.
     #[error("the ticket of the request has expired")]
     Expired,
-    /// The request was cancelled before its service had settled it.
+    /// The request, or the workflow run that it started, was cancelled.
     #[error("the request was cancelled")]
     Cancelled,
     /// No answer will come, for example because the service has left the topic.
@@ -339,6 +342,7 @@ fn decode<R: Request>(item: AnswerItem) -> Handled<Option<Answer<R>>> {
         }
         Some(answer::Answer::NoReply) => Err(NoAnswer::NoReply),
         Some(answer::Answer::DeadLetter(error)) => Err(NoAnswer::DeadLetter(error.to_string())),
+        Some(answer::Answer::Failed(error)) => Err(NoAnswer::Failed(error.to_string())),
         Some(answer::Answer::Expired) => Err(NoAnswer::Expired),
         Some(answer::Answer::Cancelled) => Err(NoAnswer::Cancelled),
         Some(answer::Answer::Unavailable) => Err(NoAnswer::Unavailable),

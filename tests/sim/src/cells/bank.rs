@@ -23,7 +23,7 @@ use tidings_types::layout::key_transactions::{
     KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
 };
 use tidings_types::layout::records::{Event, single_event};
-use tidings_types::layout::reply::{Reply, ticket_of};
+use tidings_types::layout::reply::{Reply, ReplyBody, ticket_of};
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::STEP_INLINE_BYTES_MAX;
@@ -225,13 +225,16 @@ impl Attempt<'_> {
             }
             Order::Notice { .. } => self.ledger.expect(id, &format!("{id}.n")),
             Order::Query => {
-                let reply = Reply::Now { position: self.position, json: id.into() };
+                let reply =
+                    Reply::Now { position: self.position, body: ReplyBody::Json(id.into()) };
                 change.emitted.push(self.reply(&reply));
             }
             Order::Application { to } => self.take_ticket(to, change),
             Order::Approval { ticket, request } => {
                 let ticket = ticket.parse().expect("a handler has taken it");
-                change.emitted.push(self.reply(&Reply::ToTicket { ticket, json: request.into() }));
+                change.emitted.push(
+                    self.reply(&Reply::ToTicket { ticket, body: ReplyBody::Json(request.into()) }),
+                );
             }
             Order::Survey { direct, queued } => self.ask(direct, queued, change),
             Order::Flaky { back_off_ms } => return self.step_or_failure(back_off_ms),

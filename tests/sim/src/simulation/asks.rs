@@ -19,7 +19,7 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests};
 use tidings_types::layout::headers::{AskPlace, ReplyAddress};
 use tidings_types::layout::records::{Event, RecordsBuilder};
-use tidings_types::layout::reply::{Reply, ticket_of};
+use tidings_types::layout::reply::{Reply, ReplyBody, ticket_of};
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::priority::Priority;
 use tidings_types::store::{KeyRange, Table};
@@ -281,7 +281,9 @@ impl Simulation {
         let event = payload::decode(delivery.event.payload()).event;
         let position = TopicOffset::new(delivery.topic, delivery.offset);
         let reply = match self.asking.model.manner(event)? {
-            Manner::Replies => Reply::Now { position, json: event.to_string().into() },
+            Manner::Replies => {
+                Reply::Now { position, body: ReplyBody::Json(event.to_string().into()) }
+            }
             Manner::IsSilent => return None,
             Manner::TakesTicket { deadline_ms, names_asker } => {
                 let (ticket, _) = ticket_of(&delivery.event, position, group_name(1).as_str(), 0)
@@ -342,7 +344,10 @@ impl Simulation {
 
     fn answer_section(&self, idx: usize, delivery: &Delivery) -> Bytes {
         let answer = self.asking.model.ticket_answer(idx).expect("the model has given the index");
-        let reply = Reply::ToTicket { ticket: answer.to.ticket, json: idx.to_string().into() };
+        let reply = Reply::ToTicket {
+            ticket: answer.to.ticket,
+            body: ReplyBody::Json(idx.to_string().into()),
+        };
         reply_section(&reply, delivery)
     }
 

@@ -10,6 +10,7 @@ use crate::cell::mirror::MirrorCursors;
 use crate::cell::moves::Release;
 use crate::cell::{CellSettings, Channel, ChannelCursor, Serial};
 use crate::id::TopicId;
+use crate::layout::reply::ReplyBody;
 use crate::layout::transfer::MoveCommand;
 use crate::name::GroupName;
 use crate::offset::{LogIndex, Offset, TopicOffset};
@@ -131,7 +132,7 @@ pub enum Note {
         identity: u64,
         deadline_ms: Option<u64>,
         group: GroupName,
-        json: String,
+        body: ReplyBody,
     },
     /// The event of a request whose ticket is open has moved to this cell, which needs the answer for repeats.
     Watch { position: TopicOffset, identity: u64, cell: u16, request: RequestName },

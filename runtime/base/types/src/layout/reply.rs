@@ -10,6 +10,8 @@
 //!   later     the ticket   the further groups that may answer, with commas between them
 //!   ticket    the ticket   the reply, as JSON
 //! ```
+//!
+//! A reply that is a failure has the header `outcome`: `failed`, with the error text as its payload, or `cancelled`.
 
 use std::sync::Arc;
 
@@ -17,7 +19,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::acks::cut_message;
+use super::headers;
 use super::records::{Event, RECORDS_HEADER_BYTES, Records, RecordsBuilder};
+use crate::answer::Answer;
 use crate::event::NewEvent;
 use crate::id::{ProducerId, Sequence};
 use crate::limits::{REPLY_BYTES_MAX, TICKET_GROUPS_MAX};
@@ -28,17 +33,39 @@ use crate::ticket::{Ticket, request_identity};
 const NOW: &str = "now";
 const LATER: &str = "later";
 const TICKET: &str = "ticket";
+const OUTCOME: &str = "outcome";
+const FAILED: &str = "failed";
+const CANCELLED: &str = "cancelled";
 
 /// The reply of a handler to a request, or the deferral of that reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// The reply to the handled event.
-    Now { position: TopicOffset, json: Arc<str> },
+    Now { position: TopicOffset, body: ReplyBody },
     /// The handled event stays an open request until the deadline of its ticket, which has one. The group of the
     /// handler may answer it, and so may these services.
     Later { ticket: Ticket, groups: Vec<GroupName> },
     /// The reply to the request of a ticket.
-    ToTicket { ticket: Ticket, json: Arc<str> },
+    ToTicket { ticket: Ticket, body: ReplyBody },
+}
+
+/// What a handler tells its caller.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplyBody {
+    Json(Arc<str>),
+    /// The work failed with this error. A long text is [truncated](cut_message).
+    Failed(Arc<str>),
+    Cancelled,
+}
+
+impl From<ReplyBody> for Answer {
+    fn from(body: ReplyBody) -> Self {
+        match body {
+            ReplyBody::Json(json) => Self::Replied(json),
+            ReplyBody::Failed(error) => Self::Failed(error),
+            ReplyBody::Cancelled => Self::Cancelled,
+        }
+    }
 }
 
 /// Why a [`Reply`] cannot be stored.
@@ -90,22 +117,31 @@ impl Reply {
     pub fn section(&self, key: &[u8]) -> Result<Bytes, BadReply> {
         self.check()?;
         let position = self.position();
-        let encode = |kind, id: &str, payload: &str| {
+        let encode = |kind, id: &str, outcome: Option<&str>, payload: &str| {
+            let mut pairs = Vec::new();
+            if let Some(outcome) = outcome {
+                headers::put(&mut pairs, OUTCOME, outcome);
+            }
             let payload = payload.as_bytes();
-            let event = NewEvent { id, kind, key, time_ms: 0, headers: &[], payload };
+            let event = NewEvent { id, kind, key, time_ms: 0, headers: &pairs, payload };
             let n_bytes = RECORDS_HEADER_BYTES + event.encoded_bytes();
             let mut records = RecordsBuilder::with_capacity(n_bytes);
             records.push(&event);
             records.mark_reply();
             records.finish(position.topic, ProducerId::NONE, Sequence::new(position.offset.get()))
         };
+        let encode_body = |kind, id: &str, body: &ReplyBody| match body {
+            ReplyBody::Json(json) => encode(kind, id, None, json),
+            ReplyBody::Failed(error) => encode(kind, id, Some(FAILED), cut_message(error)),
+            ReplyBody::Cancelled => encode(kind, id, Some(CANCELLED), ""),
+        };
         Ok(match self {
-            Self::Now { json, .. } => encode(NOW, "-", json),
+            Self::Now { body, .. } => encode_body(NOW, "-", body),
             Self::Later { ticket, groups } => {
                 let groups: Vec<_> = groups.iter().map(GroupName::as_str).collect();
-                encode(LATER, &ticket.to_string(), &groups.join(","))
+                encode(LATER, &ticket.to_string(), None, &groups.join(","))
             }
-            Self::ToTicket { ticket, json } => encode(TICKET, &ticket.to_string(), json),
+            Self::ToTicket { ticket, body } => encode_body(TICKET, &ticket.to_string(), body),
         })
     }
 
@@ -118,14 +154,20 @@ impl Reply {
         let event = records.events().next()?.ok()?;
         let payload = str::from_utf8(event.payload()).ok()?;
         let ticket = || event.id().parse().ok().filter(|it: &Ticket| it.position == position);
+        let body = || match event.header(OUTCOME) {
+            None => Some(ReplyBody::Json(payload.into())),
+            Some(FAILED) => Some(ReplyBody::Failed(cut_message(payload).into())),
+            Some(CANCELLED) => Some(ReplyBody::Cancelled),
+            Some(_) => None,
+        };
         let reply = match event.kind() {
-            NOW => Self::Now { position, json: payload.into() },
+            NOW => Self::Now { position, body: body()? },
             LATER => {
                 let groups = payload.split_terminator(',').map(|name| GroupName::new(name).ok());
                 let ticket = ticket().filter(|it| it.deadline_ms.is_some())?;
                 Self::Later { ticket, groups: groups.collect::<Option<_>>()? }
             }
-            TICKET => Self::ToTicket { ticket: ticket()?, json: payload.into() },
+            TICKET => Self::ToTicket { ticket: ticket()?, body: body()? },
             _ => return None,
         };
         reply.check().is_ok().then_some(reply)
@@ -133,7 +175,8 @@ impl Reply {
 
     fn check(&self) -> Result<(), BadReply> {
         match self {
-            Self::Now { json, .. } | Self::ToTicket { json, .. }
+            Self::Now { body: ReplyBody::Json(json), .. }
+            | Self::ToTicket { body: ReplyBody::Json(json), .. }
                 if json.len() > REPLY_BYTES_MAX =>
             {
                 Err(BadReply::TooLarge { n_bytes: json.len() })
@@ -157,10 +200,14 @@ mod tests {
         let ticket = Ticket { position, identity: 3, cell: 0, deadline_ms: Some(4) };
         let groups = ["a", "b"].map(|name| GroupName::new(name).unwrap()).to_vec();
         for reply in [
-            Reply::Now { position, json: "null".into() },
+            Reply::Now { position, body: ReplyBody::Json("null".into()) },
+            Reply::Now { position, body: ReplyBody::Failed("no".into()) },
+            Reply::Now { position, body: ReplyBody::Cancelled },
+            Reply::ToTicket { ticket, body: ReplyBody::Failed("".into()) },
+            Reply::ToTicket { ticket, body: ReplyBody::Cancelled },
             Reply::Later { ticket, groups },
             Reply::Later { ticket, groups: Vec::new() },
-            Reply::ToTicket { ticket, json: "[1]".into() },
+            Reply::ToTicket { ticket, body: ReplyBody::Json("[1]".into()) },
         ] {
             let records = Records::parse(reply.section(b"k").unwrap()).unwrap();
             assert_eq!(Reply::parse(&records), Some(reply));

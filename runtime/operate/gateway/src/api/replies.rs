@@ -180,6 +180,7 @@ impl ReplyWait {
             Some(Answer::DeadLetter(why)) => {
                 (RequestOutcome::DeadLetter, None, Some(why.to_string()))
             }
+            Some(Answer::Failed(why)) => (RequestOutcome::Failed, None, Some(why.to_string())),
             Some(Answer::Expired) => (RequestOutcome::Expired, None, None),
             Some(Answer::Cancelled) => (RequestOutcome::Cancelled, None, None),
             Some(Answer::Unavailable) => unavailable(UNAVAILABLE),

@@ -236,6 +236,15 @@ fn check_fields(
             "an ack cannot have both reply and reply_later",
         ),
         (
+            body.reply_failure.is_some()
+                && (body.reply.is_some() || body.reply_is_null || body.reply_later.is_some()),
+            "an ack with reply_failure cannot have reply or reply_later",
+        ),
+        (
+            body.ticket_replies.iter().any(|it| it.reply.is_some() && it.failure.is_some()),
+            "a ticket reply cannot have both reply and failure",
+        ),
+        (
             body.maps.values().any(has_conflict),
             "an entry can be in only one of set, set_null and remove",
         ),

@@ -100,3 +100,31 @@ fn a_wrong_ticket_is_refused_and_changes_nothing() {
     leased.report(json!({"reply": 7}));
     assert_eq!(answer(&node, 30_000)["reply"], 7);
 }
+
+#[test]
+fn failures_reach_the_caller_directly_and_through_tickets() {
+    let node = served();
+    let mail = Service::start(&node, "mail", &stateless("users"));
+    let cases = [("failed", false), ("failed", true), ("cancelled", false), ("cancelled", true)];
+    for (offset, (outcome, has_ticket)) in cases.into_iter().enumerate() {
+        let event = json!({"id": offset.to_string(), "type": "a.v1", "data": 1});
+        node.post(&format!("{EVENTS}?reply_from=mail&wait_ms=0"), &event.to_string());
+        let leased = mail.lease();
+        let failure = json!({"outcome": outcome, "error": "e".repeat(REPLY_BYTES_MAX + 1)});
+        assert_eq!(
+            leased.try_report(json!({"reply": 1, "reply_failure": failure})).code(),
+            "T0203"
+        );
+        if has_ticket {
+            let replies = json!([{"ticket": leased.event["ticket"], "failure": failure}]);
+            leased
+                .report(json!({"reply_later": {"within_ms": 600_000}, "ticket_replies": replies}));
+        } else {
+            leased.report(json!({"reply_failure": failure}));
+        }
+        let path = format!("{EVENTS}/{offset}/reply?reply_from=mail&id={offset}&wait_ms=30000");
+        let answer = node.get(&path).json();
+        assert_eq!(answer["outcome"], outcome);
+        assert_eq!(answer["error"], json!((outcome == "failed").then(|| "e".repeat(512))));
+    }
+}

@@ -1,13 +1,11 @@
 //! The reply of a handler call, its tickets, and its replies to tickets.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::service::asks::{ticket_within, wants_reply};
-use tidings_types::layout::reply::{BadReply, Reply};
+use tidings_types::layout::reply::{BadReply, Reply, ReplyBody};
 use tidings_types::limits::TICKET_GROUPS_MAX;
 use tidings_types::name::GroupName;
-use tidings_types::offset::TopicOffset;
 use tidings_types::ticket::Ticket;
 
 use super::Emitted;
@@ -28,13 +26,22 @@ impl Emitted {
         if self.is_for_dead_letter || !wants_reply(&request.delivery, context.service()) {
             return;
         }
-        let position = TopicOffset::new(request.delivery.topic, request.delivery.offset);
         let reply = match returned() {
             Returned::Nothing => return,
-            Returned::Now(json) => text_of(json).map(|json| Reply::Now { position, json }),
+            Returned::Now(json) => match body_of(json) {
+                Ok(body) => return self.answer(body, request, context),
+                Err(reason) => Err(reason),
+            },
             Returned::Later(ticket) => self.deferral(ticket, request, context),
         };
         self.push_reply(reply, request);
+    }
+
+    /// Answers `request` now, if its publisher waits for this service.
+    pub(crate) fn answer(&mut self, body: ReplyBody, request: &Metadata, context: &ServiceContext) {
+        if !self.is_for_dead_letter && wants_reply(&request.delivery, context.service()) {
+            self.push_reply(Ok(Reply::Now { position: request.delivery.address(), body }), request);
+        }
     }
 
     /// The ticket of `request`, which these services may answer too; `None` if nobody has asked this group.
@@ -63,7 +70,7 @@ impl Emitted {
         ticket_within(within, &request.delivery, context.service(), self.cell(context))
     }
 
-    /// Answers a ticket in the handler of `cause`. `encode` runs only if the reply is sent.
+    /// Answers a ticket in the handler of `cause`. `encode` does not run for the void ticket.
     pub(crate) fn reply_to(
         &mut self,
         ticket: Option<Ticket>,
@@ -72,11 +79,28 @@ impl Emitted {
         context: &ServiceContext,
     ) -> ReplyStatus {
         let Some(ticket) = ticket else { return ReplyStatus::Sent };
+        match body_of(encode()) {
+            Ok(body) => self.answer_ticket(Some(ticket), body, cause, context),
+            Err(reason) => {
+                self.push_reply(Err(reason), cause);
+                ReplyStatus::Sent
+            }
+        }
+    }
+
+    /// Answers a ticket with a result or a failure. `None` is the void ticket.
+    pub(crate) fn answer_ticket(
+        &mut self,
+        ticket: Option<Ticket>,
+        body: ReplyBody,
+        cause: &Metadata,
+        context: &ServiceContext,
+    ) -> ReplyStatus {
+        let Some(ticket) = ticket else { return ReplyStatus::Sent };
         if ticket.is_expired(context.publisher().wall_ms()) {
             return ReplyStatus::Expired;
         }
-        let reply = text_of(encode()).map(|json| Reply::ToTicket { ticket, json });
-        self.push_reply(reply, cause);
+        self.push_reply(Ok(Reply::ToTicket { ticket, body }), cause);
         ReplyStatus::Sent
     }
 
@@ -123,7 +147,7 @@ impl Emitted {
     }
 }
 
-fn text_of(json: Result<Vec<u8>, EncodeError>) -> Result<Arc<str>, String> {
+fn body_of(json: Result<Vec<u8>, EncodeError>) -> Result<ReplyBody, String> {
     let json = json.map_err(|error| error.to_string())?;
-    Ok(str::from_utf8(&json).map_err(|error| error.to_string())?.into())
+    Ok(ReplyBody::Json(str::from_utf8(&json).map_err(|error| error.to_string())?.into()))
 }

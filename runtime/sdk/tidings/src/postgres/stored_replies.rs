@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
-use tidings_types::layout::reply::Reply;
+use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::ticket::Ticket;
 
 use crate::context::ServiceContext;
@@ -67,7 +67,7 @@ impl StoredReplies {
 pub(super) fn encode(replies: &[Reply], asked_ms: u64) -> serde_json::Result<Option<String>> {
     match replies {
         [] => return Ok(None),
-        [Reply::Now { json, .. }] if !json.contains("$tidings") => {
+        [Reply::Now { body: ReplyBody::Json(json), .. }] if !json.contains("$tidings") => {
             return Ok(Some(json.to_string()));
         }
         _ => {}
@@ -75,7 +75,7 @@ pub(super) fn encode(replies: &[Reply], asked_ms: u64) -> serde_json::Result<Opt
     let mut stored = StoredReplies::default();
     for reply in replies {
         match reply {
-            Reply::Now { json, .. } => {
+            Reply::Now { body: ReplyBody::Json(json), .. } => {
                 stored.reply = Some(RawValue::from_string(json.to_string())?)
             }
             Reply::Later { ticket, groups: services } => {
@@ -83,9 +83,12 @@ pub(super) fn encode(replies: &[Reply], asked_ms: u64) -> serde_json::Result<Opt
                 let services = services.iter().map(ToString::to_string).collect();
                 stored.reply_later = Some(Deferral { within_ms, services });
             }
-            Reply::ToTicket { ticket, json } => {
+            Reply::ToTicket { ticket, body: ReplyBody::Json(json) } => {
                 let reply = RawValue::from_string(json.to_string())?;
                 stored.ticket_replies.push(TicketReply { ticket: ticket.to_string(), reply });
+            }
+            Reply::Now { .. } | Reply::ToTicket { .. } => {
+                unreachable!("only workflows reply with failures, and they have no database")
             }
         }
     }
@@ -131,7 +134,7 @@ mod tests {
     }
 
     fn now(json: &str) -> Reply {
-        Reply::Now { position: position(), json: json.into() }
+        Reply::Now { position: position(), body: ReplyBody::Json(json.into()) }
     }
 
     #[test]
@@ -157,7 +160,7 @@ mod tests {
             r#"{"$tidings":{"reply_later":{"within_ms":60,"services":["orders"]}}}"#
         );
 
-        let answer = Reply::ToTicket { ticket, json: "[1]".into() };
+        let answer = Reply::ToTicket { ticket, body: ReplyBody::Json("[1]".into()) };
         let column = encode(&[now("null"), answer], 10).unwrap().unwrap();
         let stored = StoredReplies::parse(&column).unwrap();
         assert_eq!(stored.reply.unwrap().get(), "null");

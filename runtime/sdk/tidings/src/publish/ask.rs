@@ -142,7 +142,17 @@ pub enum AskError {
         /// Id of the stored event.
         id: EventId,
     },
-    /// The event was cancelled before the service had settled it.
+    /// The workflow run that the event started or signalled failed.
+    #[error("the event {id} failed in {service}: {message}")]
+    Failed {
+        /// The service that was asked.
+        service: String,
+        /// ID of the stored event.
+        id: EventId,
+        /// The error text, truncated to 512 bytes.
+        message: String,
+    },
+    /// The event, or the workflow run that it started, was cancelled.
     #[error("the event {id} was cancelled in {service}")]
     Cancelled {
         /// The service that was asked.
@@ -335,6 +345,9 @@ impl Publisher {
             Some(Answer::NoReply) => Err(AskError::NoReply { service, id }),
             Some(Answer::DeadLetter(message)) => {
                 Err(AskError::DeadLetter { service, id, message: message.to_string() })
+            }
+            Some(Answer::Failed(message)) => {
+                Err(AskError::Failed { service, id, message: message.to_string() })
             }
             Some(Answer::Expired) => Err(AskError::Expired { service, id }),
             Some(Answer::Cancelled) => Err(AskError::Cancelled { service, id }),

@@ -115,9 +115,9 @@ pub(crate) fn apply_reply(
     let own = state.requests.get(reply.position());
     let own = own.filter(|it| it.group == group && it.stage == Stage::Unsettled);
     match reply {
-        Reply::Now { position, json } => {
+        Reply::Now { position, body } => {
             if own.is_some() {
-                close_request(state, position, Answer::Replied(json), effects);
+                close_request(state, position, body.into(), effects);
             }
         }
         Reply::Later { ticket, groups } => {
@@ -130,15 +130,15 @@ pub(crate) fn apply_reply(
             remote::return_deadline(state, &deferred, deadline_ms, effects);
             state.requests.insert(ticket.position, deferred);
         }
-        Reply::ToTicket { ticket, json } => {
+        Reply::ToTicket { ticket, body } => {
             let why = match state.requests().ticket_state(group, &ticket) {
                 TicketState::Open => {
-                    return close_request(state, ticket.position, Answer::Replied(json), effects);
+                    return close_request(state, ticket.position, body.into(), effects);
                 }
                 TicketState::Answered => return,
                 TicketState::InCell(cell) => {
                     return remote::forward_ticket_answer(
-                        state, cell, group, ticket, &json, key_hash, effects,
+                        state, cell, group, ticket, body, key_hash, effects,
                     );
                 }
                 TicketState::Expired => MissedTicket::Expired,

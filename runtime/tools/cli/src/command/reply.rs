@@ -72,6 +72,7 @@ pub(super) fn show(
             (1, format!("{group} has taken a ticket, which has expired without a reply"), inspect)
         }
         Some(RequestOutcome::Cancelled) => (1, format!("it was cancelled in {group}"), inspect),
+        Some(RequestOutcome::Failed) => (1, format!("it failed in {group}: {error}"), inspect),
         Some(RequestOutcome::DeadLetter) => {
             (1, format!("{group} has given it up: {error}"), inspect)
         }

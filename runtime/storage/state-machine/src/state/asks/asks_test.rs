@@ -27,7 +27,7 @@ use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{AskPlace, ReplyAddress};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, SettledEvent};
 use tidings_types::layout::records::{RecordsBuilder, single_event};
-use tidings_types::layout::reply::Reply;
+use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
@@ -219,7 +219,10 @@ impl Cluster {
     }
 
     fn reply(&mut self, offset: u64, json: &str) {
-        self.succeed(offset, &Reply::Now { position: at(REQUESTS, offset), json: json.into() });
+        self.succeed(
+            offset,
+            &Reply::Now { position: at(REQUESTS, offset), body: ReplyBody::Json(json.into()) },
+        );
     }
 
     fn ack(&mut self, group: GroupId, TopicOffset { topic, offset }: TopicOffset) {

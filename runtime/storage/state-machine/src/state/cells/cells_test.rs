@@ -16,7 +16,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{ReplyAddress, put_from_broker};
 use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::layout::reply::Reply;
+use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
@@ -177,7 +177,9 @@ fn with_ticket_answer() -> StateMachine {
     apply(&mut state, SectionKind::Records, &request(false));
     let position = TopicOffset::new(TOPIC, Offset::new(7));
     let ticket = Ticket { position, identity: 1, cell: 2, deadline_ms: None };
-    let emitted = vec![Reply::ToTicket { ticket, json: "secret".into() }.section(KEY).unwrap()];
+    let emitted = vec![
+        Reply::ToTicket { ticket, body: ReplyBody::Json("secret".into()) }.section(KEY).unwrap(),
+    ];
     let epoch = GroupEpoch::FIRST;
     let transaction = Transaction {
         group: GROUP,

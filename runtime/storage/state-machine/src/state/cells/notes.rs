@@ -158,7 +158,8 @@ impl Notes {
 impl OutgoingNote {
     fn drop_answer(&mut self) {
         if let Note::Answer {
-            answer: answer @ (Answer::Replied(_) | Answer::DeadLetter(_)), ..
+            answer: answer @ (Answer::Replied(_) | Answer::DeadLetter(_) | Answer::Failed(_)),
+            ..
         } = &mut self.note
         {
             *answer = Answer::Unavailable;

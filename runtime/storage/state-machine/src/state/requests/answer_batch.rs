@@ -154,7 +154,7 @@ impl AnswerBatch {
     pub(super) fn push(&mut self, new: &NewAnswer<'_>, now_ms: u64, effects: &mut Vec<Effect>) {
         let slot = slot_of(new.position.offset);
         let outcome = match new.answer {
-            Answer::Replied(_) | Answer::DeadLetter(_) => Outcome::InRow,
+            Answer::Replied(_) | Answer::DeadLetter(_) | Answer::Failed(_) => Outcome::InRow,
             Answer::NoReply => Outcome::NoReply,
             Answer::Unavailable => Outcome::Unavailable,
             Answer::Expired => Outcome::Expired,

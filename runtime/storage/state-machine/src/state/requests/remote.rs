@@ -16,7 +16,7 @@ use tidings_types::effect::{Effect, MissedTicket};
 use tidings_types::id::GroupId;
 use tidings_types::layout::cell_command::Note;
 use tidings_types::layout::records::{Event, Records};
-use tidings_types::layout::reply::Reply;
+use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ticket::Ticket;
 
@@ -162,7 +162,7 @@ pub(crate) fn forward_ticket_answer(
     cell: u16,
     group: GroupId,
     Ticket { position, identity, deadline_ms, .. }: Ticket,
-    json: &str,
+    body: ReplyBody,
     key_hash: u64,
     effects: &mut Vec<Effect>,
 ) {
@@ -170,8 +170,7 @@ pub(crate) fn forward_ticket_answer(
     if cell > CELLS_MAX {
         return effects.push(Effect::TicketMissed { group, why: MissedTicket::Unknown });
     }
-    let json = json.to_owned();
-    let note = Note::TicketAnswer { position, identity, deadline_ms, group: name, json };
+    let note = Note::TicketAnswer { position, identity, deadline_ms, group: name, body };
     send_note(state, Channel::Cell(cell), note, key_hash, effects);
 }
 
@@ -187,18 +186,12 @@ pub(crate) fn apply_note(state: &mut StateMachine, note: Note, effects: &mut Vec
                 defer_forwarded(state, position, deadline_ms, effects);
             }
         }
-        Note::TicketAnswer { position, identity, deadline_ms, group, json } => {
+        Note::TicketAnswer { position, identity, deadline_ms, group, body } => {
             // Only a service of this cell can be among those that a ticket names.
             let Some(&group) = state.group_ids.get(&group) else { return };
             let cell = state.cell().map_or(0, |it| it.number);
             let ticket = Ticket { position, identity, cell, deadline_ms };
-            requests::apply_reply(
-                state,
-                group,
-                Reply::ToTicket { ticket, json: json.into() },
-                0,
-                effects,
-            );
+            requests::apply_reply(state, group, Reply::ToTicket { ticket, body }, 0, effects);
         }
         Note::Watch { position, identity, cell, request } => {
             let address = ReturnAddress { channel: Channel::Cell(cell), request };

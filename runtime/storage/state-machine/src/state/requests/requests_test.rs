@@ -17,7 +17,7 @@ use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::ReplyAddress;
 use tidings_types::layout::records::{RecordsBuilder, single_event};
-use tidings_types::layout::reply::Reply;
+use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW, REPLY_BYTES_MAX, REQUEST_OPEN_MAX};
 use tidings_types::name::GroupName;
@@ -116,7 +116,7 @@ fn ask(node: &mut Node, caller: &str, ids: &[&str]) {
 fn reply_section(offset: u64, json: &[u8]) -> Bytes {
     // The bytes need not be a text.
     let position = TopicOffset::new(TOPIC, Offset::new(offset));
-    let valid = Reply::Now { position, json: "1".into() }.section(b"k").unwrap();
+    let valid = Reply::Now { position, body: ReplyBody::Json("1".into()) }.section(b"k").unwrap();
     let mut records = RecordsBuilder::with_capacity(0);
     records.push(&NewEvent { id: "-", kind: "now", payload: json, ..EVENT });
     let mut section = records.finish(TOPIC, ProducerId::NONE, Sequence::new(offset)).to_vec();
@@ -408,7 +408,7 @@ fn ticket(deadline_ms: u64) -> Ticket {
 }
 
 fn to_ticket(ticket: Ticket, json: &str) -> Reply {
-    Reply::ToTicket { ticket, json: json.into() }
+    Reply::ToTicket { ticket, body: ReplyBody::Json(json.into()) }
 }
 
 /// Commits a success, and returns its effects besides the ack and the rows.
@@ -476,7 +476,7 @@ fn a_reply_after_a_seek_does_not_take_the_place_of_the_answer_to_a_ticket() {
     requests::apply_reply(
         &mut node.state,
         GROUP,
-        Reply::Now { position, json: "1".into() },
+        Reply::Now { position, body: ReplyBody::Json("1".into()) },
         0,
         &mut Vec::new(),
     );

@@ -32,7 +32,10 @@ impl Cluster {
             0 | 1 => return self.reply(offset, "1"),
             2 | 3 => return self.succeed(offset, &Reply::Later { ticket, groups: Vec::new() }),
             4 | 5 => {
-                return self.succeed(3 - offset, &Reply::ToTicket { ticket, json: "2".into() });
+                return self.succeed(
+                    3 - offset,
+                    &Reply::ToTicket { ticket, body: ReplyBody::Json("2".into()) },
+                );
             }
             6 if is_open => return self.give_up(STOCK, position),
             6 | 7 => return self.ack(STOCK, position),
@@ -172,7 +175,8 @@ fn an_early_answer_to_a_spilled_ticket_waits_for_its_commit() {
     cluster.spill();
     let identity = request_identity("id", 0);
     let ticket = Ticket { position: at(REQUESTS, 0), identity, cell: 0, deadline_ms: Some(9) };
-    let emitted = [Reply::ToTicket { ticket, json: "1".into() }.section(b"k").unwrap()];
+    let emitted =
+        [Reply::ToTicket { ticket, body: ReplyBody::Json("1".into()) }.section(b"k").unwrap()];
     let check = |it: &Cluster| it.state.asks().check_success(ORDERS, at(INPUT, 1), &emitted, || 1);
     assert_eq!(check(&cluster), Err(Rejection::Unsettled { asked: "stock".into() }));
     cluster.succeed(0, &Reply::Later { ticket, groups: vec![GroupName::new("orders").unwrap()] });
