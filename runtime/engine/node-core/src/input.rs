@@ -8,6 +8,8 @@ use tidings_log::Persisted;
 use tidings_replica::MembershipChange;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, NodeId};
+use tidings_types::layout::Malformed;
+use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::row::Row;
 
 use crate::screening::Screened;
@@ -71,15 +73,22 @@ pub struct StateEdit {
     pub key: Bytes,
     /// The new state as JSON, with the version of its type. Timers and entries stay. `None` removes all three.
     pub state: Option<(u32, Bytes)>,
+    /// Whether a removal also deletes the key's workflow runs.
+    pub is_erasure: bool,
 }
 
 impl StateEdit {
-    pub(crate) fn apply(&self, row: Row) -> Row {
-        self.state.clone().map_or_else(Row::default, |(version, state)| Row {
-            version,
-            state,
-            ..row
-        })
+    /// The write that applies this edit to an encoded row.
+    pub(crate) fn apply(&self, old: &Bytes) -> Result<RowWrite, Malformed> {
+        let mut row = Row::parse(old.clone())?;
+        match self.state.clone() {
+            Some((version, state)) => RowWrite::new(old, Row { version, state, ..row }.encode()),
+            None if self.is_erasure => RowWrite::new(old, Bytes::new()),
+            None => {
+                let writes = row.delete_state();
+                RowWrite::with_entries(&self.key, old, row.encode(), &writes, &[])
+            }
+        }
     }
 
     /// The memory that it takes, approximately.

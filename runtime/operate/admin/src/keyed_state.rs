@@ -323,7 +323,11 @@ impl KeyedStates<'_> {
         self.check_owner(group, key).await?;
         let stored = self.state_row(group, bytes.clone()).await?.filter(|it| !it.state.is_empty());
         let version = version.or_else(|| stored.map(|row| row.version)).unwrap_or(1);
-        let edit = StateEdit { key: bytes, state: Some((version, state.to_owned().into())) };
+        let edit = StateEdit {
+            key: bytes,
+            state: Some((version, state.to_owned().into())),
+            is_erasure: false,
+        };
         let existed = self.control.edit_state(group, edit).await.map_err(FindError::from)?;
         Ok(StateEditInfo { key: key.to_owned(), version: Some(version), existed })
     }
@@ -348,7 +352,7 @@ impl KeyedStates<'_> {
         name: &GroupName,
         key: &str,
     ) -> Result<StateEditInfo, StateError> {
-        let edit = StateEdit { key: checked_key(key)?, state: None };
+        let edit = StateEdit { key: checked_key(key)?, state: None, is_erasure: false };
         let group = self.find_stateful(name).await?.id;
         self.check_owner(group, key).await?;
         let existed = self.control.edit_state(group, edit).await.map_err(FindError::from)?;

@@ -6,7 +6,7 @@ use std::mem;
 
 use bytes::Bytes;
 use tidings_actors::service::WorkerEvents;
-use tidings_actors::service::row_edits::{RowEdits, row_of, take_fired, unreadable_state};
+use tidings_actors::service::row_edits::{RowEdits, take_fired, unreadable_state};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::entries::EntryWrites;
@@ -40,13 +40,25 @@ pub(crate) async fn handle(
     result
 }
 
-/// Deletes an expired key, without decoding its state.
-pub(crate) fn expire(events: &WorkerEvents, delivery: &Delivery) -> DeliveryResult {
-    if let Err(skipped) = take_fired(&mut row_of(delivery), delivery) {
-        return skipped;
+/// Deletes a key's expired state without decoding it. The key's workflow runs stay.
+pub(crate) fn expire(
+    worker_context: &mut WorkerContext,
+    events: &WorkerEvents,
+    delivery: &Delivery,
+) -> DeliveryResult {
+    let mut kept = worker_context.kept_row.take_for(delivery);
+    let mut row = kept.row.clone();
+    let fired = take_fired(&mut row, delivery);
+    if fired.is_ok() {
+        // The view records only the writes of a call that it has seen.
+        kept.entries.clear_all();
+        kept.entries.take_writes();
+        let writes = row.delete_state();
+        kept.leave(row, writes, events);
+        kept.state = None;
     }
-    events.change_row(Bytes::new(), EntryWrites::default());
-    DeliveryResult::Done
+    worker_context.kept_row.put(kept);
+    fired.err().unwrap_or(DeliveryResult::Done)
 }
 
 async fn handle_with_row(

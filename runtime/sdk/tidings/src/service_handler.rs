@@ -152,7 +152,7 @@ async fn run_same_type(
             ErasedSingle::Stateful(handler) => {
                 run_stateful::handle(service, handler, worker_context, events, delivery).await
             }
-            ErasedSingle::Expiry => run_stateful::expire(events, &delivery),
+            ErasedSingle::Expiry => run_stateful::expire(worker_context, events, &delivery),
         };
         worker_context.context.blocking_calls.finished().await;
         delivery = events.finish(result)?;

@@ -185,7 +185,7 @@ impl Simulation {
         let key = key.filter(|key| !key.is_empty());
         let key = key.unwrap_or_else(|| key_text(self.rng.below(self.plan.n_keys)).into());
         let state = self.rng.percent(70).then(|| (1, encode_state(0, self.rng.number())));
-        self.admin.request(AdminRequest::Edit(StateEdit { key, state }));
+        self.admin.request(AdminRequest::Edit(StateEdit { key, state, is_erasure: false }));
     }
 
     /// Records that the leader may reject the outcomes of one key, or of all keys.

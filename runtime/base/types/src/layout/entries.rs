@@ -21,6 +21,7 @@ use super::byte_reader::{ByteReader, Malformed};
 use crate::limits::{ENTRY_NAME_BYTES_MAX, KEY_MAPS_MAX, MAP_NAME_BYTES_MAX, STATE_BYTES_MAX};
 use crate::offset::{GroupEpoch, TopicOffset};
 use crate::store::KeyRange;
+use crate::workflow::is_reserved;
 
 /// The bytes that a write takes in the log besides its name and its JSON, at most.
 const WRITE_FIXED_BYTES: usize = 16;
@@ -36,7 +37,7 @@ pub struct MapEntry {
 /// The changes of the entries of one key, by one call or by consecutive calls. Allocates nothing while it is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryWrites {
-    /// Whether all maps are emptied first.
+    /// Whether all maps except the [reserved](is_reserved) ones are emptied first.
     pub clears_all: bool,
     pub maps: BTreeMap<String, MapWrites>,
 }
@@ -118,14 +119,16 @@ impl EntryWrites {
         self.maps.insert(map.to_owned(), MapWrites { clears: true, entries: BTreeMap::new() });
     }
 
-    /// Empties all maps.
+    /// Empties all maps except the reserved ones.
     pub fn clear_all(&mut self) {
-        *self = Self { clears_all: true, maps: BTreeMap::new() };
+        self.clears_all = true;
+        self.maps.retain(|map, _| is_reserved(map));
     }
 
     /// Whether the stored entries of this map no longer count.
     pub fn hides(&self, map: &str) -> bool {
-        self.clears_all || self.maps.get(map).is_some_and(|writes| writes.clears)
+        (self.clears_all && !is_reserved(map))
+            || self.maps.get(map).is_some_and(|writes| writes.clears)
     }
 
     /// Adds the changes of a later call.

@@ -27,6 +27,7 @@ const WRITE_FIXED_BYTES: usize = 6;
 pub struct EntryChange {
     pub before: EntryTotals,
     pub after: EntryTotals,
+    /// Here, `clears_all` removes every entry. It is never set if a reserved map must stay.
     pub writes: EntryWrites,
 }
 

@@ -19,10 +19,13 @@ use super::byte_reader::{ByteReader, Malformed};
 use super::entries::EntryWrites;
 use super::entry_change::{EntryChange, EntryTotals, maps_after};
 use super::records::records_bytes;
-use super::row::{Row, RowTimer, put_timers, read_timers, replace_maps, row_bytes, timers_bytes};
+use super::row::{
+    MapTotals, Row, RowTimer, put_timers, read_timers, replace_maps, row_bytes, timers_bytes,
+};
 use crate::id::{GroupId, TopicId, TypeHash};
 use crate::limits::KEY_MAPS_MAX;
 use crate::offset::{GroupEpoch, Offset, TopicOffset};
+use crate::workflow::is_reserved;
 
 /// Size of the section before its first transaction.
 pub const KEY_TRANSACTIONS_HEADER_BYTES: usize = 8;
@@ -132,16 +135,29 @@ impl RowWrite {
             return Ok(Self { old_bytes, old_timers, row, entries });
         }
         writes.check().map_err(|_| malformed("a name or an entry exceeds its limit"))?;
+        let stored = sparing_reserved(writes, &old_maps);
         let maps =
             maps_after(key, old_maps, writes, old_sizes).ok_or(malformed("a size is missing"))?;
         if maps.len() > KEY_MAPS_MAX {
             return Err(malformed("too many maps"));
         }
         let after = EntryTotals::of(&maps);
-        let entries = (!writes.is_empty())
-            .then(|| Box::new(EntryChange { before, after, writes: writes.clone() }));
+        let entries =
+            (!writes.is_empty()).then(|| Box::new(EntryChange { before, after, writes: stored }));
         Ok(Self { old_bytes, old_timers, row: replace_maps(row, &maps), entries })
     }
+}
+
+/// Rewrites a deletion to name each map that it clears, if the key also has reserved maps.
+fn sparing_reserved(writes: &EntryWrites, old_maps: &[MapTotals]) -> EntryWrites {
+    let mut writes = writes.clone();
+    if writes.clears_all && old_maps.iter().any(|map| is_reserved(&map.name)) {
+        writes.clears_all = false;
+        for map in old_maps.iter().filter(|map| !is_reserved(&map.name)) {
+            writes.maps.entry(map.name.clone()).or_default().clears = true;
+        }
+    }
+    writes
 }
 
 impl KeyTransaction {
@@ -258,7 +274,6 @@ mod tests {
 
     use super::*;
     use crate::layout::entries::{MapEntry, Revision};
-    use crate::layout::row::MapTotals;
 
     /// Checks the size, the encoding and the parsing of a section with this one transaction.
     fn assert_golden(transaction: KeyTransaction, golden: &'static [u8]) {

@@ -23,11 +23,12 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::byte_reader::{ByteReader, Malformed};
 use super::compression::{Compressed, compress};
-use super::entries::Revision;
+use super::entries::{EntryWrites, Revision};
 use crate::limits::{
     COMPRESSED_BYTES_MIN, KEY_MAPS_MAX, MAP_NAME_BYTES_MAX, ROW_TIMERS_MAX, STATE_BYTES_MAX,
     TIMER_NAME_BYTES_MAX,
 };
+use crate::workflow::is_reserved;
 
 const HEADER_BYTES: usize = 5;
 const TIMER_HEADER_BYTES: usize = 17;
@@ -53,6 +54,7 @@ pub struct Row {
     /// The revision of the key's entries. A row without a revision has no entries.
     pub revision: Option<Revision>,
     /// The maps that have entries in the store. The leader sets them, so they lack the writes that are not committed.
+    /// A worker only adds the names of new reserved maps, which a later deletion must keep.
     pub maps: Vec<MapTotals>,
 }
 
@@ -257,6 +259,18 @@ impl Row {
             Self { version, timers, state: reader.rest(), revision, maps },
             n_timers & COMPRESSED_BIT != 0,
         ))
+    }
+
+    /// Deletes the state, and all timers and maps that are not [reserved](is_reserved). Returns the writes to store
+    /// with the row.
+    pub fn delete_state(&mut self) -> EntryWrites {
+        let writes = EntryWrites { clears_all: self.revision.is_some(), ..EntryWrites::default() };
+        self.version = 0;
+        self.state = Bytes::new();
+        self.timers.retain(|timer| is_reserved(&timer.name));
+        self.maps.retain(|map| is_reserved(&map.name));
+        self.revision = self.revision.filter(|_| !self.maps.is_empty()).map(|it| it.after(&writes));
+        writes
     }
 
     /// Removes the timer with this name, and returns it.

@@ -6,10 +6,10 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::backoff::Backoff;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::entries::{BadEntry, EntryWrites, Revision};
-use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::layout::row::{MapTotals, Row, RowTimer};
 use tidings_types::limits::{KEY_MAPS_MAX, KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX};
 use tidings_types::timer::FiredTimer;
-use tidings_types::workflow::is_cancellation;
+use tidings_types::workflow::{is_cancellation, is_reserved};
 
 /// The delays for an event whose state this process cannot read. The first ones are short, because during a
 /// deploy the next process may be a newer one.
@@ -23,7 +23,7 @@ pub struct RowEdits {
     pub entries: EntryWrites,
 }
 
-/// One change of the timers, or the deletion of the state with its timers and entries.
+/// One change of the timers, or the deletion of the state with its timers and entries. Reserved ones stay.
 #[derive(Debug)]
 pub enum RowEdit {
     /// Sets a timer to a wall time, in milliseconds since 1970.
@@ -74,7 +74,7 @@ impl RowEdits {
                 RowEdit::CancelTimer { name } => (checked(name)?, None),
                 RowEdit::SetExpiry { due_ms } => (RowTimer::EXPIRY.to_owned(), due_ms),
                 RowEdit::Delete => {
-                    row.timers.clear();
+                    row.timers.retain(|timer| is_reserved(&timer.name));
                     continue;
                 }
             };
@@ -110,7 +110,12 @@ fn revise(
             of_map.entries.retain(|_, entry| entry.is_some());
         }
     }
-    writes.maps.retain(|_, of_map| of_map.clears || !of_map.entries.is_empty());
+    writes.maps.retain(|map, of_map| {
+        if is_reserved(map) && !has_map(row, map) {
+            return of_map.entries.values().any(Option::is_some);
+        }
+        of_map.clears || !of_map.entries.is_empty()
+    });
     if writes.is_empty() {
         return Ok(writes);
     }
@@ -119,19 +124,29 @@ fn revise(
         let written = writes.maps.get(&totals.name).into_iter().flat_map(|it| it.entries.values());
         let n_removed = written.filter(|entry| entry.is_none()).count();
         totals.n_entries = totals.n_entries.saturating_sub(n_removed as u64);
-        totals.n_entries > 0 && !writes.hides(&totals.name)
+        is_reserved(&totals.name) || (totals.n_entries > 0 && !writes.hides(&totals.name))
     });
-    let new_maps = writes.maps.iter().filter(|(map, of_map)| {
-        row.maps.iter().all(|totals| totals.name != **map)
-            && of_map.entries.values().any(Option::is_some)
-    });
+    let new_maps = writes
+        .maps
+        .iter()
+        .filter(|(map, of_map)| !has_map(row, map) && of_map.entries.values().any(Option::is_some));
     let n_maps = row.maps.len() + new_maps.count();
     if n_maps > KEY_MAPS_MAX {
         return Err(BadEntry::TooManyMaps { n_maps });
     }
+    // A deletion later in the batch must know that the key still needs its revision.
+    for map in writes.maps.keys().filter(|map| is_reserved(map)) {
+        if !has_map(row, map) {
+            row.maps.push(MapTotals { name: map.clone(), n_entries: 0, n_bytes: 0 });
+        }
+    }
     let before = row.revision.unwrap_or(origin);
-    row.revision = (!writes.maps.is_empty()).then(|| before.after(&writes));
+    row.revision = (!writes.maps.is_empty() || !row.maps.is_empty()).then(|| before.after(&writes));
     Ok(writes)
+}
+
+fn has_map(row: &Row, name: &str) -> bool {
+    row.maps.iter().any(|totals| totals.name == name)
 }
 
 fn checked(name: String) -> Result<String, String> {
@@ -185,7 +200,6 @@ pub fn unreadable_state(delivery: &Delivery, error: &str) -> DeliveryResult {
 #[cfg(test)]
 mod tests {
     use tidings_types::layout::entries::MapEntry;
-    use tidings_types::layout::row::MapTotals;
 
     use super::*;
 
@@ -255,5 +269,17 @@ mod tests {
             inserting("new").apply(&mut row, ORIGIN, || 0).is_ok()
         });
         assert_eq!(has_capacity, [false, true]);
+    }
+
+    #[test]
+    fn deletion_keeps_a_reserved_map_that_the_same_batch_created() {
+        let mut row = Row::default();
+        let mut writes = inserting("tidings.run").apply(&mut row, ORIGIN, || 0).unwrap();
+        row = Row::parse(row.encode()).unwrap();
+        writes.append(deleting().apply(&mut row, ORIGIN, || 0).unwrap());
+        writes.append(row.delete_state());
+        assert_eq!(row.revision.unwrap().number, 73);
+        assert_eq!(writes.maps, inserting("tidings.run").entries.maps);
+        assert_eq!([writes.hides("m"), writes.hides("tidings.run")], [true, false]);
     }
 }

@@ -54,7 +54,8 @@ impl Rules<'_> {
             };
             take_fired(&mut row, delivery).map_err(Ending::new)?;
             if event.is_kind(EXPIRY_TYPE) {
-                let change = Some(KeyChange::default());
+                let entries = row.delete_state();
+                let change = Some(KeyChange { row: row.encode(), entries });
                 return Err(Ending { result: DeliveryResult::Done, change });
             }
         }

@@ -43,7 +43,7 @@ pub(super) struct Ending {
 }
 
 /// The new row of a key, and the writes of its entries.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct KeyChange {
     /// An empty row deletes the key with its entries.
     pub(super) row: Bytes,

@@ -158,7 +158,7 @@ impl Eraser {
             let n_entries = EntryTotals::of(&row.maps).n_entries;
             self.count(Found::in_group(DataKind::Entries, group), n_entries as usize);
             let this = Arc::clone(self);
-            let edit = StateEdit { key, state: None };
+            let edit = StateEdit { key, state: None, is_erasure: true };
             self.start(&mut removals, async move {
                 this.insist(|| this.admin.control.edit_state(group, edit.clone())).await.map(drop)
             });

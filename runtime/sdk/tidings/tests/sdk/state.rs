@@ -153,7 +153,10 @@ async fn edit(leader: &TestNode, key: &'static str, state: Option<(u32, &'static
     let handle = leader.handle();
     let id =
         handle.read_state(|state| Some(state.group(&group())?.id)).await.expect("the node runs");
-    let edit =
-        StateEdit { key: key.into(), state: state.map(|(version, json)| (version, json.into())) };
+    let edit = StateEdit {
+        key: key.into(),
+        state: state.map(|(version, json)| (version, json.into())),
+        is_erasure: false,
+    };
     handle.control().edit_state(id.expect("the group exists"), edit).await.expect("the node leads")
 }

@@ -444,7 +444,7 @@ fn edit_verdict(hash: u64, edit: &KeyEdit, scheduler: &Scheduler) -> Verdict {
     let malformed = Verdict::EndEdit(Err(Refused::Malformed));
     let Ok(row) = Row::parse(old.clone()) else { return malformed };
     let write = match edit {
-        KeyEdit::State(edit) => RowWrite::new(old, edit.apply(row).encode()),
+        KeyEdit::State(edit) => edit.apply(old),
         KeyEdit::CancelRuns { request, wall_ms } => {
             match with_cancellations(row, &request.timers, *wall_ms) {
                 Ok(Some(row)) => RowWrite::new(old, row.encode()),

@@ -151,7 +151,11 @@ impl Subject {
     }
 
     fn edit(&mut self, state: Option<&'static str>) {
-        let edit = StateEdit { key: KEY.into(), state: state.map(|json| (1, json.into())) };
+        let edit = StateEdit {
+            key: KEY.into(),
+            state: state.map(|json| (1, json.into())),
+            is_erasure: false,
+        };
         self.send(NodeInput::EditState { group: self.group, edit, reply: 3 });
         self.run();
     }
