@@ -266,7 +266,7 @@ pub struct ReportedOutcome {
     /// Only with `ack`: the asks of a stateful handler.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub asks: Vec<AskRequest>,
-    /// Only with `ack`: changes the entries of the key, by the name of their map.
+    /// Only with `ack` or `checkpoint`: changes the entries of the key, by the name of their map.
     #[serde(
         default,
         deserialize_with = "null_as_default",
@@ -338,6 +338,10 @@ impl ReportedOutcome {
 
     /// Whether it changes the state, the timers or the entries of its key.
     pub fn changes_state(&self) -> bool {
+        self.changes_row() || !self.maps.is_empty()
+    }
+
+    fn changes_row(&self) -> bool {
         self.state.is_some()
             || self.state_is_null
             || self.delete_state
@@ -345,12 +349,12 @@ impl ReportedOutcome {
             || !self.cancel_timers.is_empty()
             || self.expire_in_ms.is_some()
             || self.cancel_expiry
-            || !self.maps.is_empty()
     }
 
     /// Whether it has a field that only an ack can have.
     pub fn has_effects(&self) -> bool {
-        self.changes_state()
+        self.changes_row()
+            || (!self.maps.is_empty() && self.outcome != OutcomeKind::Checkpoint)
             || !self.emit.is_empty()
             || self.reply.is_some()
             || self.reply_is_null
@@ -389,6 +393,8 @@ pub enum OutcomeKind {
     StepFailed,
     /// The node had no capacity for a step. The event waits without a limit, and uses no attempt.
     NoCapacity,
+    /// Stores `maps`, and redelivers the event without using an attempt. Use it for more entries than fit into one ack.
+    Checkpoint,
     /// The event was not started, and loses no attempt.
     Release,
     /// The handler goes on after its timeout. The event stays open until another outcome follows, so that its retry

@@ -263,7 +263,9 @@ fn attempt_outcome(result: &DeliveryResult) -> Option<(AttemptOutcome, Option<&s
         DeliveryResult::DeadLetter { message, .. } | DeliveryResult::GiveUp { message, .. } => {
             Some((AttemptOutcome::Dead, Some(message)))
         }
-        DeliveryResult::Reacted(_) | DeliveryResult::NotStarted => None,
+        DeliveryResult::Reacted(_) | DeliveryResult::NotStarted | DeliveryResult::Checkpoint => {
+            None
+        }
     }
 }
 

@@ -275,7 +275,7 @@ impl Simulation {
         let ending = match result {
             DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => Ending::Success,
             DeliveryResult::Ignored | DeliveryResult::Skipped { .. } => Ending::Ignored,
-            DeliveryResult::NotStarted => Ending::Void,
+            DeliveryResult::NotStarted | DeliveryResult::Checkpoint => Ending::Void,
             DeliveryResult::DeadLetter { .. } | DeliveryResult::Reacted(_) => Ending::Fatal,
             DeliveryResult::GiveUp { .. } => Ending::Error { after_us: None },
             DeliveryResult::Retry { after, class: FailureClass::RetryIn, .. } => {

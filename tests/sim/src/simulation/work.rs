@@ -465,7 +465,9 @@ impl Simulation {
             | DeliveryResult::DoneEmitting(_)
             | DeliveryResult::Skipped { .. }
             | DeliveryResult::Ignored => HandlerOutcome::Done,
-            DeliveryResult::NotStarted | DeliveryResult::Reacted(_) => HandlerOutcome::Lost,
+            DeliveryResult::NotStarted
+            | DeliveryResult::Checkpoint
+            | DeliveryResult::Reacted(_) => HandlerOutcome::Lost,
         };
         self.attempt_ended(at, key, delivery, result);
         self.note_emitted(GroupEvent::of(key.group, delivery), result);

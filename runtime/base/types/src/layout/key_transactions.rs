@@ -45,7 +45,7 @@ pub struct KeyTransactions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyTransaction {
     pub key: Bytes,
-    /// The events that it settles. The write of an operator has none.
+    /// The events that it settles. A checkpoint and an operator's write have none.
     pub events: Vec<SettledEvent>,
     /// The replacement of the key's row; `None` if the row stays as it is.
     pub write: Option<RowWrite>,

@@ -7,7 +7,9 @@ use tidings_types::backoff::Backoff;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::entries::{BadEntry, EntryWrites, Revision};
 use tidings_types::layout::row::{MapTotals, Row, RowTimer};
-use tidings_types::limits::{KEY_MAPS_MAX, KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX};
+use tidings_types::limits::{
+    KEY_MAPS_MAX, KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX, TRANSACTION_BYTES_MAX,
+};
 use tidings_types::timer::FiredTimer;
 use tidings_types::workflow::{is_cancellation, is_reserved};
 
@@ -90,6 +92,26 @@ impl RowEdits {
             }
         }
     }
+}
+
+/// Applies a [checkpoint's](DeliveryResult::Checkpoint) writes to its event's row. Returns the writes to report.
+///
+/// # Errors
+/// If a limit is exceeded.
+pub fn apply_checkpoint(
+    row: &mut Row,
+    delivery: &Delivery,
+    writes: EntryWrites,
+) -> Result<EntryWrites, String> {
+    let writes =
+        revise(row, delivery.revision_origin(), writes).map_err(|error| error.to_string())?;
+    let n_bytes = row.n_bytes() + writes.n_bytes(delivery.event.key());
+    if n_bytes > TRANSACTION_BYTES_MAX {
+        return Err(format!(
+            "the state and the checkpoint's entries have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
+        ));
+    }
+    Ok(writes)
 }
 
 /// Gives a row the revision that follows these writes, and returns the writes that can change something.

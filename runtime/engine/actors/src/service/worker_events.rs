@@ -27,6 +27,7 @@ use crate::process::ProcessHandle;
 use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
+use crate::service::row_edits::{apply_checkpoint, row_of};
 use crate::status::decode_failures::DecodeFailures;
 use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
@@ -283,6 +284,18 @@ impl WorkerEvents {
     /// key. Both count only if its result is a success.
     pub fn change_row(&self, row: Bytes, entries: EntryWrites) {
         self.parts.inbox.with_batches(|batches| batches.change_row(row, entries));
+    }
+
+    /// Result of a stateful handler that stores only these entries, and then wants its event again.
+    pub fn checkpoint(&self, delivery: &Delivery, writes: EntryWrites) -> DeliveryResult {
+        let mut row = row_of(delivery);
+        match apply_checkpoint(&mut row, delivery, writes) {
+            Ok(writes) => {
+                self.change_row(row.encode_compressed(), writes);
+                DeliveryResult::Checkpoint
+            }
+            Err(error) => self.unstorable(delivery, error),
+        }
     }
 
     /// The parts of this worker, for a value that outlives the borrow of its events.

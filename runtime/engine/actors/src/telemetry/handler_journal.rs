@@ -254,7 +254,7 @@ impl RunningHandler {
     pub fn end(mut self, result: &DeliveryResult) {
         self.entry.step = match result {
             DeliveryResult::Retry { .. } => HandlerStep::Again,
-            DeliveryResult::NotStarted => HandlerStep::Void,
+            DeliveryResult::NotStarted | DeliveryResult::Checkpoint => HandlerStep::Void,
             DeliveryResult::DeadLetter { .. } | DeliveryResult::GiveUp { .. } => HandlerStep::Dead,
             _ => HandlerStep::Done,
         };

@@ -403,6 +403,7 @@ fn record_outcome(context: &Context, result: &DeliveryResult) {
         DeliveryResult::Ignored => ("ignored", None),
         DeliveryResult::Reacted(_) => ("reacted", None),
         DeliveryResult::NotStarted => ("not_started", None),
+        DeliveryResult::Checkpoint => ("checkpoint", None),
         Retry { class: FailureClass::RetryIn, .. } => ("waiting", None),
         Retry { class: FailureClass::UnreadableState, .. } => {
             ("failed", Some("the state cannot be read"))

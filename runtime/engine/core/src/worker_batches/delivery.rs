@@ -162,6 +162,9 @@ pub enum DeliveryResult {
     Reacted(Vec<Bytes>),
     /// No attempt was made.
     NotStarted,
+    /// The outcome's [change](Outcome::change) is committed, and the event is redelivered without using an attempt.
+    /// A handler uses it to store more entries than fit into one transaction.
+    Checkpoint,
 }
 
 impl DeliveryResult {
@@ -207,7 +210,7 @@ impl DeliveryResult {
             Self::DeadLetter { message, trace, .. } | Self::GiveUp { message, trace, .. } => {
                 message.len() + trace.as_ref().map_or(0, StackTrace::n_bytes)
             }
-            Self::Done | Self::Ignored | Self::NotStarted => 0,
+            Self::Done | Self::Ignored | Self::NotStarted | Self::Checkpoint => 0,
         }
     }
 }

@@ -12,7 +12,7 @@ use tidings_types::layout::entries::EntryWrites;
 use tidings_types::layout::row::{has_revision, row_bytes, row_hash};
 use tidings_types::limits::{KEY_MAPS_MAX, TRANSACTION_BYTES_MAX};
 
-use crate::worker_batches::delivery::{Delivery, Outcome, StateChange};
+use crate::worker_batches::delivery::{Delivery, DeliveryResult, Outcome, StateChange};
 
 /// The run of the current key.
 #[derive(Debug, Default)]
@@ -60,7 +60,9 @@ impl KeyRun {
     ) {
         let new_row = self.new_row.take();
         let mut entries = mem::take(&mut self.new_entries);
-        let Some(seen) = delivery.row.as_deref().filter(|_| outcome.result.is_success()) else {
+        let is_checkpoint = matches!(outcome.result, DeliveryResult::Checkpoint);
+        let has_change = outcome.result.is_success() || is_checkpoint;
+        let Some(seen) = delivery.row.as_deref().filter(|_| has_change) else {
             return;
         };
         // A later event of the run may give the row a revision again, and the leader would keep the old entries.
@@ -71,7 +73,8 @@ impl KeyRun {
         let own_bytes = outcome.result.n_bytes() + entries.n_bytes(delivery.event.key());
         let fits =
             self.is_open && row_bytes + self.added_bytes + own_bytes <= TRANSACTION_BYTES_MAX;
-        let continued = previous.filter(|_| fits).and_then(|previous| {
+        // A checkpoint settles no event, so it is a run of its own.
+        let continued = previous.filter(|_| fits && !is_checkpoint).and_then(|previous| {
             previous.change.take_if(|change| n_maps(&change.entries, &entries) <= KEY_MAPS_MAX)
         });
         self.added_bytes = own_bytes + if continued.is_some() { self.added_bytes } else { 0 };

@@ -18,6 +18,7 @@ use tidings_core::worker_batches::Delivery;
 use tidings_link::instances::Secret;
 use tidings_types::hand_over::ClientKey;
 use tidings_types::id::{NodeId, WorkerId};
+use tidings_types::layout::entries::EntryWrites;
 use tidings_types::layout::row::Row;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -212,6 +213,8 @@ pub struct EventOutcome {
 #[derive(Debug)]
 pub enum Outcome {
     Ack(Ack),
+    /// These entries are stored, and the event is redelivered without using an attempt.
+    Checkpoint(EntryWrites),
     /// There was nothing to do.
     Skip(String),
     /// The attempt failed.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_actors::service::row_edits::{row_of, take_fired, unreadable_state};
+use tidings_actors::service::row_edits::{apply_checkpoint, row_of, take_fired, unreadable_state};
 use tidings_actors::service::{WorkerEvents, WorkerParts};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::ask::is_answers_type;
@@ -101,6 +101,16 @@ impl Rules<'_> {
                 Ok(ending) => return ending,
                 Err(error) => policy().unstorable(delivery, error),
             },
+            Outcome::Checkpoint(writes) => {
+                let mut row = row_of(delivery);
+                match apply_checkpoint(&mut row, delivery, writes) {
+                    Ok(entries) => {
+                        let change = Some(KeyChange { row: row.encode_compressed(), entries });
+                        return Ending { result: DeliveryResult::Checkpoint, change };
+                    }
+                    Err(error) => policy().unstorable(delivery, error),
+                }
+            }
             Outcome::Skip(reason) => {
                 // A timer ends with its event.
                 let change = self.succeed(delivery, Ack::default()).ok().and_then(|it| it.change);

@@ -76,7 +76,7 @@ impl LastAttempts {
     fn record(&mut self, rule: &Rule, outcomes: &[Outcome], now: Duration) {
         self.0.retain(|_, (until, _)| now < *until);
         for Outcome { topic, offset, attempt, result, .. } in outcomes {
-            if matches!(result, DeliveryResult::NotStarted) {
+            if matches!(result, DeliveryResult::NotStarted | DeliveryResult::Checkpoint) {
                 continue;
             }
             let event = TopicOffset::new(*topic, *offset);

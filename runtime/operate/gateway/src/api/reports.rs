@@ -230,6 +230,10 @@ fn check_fields(
             body.changes_state() && event.delivery.given_up.is_some(),
             "a reaction to a dead letter cannot change state, timers or maps",
         ),
+        (
+            body.outcome == OutcomeKind::Checkpoint && body.maps.is_empty(),
+            "a checkpoint needs maps",
+        ),
         (state.is_some() && body.delete_state, "an ack cannot have both state and delete_state"),
         (
             (body.reply.is_some() || body.reply_is_null) && body.reply_later.is_some(),
@@ -280,6 +284,9 @@ fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outco
     let error = || error.unwrap_or_else(|| "the handler gave no reason".to_owned());
     match (body.outcome, body.delay_ms) {
         (OutcomeKind::Ack, _) => Outcome::Ack(ack(body, emitted, now_ms)),
+        (OutcomeKind::Checkpoint, _) => {
+            Outcome::Checkpoint(ack(body, emitted, now_ms).edits.entries)
+        }
         (OutcomeKind::Skip, _) => Outcome::Skip(error()),
         (OutcomeKind::Retry, None) => Outcome::Retry(error()),
         (OutcomeKind::Retry, Some(ms)) => Outcome::RetryIn(Duration::from_millis(ms), error()),

@@ -107,6 +107,7 @@ impl GroupDispatcher {
         let must_wait = self.is_stateful()
             && !self.scheduler.get(id).is_settled
             && (outcome.result.is_success()
+                || outcome.result == DeliveryResult::Checkpoint
                 || (outcome.result != DeliveryResult::NotStarted
                     && !self.scheduler.are_next(once(id))));
         if !must_wait {
@@ -179,7 +180,7 @@ impl GroupDispatcher {
                     None => scheduler.requeue(id),
                 }
             }
-            DeliveryResult::NotStarted => scheduler.requeue(id),
+            DeliveryResult::NotStarted | DeliveryResult::Checkpoint => scheduler.requeue(id),
         }
     }
 

@@ -14,6 +14,8 @@
 //! and for a handler that succeeds while an operator changes its row. A failure counts whichever row it has seen,
 //! unless a run's cancellation has interrupted its handler.
 //!
+//! A [checkpoint](DeliveryResult::Checkpoint) is a run of one event, whose transaction leaves that event unsettled.
+//!
 //! A key is [locked](Scheduler::lock_key) while it has an outcome, an edit or the removal of a cancelled timer that is
 //! not committed.
 //!
@@ -339,7 +341,10 @@ impl HeldKey {
         let is_of_run = |&(position, held): &(usize, &HeldResult)| {
             held.batch == first.batch && held.position == position && held.result.is_success()
         };
-        let n_successes = (first.position..).zip(&self.results).take_while(is_of_run).count();
+        let n_successes = match first.result {
+            DeliveryResult::Checkpoint => 1,
+            _ => (first.position..).zip(&self.results).take_while(is_of_run).count(),
+        };
         let last = self.results.range(..n_successes).position(|held| held.change.is_some());
         let n_events = last.map_or(n_successes.max(1), |idx| idx + 1);
         let run = self.results.range(..n_events);
@@ -419,7 +424,7 @@ fn transaction_of<'a>(
     };
     let mut events = Vec::new();
     let mut emitted = Vec::new();
-    for held in run {
+    for held in run.filter(|held| held.result.is_success()) {
         let tracked = scheduler.get(held.id);
         events.push(SettledEvent {
             position: tracked.address(),
@@ -732,7 +737,9 @@ impl KeyCommits {
             let is_deferred = mem::take(&mut self.held(hash).is_deferred);
             match proposed {
                 Proposed::Run { n_events, .. } if is_current && !has_settled => {
-                    if is_deferred {
+                    let first = self.held(hash).results.front();
+                    let is_checkpoint = first.is_some_and(|held| !held.result.is_success());
+                    if is_deferred || is_checkpoint {
                         (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
                     } else {
                         self.reject(hash, n_events, scheduler, outcome_queue);
