@@ -266,6 +266,9 @@ pub struct ReportedOutcome {
     /// Only with `ack`: the asks of a stateful handler.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub asks: Vec<AskRequest>,
+    /// Only with `ack`, in a stateful service: events that the key buffered earlier, and now gives up.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub dead_letters: Vec<NewDeadLetter>,
     /// Only with `ack` or `checkpoint`: changes the entries of the key, by the name of their map.
     #[serde(
         default,
@@ -322,6 +325,7 @@ impl ReportedOutcome {
             reply_later: None,
             ticket_replies: Vec::new(),
             asks: Vec::new(),
+            dead_letters: Vec::new(),
             maps: BTreeMap::new(),
             state: None,
             state_is_null: false,
@@ -362,6 +366,7 @@ impl ReportedOutcome {
             || self.reply_later.is_some()
             || !self.ticket_replies.is_empty()
             || !self.asks.is_empty()
+            || !self.dead_letters.is_empty()
     }
 }
 
@@ -409,6 +414,24 @@ pub enum OutcomeKind {
 pub struct EmittedEvent {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub topic: TopicName,
+}
+
+/// An event that becomes a dead letter with an ack, under the acked event's key. It is listed in the topic
+/// `tidings.timers.SERVICE`, and a redrive delivers it from there to the handler of its type.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewDeadLetter {
+    pub id: String,
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The payload. The default is `null`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub data: Option<Box<RawValue>>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub headers: BTreeMap<String, String>,
+    /// The reason that operators see, truncated to 512 bytes.
+    pub error: String,
 }
 
 /// A lease after a report.

@@ -28,6 +28,7 @@ pub mod reply;
 pub mod ask;
 
 pub mod emitted_asks;
+pub mod emitted_dead_letter;
 
 pub mod ask_page;
 pub mod ask_rows;

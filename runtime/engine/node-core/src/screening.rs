@@ -13,6 +13,7 @@ use tidings_core::worker_batches::{DeliveryResult, StateChange};
 use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::emitted_asks::{EmittedAsk, asks_in};
+use tidings_types::layout::emitted_dead_letter::EmittedDeadLetter;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::{Event, Records, emitted_bytes};
 use tidings_types::layout::reply::Reply;
@@ -137,7 +138,10 @@ impl Claims {
         let sections = sections.iter().map(|section| Records::parse(section.clone()).ok());
         let sections = sections.collect::<Option<Vec<_>>>()?;
         for records in &sections {
-            if records.is_reply() {
+            if records.is_dead_letter() {
+                // The log takes it only for the handler's own key and timer topic.
+                claims.add_event(&EmittedDeadLetter::parse(records)?.event, Requests::None)?;
+            } else if records.is_reply() {
                 // A reply needs no permission. The log takes it only from the groups that may answer.
                 Reply::parse(records)?;
             } else if !records.is_ask() {

@@ -9,11 +9,12 @@ use tidings_actors::publish::RawPublisher;
 use tidings_actors::service::asks::{
     AskingCall, Asks, NewRequest, Replies, Route, check_topic, ticket_within, wants_reply,
 };
-use tidings_actors::service::headers::of_emitted;
+use tidings_actors::service::headers::{is_reserved, of_emitted};
 use tidings_actors::telemetry::spans::PublishSpans;
 use tidings_api::error_codes;
 use tidings_api::{
-    AskRequest, AskedEvent, EmittedEvent, ReplyLaterRequest, ReportedOutcome, TicketReplyRequest,
+    AskRequest, AskedEvent, EmittedEvent, NewDeadLetter, ReplyLaterRequest, ReportedOutcome,
+    TicketReplyRequest,
 };
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
@@ -22,10 +23,11 @@ use tidings_schema::CheckedEvents;
 use tidings_types::ask::answers_type;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
+use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::{GroupName, INTERNAL_PREFIX, TopicName};
 use tidings_types::offset::TopicOffset;
 use tidings_types::ticket::Ticket;
 use tokio::task::coop::consume_budget;
@@ -79,6 +81,11 @@ impl Emitted {
             consume_budget().await;
             let replied = emitted.reply_to_ticket(reply, call);
             replied.map_err(|it| call.blame(it, &format!("ticket reply {number}")))?;
+        }
+        for (number, letter) in (1..).zip(&ack.dead_letters) {
+            consume_budget().await;
+            let pushed = emitted.dead_letter(letter, call);
+            pushed.map_err(|it| call.blame(it, &format!("dead letter {number}")))?;
         }
         // A request keeps its place among the emitted events, because both can have the same key.
         let place = |ask: &AskRequest| ask.n_emitted_before.unwrap_or(ack.emit.len());
@@ -157,6 +164,38 @@ impl Emitted {
 
     fn push_reply(&mut self, reply: &Reply, call: HandlerCall<'_>) -> Result<(), Problem> {
         self.replies.push(reply, &call.cause.delivery)?;
+        self.check_size(call)
+    }
+
+    fn dead_letter(
+        &mut self,
+        letter: &NewDeadLetter,
+        call: HandlerCall<'_>,
+    ) -> Result<(), Problem> {
+        let invalid = |detail: &str| Problem::new(error_codes::BAD_EVENT, detail);
+        let topic = call.consumer.group.timer_topic().ok();
+        let topic = topic.and_then(|name| call.node.publisher().known_topic(&name));
+        let Some(topic) = topic.filter(|_| !call.is_reaction()) else {
+            return Err(invalid(
+                "dead_letters needs a stateful service, and cannot be in a reaction",
+            ));
+        };
+        if letter.kind.starts_with(INTERNAL_PREFIX) {
+            return Err(invalid(&format!("the type {} is reserved for tidings", letter.kind)));
+        }
+        if let Some(name) = letter.headers.keys().find(|name| is_reserved(name)) {
+            return Err(invalid(&format!("the header {name} is set by tidings")));
+        }
+        let pairs = letter.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let event = NewEvent {
+            id: &letter.id,
+            kind: &letter.kind,
+            key: call.cause.delivery.event.key(),
+            time_ms: call.node.wall_ms(),
+            headers: &headers::encode(pairs)?,
+            payload: letter.data.as_deref().unwrap_or(RawValue::NULL).get().as_bytes(),
+        };
+        self.replies.push_dead_letter(topic, &event, &letter.error)?;
         self.check_size(call)
     }
 

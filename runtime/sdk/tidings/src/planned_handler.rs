@@ -6,6 +6,8 @@ use tidings_actors::service::HandlerPolicy;
 use tidings_core::declaration::Priority;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{Timing, ZONE_DEFAULT, tick_type};
+use tidings_types::filter::ANY_TYPE;
+use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
 use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
@@ -126,7 +128,10 @@ impl PlannedHandler {
     }
 
     pub(crate) fn takes(&self, topic: &str, kind: &str) -> bool {
-        self.topic_of(kind).is_some_and(|own| TopicPattern::text_includes(own, topic))
+        self.topic_of(kind).is_some_and(|own| {
+            TopicPattern::text_includes(own, topic)
+                || (kind != ANY_TYPE && is_emitted_dead_letter(topic, kind))
+        })
     }
 
     /// The topic or the pattern of this type, if the handler gets the type.

@@ -50,8 +50,10 @@ pub const FLAG_REQUESTS: u8 = 4;
 pub const FLAG_REPLY: u8 = 8;
 /// Flag: the section is an [ask](super::ask), and has no topic.
 pub const FLAG_ASK: u8 = 16;
+/// The section is an [emitted dead letter](super::emitted_dead_letter).
+pub const FLAG_DEAD_LETTER: u8 = 32;
 /// Sections with these flags are never compressed: every replica copies their events into its store or its state.
-const UNCOMPRESSED_FLAGS: u8 = FLAG_SCHEDULED | FLAG_REPLY | FLAG_ASK;
+const UNCOMPRESSED_FLAGS: u8 = FLAG_SCHEDULED | FLAG_REPLY | FLAG_ASK | FLAG_DEAD_LETTER;
 
 /// Begins a reply address. A name of this length exceeds `HEADERS_BYTES_MAX`, so no header can forge an address.
 pub(super) const REPLY_ADDRESS_MARK: [u8; 2] = (u16::MAX - 1).to_le_bytes();
@@ -130,6 +132,10 @@ impl RecordsBuilder {
 
     pub(super) fn mark_ask(&mut self) {
         self.flags |= FLAG_ASK;
+    }
+
+    pub(super) const fn mark_dead_letter(&mut self) {
+        self.flags |= FLAG_DEAD_LETTER;
     }
 
     /// Marks the section as scheduled: its events are appended to their topic later, each at its time.
@@ -341,6 +347,11 @@ impl Records {
     /// Whether it is an [ask](super::ask).
     pub const fn is_ask(&self) -> bool {
         self.flags & FLAG_ASK != 0
+    }
+
+    /// Whether it has [`FLAG_DEAD_LETTER`].
+    pub const fn is_dead_letter(&self) -> bool {
+        self.flags & FLAG_DEAD_LETTER != 0
     }
 
     /// Whether any of its events can be a duplicate.

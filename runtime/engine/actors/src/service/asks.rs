@@ -14,6 +14,7 @@ use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{BadEvent, ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests, origin_of};
+use tidings_types::layout::emitted_dead_letter::EmittedDeadLetter;
 use tidings_types::layout::headers::{AskPlace, ReplyAddress};
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, Records};
 use tidings_types::layout::reply::{self, BadReply, Reply};
@@ -331,13 +332,14 @@ pub fn ticket_within(
     request.given_up.is_none().then_some(Ticket { deadline_ms, ..ticket })
 }
 
-/// The replies and the deferral of one handler call.
+/// The replies, the deferral and the emitted dead letters of one handler call.
 #[derive(Debug, Default)]
 pub struct Replies {
     /// The section of the reply to the handled event, or of its deferral.
     own: Option<Bytes>,
     /// The sections of the replies to tickets.
     to_tickets: Vec<Bytes>,
+    dead_letters: Vec<Bytes>,
     n_bytes: usize,
 }
 
@@ -360,7 +362,23 @@ impl Replies {
         Ok(())
     }
 
-    /// Whether the call has neither a reply nor a deferral.
+    /// Adds an [`EmittedDeadLetter`]. It must have the handled event's key.
+    ///
+    /// # Errors
+    /// If the event exceeds a limit.
+    pub fn push_dead_letter(
+        &mut self,
+        timer_topic: TopicId,
+        event: &NewEvent<'_>,
+        error: &str,
+    ) -> Result<(), BadEvent> {
+        let section = EmittedDeadLetter::section(timer_topic, event, error)?;
+        self.n_bytes += section.len();
+        self.dead_letters.push(section);
+        Ok(())
+    }
+
+    /// Whether it has no section.
     pub const fn is_empty(&self) -> bool {
         self.n_bytes == 0
     }
@@ -378,6 +396,6 @@ impl Replies {
 
     /// The sections. A deferral comes first, so that its call can also answer its own ticket.
     pub fn seal(self) -> impl Iterator<Item = Bytes> {
-        self.own.into_iter().chain(self.to_tickets)
+        self.own.into_iter().chain(self.to_tickets).chain(self.dead_letters)
     }
 }

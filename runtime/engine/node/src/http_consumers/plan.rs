@@ -12,6 +12,7 @@ use tidings_types::cron::DeclaredSchedules;
 use tidings_types::event::kind_without_version;
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
+use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE, is_timer_type};
 use tidings_types::workflow::DeclaredWorkflow;
@@ -133,8 +134,13 @@ impl Plan {
         let mut of_type = self.handlers.iter().filter(|handler| handler.types.contains(kind));
         // No publisher can forge a timer or an answer, because internal topics are closed.
         let is_fired = Self::is_fired(kind);
-        let takes =
-            |it: &&PlannedHandler| if is_fired { topic.is_timer_topic() } else { reads(it) };
+        let takes = |it: &&PlannedHandler| {
+            if is_fired {
+                topic.is_timer_topic()
+            } else {
+                reads(it) || is_emitted_dead_letter(topic.as_str(), kind)
+            }
+        };
         if let Some(handler) = of_type.clone().find(takes) {
             return Ok(handler);
         }

@@ -11,6 +11,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::ask::is_answers_type;
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{STATE_BYTES_MAX, TRANSACTION_BYTES_MAX};
@@ -47,7 +48,10 @@ impl Rules<'_> {
             };
         }
         // No handler can cancel answers, so they need no row and can follow other events of their key.
-        if self.consumer.group.is_timer_topic(&topic) && !is_answers_type(event.kind()) {
+        if self.consumer.group.is_timer_topic(&topic)
+            && !is_answers_type(event.kind())
+            && !is_emitted_dead_letter(topic.as_str(), event.kind())
+        {
             // An earlier handler may cancel the timer, so it waits for the next batch.
             let Some(mut row) = row.cloned() else {
                 return Err(Ending::new(DeliveryResult::NotStarted));

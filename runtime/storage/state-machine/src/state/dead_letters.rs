@@ -6,7 +6,7 @@ pub(crate) mod queries;
 pub(crate) mod table;
 
 use std::collections::BTreeSet;
-use std::slice;
+use std::{mem, slice};
 
 use bytes::Bytes;
 use tidings_types::answer::Answer;
@@ -20,6 +20,7 @@ use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::dead_letter::{
     DeadLetterKey, DeadLetterRow, DeadLetterTotals, DeadReason, n_with_capacity_for_steps,
 };
+use tidings_types::layout::emitted_dead_letter::EmittedDeadLetter;
 use tidings_types::layout::records::{Records, only_event};
 use tidings_types::layout::reply::answered_ticket;
 use tidings_types::limits::DEAD_LETTER_BYTES_MAX;
@@ -27,10 +28,10 @@ use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::state::dead_letters::table::DeadLetters;
-use crate::state::groups::table::group_mut;
+use crate::state::groups::table::{Group, group_mut};
 use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::{check_emitted, emit_records, settled};
-use crate::state::topics::append::check_records;
+use crate::state::topics::append::{assign_offsets, check_records};
 use crate::state::{StateMachine, cancellations, requests, steps};
 
 /// The dead letters that a group may have on a full disk. One bad event would otherwise hold back the retention that
@@ -85,13 +86,12 @@ pub(crate) fn apply_dead_letter(
         is_cancelling: false,
         trace: dead_letter.trace,
     };
-    let StateMachine { groups, topics, quota, disk_quotas, .. } = state;
+    let has_disk_space = has_disk_space(state, group);
+    let StateMachine { groups, topics, quota, .. } = state;
     let found = group_mut(groups, group)?;
     let epoch = (!is_forced).then_some(epoch);
     // A redriven event still holds its space.
-    let has_capacity = disk_quotas.may_grow(Holder::DeadLetters(group))
-        || found.dead_letters.held_bytes() < FULL_DISK_DEAD_LETTER_BYTES
-        || found.dead_letters.is_redriven(topic, offset);
+    let has_capacity = has_disk_space || found.dead_letters.is_redriven(topic, offset);
     let added = if has_capacity {
         found.add_dead_letter(dead_letter, epoch, topics, quota)
     } else {
@@ -108,6 +108,57 @@ pub(crate) fn apply_dead_letter(
         Err(why) => effects.push(Effect::OutcomeRefused { group, topic, offset, why }),
     }
     Ok(CommandReply::Done)
+}
+
+/// Whether the disk quotas allow a group another dead letter.
+pub(crate) fn has_disk_space(state: &StateMachine, group: GroupId) -> bool {
+    let held_bytes = state.groups.get(&group).map_or(0, |found| found.dead_letters.held_bytes());
+    state.disk_quotas.may_grow(Holder::DeadLetters(group))
+        || held_bytes < FULL_DISK_DEAD_LETTER_BYTES
+}
+
+/// The dead letter in a section, if it is valid and belongs to this group.
+pub(crate) fn parse_emitted(
+    state: &StateMachine,
+    group: &Group,
+    records: &Records,
+) -> Option<EmittedDeadLetter> {
+    EmittedDeadLetter::parse(records)
+        .filter(|letter| group.timer_topic(&state.topics) == Some(letter.topic))
+}
+
+/// Appends a section that passed [`parse_emitted`], and dead-letters its event. It starts at `at` in its entry's data.
+pub(crate) fn add_emitted(
+    state: &mut StateMachine,
+    group: GroupId,
+    at: u32,
+    records: &Records,
+    effects: &mut Vec<Effect>,
+) {
+    let letter = EmittedDeadLetter::parse(records).expect("checked by the caller");
+    let row = DeadLetterRow {
+        topic: letter.topic,
+        offset: assign_offsets(state, at, records, &[], effects).first,
+        reason: DeadReason::Fatal,
+        message: letter.error().to_owned(),
+        attempts: 1,
+        dead_at_ms: state.wall_ms,
+        added_at: state.applied,
+        records: letter.records(),
+        original: None,
+        journal: None,
+        steps_discarded_ms: 0,
+        is_cancelling: false,
+        trace: None,
+    };
+    let found = group_mut(&mut state.groups, group).expect("checked by the caller");
+    // The leader checked the quota, so only transactions that were in flight together can exceed it.
+    let bytes_max = mem::replace(&mut found.dead_letters.bytes_max, u64::MAX);
+    let added = found.add_dead_letter(row, None, &state.topics, &mut state.quota);
+    found.dead_letters.bytes_max = bytes_max;
+    if let Ok(row) = added {
+        effects.extend([settled(group, row.topic, row.offset, true), put(group, &row)]);
+    }
 }
 
 /// Publishes the events with which a service has reacted to a dead letter. Sections of topics that were removed

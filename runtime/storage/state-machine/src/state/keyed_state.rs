@@ -11,6 +11,7 @@ pub(crate) mod large_states;
 pub(crate) mod totals;
 
 use std::collections::BTreeMap;
+use std::slice;
 
 use bytes::Bytes;
 use tidings_types::attachment::Attachment;
@@ -28,7 +29,7 @@ use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use crate::state::asks::creation::TransactionAsks;
-use crate::state::dead_letters::forget_topic;
+use crate::state::dead_letters::{self, forget_topic};
 use crate::state::groups::table::{Group, group_mut};
 use crate::state::keyed_state::entries::write_entries;
 use crate::state::keyed_state::large_states::LargeStates;
@@ -75,6 +76,10 @@ pub(crate) fn apply_key_transactions(
         for (records, section) in emitted.iter().zip(sections) {
             let at = (start + EMITTED_HEADER_BYTES) as u32;
             start += n_bytes(&section);
+            if records.is_dead_letter() {
+                dead_letters::add_emitted(state, group, at, records, effects);
+                continue;
+            }
             handles_own_events = handles_own_events || handles_any(state, group, records);
             asks.apply_section(state, group, records, effects, |state, effects| {
                 emit_records(state, at, records, group, effects);
@@ -136,7 +141,14 @@ fn check(
     let emitted = transaction.emitted.iter().cloned().map(Records::parse);
     let emitted = emitted.collect::<Result<Vec<_>, _>>().ok()?;
     let emitted = without_repeats(found, &transaction.events, emitted)?;
-    check_emitted(state, &emitted).ok()?;
+    for records in &emitted {
+        if records.is_dead_letter() {
+            dead_letters::parse_emitted(state, found, records)
+                .filter(|letter| transaction.key == letter.event.key())?;
+        } else {
+            check_emitted(state, slice::from_ref(records)).ok()?;
+        }
+    }
     Some((timers.transpose().ok()?.unwrap_or_default(), emitted))
 }
 

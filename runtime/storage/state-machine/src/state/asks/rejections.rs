@@ -1,4 +1,4 @@
-//! The leader's check of a success that asks or answers a ticket, before it goes to the log.
+//! The leader's check of a success that asks, answers a ticket or emits a dead letter, before it goes to the log.
 //!
 //! The log would take such a success, and the requests or the answer would have no effect. The leader turns it into a
 //! failed attempt instead, so that nothing is lost and operators see the reason.
@@ -10,13 +10,15 @@ use bytes::Bytes;
 use thiserror::Error;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::dead_letter;
 use tidings_types::layout::emitted_asks::{EmittedAsk, asks_in};
-use tidings_types::layout::records::{FLAG_ASK, FLAG_REPLY, Records, has_flag};
+use tidings_types::layout::records::{FLAG_ASK, FLAG_DEAD_LETTER, FLAG_REPLY, Records, has_flag};
 use tidings_types::layout::reply::answered_ticket;
 use tidings_types::limits::SPILLED_REPLIES_BYTES_MAX;
 use tidings_types::offset::TopicOffset;
 
 use crate::state::asks::queries::AskQueries;
+use crate::state::dead_letters::{has_disk_space, parse_emitted};
 use crate::state::requests::queries::TicketState;
 
 /// Why a success must not be committed now.
@@ -47,6 +49,10 @@ pub enum Rejection {
         "the state of the service has no capacity for an ask; `tidings status` says how to free space"
     )]
     StateFull,
+    #[error("an emitted dead letter is malformed, or is not for the service's timer topic")]
+    BadDeadLetter,
+    #[error("the service's dead letter quota is used up; redrive or discard some dead letters")]
+    DeadLettersFull,
 }
 
 impl Rejection {
@@ -57,7 +63,10 @@ impl Rejection {
             Self::Unsettled { .. } | Self::TooManyAsks { .. } | Self::TooManyReplies => {
                 FailureClass::Unavailable
             }
+            // Only this key waits, so the circuit breaker stays closed.
+            Self::DeadLettersFull => FailureClass::RetryIn,
             Self::Malformed
+            | Self::BadDeadLetter
             | Self::NotStateful
             | Self::NoSuchGroup { .. }
             | Self::NotSubscribed { .. }
@@ -76,7 +85,7 @@ impl AskQueries<'_> {
     }
 
     /// Checks the sections that a handler of a group has emitted for an event. `capacity_bytes` gives the
-    /// [capacity of its state](crate::DiskQueries::state_capacity_bytes). Sections without asks and replies are not read.
+    /// [capacity of its state](crate::DiskQueries::state_capacity_bytes). Sections with only events are not read.
     ///
     /// # Errors
     /// The first reason why the success must wait.
@@ -87,7 +96,10 @@ impl AskQueries<'_> {
         sections: &[Bytes],
         capacity_bytes: impl FnOnce() -> u64,
     ) -> Result<(), Rejection> {
-        if !sections.iter().any(|section| has_flag(section, FLAG_ASK | FLAG_REPLY)) {
+        if !sections
+            .iter()
+            .any(|section| has_flag(section, FLAG_ASK | FLAG_REPLY | FLAG_DEAD_LETTER))
+        {
             return Ok(());
         }
         // A member repeats its successes until they are confirmed, so this one may be committed already.
@@ -96,6 +108,15 @@ impl AskQueries<'_> {
             found.filter(|it| it.check_open(event.topic, event.offset, &self.state.topics).is_ok());
         let Some(found) = found else { return Ok(()) };
         let sections: Vec<_> = sections.iter().cloned().flat_map(Records::parse).collect();
+        let mut dead_bytes = 0;
+        for records in sections.iter().filter(|records| records.is_dead_letter()) {
+            let letter =
+                parse_emitted(self.state, found, records).ok_or(Rejection::BadDeadLetter)?;
+            dead_bytes += dead_letter::quota_bytes(&letter.records(), None);
+            if !found.dead_letters.has_capacity(dead_bytes) || !has_disk_space(self.state, group) {
+                return Err(Rejection::DeadLettersFull);
+            }
+        }
         for ticket in sections.iter().filter_map(answered_ticket) {
             match self.state.requests().ticket_state(group, &ticket) {
                 TicketState::NotNamed(asked) => {

@@ -205,6 +205,7 @@ pub(crate) fn check_records(records: &Records) -> Result<(), Refused> {
     let can_be = records.n_events > 0
         && !records.is_reply()
         && !records.is_ask()
+        && !records.is_dead_letter()
         && records.n_events as usize <= n_events_max
         && (!records.is_scheduled() || is_readable(records))
         && (!records.has_duplicate_checks() || records.check().is_ok());
