@@ -129,7 +129,7 @@ pub struct PublishedInfo {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub reply: Option<Box<RawValue>>,
-    /// The reason for the outcomes `dead_letter` and `unavailable`.
+    /// The reason for the outcomes `dead_letter`, `failed` and `unavailable`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }

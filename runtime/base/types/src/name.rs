@@ -209,7 +209,7 @@ name!(
 );
 
 /// The names of [internal topics](TopicName::is_internal) begin with this.
-pub(crate) const INTERNAL_PREFIX: &str = "tidings.";
+pub const INTERNAL_PREFIX: &str = "tidings.";
 /// The name of a [timer topic](GroupName::timer_topic) begins with this and a dot.
 pub const TIMER_TOPIC_PREFIX: &str = "tidings.timers";
 /// The name of a [tick topic](GroupName::tick_topic) begins with this and a dot.

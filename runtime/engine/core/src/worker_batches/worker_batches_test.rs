@@ -377,3 +377,12 @@ fn run_ends_before_its_entries_exceed_a_limit() {
     let many_maps = (0..=KEY_MAPS_MAX).map(|map| setting(&map.to_string(), "a", 1));
     assert_eq!(lengths(many_maps.collect()), [KEY_MAPS_MAX, 1]);
 }
+
+#[test]
+fn checkpoint_is_a_run_of_its_own() {
+    let checkpoint = Call { result: DeliveryResult::Checkpoint, ..setting("m", "b", 1) };
+    let changes = changes_of(vec![setting("m", "a", 1), checkpoint]);
+    let runs: Vec<_> =
+        changes.into_iter().map(|change| (change.n_events, change.entries)).collect();
+    assert_eq!(runs, ["a", "b"].map(|name| (1, setting("m", name, 1).entries)));
+}

@@ -105,6 +105,9 @@ impl Rules<'_> {
                 Ok(ending) => return ending,
                 Err(error) => policy().unstorable(delivery, error),
             },
+            Outcome::Checkpoint(_) if delivery.row.is_none() => {
+                policy().unstorable(delivery, "a checkpoint needs a stateful service".to_owned())
+            }
             Outcome::Checkpoint(writes) => {
                 let mut row = row_of(delivery);
                 match apply_checkpoint(&mut row, delivery, writes) {

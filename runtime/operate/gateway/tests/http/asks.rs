@@ -33,7 +33,7 @@ fn all_outcomes_return_as_one_event_and_only_their_group_reads_them() {
     let stock = Service::start(&nodes[0], "stock", &stateless("stock"));
     publish(&nodes[0], &["ann"]);
     let plain = |data: u32| json!({"topic": "stock", "type": "a.v1", "key": "a", "data": data});
-    let requests = ["a"; 3].map(request);
+    let requests = ["a"; 4].map(request);
     let ask =
         json!({"timeout_ms": 600_000, "context": [7], "n_emitted_before": 1, "requests": requests});
     mail.lease().report(json!({"emit": [plain(1), plain(2)], "asks": [ask]}));
@@ -42,6 +42,7 @@ fn all_outcomes_return_as_one_event_and_only_their_group_reads_them() {
         (true, json!({"reply_is_null": true})),
         (true, json!({})),
         (true, json!({"outcome": "dead_letter", "error": "sold out"})),
+        (true, json!({"reply_failure": {"outcome": "failed", "error": "declined"}})),
         (false, json!({})),
     ] {
         let leased = stock.lease();
@@ -52,9 +53,11 @@ fn all_outcomes_return_as_one_event_and_only_their_group_reads_them() {
     let answers = mail.lease();
     assert_eq!([&answers.event["type"], &answers.event["key"]], [ANSWERS, "ann"]);
     let item = |index: u32, outcome: &str| json!({"index": index, "service": "stock", "type": "a.v1", "key": "a", "data": {"sku": "a"}, "outcome": outcome});
-    let mut items = [item(0, "replied"), item(1, "no_reply"), item(2, "dead_letter")];
+    let mut items =
+        [item(0, "replied"), item(1, "no_reply"), item(2, "dead_letter"), item(3, "failed")];
     items[0]["reply"] = Value::Null;
     items[2]["error"] = "sold out".into();
+    items[3]["error"] = "declined".into();
     let expected = json!({"context": [7], "items": items, "next": null});
     let path = answers_path(&answers);
     for node in &nodes {

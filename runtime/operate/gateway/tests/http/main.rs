@@ -30,6 +30,7 @@ mod times;
 mod values;
 mod versions;
 mod work;
+mod workflow_acks;
 mod workflows;
 mod wrong_events;
 

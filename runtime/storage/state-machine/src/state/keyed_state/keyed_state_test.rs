@@ -10,6 +10,7 @@ use tidings_types::layout::acks::AckKind;
 use tidings_types::layout::command::{
     Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, ReplayEmits,
 };
+use tidings_types::layout::emitted_dead_letter::EmittedDeadLetter;
 use tidings_types::layout::entries::{
     EntryWrites, MapEntry, Revision, keys_of_key, keys_of_map, store_key,
 };
@@ -438,5 +439,26 @@ fn replayed_timer_that_becomes_a_dead_letter_emits_nothing_when_it_fires_again()
             fire(&mut state);
         }
         assert!(!has_emitted(&mut state, 1));
+    }
+}
+
+#[test]
+fn emitted_dead_letter_needs_the_transactions_key_and_timer_topic() {
+    let mut state = stateful();
+    let timers = state.groups[&GROUP].timer_topic(&state.topics).unwrap();
+    // The last case repeats a committed transaction.
+    for (topic, key, n_stored) in
+        [(TOPIC, b"a", 0), (timers, b"b", 0), (timers, b"a", 1), (timers, b"a", 1)]
+    {
+        let event =
+            NewEvent { id: "e", kind: "a.v1", key, time_ms: 0, headers: &[], payload: b"1" };
+        let emitted = vec![EmittedDeadLetter::section(topic, &event, "no").unwrap()];
+        let ack = KeyTransaction { emitted, ..transaction("a", &[0], Bytes::new(), row(&[])) };
+        apply(&mut state, SectionKind::KeyTransactions, &section(GroupEpoch::FIRST, vec![ack]));
+        let group = &state.groups[&GROUP];
+        assert_eq!(group.dead_letters.stored().n_rows, n_stored);
+        for topic in [TOPIC, timers] {
+            assert_eq!(group.subscriptions[&topic].cursor().floor(), Offset::new(n_stored));
+        }
     }
 }
