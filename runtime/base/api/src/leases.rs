@@ -190,6 +190,11 @@ pub struct LeasedStateInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub value: Option<Box<RawValue>>,
+    /// The entry `run` of the map `tidings.run` at this revision: the key's open workflow run. The node may omit it,
+    /// and the client then reads the entry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub open_run: Option<Box<RawValue>>,
     /// Identifies the entries of the key, for reads by its handlers. Absent if the key has no entries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,

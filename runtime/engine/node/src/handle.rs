@@ -17,6 +17,7 @@ pub mod cell_calls;
 pub mod cell_rpcs;
 pub mod control;
 mod credentials;
+mod open_runs;
 mod owner;
 pub(crate) mod parts;
 mod replica_view;

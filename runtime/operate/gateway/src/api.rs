@@ -42,6 +42,7 @@ pub(crate) mod erasures;
 pub(crate) mod events;
 pub(crate) mod files;
 pub(crate) mod leases;
+mod open_runs;
 pub(crate) mod probes;
 pub(crate) mod publish;
 pub(crate) mod replies;

@@ -74,6 +74,8 @@ pub const PAGE_KEYS_MAX: usize = 1_000;
 pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=256;
 /// The pages of answers in a lease end with the page that takes them beyond this size. The client reads the others.
 pub const LEASE_ANSWERS_BYTES_MAX: usize = MIB;
+/// The same for the open workflow runs in a lease.
+pub const LEASE_RUNS_BYTES_MAX: usize = MIB / 2;
 /// How long a request for a lease waits at another node. That node cannot see whether the client is still connected.
 pub const FORWARDED_WAIT_MS: u64 = 2_000;
 /// The bytes of its credential's requests that a waiting request uses for each worker that it needs.

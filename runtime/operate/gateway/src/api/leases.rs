@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::header::USER_AGENT;
+use serde_json::value::RawValue;
 use tidings_actors::service::asks::wants_reply;
 use tidings_actors::time::beat;
 use tidings_api::routes::{self, StopClient};
@@ -23,6 +24,7 @@ use tidings_types::seam::millis;
 use tidings_types::workflow::is_cancellation;
 
 use crate::api::answers::FirstPages;
+use crate::api::open_runs::OpenRuns;
 use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
 use crate::caller::{Action, Caller};
 use crate::consumer::{client_id, wrong};
@@ -76,6 +78,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let Grant { instance, is_catching_up, lease, guard } = granted?;
     let events = lease.as_ref().map(|lease| lease.events.as_slice()).unwrap_or_default();
     let mut pages = FirstPages::read(api.handle(), &caller, &consumer.group, events).await;
+    let mut runs = OpenRuns::read(api.handle(), &caller, &consumer.group, events).await;
     let cell = api.handle().cell_number();
     let events = events.iter().enumerate();
     let info = LeaseInfo {
@@ -86,7 +89,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
         lease: lease.as_ref().map(|lease| lease.id.to_string()),
         expires_in_ms: lease.as_ref().map(|_| millis(terms.duration)),
         events: events
-            .map(|(idx, event)| describe(event, consumer, cell, pages.take(idx)))
+            .map(|(idx, event)| describe(event, consumer, cell, pages.take(idx), runs.take(idx)))
             .collect(),
         cancelled,
     };
@@ -168,11 +171,13 @@ fn describe<'a>(
     Consumer { group, plan, .. }: &Consumer,
     cell: u16,
     answers: Option<AnswerPage>,
+    open_run: Option<Box<RawValue>>,
 ) -> LeasedEventInfo<'a> {
     let LeasedEvent { topic, delivery, row, worker, .. } = event;
     let state = |(row, newest): (&Row, u32)| LeasedStateInfo {
         version: if row.state.is_empty() { newest } else { row.version },
         value: serde_json::from_slice(&row.state).ok(),
+        open_run,
         revision: row.revision.map(revision_text),
         maps: row.maps.iter().map(|map| (map.name.clone(), map.n_entries)).collect(),
         cancellations: row

@@ -110,6 +110,19 @@ fn a_running_start_is_redelivered_with_its_cancellation_through_any_node() {
 }
 
 #[test]
+fn a_lease_brings_its_keys_open_run() {
+    let node = served();
+    let mail = Service::start(&node, "mail", &plan());
+    store_runs(&node, &mail, 0, json!({}));
+    publish(&node, &["ann"]);
+    let leased = mail.lease();
+    assert_eq!(leased.event["state"]["open_run"], run("open", "open"));
+    leased.report(json!({"maps": {"tidings.run": {"remove": ["run"]}}}));
+    publish(&node, &["ann"]);
+    assert_eq!(mail.lease().event["state"].get("open_run"), None);
+}
+
+#[test]
 fn a_cancellation_ends_its_runs_backoff_or_pause() {
     let node = served();
     let mail = Service::start(&node, "mail", &plan());
