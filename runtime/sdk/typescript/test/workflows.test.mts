@@ -570,6 +570,14 @@ suite("cancellation", () => {
     assert.deepEqual(calls, ["refunded"]);
   });
 
+  test("cancelling a key never begins its queued run", async () => {
+    const texts = new Set<string>();
+    const { key } = await start((wf, text) => (texts.add(text), nap(wf, text)), "open");
+    const queued = await startAt(key, "queued");
+    await node.cancelKey(flows, key);
+    assert.deepEqual([await queued.status(), [...texts]], ["cancelled", ["open"]]);
+  });
+
   test("queued and force-cancelled runs end without running code", async () => {
     const calls: string[] = [];
     const open = await start(saga(calls, nextPing), " 1");

@@ -334,6 +334,8 @@ export class RunStore {
     if (!next) return this.cx.map(OPEN_RUN).delete(OPEN_RUN_ENTRY);
     queue.delete(first[0]);
     this.cx.map(RUNS).delete(first[1].run);
+    // It was cancelled while it was queued, so it must end without running any code.
+    if (this.cancellationOf(next)) next.cancellation = "requested";
     this.save({ ...next, state: "open", dequeued_ms: this.nowMs() });
   }
 }
