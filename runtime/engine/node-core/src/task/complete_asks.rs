@@ -5,11 +5,12 @@ use std::ops::Range;
 
 use tidings_store::{Store, StoreError};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::Malformed;
 use tidings_types::layout::complete_ask::{CompleteAsk, EventRow, KeysRow};
 use tidings_types::layout::dead_letter::DeadLetterKey;
 use tidings_types::offset::Offset;
 use tidings_types::store::Table;
+
+use crate::task::corrupted;
 
 /// The most scans and rows of events in one read.
 pub(crate) const READ_ROWS_MAX: usize = 4_096;
@@ -87,8 +88,4 @@ impl AskRead {
         let keys: Vec<_> = ask.events.iter().map(key).collect();
         Ok(store.get(Table::DeadLetters(self.group), &keys)?.value.iter().any(Option::is_some))
     }
-}
-
-fn corrupted(error: Malformed) -> StoreError {
-    StoreError::Corrupted { why: error.to_string() }
 }

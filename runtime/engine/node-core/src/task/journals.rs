@@ -5,12 +5,13 @@ use std::ops::Range;
 use bytes::Bytes;
 use tidings_store::{Read, Store, StoreError};
 use tidings_types::id::{GroupId, Token, TopicId};
-use tidings_types::layout::Malformed;
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::layout::journal::{EndedJournal, EndedJournalRef, Journal, JournalKey, RowKind};
 use tidings_types::offset::LogIndex;
 use tidings_types::step::{OpenSteps, Step};
 use tidings_types::store::{KeyRange, Table, successor};
+
+use crate::task::corrupted;
 
 /// The most rows that one sweep reads. Their keys fit into a command.
 const SWEEP_ROWS: usize = 2_048;
@@ -119,8 +120,4 @@ impl JournalSweep {
         let dead_letter = DeadLetterRow::parse(&value).map_err(corrupted)?;
         Ok(dead_letter.journal.is_some_and(|journal| journal.id() == row.journal.id()))
     }
-}
-
-fn corrupted(error: Malformed) -> StoreError {
-    StoreError::Corrupted { why: error.to_string() }
 }
