@@ -215,16 +215,22 @@ fn list(output: &Output, page: &DeadLetterList) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The command that helps. An event in a wrong topic would become a dead letter again with each redrive.
+/// The command that helps. A compensated saga or an event in a wrong topic would fail again with each redrive.
 fn remedy(dead_letter: &DeadLetterInfo) -> String {
     let group = &dead_letter.service;
     let event_ref = place_of(dead_letter);
-    match dead_letter.reason {
-        DeadLetterReason::WrongTopic => {
-            format!("tidings dead discard {group} {event_ref} --dry-run")
-        }
-        _ => format!("tidings dead redrive {group} {event_ref}"),
+    if dead_letter.reason == DeadLetterReason::WrongTopic || looks_compensated(dead_letter) {
+        format!("tidings dead discard {group} {event_ref} --dry-run")
+    } else {
+        format!("tidings dead redrive {group} {event_ref}")
     }
+}
+
+/// Whether the handler caught a step failure, finished all later steps, and then gave up by itself.
+fn looks_compensated(DeadLetterInfo { reason, steps, .. }: &DeadLetterInfo) -> bool {
+    *reason == DeadLetterReason::Fatal
+        && steps.iter().any(|step| step.handled)
+        && steps.iter().all(|step| step.handled || step.state == StepState::Succeeded)
 }
 
 fn place_of(dead_letter: &DeadLetterInfo) -> EventRef {
@@ -255,6 +261,9 @@ fn show(dead_letter: &DeadLetterInfo) -> String {
     }
     for step in &dead_letter.steps {
         text.push_str(&format!("\n  {}", step_line(step)));
+    }
+    if looks_compensated(dead_letter) {
+        text.push_str("\n  no step is left to retry; if these steps completed the compensation, discard the dead letter");
     }
     for attempt in &dead_letter.attempt_history {
         text.push_str(&format!("\n  {}", tell(attempt)));
