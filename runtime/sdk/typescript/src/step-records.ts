@@ -8,6 +8,8 @@ export const STEPS_MAX = 1_000;
 export class StepRecords {
   readonly keyPrefix: string;
   readonly isCancelling: boolean;
+  /** Whether an earlier attempt has recorded anything. */
+  readonly hasEarlierSteps: boolean;
   /** Whether this attempt has finished a step. */
   hasProgressed = false;
   /** The duration of the slowest call so far. */
@@ -21,6 +23,7 @@ export class StepRecords {
   constructor({ key_prefix, steps, now_ms, cancelling = false }: OpenedSteps) {
     this.keyPrefix = key_prefix;
     this.isCancelling = cancelling;
+    this.hasEarlierSteps = steps.length > 0;
     this.longestMs = Math.max(0, ...steps.map((step) => step.duration_ms));
     this.#records = new Map(steps.map((step) => [step.name, step]));
     this.#reserved = new Set(this.#records.keys());

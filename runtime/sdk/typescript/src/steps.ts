@@ -542,7 +542,12 @@ export class Steps {
     const { history, retry } = afterFailure(task.policy, before, thrown, nowMs, Math.random());
     if (thrown instanceof StepFailed) history.outcome_unknown ||= thrown.outcomeUnknown;
     const error = describe(thrown);
-    if (!retry) return this.#record(task, { ...history, state: "failed", error });
+    if (!retry) {
+      // Only bounded steps record every start, so an earlier attempt's call may have left no trace.
+      const isResumed = this.cx.event.attempt > 1 || this.#records!.hasEarlierSteps;
+      history.outcome_unknown ||= isResumed && !task.policy.isBounded;
+      return this.#record(task, { ...history, state: "failed", error });
+    }
     this.#suspend(retry);
     const { state, outcome_unknown = false } = this.#records!.get(task.step.name) ?? {};
     // Without a policy, nothing reads the counters, so a long outage costs only one write.

@@ -440,6 +440,10 @@ class Steps:
     async def _record_error(self, spec: _Spec, running: Step, error: Exception) -> Step:
         now_ms = self._now_ms()
         record = spec.policy.after_error(running, error, now_ms, random.random())
+        if record.state == "failed" and not spec.policy.is_bounded:
+            # Only bounded steps record every start, so an earlier call may have left no trace.
+            assert self._opened
+            record.outcome_unknown |= self._attempt_number > 1 or bool(self._opened.steps)
         if spec.policy.must_record(record, self._records.get(spec.name)):
             counting = await self._record(record)
             if counting.is_finished:

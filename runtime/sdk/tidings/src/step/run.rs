@@ -220,7 +220,7 @@ impl<'a> PlannedStep<'a> {
             Ok(encoded) => self.record_final(record, self.value(encoded)?, None).await,
             // A call that times out while it awaits a suspended step is not at fault.
             Err(failure) if is_suspended => Err(self.steps.active.suspension().unwrap_or(failure)),
-            Err(failure) => self.record_failure(record, failure, stored.as_ref()).await,
+            Err(failure) => self.record_failure(record, failure, stored.as_ref(), earlier).await,
         }
     }
 
@@ -259,6 +259,7 @@ impl<'a> PlannedStep<'a> {
         mut record: Step,
         failure: Failure,
         stored: Option<&Step>,
+        earlier: &EarlierSteps,
     ) -> Handled<Finished> {
         let history = &mut record.history;
         let decision = match failure.action() {
@@ -275,6 +276,9 @@ impl<'a> PlannedStep<'a> {
         let text = cut_message(&failure.to_string()).to_owned();
         let action = match decision {
             StepDecision::Fail => {
+                // Only bounded steps record every start, so an earlier attempt's call may have left no trace.
+                let is_resumed = self.event.attempt() > 1 || !earlier.by_name.is_empty();
+                history.is_outcome_unknown |= is_resumed && !self.options.policy.is_bounded();
                 return self.record_final(record, StepResult::Failed(text), Some(failure)).await;
             }
             StepDecision::FollowEvent => failure.action(),
