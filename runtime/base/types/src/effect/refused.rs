@@ -261,6 +261,8 @@ pub enum Refused {
     Move(Box<MoveRefused>),
     #[error("the key has too many pending run cancellations")]
     TooManyCancellations,
+    #[error("waiting for the leader to load spilled asks from disk")]
+    LoadingAsks,
 }
 
 impl DiskQuotas {
@@ -338,6 +340,7 @@ impl Refused {
             | Self::NoSuchOffset { .. }
             | Self::ScheduleChanged
             | Self::AskChanged
+            | Self::LoadingAsks
             | Self::JournalsChanged
             | Self::CellChanged
             | Self::SourceMoved { .. }

@@ -472,10 +472,11 @@ impl GroupProblems<'_> {
             state.filter(|it| is_nearly_full(it.ask_memory_bytes, it.ask_memory_bytes_max))?;
         let detail = format!(
             "Its asks use {} of {} MiB of memory, and {} open. At that quota, events whose handlers ask wait without using \
-             attempts. Asks normally spill to disk, but not while their requests are queued, and not if they involve a topic \
-             that cells share. So look for a full topic, or for an asked service that is down or behind; \
-             `tidings state get {name} KEY` names it. If services in cells ask themselves or each other and have \
-             stalled, dead-letter the waiting events with `tidings service dead-letter`, and redrive them later.",
+             attempts. Asks normally spill to disk, but not while their requests are queued or partitions are leaving \
+             this cell. So look for a full topic, a stuck move, or an asked service that is down or behind; \
+             `tidings state get {name} KEY` names it. Each request to another cell also keeps some memory. If those \
+             have stalled a cycle of asks, dead-letter the waiting events with `tidings service dead-letter`, \
+             and redrive them later.",
             state.ask_memory_bytes >> 20,
             state.ask_memory_bytes_max >> 20,
             count(state.open_asks, "ask is", "asks are"),

@@ -129,6 +129,38 @@ async fn wait_for_all_answers(node: &TestNode) {
 
 mod slow {
     use super::*;
+    use crate::cells::join_as_cells;
+
+    /// Most payees are in the other cell, and each cell's asks exceed its quota.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn cells_that_ask_each_other_drain_their_backlogs() {
+        let nodes = [TestNode::start(|| Bank).await, TestNode::start(|| Bank).await];
+        let cell = join_as_cells(&nodes, "bank").await;
+        let owner = |key: u32| &nodes[usize::from(cell.partition_of(key.to_string().as_bytes()))];
+        // The replies show that both cells run.
+        for payee in [N_ACCOUNTS, N_ACCOUNTS + 1] {
+            assert!(nodes[0].ask("bank", Credit { payee }).await);
+        }
+        for node in &nodes {
+            node.admin().groups().pause(&name("bank")).await.unwrap();
+        }
+        for payer in (0..2 * N_ROUNDS).flat_map(|_| 0..N_ACCOUNTS) {
+            let transfer = Transfer { payer, service: "bank".to_owned() };
+            owner(payer).publish(transfer.with_header("padding", "x".repeat(PADDING_BYTES))).await;
+        }
+        for node in &nodes {
+            node.admin().groups().resume(&name("bank")).await.unwrap();
+        }
+        for node in &nodes {
+            node.wait_until_settled("bank").await;
+            wait_for_all_answers(node).await;
+        }
+        for key in 0..N_ACCOUNTS {
+            let expected = Account { n_credits: 2 * N_ROUNDS, n_replies: 2 * N_ROUNDS };
+            assert_eq!(owner(key).state::<Bank>(key).await, Some(expected), "{key}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     #[ignore = "slow"]

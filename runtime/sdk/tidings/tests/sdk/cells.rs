@@ -138,11 +138,7 @@ impl Cells {
     }
 
     fn link(&self, leader: &TestNode) -> JoinHandle<()> {
-        let node = leader.handle().clone();
-        let broker = Arc::clone(&self.broker);
-        let status = Arc::new(BridgeStatus::new(BridgeInfo::default()));
-        tokio::runtime::Handle::current()
-            .spawn(async move { node.run_cell_link(broker, status).await })
+        spawn_link(leader, Arc::clone(&self.broker))
     }
 
     fn cut_off_second(&mut self) {
@@ -190,6 +186,27 @@ impl Cells {
             }
         }
     }
+}
+
+fn spawn_link(leader: &TestNode, broker: Arc<MemoryBroker>) -> JoinHandle<()> {
+    let node = leader.handle().clone();
+    let status = Arc::new(BridgeStatus::new(BridgeInfo::default()));
+    tokio::runtime::Handle::current().spawn(async move { node.run_cell_link(broker, status).await })
+}
+
+/// Turns two lone nodes into cells that share a topic. Each owns the partition with its index.
+pub(crate) async fn join_as_cells(nodes: &[TestNode; 2], topic: &str) -> Cell {
+    let clock = nodes[0].handle().clone();
+    let broker = Arc::new(MemoryBroker::new(settings(1).cell, move || clock.wall_ms()));
+    for (number, node) in (1..).zip(nodes) {
+        let topics = [TopicName::new(topic).unwrap()].into();
+        let settings = CellSettings { topics, ..settings(number) };
+        node.handle().catalog().cell.send_replace(Some(settings.clone()));
+        let join = CellCommand::Join { settings, seed: number.into() };
+        node.core().command(Command::Cell(join)).await.unwrap();
+        spawn_link(node, Arc::clone(&broker));
+    }
+    settings(1).cell
 }
 
 fn settings(number: u16) -> CellSettings {

@@ -20,6 +20,7 @@ use tidings_types::event::EventTiming;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::{CellCommand, Mirrored, Received, RecoveryReport, Sent};
 use tidings_types::layout::records::Records;
+use tidings_types::limits::SPILLED_REPLIES_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::LogIndex;
 use tidings_types::ownership::{Ownership, Role};
@@ -137,6 +138,13 @@ fn receive(
     }
     if senders.len() != sections.len() {
         return Err(Refused::Malformed);
+    }
+    // Backpressure: answers wait at the broker instead of in memory.
+    let pages = &state.asks.pages;
+    if pages.update_bytes.sum() > SPILLED_REPLIES_BYTES_MAX
+        && notes.iter().any(|note| !pages.of_note(note).is_empty())
+    {
+        return Err(Refused::LoadingAsks);
     }
     let checked = sections.iter().map(|section| check_section(state, &section.body));
     let checked = checked.collect::<Result<Vec<_>, _>>()?;

@@ -31,7 +31,7 @@ use crate::state::dead_letters::discard;
 use crate::state::moves::table::OutgoingPhase;
 use crate::state::requests::table::AskId;
 
-pub(crate) use export::journal;
+pub(crate) use export::{forget_asks, forward_request, journal};
 
 /// Applies a command whose section has this place.
 ///
@@ -88,6 +88,10 @@ fn clean(
         CleanStep::Rows(changes) => common::change_rows(state, changes, effects),
         CleanStep::DeadLetters { group, read_at, rows } => {
             discard(state, group, read_at, &rows, effects)?;
+        }
+        // Clean partitions can move back, with asks whose IDs and rows must be free by then.
+        CleanStep::Done(_) if state.asks.pages.has_released_asks() => {
+            return Err(Refused::LoadingAsks);
         }
         CleanStep::Done(partitions) => {
             let vacated = state.moves().vacated_partitions();

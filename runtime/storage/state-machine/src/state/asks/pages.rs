@@ -1,4 +1,5 @@
 //! What memory keeps of [spilled asks](crate::state::asks::spill): a summary of each page, and one bit for each request.
+//! A forwarded request also keeps its name, because other cells don't know its position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,6 +11,7 @@ use tidings_types::answer::Answer;
 use tidings_types::codec;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::cell_command::{Note, RequestName};
 use tidings_types::layout::reply::Reply;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
@@ -19,9 +21,10 @@ use crate::collections::tally::Tally;
 use crate::state::asks::kept_ask::KeptAsk;
 use crate::state::requests::table::{AskId, Request};
 
-/// The memory of a page's summary and of each bitmap, including their index entries.
+/// The memory of a page's summary, each bitmap and each request name, including their index entries.
 const PAGE_BYTES: usize = 256;
 const BITMAP_BYTES: usize = 96;
+const NAME_BYTES: usize = 80;
 /// The offsets that one bitmap covers.
 const BLOCK_OFFSETS: u64 = u128::BITS as u64;
 
@@ -42,6 +45,7 @@ pub(crate) enum Role {
     Ticket,
     /// The event whose cancellation reaches the ask.
     Origin,
+    ForwardedRequest,
 }
 
 /// A range of [`BLOCK_OFFSETS`] offsets in one subscription.
@@ -56,10 +60,27 @@ pub(crate) struct Block {
 /// Something that happened to a spilled request. It is applied when the page is loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Update {
-    Reply { group: GroupId, reply: Reply },
-    Settled { group: GroupId, topic: TopicId, offsets: Range<Offset>, answer: Answer },
+    Reply {
+        group: GroupId,
+        reply: Reply,
+    },
+    Settled {
+        group: GroupId,
+        topic: TopicId,
+        offsets: Range<Offset>,
+        answer: Answer,
+    },
     Cancelled(TopicOffset),
     Erased(TopicOffset),
+    /// Another cell's answer or ticket deadline for a forwarded request.
+    Note(Note),
+    /// A restored cell has learned that the request moved away after the backup.
+    Forwarded {
+        position: TopicOffset,
+        name: RequestName,
+    },
+    /// A restored cell has learned that these partitions moved away with their asks. The values are epochs.
+    Released(Arc<BTreeMap<u16, u32>>),
 }
 
 /// The summary of a page.
@@ -77,6 +98,8 @@ pub(crate) struct Page {
     pub(crate) due_ms: u64,
     /// Sorted by block.
     pub(crate) bitmaps: Vec<(Block, u128)>,
+    /// The names of its forwarded requests.
+    pub(crate) names: Vec<RequestName>,
     pub(crate) updates: Vec<Update>,
     /// The rows that have been loaded so far.
     pub(crate) loaded: Vec<Bytes>,
@@ -100,6 +123,9 @@ pub(crate) struct Pages {
     /// The pages that have a bitmap, by block number.
     #[serde(skip)]
     by_block: ChunkedMap<Vec<PageId>>,
+    /// The pages that have a forwarded request, by its name.
+    #[serde(skip)]
+    by_name: ChunkedMap<Vec<PageId>>,
     #[serde(skip)]
     pub(crate) agenda: Agenda<PageId>,
     #[serde(skip)]
@@ -125,6 +151,17 @@ impl PageRecords {
 
 const fn block_of(offset: Offset) -> Offset {
     Offset::new(offset.get() / BLOCK_OFFSETS)
+}
+
+fn update_index(index: &mut ChunkedMap<Vec<PageId>>, key: Offset, id: PageId, is_added: bool) {
+    let mut ids = index.remove(key).unwrap_or_default();
+    ids.retain(|&other| other != id);
+    if is_added {
+        ids.insert(ids.partition_point(|&other| other < id), id);
+    }
+    if !ids.is_empty() {
+        index.insert(key, ids);
+    }
 }
 
 impl Block {
@@ -216,6 +253,25 @@ impl Pages {
         Some((id, block.group))
     }
 
+    /// The pages with the forwarded request that a note is about.
+    pub(crate) fn of_note(&self, note: &Note) -> Vec<PageId> {
+        let (Note::Answer { request, .. } | Note::Deferred { request, .. }) = note else {
+            return Vec::new();
+        };
+        self.by_name.get(Offset::new(request.0)).cloned().unwrap_or_default()
+    }
+
+    /// The requests that wait for another cell, or for the answer to their ticket.
+    pub(crate) fn n_awaited(&self) -> usize {
+        self.by_name.len() + self.n_tickets.sum()
+    }
+
+    /// Whether a page may still contain asks that have moved to another cell.
+    pub(crate) fn has_released_asks(&self) -> bool {
+        let mut updates = self.iter().flat_map(|(_, page)| &page.updates);
+        updates.any(|update| matches!(update, Update::Released(_)))
+    }
+
     /// The group that has yet to handle this spilled request.
     pub(crate) fn unsettled_by(&self, request: TopicOffset) -> Option<GroupId> {
         let (_, block) =
@@ -246,6 +302,11 @@ impl Pages {
     pub(crate) fn defer(&mut self, id: PageId, update: Update, wall_ms: u64) {
         let Some(page) = self.pages.get_mut(id).map(Arc::make_mut) else { return };
         self.update_bytes.replace(page.group, 0, update.n_bytes());
+        if let Update::Forwarded { name, .. } = update {
+            page.names.push(name);
+            self.summary_bytes.replace(page.group, 0, NAME_BYTES);
+            update_index(&mut self.by_name, Offset::new(name.0), id, true);
+        }
         page.updates.push(update);
         self.wake(id, wall_ms);
     }
@@ -335,19 +396,18 @@ impl Pages {
             if is_added { tally.replace(group, 0, amount) } else { tally.replace(group, amount, 0) }
         };
         count(&mut self.n_asks, page.group, page.n_asks);
-        count(&mut self.summary_bytes, page.group, PAGE_BYTES + page.bitmaps.len() * BITMAP_BYTES);
+        let index_bytes = page.bitmaps.len() * BITMAP_BYTES + page.names.len() * NAME_BYTES;
+        count(&mut self.summary_bytes, page.group, PAGE_BYTES + index_bytes);
         count(&mut self.stored_bytes, page.group, page.stored_bytes);
         count(&mut self.update_bytes, page.group, page.updates.iter().map(Update::n_bytes).sum());
         for (block, bits) in &page.bitmaps {
             if block.role == Role::Ticket {
                 count(&mut self.n_tickets, block.group, bits.count_ones() as usize);
             }
-            let mut ids = self.by_block.remove(block.number).unwrap_or_default();
-            ids.retain(|&other| other != id);
-            ids.extend(is_added.then_some(id));
-            if !ids.is_empty() {
-                self.by_block.insert(block.number, ids);
-            }
+            update_index(&mut self.by_block, block.number, id, is_added);
+        }
+        for name in &page.names {
+            update_index(&mut self.by_name, Offset::new(name.0), id, is_added);
         }
         if is_added {
             self.agenda.insert(page.due_ms, id);

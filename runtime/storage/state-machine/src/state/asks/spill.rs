@@ -23,8 +23,9 @@ use tidings_types::store::{StoreWrite, Table};
 use crate::state::asks::kept_ask::KeptAsk;
 use crate::state::asks::pages::{Page, PageId, PageRecords, PendingErasure, Role, Update};
 use crate::state::asks::queries::{AskQueries, is_asker, open_position, places_in};
+use crate::state::requests::remote;
 use crate::state::requests::table::{AskId, Stage};
-use crate::state::{StateMachine, asks, requests};
+use crate::state::{StateMachine, asks, moves, requests};
 
 /// The memory that one page frees: about 200 small asks.
 const PAGE_ASK_BYTES: usize = 128 << 10;
@@ -68,16 +69,16 @@ impl AskQueries<'_> {
 
 /// Ends an entry: spills asks until each group is within three quarters of its memory quota.
 pub(crate) fn spill(state: &mut StateMachine, effects: &mut Vec<Effect>) {
+    // A partition move finds asks only in memory. It starts without pages, and never waits for a handler.
+    if state.moves().table().outgoing.is_some() {
+        return;
+    }
     let is_crowded = |state: &StateMachine, group| {
         state.asks.memory_bytes(group) > state.asks.quota_bytes(group, false) / 4 * 3
     };
     let groups = state.asks.n_bytes.iter().map(|(&group, _)| group);
     let crowded: Vec<_> = groups.filter(|&group| is_crowded(state, group)).collect();
     for group in crowded {
-        // Partition moves and a cell's recovery find asks only in memory.
-        if state.moves().moves_along(group) {
-            continue;
-        }
         while is_crowded(state, group) {
             let ids = choose_asks(state, group);
             if ids.is_empty() {
@@ -121,15 +122,12 @@ fn idle_until_ms(state: &StateMachine, ask: &KeptAsk) -> u64 {
     }
     let mut until_ms = ask.due_ms().unwrap_or(u64::MAX);
     for position in ask.items.iter().filter_map(open_position) {
-        if state.cells().is_shared(position.topic) {
-            return 0;
-        }
         let request = state.requests.get(position).filter(|request| request.return_to.is_empty());
         match request.map(|request| &request.stage) {
             Some(Stage::Unsettled) => {}
             Some(&Stage::Deferred { deadline_ms, .. }) => until_ms = until_ms.min(deadline_ms),
-            // Other cells identify a request by its name, and pages are found only by position.
-            _ => return 0,
+            Some(&Stage::Forwarded { expires_ms, .. }) => until_ms = until_ms.min(expires_ms),
+            None => return 0,
         }
     }
     until_ms
@@ -154,8 +152,14 @@ pub(super) fn write_page(
         }
         for position in ask.items.iter().filter_map(open_position) {
             let request = state.requests.remove(position).expect("an idle ask has its requests");
-            let is_unsettled = request.stage == Stage::Unsettled;
-            let role = if is_unsettled { Role::UnsettledRequest } else { Role::Ticket };
+            let role = match request.stage {
+                Stage::Unsettled => Role::UnsettledRequest,
+                Stage::Deferred { .. } => Role::Ticket,
+                Stage::Forwarded { name, .. } => {
+                    page.names.push(name);
+                    Role::ForwardedRequest
+                }
+            };
             page.mark(request.group, position, role);
             records.requests.push((position, request));
         }
@@ -206,7 +210,7 @@ pub(crate) fn load_row(
         state.requests.insert(position, request);
     }
     for update in page.updates {
-        apply_update(state, update, effects);
+        apply_update(state, &ids, update, effects);
     }
     for position in positions {
         answer_if_abandoned(state, position, effects);
@@ -234,7 +238,13 @@ pub(crate) fn erase_row(
     has_erased
 }
 
-fn apply_update(state: &mut StateMachine, update: Update, effects: &mut Vec<Effect>) {
+/// Applies an update to the page whose asks have these IDs.
+fn apply_update(
+    state: &mut StateMachine,
+    ids: &[AskId],
+    update: Update,
+    effects: &mut Vec<Effect>,
+) {
     match update {
         // Only a reply to another cell needs the key hash.
         Update::Reply { group, reply } => requests::apply_reply(state, group, reply, 0, effects),
@@ -248,6 +258,9 @@ fn apply_update(state: &mut StateMachine, update: Update, effects: &mut Vec<Effe
             requests::close_request(state, position, Answer::Cancelled, effects);
         }
         Update::Erased(position) => requests::erase_request(state, position, effects),
+        Update::Note(note) => remote::apply_note_in_memory(state, note, effects),
+        Update::Forwarded { position, name } => _ = moves::forward_request(state, position, name),
+        Update::Released(epochs) => moves::forget_asks(state, ids, &epochs, effects),
     }
 }
 

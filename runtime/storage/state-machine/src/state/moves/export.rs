@@ -12,7 +12,8 @@ use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::{AckRange, Exception, ack_ranges};
 use tidings_types::layout::ask_rows::rows_of;
-use tidings_types::layout::records::{Event, only_event};
+use tidings_types::layout::cell_command::RequestName;
+use tidings_types::layout::records::only_event;
 use tidings_types::layout::transfer::{
     ExportStep, MovedAsk, MovedEvent, MovedItem, OpenDelivery, Rank, Record, Selection, TakenEvent,
     batches,
@@ -23,6 +24,7 @@ use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table};
 
 use crate::state::StateMachine;
 use crate::state::asks::kept_ask::{Item, ItemStage, KeptAsk};
+use crate::state::asks::pages::Update;
 use crate::state::cells::ownership;
 use crate::state::groups::table::group_mut;
 use crate::state::moves::common::{
@@ -241,7 +243,8 @@ fn take(state: &mut StateMachine, events: Vec<TakenEvent>, effects: &mut Vec<Eff
             }
             settled.add(group, position);
         }
-        fate.is_awaited = forward_request(state, position, &event);
+        let name = state.requests().request_name(position.topic, &event);
+        fate.is_awaited = forward_request(state, position, name);
         let serial = state.link.restore_epochs.serial(place, position.offset);
         let stamp =
             state.cells().ownership().map(|it| Stamp { epoch: it.tenure_of(&event).epoch, serial });
@@ -262,7 +265,13 @@ pub(super) fn disown(
     let mut settled = Settled::default();
     for TakenEvent { position, event, .. } in events {
         open_in(state, *position).into_iter().for_each(|group| settled.add(group, *position));
-        forward_request(state, *position, event);
+        let name = state.requests().request_name(position.topic, event);
+        if let Some((page, _)) = state.asks.pages.of_request(*position) {
+            let update = Update::Forwarded { position: *position, name };
+            state.asks.pages.defer(page, update, state.wall_ms);
+        } else {
+            forward_request(state, *position, name);
+        }
     }
     settled.apply(state, effects);
     Ok(())
@@ -278,13 +287,16 @@ fn open_in(state: &StateMachine, TopicOffset { topic, offset }: TopicOffset) -> 
 }
 
 /// Lets an unsettled request wait for the answer of another cell. Returns whether there is one.
-fn forward_request(state: &mut StateMachine, position: TopicOffset, event: &Event) -> bool {
+pub(crate) fn forward_request(
+    state: &mut StateMachine,
+    position: TopicOffset,
+    name: RequestName,
+) -> bool {
     let request = state.requests.get(position);
     let request =
         request.filter(|it| it.stage == Stage::Unsettled && state.moves().moves_along(it.group));
     let Some(request) = request.cloned() else { return false };
-    let stage =
-        state.requests().forwarded_stage(state.requests().request_name(position.topic, event));
+    let stage = state.requests().forwarded_stage(name);
     state.requests.insert(position, Request { stage, ..request });
     true
 }
@@ -481,9 +493,12 @@ pub(super) fn forget(
     if epochs.is_empty() {
         return;
     }
-    for id in asks_of(state, &epochs) {
-        let ask = take_ask(state, id);
-        effects.push(delete_ask(ask.group, ask.id));
+    let epochs = Arc::new(epochs);
+    let in_memory: Vec<_> = state.asks.iter().map(|ask| ask.id).collect();
+    forget_asks(state, &in_memory, &epochs, effects);
+    let pages: Vec<_> = state.asks.pages.iter().map(|(id, _)| id).collect();
+    for page in pages {
+        state.asks.pages.defer(page, Update::Released(Arc::clone(&epochs)), state.wall_ms);
     }
     take_from_groups(state, &epochs, effects);
     // The mirror has to fetch the events that this cell has lost.
@@ -491,6 +506,21 @@ pub(super) fn forget(
     let place = LogPlace::end_of(recovery.restored_through);
     close(state, &epochs, place, Role::Vacated);
     vacate(state, &epochs);
+}
+
+/// Drops those of these asks that belong to released partitions.
+pub(crate) fn forget_asks(
+    state: &mut StateMachine,
+    ids: &[AskId],
+    epochs: &BTreeMap<u16, u32>,
+    effects: &mut Vec<Effect>,
+) {
+    for &id in ids {
+        if state.asks.get(id).is_some_and(|ask| moves(state, epochs, ask.group, &ask.event.key)) {
+            let ask = take_ask(state, id);
+            effects.push(delete_ask(ask.group, ask.id));
+        }
+    }
 }
 
 /// Ends the outgoing move, and deletes its tables.

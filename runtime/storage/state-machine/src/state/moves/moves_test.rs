@@ -1,5 +1,7 @@
 //! A move takes each event, row and ask exactly once, and no other command gets in its way.
 
+mod spill_test;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -138,7 +140,9 @@ impl TestCell {
     }
 
     fn run(&mut self, command: Command) -> Result<(), Refused> {
-        match self.apply(SectionKind::Command, &command.encode()).pop() {
+        let effects = self.apply(SectionKind::Command, &command.encode());
+        // Asks spill after the reply.
+        match effects.into_iter().rfind(|effect| !matches!(effect, Effect::Write(_))) {
             Some(Effect::CommandApplied { reply, .. }) => reply.map(drop),
             other => panic!("{other:?} is no reply"),
         }

@@ -52,7 +52,7 @@ impl StateMachine {
 impl RequestQueries<'_> {
     /// The requests that wait for the answer of another cell, or for the answer to their ticket.
     pub fn n_awaited(self) -> usize {
-        self.state.requests.deadlines.due(u64::MAX).count() + self.state.asks.pages.n_tickets.sum()
+        self.state.requests.deadlines.due(u64::MAX).count() + self.state.asks.pages.n_awaited()
     }
 
     /// The open and the answered requests of these keys and topics.
@@ -152,7 +152,7 @@ impl RequestQueries<'_> {
     pub(super) fn is_abandoned(self, block: Block, request: TopicOffset) -> bool {
         match block.role {
             Role::UnsettledRequest => self.answer_without_handler(block.group, request).is_some(),
-            Role::Ticket => !self.state.groups.contains_key(&block.group),
+            Role::Ticket | Role::ForwardedRequest => !self.state.groups.contains_key(&block.group),
             Role::Origin => false,
         }
     }

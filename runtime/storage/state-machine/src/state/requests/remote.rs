@@ -20,6 +20,7 @@ use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ticket::Ticket;
 
+use crate::state::asks::pages::Update;
 use crate::state::duplicates::id_table::Fingerprint;
 use crate::state::requests::table::{Asker, Request, ReturnAddress, Stage};
 use crate::state::{StateMachine, requests};
@@ -175,6 +176,18 @@ pub(crate) fn forward_ticket_answer(
 }
 
 pub(crate) fn apply_note(state: &mut StateMachine, note: Note, effects: &mut Vec<Effect>) {
+    for page in state.asks.pages.of_note(&note) {
+        state.asks.pages.defer(page, Update::Note(note.clone()), state.wall_ms);
+    }
+    apply_note_in_memory(state, note, effects);
+}
+
+/// [`apply_note`] without the forwarded requests that have spilled.
+pub(crate) fn apply_note_in_memory(
+    state: &mut StateMachine,
+    note: Note,
+    effects: &mut Vec<Effect>,
+) {
     match note {
         Note::Answer { request, answer } => {
             for position in state.requests.forwarded(request) {
