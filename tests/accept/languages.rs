@@ -21,6 +21,7 @@
 //! | `merchant` | it runs only `checkouts` and `payouts`, whose steps fail on demand |
 //! | `scripted` | it runs `scripted_workflow.*` instead |
 //! | `typical…` | it runs `typical_workflows.*` instead; `typical-v2` adds steps to them |
+//! | `banker` | it runs only `east` and `west`, which ask each other for every transfer |
 //! | any other | nothing special |
 
 mod asks;
@@ -130,6 +131,7 @@ mod slow {
 
     in_each_language!("slow", backlog:
         a_service_works_off_a_full_topic_to_which_it_emits,
+        a_cycle_of_spilled_asks_drains_after_a_failover,
     );
 
     in_each_language!("slow", requests:
@@ -146,6 +148,7 @@ mod slow {
 
     in_each_language!("slow", steps:
         step_attempts_survive_a_crash,
+        a_fatal_error_after_a_crash_has_an_unknown_outcome,
         crashes_in_the_first_step_pause_the_key,
     );
 

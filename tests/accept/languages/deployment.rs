@@ -25,6 +25,7 @@ const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --con
     --consume fanout=fanout --consume agent=agent --consume parts=parts --consume squares=squares \
     --consume scripts=scripts --publish parts --publish squares --publish scripts \
     --publish trips --publish hotels --publish shelves --consume checkouts=checkouts --consume payouts=payouts \
+    --consume east=banks --consume west=banks --publish banks \
     --consume exports=exports --consume mails=mails --consume chores=chores --consume metered=metered";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -393,6 +393,29 @@ const trips = service("trips", {
     ];
   });
 
+const Transfer = event({ topic: "banks", type: "transfer.v1", key: "key", data: Keyed });
+const Credit = event({
+  topic: "banks",
+  type: "credit.v1",
+  key: "key",
+  data: Keyed,
+  reply: z.int(),
+});
+
+const bank = (name: string, partner: string) =>
+  service(name, { state: z.int(), initial: () => 0, propagate: ["padding"] })
+    .on(Transfer, (transfer, cx) => {
+      cx.ask(partner, Credit, transfer, "1h");
+    })
+    .on(Credit, (_, cx) => {
+      cx.state += 1;
+      return 1000;
+    })
+    .onAnswers(Credit, async (answers, cx) => {
+      for await (const page of answers.pages())
+        for (const { reply } of page) cx.state += reply ?? 0;
+    });
+
 async function cancel(client: Client): Promise<void> {
   for (const id of ["reminder/kept", "reminder/unwanted"])
     await client.schedule(Done, { key: "reminder", text: "later" }, { id, delay: "2h" });
@@ -640,6 +663,7 @@ else if (NAME === "customer") await withdraw(new Client());
 else if (NAME === "exporter") await run(exporter);
 else if (NAME === "office") await run(mails, chores, metered);
 else if (NAME === "merchant") await run(checkouts, payouts);
+else if (NAME === "banker") await run(bank("east", "west"), bank("west", "east"));
 else if (NAME === "hog") await run(hog);
 else if (NAME === "asker") await run(trips);
 else if (NAME === "asked") await run(hotels, shelves);

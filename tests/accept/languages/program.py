@@ -501,6 +501,33 @@ async def browse(request: Browse, cx: Cx[list[Summary]]) -> list[str]:
     ]
 
 
+class Transfer(tidings.Event, topic="banks", type="transfer.v1", key="key"):
+    key: str
+
+
+class Credit(tidings.Request[int], topic="banks", type="credit.v1", key="key"):
+    key: str
+
+
+def bank(name: str, partner: str) -> Service[int]:
+    service = Service(name, state=int, propagate=["padding"])
+
+    @service.on
+    async def transfer(event: Transfer, cx: Cx[int]) -> None:
+        cx.ask(partner, Credit(key=event.key), timeout=3600)
+
+    @service.on
+    async def credit(_: Credit, cx: Cx[int]) -> int:
+        cx.state += 1
+        return 1000
+
+    @service.on
+    async def credited(answers: tidings.Answers[Credit], cx: Cx[int]) -> None:
+        cx.state += sum(answer.reply or 0 for answer in answers)
+
+    return service
+
+
 def cancel(client: tidings.Client) -> None:
     for id in ["reminder/kept", "reminder/unwanted"]:
         client.schedule(Done(key="reminder", text="later"), timedelta(hours=2), id=id)
@@ -817,6 +844,8 @@ elif NAME == "office":
     tidings.run(mails, chores, metered)
 elif NAME == "merchant":
     tidings.run(checkouts, payouts)
+elif NAME == "banker":
+    tidings.run(bank("east", "west"), bank("west", "east"))
 elif NAME == "hog":
     tidings.run(hog)
 elif NAME == "asker":

@@ -30,6 +30,7 @@ pub(crate) fn add_to(node: Node) -> Node {
         "exporter" => return node.service(|| Exports),
         "office" => return node.service(|| Mailer).service(|| Chores).service(|| Metered),
         "merchant" => return node.service(|| Checkouts).service(|| Payouts),
+        "banker" => return node.service(|| Bank::<true>).service(|| Bank::<false>),
         "canary" => node.service(|| Accounts::<2>),
         _ => node.service(|| Accounts::<1>),
     };
@@ -1210,6 +1211,58 @@ impl Payouts {
         }
         cx.step("confirm", |key| call_api(id, "confirm", key)).await?;
         *cents += 950;
+        Ok(())
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "banks", type = "transfer.v1", key = key)]
+struct Transfer {
+    key: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "banks", type = "credit.v1", key = key, reply = u64)]
+struct Credit {
+    key: String,
+}
+
+struct Bank<const IS_EAST: bool>;
+
+impl<const IS_EAST: bool> Service for Bank<IS_EAST> {
+    const NAME: &'static str = if IS_EAST { "east" } else { "west" };
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::transfer).on(Self::credit).on(Self::credited).propagate("padding")
+    }
+}
+
+impl<const IS_EAST: bool> Stateful for Bank<IS_EAST> {
+    type State = u64;
+}
+
+impl<const IS_EAST: bool> Bank<IS_EAST> {
+    async fn transfer(&mut self, _: &mut u64, transfer: Transfer, cx: &mut StateCx) -> Handled {
+        let partner = if IS_EAST { "west" } else { "east" };
+        cx.ask(partner, Credit { key: transfer.key }, 1.hours());
+        Ok(())
+    }
+
+    async fn credit(&mut self, sum: &mut u64, _: Credit, _: &mut StateCx) -> Handled<u64> {
+        *sum += 1;
+        Ok(1_000)
+    }
+
+    async fn credited(
+        &mut self,
+        sum: &mut u64,
+        answers: Answers<Credit>,
+        _: &mut StateCx,
+    ) -> Handled {
+        let mut pages = answers.pages();
+        while let Some(page) = pages.next_page().await? {
+            *sum += page.into_iter().flat_map(|answer| answer.outcome).sum::<u64>();
+        }
         Ok(())
     }
 }

@@ -152,6 +152,9 @@ pub(super) fn a_redrive_never_ships_once_the_refund_has_started(it: &Deployment)
         it.handle("checkouts", [checkout(id, "")]);
         respond(it, id, "ship", "200");
         respond(it, id, "refund", "200");
+        let offset = &it.dead_letter(id).unwrap()["event"]["offset"];
+        let shown = it.cluster.command(&format!("dead show checkouts checkouts@{offset}")).text();
+        assert_eq!(shown.contains("discard the dead letter"), id == "refunded", "{shown}");
         redrive(it, id);
         becomes(PATIENCE, 2, || caught(it, id).len());
         wait_until_event_is(it, id, "dead");
@@ -251,5 +254,20 @@ pub(super) fn step_attempts_survive_a_crash(language: Language) {
     it.wait_until_settled("checkouts");
     assert_eq!(effects(&it, "order"), REFUNDED);
     assert_eq!(n_calls(&it, "order", "ship"), 2);
+    assert_eq!(caught(&it, "order"), ["an unknown outcome"]);
+}
+
+/// `ship` has no retry policy, so the journal does not show its interrupted call.
+pub(super) fn a_fatal_error_after_a_crash_has_an_unknown_outcome(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let [old] = it.start(["merchant"]);
+    let hold = it.hold("order-ship");
+    it.publish("checkouts", [checkout("order", "")]);
+    becomes(PATIENCE, 1, || n_calls(&it, "order", "ship"));
+    drop(old);
+    drop(hold);
+    respond(&it, "order", "ship", "401");
+    let _new = it.start(["merchant"]);
+    it.wait_until_settled("checkouts");
     assert_eq!(caught(&it, "order"), ["an unknown outcome"]);
 }
