@@ -9,6 +9,7 @@ use crate::cells::CellInfo;
 use crate::fields::null_as_default;
 use crate::instances::InstanceInfo;
 use crate::open_enum::open_enum;
+use crate::runs::RunCounts;
 use crate::services::ServiceInfo;
 use crate::topics::TopicInfo;
 
@@ -280,6 +281,8 @@ open_enum! {
         Retrying = "retrying",
         StuckWork = "stuck_work",
         StuckCancellation = "stuck_cancellation",
+        WorkflowDeadlock = "workflow_deadlock",
+        FailedRuns = "failed_runs",
         PausedKeys = "paused_keys",
         DeadLetters = "dead_letters",
     }
@@ -395,6 +398,9 @@ pub struct StatusInfo {
     pub topics: u64,
     /// Number of services.
     pub services: u64,
+    /// The workflow runs of all services. Absent if no service has workflows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runs: Option<RunCounts>,
 }
 
 /// The lost cluster from which a cluster comes, and how far its erasures and revocations were applied.

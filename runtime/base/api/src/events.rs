@@ -17,6 +17,7 @@ use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
 use crate::payload::{TOMBSTONE, json_text};
 use crate::progress::ProgressInfo;
+use crate::runs::RunStatus;
 use crate::steps::StepInfo;
 use crate::text::time_text;
 
@@ -358,6 +359,9 @@ pub struct ServiceDeliveryInfo {
     pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.
     pub settled_as: Option<SettledAs>,
+    /// The status of the workflow run that a handled event has started, while that run is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_status: Option<RunStatus>,
     /// The number of failed attempts, as recorded in the log.
     pub failed_attempts: u32,
     /// The number of `failed_attempts` that do not count against the retry policy, because the

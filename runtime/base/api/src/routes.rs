@@ -12,8 +12,8 @@ use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 use crate::{
     asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*, chain::*, cluster::*,
     credentials::*, dead_letters::*, entries::*, erasures::*, events::*, fields::*, instances::*,
-    leases::*, problem::*, publish::*, request::*, schedules::*, schemas::*, services::*, state::*,
-    steps::*, supervisors::*, test_mode::*, topics::*, work::*,
+    leases::*, problem::*, publish::*, request::*, runs::*, schedules::*, schemas::*, services::*,
+    state::*, steps::*, supervisors::*, test_mode::*, topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -155,6 +155,19 @@ routes! {
         /// Delete all state and dead letters of a service, and deliver all retained events again.
         ResetState(service) = POST "/v1/services/{service}/state/reset" for ServiceOwner,
             body ResetRequest => 200, json ResetInfo;
+    }
+    "workflows" {
+        /// List a service's workflow runs, with what each one waits for.
+        ListRuns(service) = GET "/v1/services/{service}/runs" for Viewer, query RunPageQuery => 200, json RunPage;
+        /// Show a run with its timeline and its buffered signals.
+        ShowRun(service) = GET "/v1/services/{service}/run" for Viewer, query RunSelector => 200, json RunDetail;
+        /// Get a run's status and result, and optionally wait for it to finish. A credential must be allowed to publish
+        /// the start event, or to read the service's state.
+        WaitForRun(service) = GET "/v1/services/{service}/run/result" for Credential,
+            query RunResultQuery => 200, json RunResultInfo;
+        /// Continue a paused or retrying run now.
+        ResumeRun(service) = POST "/v1/services/{service}/run/resume" for ServiceOwner,
+            body RunSelector => 200, json ResumedRunInfo;
     }
     "dead letters" {
         /// Make an event a dead letter at once.

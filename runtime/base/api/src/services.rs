@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::backlog::BacklogInfo;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
+use crate::runs::RunCounts;
 use crate::side_effects::SideEffectInfo;
 use crate::state::KeyedStateInfo;
 use crate::supervisors::{SupervisorState, WorkersState};
@@ -88,6 +89,9 @@ pub struct ServiceInfo {
     pub types: Vec<EventTypeInfo>,
     /// The totals of its keyed state; `None` unless the service is stateful.
     pub keyed_state: Option<KeyedStateInfo>,
+    /// Its workflow runs. Absent unless it has workflows or runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub runs: Option<RunCounts>,
 }
 
 open_enum! {

@@ -8,6 +8,7 @@ use crate::backlog::WaitInfo;
 use crate::events::{DeliveryState, SettledAs, is_zero};
 use crate::open_enum::open_enum;
 use crate::progress::ProgressInfo;
+use crate::runs::RunStatus;
 use crate::steps::StepInfo;
 
 /// Selects the work of a service.
@@ -170,4 +171,7 @@ pub struct ServiceResultInfo {
     pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.
     pub settled_as: Option<SettledAs>,
+    /// The status of the workflow run that a handled event has started, while that run is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_status: Option<RunStatus>,
 }

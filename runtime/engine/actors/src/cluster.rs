@@ -5,12 +5,14 @@
 
 mod cancel;
 mod reads;
+mod runs;
 
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use serde::{Deserialize, Serialize};
+use tidings_api::RunResultInfo;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
@@ -28,6 +30,7 @@ pub use crate::cluster::reads::{
     EntryQuery, EntryReading, EntrySelection, KeyQuery, KeyReading, KeyState, KeysQuery,
     KeysReading, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading,
 };
+pub use crate::cluster::runs::{RunLookupError, RunQuery};
 
 /// A future whose type is erased.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -69,6 +72,10 @@ pub trait Cluster: Any + Send + Sync {
     /// Reads keyed state. Unless the query is [self-checking](StoreQuery::is_self_checking), the result has everything
     /// that the cluster had committed when this was called.
     fn read_store(&self, query: StoreQuery) -> BoxFuture<'_, Result<StoreReading, ReadStateError>>;
+
+    /// A workflow run's status, once it has finished or the query's wait is over. An instance acts with its own
+    /// credential, and waits only for a few seconds.
+    fn run_result(&self, query: RunQuery) -> BoxFuture<'_, Result<RunResultInfo, RunLookupError>>;
 
     /// Cancels events, and waits until that is committed. An instance acts with its own credential, and never as an
     /// operator, whatever the request says.

@@ -22,6 +22,7 @@ mod owner;
 pub(crate) mod parts;
 mod replica_view;
 pub mod reports;
+mod runs;
 mod schemas;
 pub mod sources;
 pub mod test_time;

@@ -28,6 +28,8 @@ pub mod replica;
 
 pub mod storage;
 
+pub mod runs;
+
 pub mod peers;
 
 pub mod instances;

@@ -186,6 +186,9 @@ impl NodeRole {
             ToReplica::WaitForGroup(wait, port) => {
                 self.waiters.add(wait, port, self.core.replica().state())
             }
+            ToReplica::WaitForEntry(group, key, port) => {
+                self.waiters.wait_until_written(group, key, port)
+            }
             ToReplica::DescribeBacklogs(groups, port) => {
                 send_reply(port, self.backlogs.describe(&self.core, groups, self.node.now()))
             }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use ractor::RpcReplyPort;
 use tidings_actors::cluster::{GroupPosition, TopicPosition, Wait, WaitEnd};
@@ -55,6 +56,8 @@ pub(crate) enum ToReplica {
     WaitUntilApplied(LogIndex, RpcReplyPort<()>),
     /// Asks for a reply once this node knows that a group has reached a goal.
     WaitForGroup(Wait, RpcReplyPort<WaitEnd>),
+    /// Asks for a reply when the map entry with this store key is next written.
+    WaitForEntry(GroupId, Bytes, RpcReplyPort<()>),
     /// Asks which events of these groups wait, and why.
     DescribeBacklogs(BTreeSet<GroupId>, RpcReplyPort<BTreeMap<GroupId, Backlog>>),
 }

@@ -1,4 +1,4 @@
-//! Callers that wait until a group has settled or answered an event, or until an entry is applied.
+//! Callers that wait until a group has settled or answered an event, a log entry is applied, or a map entry is written.
 //!
 //! Every node applies the outcomes of all groups, so a caller waits at its own node, whichever node leads. The
 //! effects of an entry only tell which callers to look at. Their results always come from the replicated state.
@@ -9,15 +9,17 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use ractor::RpcReplyPort;
 use tidings_actors::cluster::{Goal, Wait, WaitEnd};
 use tidings_actors::messages::address::send_reply;
 use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::answer::{Answer, AnswerRow, AnswerSource};
 use tidings_types::effect::Effect;
+use tidings_types::id::GroupId;
 use tidings_types::name::CredentialName;
 use tidings_types::offset::{LogIndex, TopicOffset};
-use tidings_types::store::StoreWrite;
+use tidings_types::store::{StoreWrite, Table};
 use tokio::time::sleep;
 
 use crate::storage::Storage;
@@ -96,6 +98,8 @@ pub(crate) struct Waiters {
     sweep_at: Duration,
     /// Callers that wait until this node has applied a log entry.
     until_applied: Vec<(LogIndex, RpcReplyPort<()>)>,
+    /// Callers that wait for a map entry, by its store key.
+    until_written: BTreeMap<Bytes, Vec<(GroupId, RpcReplyPort<()>)>>,
 }
 
 impl Waiters {
@@ -106,6 +110,7 @@ impl Waiters {
             n_added: 0,
             sweep_at: Duration::ZERO,
             until_applied: Vec::new(),
+            until_written: BTreeMap::new(),
         }
     }
 
@@ -125,6 +130,15 @@ impl Waiters {
         self.until_applied.push((index, port));
     }
 
+    pub(crate) fn wait_until_written(
+        &mut self,
+        group: GroupId,
+        key: Bytes,
+        port: RpcReplyPort<()>,
+    ) {
+        self.until_written.entry(key).or_default().push((group, port));
+    }
+
     /// Ends the waits for the entries up to this one.
     pub(crate) fn note_applied(&mut self, applied: LogIndex) {
         for (_, port) in self.until_applied.extract_if(.., |(index, _)| *index <= applied) {
@@ -134,7 +148,7 @@ impl Waiters {
 
     /// Ends the waits that these effects have decided. `state` includes the effects.
     pub(crate) fn apply_effects(&mut self, effects: &[Effect], state: &StateMachine) {
-        if self.waiting.is_empty() {
+        if self.waiting.is_empty() && self.until_written.is_empty() {
             return;
         }
         for effect in effects {
@@ -146,6 +160,14 @@ impl Waiters {
                 }
                 Effect::TicketClosed { request, .. } | Effect::AnswerArrived { request } => {
                     self.wake((request, 0)..=(request, u64::MAX), state, effects);
+                }
+                Effect::Write(StoreWrite::Put {
+                    table: Table::Entries(group), ref key, ..
+                }) => {
+                    let Some(callers) = self.until_written.get_mut(key) else { continue };
+                    for (_, port) in callers.extract_if(.., |(of, _)| *of == group) {
+                        send_reply(port, ());
+                    }
                 }
                 Effect::SeekApplied(_)
                 | Effect::GroupRemoved { .. }
@@ -164,6 +186,10 @@ impl Waiters {
         if now >= self.sweep_at {
             self.sweep_at = now + SWEEP_INTERVAL;
             self.waiting.retain(|_, (_, port)| !port.is_closed());
+            self.until_written.retain(|_, callers| {
+                callers.retain(|(_, port)| !port.is_closed());
+                !callers.is_empty()
+            });
             self.wake(.., state, &[]);
         }
     }

@@ -22,6 +22,7 @@ use crate::admin::erasure_jobs::Jobs;
 use crate::admin::history::History;
 use crate::metrics::Metrics;
 use crate::problems::log::ProblemLog;
+use crate::problems::runs::DeadlockCheck;
 use crate::recorder::Recorder;
 use crate::view::PeerView;
 
@@ -43,6 +44,7 @@ pub struct Admin {
     pub(crate) peer_views: Mutex<BTreeMap<NodeId, PeerView>>,
     pub(crate) history: Mutex<History>,
     pub(crate) problem_log: Mutex<ProblemLog>,
+    pub(crate) deadlock_check: Mutex<Option<DeadlockCheck>>,
     pub(crate) erasure_jobs: Mutex<Jobs>,
     pub(crate) metrics: Metrics,
 }
@@ -75,6 +77,7 @@ impl Admin {
             peer_views: Mutex::default(),
             history: Mutex::default(),
             problem_log: Mutex::default(),
+            deadlock_check: Mutex::default(),
             erasure_jobs: Mutex::default(),
             metrics: Metrics::new(&recorder.metrics),
             recorder,

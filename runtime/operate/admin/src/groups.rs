@@ -7,8 +7,8 @@ use std::time::Duration;
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{
     BacklogInfo, HandlerMsInfo, KeyedStateInfo, LargeStateInfo, PatternScopeInfo, PausedBy,
-    RemovedServiceInfo, RemovedSubscriptionInfo, ServiceInfo, ServiceState, SubscriptionInfo,
-    UnreadableStateInfo, time_text,
+    RemovedServiceInfo, RemovedSubscriptionInfo, RunCounts, ServiceInfo, ServiceState,
+    SubscriptionInfo, UnreadableStateInfo, time_text,
 };
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
@@ -20,6 +20,7 @@ use tidings_types::cell::SENDER_GROUP;
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
+use tidings_types::layout::entry_change::RunTotals;
 use tidings_types::limits::{GROUP_DEAD_LETTER_BYTES_DEFAULT, STATE_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::offset::Offset;
@@ -247,13 +248,16 @@ impl Groups<'_> {
                         last_error(state, id),
                         pattern_scope(state, id),
                         state.asks().request_totals(id),
+                        state.groups().has_workflows(id),
                     )
                 };
                 ids.iter().map(details).collect::<Vec<_>>()
             })
             .await?;
         let mut infos = Vec::with_capacity(groups.len());
-        for (group, (last_error, pattern_scope, requests)) in groups.iter().zip(details) {
+        for (group, (last_error, pattern_scope, requests, has_workflows)) in
+            groups.iter().zip(details)
+        {
             let oldest = self.oldest(group).await.unwrap_or_default();
             let info = self.group_info(group, view);
             infos.push(ServiceInfo {
@@ -263,6 +267,7 @@ impl Groups<'_> {
                 reason: info.reason.or_else(|| self.retention_warning(group, oldest)),
                 oldest_unsettled_ms: millis(oldest),
                 oldest_waiting_ms: self.oldest_waiting_ms(group, view).await,
+                runs: group.state.filter(|_| has_workflows).map(|it| run_counts(it.runs)),
                 open_tickets: requests.n_open_tickets,
                 keyed_state: self.keyed_state_info(group, requests, view).await,
                 ..info
@@ -277,8 +282,9 @@ impl Groups<'_> {
         requests: RequestTotals,
         view: &ClusterView,
     ) -> Option<KeyedStateInfo> {
-        let StateTotals { n_keys: keys, n_entries: entries, n_bytes: bytes, n_timers: timers } =
-            group.state?;
+        let StateTotals {
+            n_keys: keys, n_entries: entries, n_bytes: bytes, n_timers: timers, ..
+        } = group.state?;
         // The leader sees no attempt of an event that an operator gives up.
         let has_failed =
             group.n_redriven > 0 || group.subscriptions.iter().any(|it| it.n_failed > 0);
@@ -457,4 +463,13 @@ fn pattern_scope(state: &StateMachine, group: GroupId) -> Option<PatternScopeInf
         topics_without_capacity: scope.n_without_capacity as u64,
         topics_disputed: scope.n_disputed as u64,
     })
+}
+
+pub(crate) const fn run_counts(totals: RunTotals) -> RunCounts {
+    RunCounts {
+        open: totals.n_open,
+        queued: totals.n_queued,
+        failed: totals.n_failed,
+        finished: totals.n_finished,
+    }
 }

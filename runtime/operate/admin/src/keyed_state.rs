@@ -361,7 +361,7 @@ impl KeyedStates<'_> {
     }
 
     /// Fails if another cell has the state of the key.
-    async fn check_owner(self, group: GroupId, key: &str) -> Result<(), FindError> {
+    pub(crate) async fn check_owner(self, group: GroupId, key: &str) -> Result<(), FindError> {
         let key = key.to_owned();
         let checked =
             self.node.read_state(move |state| state.cells().check_key(group, key.as_bytes()));
@@ -435,7 +435,7 @@ fn key_info(key: &[u8], row: Row, asks: Vec<OpenAsk>) -> KeyStateInfo {
     KeyStateInfo { asks: asks.into_iter().map(ask_info).collect(), ..KeyStateInfo::new(key, row) }
 }
 
-fn checked_key(key: &str) -> Result<Bytes, StateError> {
+pub(crate) fn checked_key(key: &str) -> Result<Bytes, StateError> {
     match key.len() {
         1..=KEY_BYTES_MAX => Ok(Bytes::copy_from_slice(key.as_bytes())),
         n_bytes => Err(StateError::BadKey { n_bytes }),

@@ -21,7 +21,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tidings_actors::telemetry::metrics::duration_histogram;
 use tidings_api::{
-    BacklogInfo, KeyedStateInfo, ServiceInfo, WaitInfo, WaitingCountInfo, printable,
+    BacklogInfo, KeyedStateInfo, RunCounts, ServiceInfo, WaitInfo, WaitingCountInfo, printable,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -288,6 +288,12 @@ const STATE_GAUGES: [GaugeOf<KeyedStateInfo>; 4] = [
     ("service_ask_memory_limit_bytes", "Quota of that memory", |it| plain(it.ask_memory_bytes_max)),
 ];
 
+const RUN_GAUGES: [GaugeOf<RunCounts>; 3] = [
+    ("service_open_runs", "Workflow runs that have waited and not finished", |it| plain(it.open)),
+    ("service_queued_runs", "Workflow runs behind another run of their key", |it| plain(it.queued)),
+    ("service_failed_runs", "Workflow runs that failed in the last day", |it| plain(it.failed)),
+];
+
 const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [
     ("service_waiting_events", "Events that wait, by the reason why their key waits", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.events)).collect()
@@ -336,6 +342,7 @@ impl Collector for GroupMetrics {
         let groups = self.0.lock();
         encode_gauges(&mut encoder, &GROUP_GAUGES, &groups, |group| Some(group))?;
         encode_gauges(&mut encoder, &STATE_GAUGES, &groups, |group| group.keyed_state.as_ref())?;
+        encode_gauges(&mut encoder, &RUN_GAUGES, &groups, |group| group.runs.as_ref())?;
         encode_gauges(&mut encoder, &BACKLOG_GAUGES, &groups, |group| group.backlog.as_ref())
     }
 }

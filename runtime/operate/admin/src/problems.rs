@@ -39,6 +39,7 @@ mod quotas;
 pub(crate) mod replay;
 pub(crate) mod requests;
 pub(crate) mod retention;
+pub(crate) mod runs;
 pub(crate) mod schedule;
 mod schemas;
 mod service;
@@ -89,6 +90,7 @@ pub(crate) fn problems(
         problem.kind != ProblemKind::Blocking || !blocked.contains(&problem.node)
     });
     problems.extend(dead_letters(groups));
+    problems.extend(groups.iter().filter_map(runs::failed_runs));
     for mut problem in bridges.iter().filter(|it| it.state == BridgeState::Failing).map(of_bridge) {
         let is_symptom = |known: &mut ProblemInfo| {
             known.base_service == problem.base_service
@@ -309,7 +311,7 @@ fn of_service(
         ..ProblemInfo::default()
     };
     if n_paused > 0 {
-        problems.push(ProblemInfo {
+        let mut paused = ProblemInfo {
             severity: Severity::Warning,
             kind: ProblemKind::PausedKeys,
             title: format!(
@@ -320,7 +322,16 @@ fn of_service(
                      Fix the cause, then see `tidings service retry --help`."
                 .to_owned(),
             ..base.clone()
-        });
+        };
+        if group.runs.is_some() {
+            paused.detail = format!(
+                "Workflow runs keep their progress, and later events with the same key wait too. Fix the cause, \
+                 then see `tidings workflow resume --help`. `{}` also lists other handlers' events.",
+                base.command
+            );
+            paused.command = format!("tidings workflow ls {} --status paused", group.name);
+        }
+        problems.push(paused);
     }
     if is_handled && n_paused < n_retrying {
         let n_events = count(n_retrying - n_paused, "event", "events");

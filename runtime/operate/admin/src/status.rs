@@ -9,8 +9,8 @@ use tidings_actors::error::CallError;
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_actors::time::beat;
 use tidings_api::{
-    CheckInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, RestoredInfo, ServiceInfo,
-    StatusInfo, SupervisorState, time_text,
+    CheckInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, RestoredInfo, RunCounts,
+    ServiceInfo, StatusInfo, SupervisorState, time_text,
 };
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
@@ -46,6 +46,7 @@ use crate::problems::{
 use crate::recorder::Recorder;
 use crate::recorder::incidents::merge_incidents;
 use crate::rpcs::nodes::ListIncidents;
+use crate::runs::deadlocks;
 use crate::view::{ClusterView, VIEW_TIMEOUT, disk_space_state, node_role};
 
 /// How often a node looks for problems while no client asks.
@@ -141,7 +142,14 @@ impl Health<'_> {
     /// If the node has stopped or does not answer.
     pub async fn status(self) -> Result<StatusInfo, CallError> {
         let checks = self.checks();
-        let OverviewInfo { problems, nodes, instances, cell, .. } = self.overview().await?;
+        let OverviewInfo { problems, nodes, instances, cell, services, .. } =
+            self.overview().await?;
+        let runs = services.iter().filter_map(|it| it.runs).reduce(|a, b| RunCounts {
+            open: a.open + b.open,
+            queued: a.queued + b.queued,
+            failed: a.failed + b.failed,
+            finished: a.finished + b.finished,
+        });
         let NodeReport { identity, data_dir, uptime, log, .. } = self.reports.node();
         let query = move |replica: &Replica| {
             let status = replica.status();
@@ -176,6 +184,7 @@ impl Health<'_> {
                 data_dir: data_dir.display().to_string(),
                 topics: state.topics().all().filter(|it| !it.name.is_audit()).count() as u64,
                 services: state.groups().ids().len() as u64,
+                runs,
             }
         };
         self.reports.replica(query).await
@@ -228,6 +237,7 @@ impl Health<'_> {
         let loads = self.node.read_state(|state| state.steps().loads()).await?;
         problems.extend(loads.iter().filter_map(steps_full));
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
+        problems.extend(deadlocks::find(self.admin, &groups).await);
         let mut cell = None;
         if let Some(facts) = self.node.read_state(CellFacts::of).await? {
             let link = view.leader().and_then(|leader| leader.link.as_ref());

@@ -49,6 +49,7 @@ pub(crate) mod replies;
 pub(crate) mod reports;
 mod response;
 mod retries;
+pub(crate) mod runs;
 pub(crate) mod scheduled;
 pub(crate) mod schedules;
 pub(crate) mod schemas;

@@ -10,8 +10,8 @@ use tidings_actors::status::bridge::bridge_group;
 use tidings_api::{
     BridgeInfo, CellList, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo,
     EventInfo, IncidentInfo, IncidentKind, InstanceInfo, NodeInfo, OverviewInfo, ProblemInfo,
-    RemovedServiceInfo, RetryingList, ScheduleInfo, ScheduledList, ServiceDeliveryInfo,
-    ServiceInfo, StatusInfo, StepInfo, SupervisorInfo, WorkList,
+    RemovedServiceInfo, RetryingList, RunDetail, RunInfo, RunPage, ScheduleInfo, ScheduledList,
+    ServiceDeliveryInfo, ServiceInfo, StatusInfo, StepInfo, SupervisorInfo, WorkList,
 };
 
 use crate::identity::Identity;
@@ -54,6 +54,7 @@ no_data! {
     RemovedTopicInfo,
     ResetInfo,
     RestartInfo,
+    ResumedRunInfo,
     RetirementInfo,
     RetryInfo,
     SeekInfo,
@@ -68,6 +69,7 @@ no_data! {
     IssuedCredential,
     LeaseStateInfo,
     PublishedInfo,
+    RunResultInfo,
 }
 
 /// A response, or a part of one, that can have data.
@@ -253,6 +255,32 @@ impl Redact for WorkList {
         for item in &mut self.items {
             hide(&mut item.error);
             hide(item.progress.iter_mut().flat_map(|it| &mut it.message));
+        }
+    }
+}
+
+/// A run does not name its service, so the handler needs a clearance to show its texts and values.
+impl Redact for RunInfo {
+    fn redact(&mut self, _: &Identity) {
+        hide(&mut self.error);
+        hide(self.event.iter_mut().flat_map(|it| &mut it.progress).flat_map(|it| &mut it.message));
+    }
+}
+
+impl Redact for RunPage {
+    fn redact(&mut self, from: &Identity) {
+        self.runs.redact(from);
+    }
+}
+
+impl Redact for RunDetail {
+    fn redact(&mut self, from: &Identity) {
+        self.run.redact(from);
+        hide(self.timeline.iter_mut().flat_map(|it| &mut it.error));
+        let values = self.timeline.iter_mut().map(|it| &mut it.value);
+        let payloads = self.signals.iter_mut().map(|it| &mut it.data);
+        for value in values.chain(payloads).chain([&mut self.input, &mut self.result]) {
+            *value = value.as_ref().and_then(|_| hidden_data());
         }
     }
 }

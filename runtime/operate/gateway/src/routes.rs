@@ -18,8 +18,8 @@ use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, answers, backup, bridges, cancellations, cells, chain, cluster, credentials,
     dead_letters, entries, erasures, events, files, leases, probes, publish, replies, reports,
-    scheduled, schedules, schemas, services, socket, state, steps, supervisors, test_mode, topics,
-    work,
+    runs, scheduled, schedules, schemas, services, socket, state, steps, supervisors, test_mode,
+    topics, work,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
@@ -97,6 +97,10 @@ handlers! {
     ListStates: UpToDateNode, state::keys;
     ListTimers: UpToDateNode, state::timers;
     ResetState: Leader, state::reset;
+    ListRuns: Leader, runs::list;
+    ShowRun: Leader, runs::show;
+    WaitForRun: UpToDateNode, runs::result;
+    ResumeRun: UpToDateNode, runs::resume;
     AddDeadLetter: UpToDateNode, services::dead_letter;
     ListDeadLetters: UpToDateNode, dead_letters::list;
     ListServiceDeadLetters: UpToDateNode, dead_letters::list_of;

@@ -4,6 +4,7 @@
 
 mod event_text;
 mod event_tree;
+mod workflow_text;
 
 mod answers;
 
@@ -116,6 +117,8 @@ mod topic_give_up;
 
 mod up;
 
+mod workflow;
+
 use std::future::Future;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -224,6 +227,9 @@ pub(crate) enum Command {
     /// State and timers of the keys of a stateful service: get, list, set, remove
     #[command(subcommand)]
     State(state::Command),
+    /// Workflow runs: list, show, get a result, signal, cancel, resume
+    #[command(subcommand)]
+    Workflow(workflow::Command),
     /// Cron schedules: list, show, set, run now, remove
     #[command(subcommand)]
     Schedule(schedule::Command),
@@ -276,6 +282,7 @@ impl Command {
             Self::Bridge(command) => wait_for(bridge::run(context, command)),
             Self::Dead(command) => wait_for(dead::run(context, command)),
             Self::State(command) => wait_for(state::run(context, command)),
+            Self::Workflow(command) => wait_for(workflow::run(context, command)),
             Self::Schedule(command) => wait_for(schedule::run(context, command)),
             Self::Erase(args) => wait_for(erase::run(context, args)),
             Self::Backup(args) => backup::run(context, args),
@@ -345,6 +352,6 @@ mod tests {
         let root = definition();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
         let names: Vec<_> = visible.map(clap::Command::get_name).collect();
-        assert!(names.len() <= 31, "{names:?}");
+        assert!(names.len() <= 32, "{names:?}");
     }
 }

@@ -7,7 +7,7 @@ const SECTIONS: [(&str, &[&str]); 7] = [
     ("Get started", &["demo", "new", "serve", "status"]),
     ("Publish and read events", &["publish", "tail", "consume", "event", "schedule"]),
     ("Manage topics", &["topic", "schema", "bridge", "erase"]),
-    ("Manage services", &["service", "dead", "state"]),
+    ("Manage services", &["service", "workflow", "dead", "state"]),
     ("Operate a cluster", &["node", "cell", "credential", "config", "backup"]),
     ("Run a cluster on this machine", &["up", "down", "ps", "logs", "scale", "restart"]),
     ("Test failures and speed", &["chaos", "verify", "bench"]),

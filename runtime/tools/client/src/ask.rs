@@ -1,9 +1,13 @@
-//! Publishes a request once, and then waits for its reply by its position, at whichever node answers.
+//! Publishes a request once, and waits for its reply or for a workflow's result, at whichever node answers.
 
 use std::time::Duration;
 
-use tidings_api::routes::{Publish, WaitForReply};
-use tidings_api::{EventBody, PublishQuery, PublishedInfo, ReplyQuery, RequestOutcome};
+use serde::de::DeserializeOwned;
+use tidings_api::routes::{Publish, WaitForReply, WaitForRun};
+use tidings_api::{
+    EventBody, PublishQuery, PublishedInfo, ReplyQuery, Request, RequestOutcome, RunResultInfo,
+    RunResultQuery,
+};
 use tidings_types::seam::millis;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -72,20 +76,49 @@ impl NodeClient {
         self.wait_until(request, Instant::now() + self.timeout()).await
     }
 
+    /// Waits for a workflow run to finish until the timeout of the client has passed, and returns its latest status.
+    ///
+    /// # Errors
+    /// If the run does not exist, a node refuses the wait, or the last attempt has reached no node.
+    pub async fn wait_for_run(
+        &self,
+        service: &str,
+        key: &str,
+        id: &str,
+    ) -> Result<RunResultInfo, ClientError> {
+        let part = |wait_ms| {
+            let query =
+                RunResultQuery { key: key.to_owned(), id: id.to_owned(), wait_ms: Some(wait_ms) };
+            WaitForRun::request(service, &query)
+        };
+        self.long_poll(part, |run| !run.status.is_finished(), Instant::now() + self.timeout()).await
+    }
+
     async fn wait_until(
         &self,
         request: &StoredRequest,
         deadline: Instant,
     ) -> Result<PublishedInfo, ClientError> {
         let StoredRequest { group, topic, offset, id } = request;
+        let part = |wait_ms| {
+            let query =
+                ReplyQuery { reply_from: group.clone(), id: id.clone(), wait_ms: Some(wait_ms) };
+            WaitForReply::request(topic, &offset.to_string(), &query)
+        };
+        self.long_poll(part, |answer| answer.outcome == Some(RequestOutcome::Pending), deadline)
+            .await
+    }
+
+    /// Repeats a request that waits for the given milliseconds, until its response is final.
+    async fn long_poll<T: DeserializeOwned>(
+        &self,
+        request: impl Fn(u64) -> Request<T>,
+        is_pending: fn(&T) -> bool,
+        deadline: Instant,
+    ) -> Result<T, ClientError> {
         loop {
             let wait = WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()));
-            let query = ReplyQuery {
-                reply_from: group.clone(),
-                id: id.clone(),
-                wait_ms: Some(millis(wait)),
-            };
-            let part = WaitForReply::request(topic, &offset.to_string(), &query);
+            let part = request(millis(wait));
             let Ok(result) =
                 timeout_at(deadline + GRACE, self.call_within(part, wait + PATIENCE)).await
             else {
@@ -94,7 +127,7 @@ impl NodeClient {
             };
             match &result {
                 _ if Instant::now() >= deadline => return result,
-                Ok(answer) if answer.outcome == Some(RequestOutcome::Pending) => {}
+                Ok(answer) if is_pending(answer) => {}
                 Err(error) if is_transient(error) => sleep(PAUSE).await,
                 Ok(_) | Err(_) => return result,
             }

@@ -409,6 +409,7 @@ impl KeyedState {
                 .sum(),
             n_timers: timers.len() as u64,
             n_entries: entries.len() as u64,
+            ..StateTotals::default()
         };
         if totals != Some(counted) {
             return Err(format!("I24: the totals are {totals:?}, but the rows have {counted:?}"));

@@ -7,6 +7,7 @@ use thiserror::Error;
 
 use crate::filter::{EventFilter, EventFilters};
 use crate::id::{GroupId, TopicId};
+use crate::layout::entry_change::RunTotals;
 use crate::name::{GroupName, TopicName};
 use crate::retention::TopicRetention;
 use crate::version::ClusterVersion;
@@ -52,6 +53,7 @@ pub struct RowTotals {
     /// The bytes of the keys, their uncompressed rows and their entries.
     pub n_bytes: u64,
     pub n_timers: u64,
+    pub runs: RunTotals,
 }
 
 impl MoveLoad {

@@ -1,8 +1,9 @@
 //! The part of a [key transaction](super::key_transactions) that changes the [entries](super::entries) of its key.
 //!
 //! ```text
-//!   change   totals before · totals after · clears all u8 · n_maps u8 · map …
+//!   change   totals before · totals after · clears all u8 · n_maps u8 · [runs before · runs after] · map …
 //!   totals   n_entries u64 · n_bytes u64
+//!   runs     n_open u32 · n_queued u32 · n_failed u32 · n_finished u32; only if the highest bit of n_maps is set
 //!   map      name len u8 · name · clears u8 · n_writes u32 · write …
 //!   write    name len u16 · name · value len u32 · value, or no bytes for a removal
 //! ```
@@ -13,12 +14,17 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
+use serde::{Deserialize, Serialize};
 
 use super::byte_reader::{ByteReader, Malformed};
 use super::entries::{EntryWrites, MapEntry, MapWrites, store_key_bytes};
 use super::row::MapTotals;
+use crate::workflow::{FAILED_MAP, OPEN_RUN_MAP, QUEUE_MAP, RUNS_MAP};
 
 const CHANGE_FIXED_BYTES: usize = 34;
+const RUNS_BYTES: usize = 32;
+/// The bit in the number of maps which says that the key has or had workflow runs.
+const RUNS_BIT: u8 = 0x80;
 const MAP_FIXED_BYTES: usize = 6;
 const WRITE_FIXED_BYTES: usize = 6;
 
@@ -37,6 +43,60 @@ pub struct EntryTotals {
     pub n_entries: u64,
     /// The bytes of the store keys and the values of the entries.
     pub n_bytes: u64,
+    pub runs: RunTotals,
+}
+
+/// The number of stored [workflow runs](crate::workflow), which follows from the sizes of their maps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunTotals {
+    pub n_open: u64,
+    pub n_queued: u64,
+    pub n_failed: u64,
+    /// Includes the failed runs.
+    pub n_finished: u64,
+}
+
+impl RunTotals {
+    /// The runs of a key with these maps.
+    pub fn of(maps: &[MapTotals]) -> Self {
+        let len =
+            |name: &str| maps.iter().find(|map| map.name == name).map_or(0, |map| map.n_entries);
+        let n_queued = len(QUEUE_MAP);
+        Self {
+            n_open: len(OPEN_RUN_MAP),
+            n_queued,
+            n_failed: len(FAILED_MAP),
+            n_finished: len(RUNS_MAP).saturating_sub(n_queued),
+        }
+    }
+
+    pub fn include(&mut self, other: Self) {
+        self.replace(Self::default(), other);
+    }
+
+    /// Counts the replacement of some runs by others.
+    pub const fn replace(&mut self, old: Self, new: Self) {
+        self.n_open = self.n_open.saturating_add(new.n_open).saturating_sub(old.n_open);
+        self.n_queued = self.n_queued.saturating_add(new.n_queued).saturating_sub(old.n_queued);
+        self.n_failed = self.n_failed.saturating_add(new.n_failed).saturating_sub(old.n_failed);
+        self.n_finished =
+            self.n_finished.saturating_add(new.n_finished).saturating_sub(old.n_finished);
+    }
+
+    fn put(self, bytes: &mut BytesMut) {
+        for n_runs in [self.n_open, self.n_queued, self.n_failed, self.n_finished] {
+            bytes.put_u32_le(n_runs.try_into().unwrap_or(u32::MAX));
+        }
+    }
+
+    fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
+        Ok(Self {
+            n_open: reader.u32()?.into(),
+            n_queued: reader.u32()?.into(),
+            n_failed: reader.u32()?.into(),
+            n_finished: reader.u32()?.into(),
+        })
+    }
 }
 
 impl EntryTotals {
@@ -44,6 +104,7 @@ impl EntryTotals {
         Self {
             n_entries: maps.iter().map(|map| map.n_entries).sum(),
             n_bytes: maps.iter().map(|map| map.n_bytes).sum(),
+            runs: RunTotals::of(maps),
         }
     }
 }
@@ -97,8 +158,12 @@ pub(super) fn maps_after(
 }
 
 impl EntryChange {
+    fn has_runs(&self) -> bool {
+        [self.before.runs, self.after.runs] != [RunTotals::default(); 2]
+    }
+
     pub(super) fn encoded_bytes(&self) -> usize {
-        let mut n_bytes = CHANGE_FIXED_BYTES;
+        let mut n_bytes = CHANGE_FIXED_BYTES + if self.has_runs() { RUNS_BYTES } else { 0 };
         for (map, of_map) in &self.writes.maps {
             n_bytes += MAP_FIXED_BYTES + map.len();
             for (name, entry) in &of_map.entries {
@@ -113,12 +178,19 @@ impl EntryChange {
     /// Encodes a change whose writes were [checked](EntryWrites::check).
     pub(super) fn put(&self, bytes: &mut BytesMut) {
         let long = |n: usize| u32::try_from(n).expect("the size of a section limits it");
-        for EntryTotals { n_entries, n_bytes } in [self.before, self.after] {
+        for EntryTotals { n_entries, n_bytes, .. } in [self.before, self.after] {
             bytes.put_u64_le(n_entries);
             bytes.put_u64_le(n_bytes);
         }
         bytes.put_u8(self.writes.clears_all.into());
-        bytes.put_u8(u8::try_from(self.writes.maps.len()).expect("a key has few maps"));
+        let n_maps = u8::try_from(self.writes.maps.len()).expect("a key has few maps");
+        if self.has_runs() {
+            bytes.put_u8(n_maps | RUNS_BIT);
+            self.before.runs.put(bytes);
+            self.after.runs.put(bytes);
+        } else {
+            bytes.put_u8(n_maps);
+        }
         for (map, MapWrites { clears, entries }) in &self.writes.maps {
             bytes.put_u8(u8::try_from(map.len()).expect("a checked name is short"));
             bytes.put_slice(map.as_bytes());
@@ -137,10 +209,20 @@ impl EntryChange {
     }
 
     pub(super) fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
-        let before = EntryTotals { n_entries: reader.u64()?, n_bytes: reader.u64()? };
-        let after = EntryTotals { n_entries: reader.u64()?, n_bytes: reader.u64()? };
+        let runs = RunTotals::default();
+        let mut before = EntryTotals { n_entries: reader.u64()?, n_bytes: reader.u64()?, runs };
+        let mut after = EntryTotals { n_entries: reader.u64()?, n_bytes: reader.u64()?, runs };
         let mut writes = EntryWrites { clears_all: read_flag(reader)?, maps: BTreeMap::new() };
-        for _ in 0..reader.u8()? {
+        let n_maps = reader.u8()?;
+        if n_maps & RUNS_BIT != 0 {
+            before.runs = RunTotals::read(reader)?;
+            after.runs = RunTotals::read(reader)?;
+            // Otherwise the size of the change would differ from its bytes.
+            if [before.runs, after.runs] == [runs; 2] {
+                return Err(reader.malformed("run totals are present but empty"));
+            }
+        }
+        for _ in 0..(n_maps & !RUNS_BIT) {
             let map = read_next_name(reader.u8()?.into(), &writes.maps, reader)?;
             let mut of_map = MapWrites { clears: read_flag(reader)?, entries: BTreeMap::new() };
             for _ in 0..reader.u32()? {
@@ -246,7 +328,9 @@ mod tests {
     fn change_is_read_back_and_keeps_the_size_of_its_writes() {
         let mut rng = SplitMix::new(2);
         for _ in 0..200 {
-            let before = EntryTotals { n_entries: 1, n_bytes: 2 };
+            let [n_open, n_queued, n_failed, n_finished] = [(); 4].map(|()| rng.below(2));
+            let runs = RunTotals { n_open, n_queued, n_failed, n_finished };
+            let before = EntryTotals { n_entries: 1, n_bytes: 2, runs };
             let change = EntryChange {
                 before,
                 after: EntryTotals::default(),
@@ -255,7 +339,7 @@ mod tests {
             let mut bytes = BytesMut::new();
             change.put(&mut bytes);
             assert_eq!(bytes.len(), change.encoded_bytes());
-            assert!(bytes.len() <= CHANGE_FIXED_BYTES + change.writes.n_bytes(&[]));
+            assert!(bytes.len() <= CHANGE_FIXED_BYTES + RUNS_BYTES + change.writes.n_bytes(&[]));
             assert_eq!(
                 EntryChange::read(&mut ByteReader::new("change", bytes.freeze())),
                 Ok(change)

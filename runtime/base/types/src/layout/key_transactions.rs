@@ -333,8 +333,8 @@ mod tests {
 
     #[test]
     fn transaction_with_entries_has_its_golden_bytes() {
-        let before = EntryTotals { n_entries: 3, n_bytes: 4 };
-        let after = EntryTotals { n_entries: 6, n_bytes: 7 };
+        let before = EntryTotals { n_entries: 3, n_bytes: 4, ..EntryTotals::default() };
+        let after = EntryTotals { n_entries: 6, n_bytes: 7, ..EntryTotals::default() };
         let entries = Some(Box::new(EntryChange { before, after, writes: writes() }));
         let transaction = transaction(RowWrite {
             old_bytes: 5,

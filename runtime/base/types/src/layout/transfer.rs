@@ -119,6 +119,7 @@ impl RowTotals {
         }
         let entries = EntryTotals::of(&Row::maps_in(row.clone()).unwrap_or_default());
         self.n_keys += 1;
+        self.runs.include(entries.runs);
         self.n_entries += entries.n_entries;
         self.n_bytes += (key.len() + row_bytes(row)) as u64 + entries.n_bytes;
         self.n_timers += Row::timers_in(row.clone()).map_or(0, |timers| timers.len() as u64);

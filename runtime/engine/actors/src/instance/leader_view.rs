@@ -5,6 +5,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tidings_api::RunResultInfo;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Command;
@@ -18,7 +19,8 @@ use tokio::time::{sleep, timeout};
 use crate::catalog::Catalog;
 use crate::cluster::{
     BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, Goal,
-    GroupPosition, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading, Wait, WaitEnd,
+    GroupPosition, ReadStateError, RunLookupError, RunQuery, STORE_QUERY_BYTES_MAX, StoreQuery,
+    StoreReading, Wait, WaitEnd,
 };
 use crate::error::{CallError, CommandError};
 use crate::instance::rpcs::{DescribeCluster, Position, ServedElsewhere, call, send};
@@ -140,6 +142,12 @@ impl Cluster for LeaderView {
             StoreQuery::decode_reply(&reply)
                 .unwrap_or_else(|error| Err(ReadStateError::unavailable(error)))
         })
+    }
+
+    fn run_result(&self, query: RunQuery) -> BoxFuture<'_, Result<RunResultInfo, RunLookupError>> {
+        Box::pin(
+            async move { call(&self.pubsub, &query).await.map_err(RunLookupError::unavailable)? },
+        )
     }
 
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_api::Language;
+use tidings_api::{Language, RunResultInfo};
 use tidings_types::cell::CellSettings;
 use tidings_types::disk_quota::DiskQuotas;
 use tidings_types::erasure::ERASED_TEXT;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::catalog::topics::VisibleTopic;
 use crate::cluster::{
     CancelError, CancelRequest, CancelScheduled, Cancelled, GroupPosition, ReadStateError,
-    StoreQuery, StoreReading, Wait, WaitEnd,
+    RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
@@ -32,6 +32,7 @@ rpc!(InstanceReport, "report", ReportReply);
 // The reply is `None` if the wait has not ended after a few seconds.
 rpc!(Wait, "wait", Option<WaitEnd>);
 rpc!(CancelRequest, "cancel", Result<Cancelled, CancelError>);
+rpc!(RunQuery, "run_result", Result<RunResultInfo, RunLookupError>);
 // Cells also send these two to each other.
 rpc!(CancelScheduled, "cancel_scheduled", Result<Cancelled, CancelError>);
 rpc!(StoreQuery, "read_store", Result<StoreReading, ReadStateError>, Binary);

@@ -1,15 +1,16 @@
-//! Waits until a group has settled an event, or has answered a request.
+//! Waits until a group has settled an event, has answered a request, or has finished a workflow run.
 //!
 //! A node waits for its own replica, and an instance for the leader's replica.
 
 use std::time::Duration;
 
+use tidings_api::RunResultInfo;
 use tidings_types::answer::{Answer, IdHash};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Goal, Wait, WaitEnd};
+use crate::cluster::{Goal, RunLookupError, RunQuery, Wait, WaitEnd};
 use crate::error::CommandError;
 use crate::messages::pubsub_client::RETRY_INTERVAL;
 use crate::process::ProcessHandle;
@@ -120,6 +121,14 @@ impl ProcessHandle {
             WaitEnd::Answered(answer) => Some(answer),
             WaitEnd::NotSubscribed | WaitEnd::Reached => Some(Answer::Unavailable),
         }
+    }
+
+    /// A workflow run's status and result. It may return an unfinished status before the query's wait is over.
+    ///
+    /// # Errors
+    /// See [`RunLookupError`].
+    pub async fn run_result(&self, query: RunQuery) -> Result<RunResultInfo, RunLookupError> {
+        self.cluster().run_result(query).await
     }
 
     /// Whether this is the group of a broadcast service that is still starting. A broadcast service that replays its

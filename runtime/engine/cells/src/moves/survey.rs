@@ -98,6 +98,8 @@ async fn measure_state(
         n_entries: sample.scale(totals.n_entries),
         n_bytes: sample.scale(totals.n_bytes),
         n_timers: sample.scale(totals.n_timers),
+        // A plan does not estimate workflow runs.
+        ..RowTotals::default()
     };
     Ok(Measured { value: totals, is_estimate: sample.is_partial() })
 }

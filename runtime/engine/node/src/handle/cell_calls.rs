@@ -32,7 +32,7 @@ use tracing::warn;
 
 use crate::handle::NodeHandle;
 use crate::handle::cell_rpcs::{
-    AwaitSettled, Barrier, FlushForCell, ForwardedCancel, RetiredCells,
+    AwaitRun, AwaitSettled, Barrier, FlushForCell, ForwardedCancel, RetiredCells,
 };
 use crate::handle::parts::ServerParts;
 
@@ -359,6 +359,8 @@ impl NodeHandle {
             reply.encode(&parts.read_here(Arc::new(query)).await)
         } else if let Some((AwaitSettled { group, event }, reply)) = request.parse() {
             reply.encode(&parts.wait_for_cell(group, event).await)
+        } else if let Some((AwaitRun(query), reply)) = request.parse() {
+            reply.encode(&Box::pin(parts.watch_run_for_cell(query)).await)
         } else if let Some((cancel, reply)) = request.parse::<ForwardedCancel>() {
             reply.encode(&self.cancel_for_cell(cancel).await)
         } else if let Some((cancel, reply)) = request.parse::<CancelScheduled>() {

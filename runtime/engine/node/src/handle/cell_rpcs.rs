@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_actors::cluster::{CancelError, CancelRequest, Cancelled, WaitEnd};
+use tidings_actors::cluster::{
+    CancelError, CancelRequest, Cancelled, RunLookupError, RunQuery, WaitEnd,
+};
 use tidings_actors::messages::rpc::rpc;
+use tidings_api::RunResultInfo;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Channel, Serial};
 use tidings_types::name::{GroupName, TopicName};
@@ -21,6 +24,18 @@ pub(crate) struct AwaitSettled {
     pub(crate) event: NamedEvent,
 }
 rpc!(AwaitSettled, "await_settled", Option<WaitEnd>, Binary);
+
+/// Waits briefly for a workflow run to finish. Returns `None` if the run does not exist.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AwaitRun(pub(crate) RunQuery);
+rpc!(AwaitRun, "await_run", Result<Option<FoundRun>, RunLookupError>);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FoundRun {
+    /// The start event's topic, which decides who may see the result.
+    pub(crate) topic: String,
+    pub(crate) result: RunResultInfo,
+}
 
 /// Lists the cells that the receiver knows to be retired.
 #[derive(Serialize, Deserialize)]

@@ -8,6 +8,7 @@ use tidings_actors::cluster::{
 };
 use tidings_actors::error::CallError;
 use tidings_state_machine::StateMachine;
+use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -101,9 +102,10 @@ impl ServerParts {
 
     /// See [`Cluster::wait`](tidings_actors::cluster::Cluster::wait).
     pub(super) async fn wait_at_owner(&self, wait: Wait) -> Result<WaitEnd, CallError> {
-        // The answer to a request comes back by itself.
         let offset = match wait.goal {
             Goal::Settled(offset) if self.is_shared(&wait.topic) => offset,
+            // The answer to a request comes back by itself.
+            Goal::Answered { .. } => return self.wait_for_answer(wait).await,
             _ => return self.wait_here(wait).await,
         };
         if wait.group.owner().is_some() {
@@ -128,6 +130,15 @@ impl ServerParts {
             }
             sleep(ASK_AGAIN_AFTER).await;
         }
+    }
+
+    async fn wait_for_answer(&self, wait: Wait) -> Result<WaitEnd, CallError> {
+        let end = self.wait_here(wait.clone()).await?;
+        if end != WaitEnd::Answered(Answer::Unavailable) {
+            return Ok(end);
+        }
+        // Boxed, because it is rare, and the futures of other callers should stay small.
+        Ok(Box::pin(self.answer_from_run(wait)).await.map_or(end, WaitEnd::Answered))
     }
 
     /// A read model gets the event at an offset either there, or later from the mirror.
@@ -157,7 +168,7 @@ impl ServerParts {
         }
     }
 
-    async fn wait_here(&self, wait: Wait) -> Result<WaitEnd, CallError> {
+    pub(super) async fn wait_here(&self, wait: Wait) -> Result<WaitEnd, CallError> {
         let (port, ended) = oneshot::channel();
         self.replica.address.send(ToReplica::WaitForGroup(wait, port.into()))?;
         ended.await.map_err(|_| CallError::Stopped)
@@ -178,7 +189,11 @@ impl ServerParts {
     }
 
     /// `None` if the log has no such event. A failed read is repeated until the caller gives up.
-    async fn stored_event(&self, topic: &TopicName, offset: Offset) -> Option<StoredEvent> {
+    pub(super) async fn stored_event(
+        &self,
+        topic: &TopicName,
+        offset: Offset,
+    ) -> Option<StoredEvent> {
         let name = topic.clone();
         let topic = self.replica.read_state(move |state| state.topic_id(&name)).await.ok()??;
         loop {

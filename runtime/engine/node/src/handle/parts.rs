@@ -25,6 +25,7 @@ use crate::metrics::NodeMetrics;
 use crate::observer::Observer;
 use crate::peers::{FlushOutboxes, Peers};
 use crate::replica::ReplicaClient;
+use crate::runs::backlog::BacklogCaches;
 use crate::schemas::SchemaTable;
 use crate::storage::Storage;
 use crate::storage::reader::EventReader;
@@ -48,6 +49,7 @@ pub(crate) struct ServerParts {
     pub(crate) turns: Turns,
     /// The turns of the cancellations that read a large backlog.
     pub(crate) large_searches: Semaphore,
+    pub(crate) backlog_caches: BacklogCaches,
     pub(crate) schemas: SchemaTable,
     pub(crate) metrics: Arc<NodeMetrics>,
     pub(crate) observer: Arc<dyn Observer>,

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use tidings_actors::cluster::{
     BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, GroupPosition,
-    ReadStateError, StoreQuery, StoreReading, Wait, WaitEnd,
+    ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use tidings_actors::error::{CallError, CommandError};
+use tidings_api::RunResultInfo;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::Refused;
 use tidings_types::filter::EventFilters;
@@ -85,6 +86,10 @@ impl Cluster for ServerParts {
             self.replica.catch_up().await.map_err(|_| ReadStateError::no_leader())?;
             self.read_at_owner(query).await
         })
+    }
+
+    fn run_result(&self, query: RunQuery) -> BoxFuture<'_, Result<RunResultInfo, RunLookupError>> {
+        Box::pin(self.wait_for_run(query))
     }
 
     fn cancel(&self, request: CancelRequest) -> BoxFuture<'_, Result<Cancelled, CancelError>> {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_actors::catalog::topics::VisibleTopic;
 use tidings_actors::cluster::{
-    CancelRequest, CancelScheduled, Cancelled, Goal, ReadStateError, StoreQuery, Wait, WaitEnd,
+    CancelRequest, CancelScheduled, Cancelled, Goal, ReadStateError, RunQuery, StoreQuery, Wait,
+    WaitEnd,
 };
 use tidings_actors::instance::rpcs::{
     ClusterView, DescribeCluster, InstanceReport, Position, ReportReply, ServedElsewhere,
@@ -36,6 +37,8 @@ pub(crate) enum Answer {
     Cancel(Box<CancelRequest>),
     /// It is the result of this cancellation in the outboxes and in the other cells.
     CancelScheduled(CancelScheduled),
+    /// It is the status of this workflow run.
+    Run(RunQuery),
 }
 
 /// The facts beside the replicated state from which the leader answers.
@@ -85,6 +88,8 @@ pub(crate) fn answer(
             return Some(Answer::CancelScheduled(cancel));
         }
         reply.encode(&Ok(Cancelled::default()))
+    } else if let Some((query, _)) = request.parse::<RunQuery>() {
+        return Some(Answer::Run(RunQuery { by: Some(credential.clone()?), ..query }));
     } else if let Some((Position(group), reply)) = request.parse() {
         let mut position = None;
         if permissions.may_join(&group) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_actors::actors::pubsub::clocks::Clocks;
 use tidings_actors::cluster::{
-    BoxFuture, CancelRequest, CancelScheduled, Goal, StoreQuery, Wait, WaitEnd,
+    BoxFuture, CancelRequest, CancelScheduled, Goal, RunQuery, StoreQuery, Wait, WaitEnd,
 };
 use tidings_actors::instance::rpcs::RPC_BYTES_MAX;
 use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
@@ -26,6 +26,7 @@ use tidings_types::id::{NodeId, ProcessId};
 use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
 use tidings_types::name::CredentialName;
 use tidings_types::quota::Quota;
+use tidings_types::seam::millis;
 use tidings_types::version::ClusterVersion;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -243,7 +244,7 @@ impl Gate {
             Some(Answer::Cancel(request)) => {
                 let cluster = Arc::clone(self.process.cluster());
                 let by = request.by.clone();
-                self.cancel(from, id, by, async move {
+                self.answer_with(from, id, by, async move {
                     CancelRequest::encode_reply(&cluster.cancel(*request).await)
                 });
             }
@@ -255,16 +256,23 @@ impl Gate {
                         &cluster.cancel_scheduled_elsewhere(request).await,
                     )
                 };
-                self.cancel(from, id, by, result);
+                self.answer_with(from, id, by, result);
+            }
+            Some(Answer::Run(mut query)) => {
+                let cluster = Arc::clone(self.process.cluster());
+                query.wait_ms = query.wait_ms.min(millis(WAIT_HELD_MAX));
+                self.answer_with(from, id, query.by.clone(), async move {
+                    RunQuery::encode_reply(&cluster.run_result(query).await)
+                });
             }
             // A newer instance may know more RPCs. Its link stays open, because its deliveries use it too.
             None => self.transport.decline(from, id),
         }
     }
 
-    /// Answers an RPC with the result of its cancellation. The instance asks again if too many calls of its
+    /// Answers an RPC with the result of a future. The instance asks again if too many calls of its
     /// credential wait.
-    fn cancel(
+    fn answer_with(
         &self,
         to: NodeId,
         id: u64,
@@ -307,7 +315,12 @@ impl Gate {
             return self.transport.decline(to, id);
         }
         let may_be_foreign = state.cell().is_some() && matches!(wait.goal, Goal::Settled(_));
-        let ended: BoxFuture<'static, Option<WaitEnd>> = if may_be_foreign {
+        let may_need_run = matches!(wait.goal, Goal::Answered { .. })
+            && state
+                .groups()
+                .stateful(&wait.group)
+                .is_some_and(|it| state.groups().has_workflows(it));
+        let ended: BoxFuture<'static, Option<WaitEnd>> = if may_be_foreign || may_need_run {
             let cluster = Arc::clone(self.process.cluster());
             Box::pin(async move { cluster.wait(wait).await.ok() })
         } else {

@@ -44,6 +44,7 @@ use crate::peers::{Peers, ToPeers};
 use crate::pubsub::transport::NodeTransport;
 use crate::pubsub::{NodeRole, ToNode};
 use crate::replica::ReplicaClient;
+use crate::runs::backlog::BacklogCaches;
 use crate::schemas::SchemaTable;
 use crate::storage::Storage;
 use crate::storage::log_writer::LogWriter;
@@ -171,6 +172,7 @@ fn server_parts(
         refused_services: RefusedServices::default(),
         turns: Turns::new(),
         large_searches: Semaphore::new(LARGE_SEARCHES_MAX),
+        backlog_caches: BacklogCaches::default(),
         schemas: SchemaTable::default(),
         metrics: Arc::new(NodeMetrics::new()),
         observer,

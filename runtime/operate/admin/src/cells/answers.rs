@@ -13,8 +13,8 @@ use crate::erasures::eraser::Asker;
 use crate::error::{EraseError, FindError, MoveError};
 use crate::rpcs::cells::{
     ApplyChange, CancelSelected, CellStatus, CheckRetirement, Erase, FlushLink, FlushTicketAnswers,
-    HasMirrors, KeyError, ListHoldings, Move, PendingErasures, ReadState, RemoveState, Retire,
-    RunSchedule, Seek, SetState,
+    HasMirrors, KeyError, ListHoldings, Move, PendingErasures, ReadState, RemoveState, ResumeRun,
+    Retire, RunSchedule, Seek, SetState, ShowRun,
 };
 
 /// How long an RPC waits for the broker to confirm the events of this cell.
@@ -35,6 +35,12 @@ impl Cells<'_> {
             reply.encode(&self.as_owner(audit, work).await?)
         } else if let Some((RemoveState { group, key, audit }, reply)) = request.parse() {
             let work = self.admin.keyed_states().remove_here(&group, &key);
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else if let Some((ShowRun { group, selector }, reply)) = request.parse() {
+            let work = Box::pin(self.admin.runs().show_here(&group, &selector));
+            reply.encode(&self.as_owner(None, work).await?)
+        } else if let Some((ResumeRun { group, selector, audit }, reply)) = request.parse() {
+            let work = Box::pin(self.admin.runs().resume_here(&group, &selector));
             reply.encode(&self.as_owner(audit, work).await?)
         } else if let Some((RunSchedule { name, audit }, reply)) = request.parse() {
             let work = self.admin.schedules().run_here(&name);

@@ -254,10 +254,21 @@ impl Deliveries<'_> {
         let recorded = self.node.read_state(move |state| recorded(state, &stored)).await?;
         let attempts = self.attempts_on(found);
         let mut groups = Vec::with_capacity(recorded.len());
-        for Recorded { group, name, state, settled_as, mut journal, is_cancelling, cancelled } in
-            recorded
+        for Recorded {
+            group,
+            name,
+            state,
+            settled_as,
+            mut journal,
+            is_cancelling,
+            cancelled,
+            has_workflows,
+        } in recorded
         {
             let mut info = self.group_delivery_info(name, &state, attempts_of(group, &attempts));
+            if has_workflows && settled_as == Some(SettledAs::Handled) {
+                info.run_status = Box::pin(self.admin.runs().started_by(group, found)).await;
+            }
             info.settled_as = settled_as;
             info.is_cancelling = is_cancelling;
             if matches!(state, EventState::Waiting { .. } | EventState::Redriven) {
@@ -483,6 +494,7 @@ struct Recorded {
     journal: Option<Journal>,
     is_cancelling: bool,
     cancelled: Option<Cancelled>,
+    has_workflows: bool,
 }
 
 struct Cancelled {
@@ -502,6 +514,7 @@ fn recorded(state: &StateMachine, stored: &StoredEvent) -> Vec<Recorded> {
                 _ => None,
             },
             state: event_state,
+            has_workflows: state.groups().has_workflows(group),
             journal: state.steps().journal(group, event).cloned(),
             is_cancelling: state.cancellations().is_cancelling(group, event),
             cancelled: state.cancellations().of_event(group, event).map(|it| Cancelled {

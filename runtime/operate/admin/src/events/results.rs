@@ -22,6 +22,7 @@ struct GroupStates {
     states: Vec<(Offset, EventState)>,
     /// Valid for the settled events only.
     outcomes: BTreeMap<Offset, SettledAs>,
+    has_workflows: bool,
 }
 
 impl Deliveries<'_> {
@@ -35,12 +36,13 @@ impl Deliveries<'_> {
         offsets: BTreeSet<Offset>,
     ) -> Result<Vec<EventResultsInfo>, FindError> {
         let topic = self.reader.topic(topic).await?.id;
-        let events = self.reader.stored_events_at(topic, &offsets).await?;
+        let events = Arc::new(self.reader.stored_events_at(topic, &offsets).await?);
+        let shared = Arc::clone(&events);
         let mut results: BTreeMap<_, _> = offsets.iter().map(|&it| (it, Vec::new())).collect();
         let wanted = offsets.clone();
         let groups =
-            self.node.read_state(move |state| group_states(state, topic, &wanted, &events)).await?;
-        for GroupStates { group, states, mut outcomes } in groups {
+            self.node.read_state(move |state| group_states(state, topic, &wanted, &shared)).await?;
+        for GroupStates { group, states, mut outcomes, has_workflows } in groups {
             let dead = self.dead_among(&group, topic, &offsets).await?;
             let has_unsettled = states.iter().any(|(_, state)| *state != EventState::Settled);
             let running = if has_unsettled {
@@ -57,10 +59,19 @@ impl Deliveries<'_> {
                 };
                 // An event that is no longer retained has no outcome.
                 let how = outcomes.remove(&offset).unwrap_or(SettledAs::Unknown);
+                let mut run_status = None;
+                if has_workflows
+                    && state == DeliveryState::Settled
+                    && how == SettledAs::Handled
+                    && let Some(event) = events.iter().find(|it| it.offset == offset)
+                {
+                    run_status = self.admin.runs().started_by(group.id, event).await;
+                }
                 results.entry(offset).or_default().push(ServiceResultInfo {
                     service: group.name.to_string(),
                     base_service: service_of(group.name.as_str()).0.to_owned(),
                     settled_as: (state == DeliveryState::Settled).then_some(how),
+                    run_status,
                     state,
                 });
             }
@@ -115,6 +126,7 @@ fn group_states(
     let of_group = |id| {
         Some(GroupStates {
             group: state.group_by_id(id)?,
+            has_workflows: state.groups().has_workflows(id),
             states: offsets
                 .iter()
                 .map(|&it| (it, state.subscriptions().event_state(id, topic, it)))

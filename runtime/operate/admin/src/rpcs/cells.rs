@@ -8,7 +8,7 @@ use tidings_actors::error::CommandError;
 use tidings_actors::messages::rpc::rpc;
 use tidings_api::{
     AuditRecord, CellStatusInfo, EraseInfo, EraseRequest, ErasureList, KeyStateInfo, MoveInfo,
-    ScheduleInfo, SeekInfo, StateEditInfo,
+    ResumedRunInfo, RunDetail, RunSelector, ScheduleInfo, SeekInfo, StateEditInfo,
 };
 use tidings_cells::moves::Choice;
 use tidings_types::cell::ForeignKey;
@@ -54,6 +54,23 @@ pub(crate) struct RemoveState {
     pub(crate) audit: Option<AuditRecord>,
 }
 rpc!(RemoveState, "remove_state", Result<StateEditInfo, StateError>);
+
+/// Reads a workflow run with its timeline.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ShowRun {
+    pub(crate) group: GroupName,
+    pub(crate) selector: RunSelector,
+}
+rpc!(ShowRun, "show_run", Result<RunDetail, StateError>);
+
+/// Resumes a workflow run.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ResumeRun {
+    pub(crate) group: GroupName,
+    pub(crate) selector: RunSelector,
+    pub(crate) audit: Option<AuditRecord>,
+}
+rpc!(ResumeRun, "resume_run", Result<ResumedRunInfo, StateError>);
 
 /// Publishes a cron tick now.
 #[derive(Serialize, Deserialize)]

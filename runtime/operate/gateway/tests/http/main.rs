@@ -20,6 +20,7 @@ mod patterns;
 mod quotas;
 mod replies;
 mod roles;
+mod runs;
 mod schedules;
 mod service;
 mod socket;

@@ -138,6 +138,7 @@ fn parsed(schema: &str, body: &Value) -> String {
         "ResetRequest" => print::<api::ResetRequest>(json),
         "RetireRequest" => print::<api::RetireRequest>(json),
         "RetryRequest" => print::<api::RetryRequest>(json),
+        "RunSelector" => print::<api::RunSelector>(json),
         "SeekRequest" => print::<api::SeekRequest>(json),
         "TopicSettings" => print::<api::TopicSettings>(json),
         "NewEvent" => {

@@ -75,7 +75,8 @@ impl Person {
             CancelScheduled => ("?topic=users", ""),
             WaitForReply => ("?reply_from=mail&id=e1", ""),
             WaitUntilSettled => ("?event=users@99", ""),
-            ShowChain | ShowState => ("?key=k0", ""),
+            WaitForRun => ("?key=k0&id=e0", ""),
+            ShowChain | ShowState | ShowRun => ("?key=k0", ""),
             _ if route.method() == "GET" => ("", ""),
             _ => ("?wrong=1", "{}"),
         };
@@ -116,7 +117,7 @@ fn allowed(route: Route) -> &'static str {
         | RegisterSchema | CancelScheduled => "program owner",
         Metrics => "metrics viewer reader owner neighbour",
         ShowService | WaitUntilSettled => "program viewer reader owner neighbour",
-        ShowState | ListStates | ReadEntries | ReadAnswers => "program reader owner",
+        ShowState | ListStates | ReadEntries | ReadAnswers | WaitForRun => "program reader owner",
         ReadEvents | ListTimers => "reader owner",
         ShowEventAt
         | ShowEvent
@@ -126,6 +127,8 @@ fn allowed(route: Route) -> &'static str {
         | ShowTopic
         | ListServices
         | ListWork
+        | ListRuns
+        | ShowRun
         | ListResults
         | ListRetrying
         | ListDeadLetters
@@ -150,7 +153,7 @@ fn allowed(route: Route) -> &'static str {
         ChangeTopic | RemoveTopic | RemoveSchemas | ChangeService | RemoveService
         | PauseService | ResumeService | Seek | Unsubscribe | ForgetType | Retry | SetState
         | RemoveState | ResetState | AddDeadLetter | EditDeadLetter | Redrive | Discard
-        | RestartService => "owner",
+        | ResumeRun | RestartService => "owner",
         ExportState | ExportEvents | ExportRows | ExportEntries | ExportRetractions | Erase
         | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
         | ShowCredential | RevokeCredential | SetPermissions | SetExpiry | RotateCredential
@@ -231,7 +234,9 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
         let is_allowed = is_allowed(route, name);
         let is_status_right = match route {
             _ if !is_allowed => status == 403 && text.contains(&format!("credential {name} ")),
-            CancelScheduled | ReadAnswers | ListCells | WaitUntilSettled => status == 404,
+            CancelScheduled | ReadAnswers | ListCells | WaitUntilSettled | ShowRun | WaitForRun => {
+                status == 404
+            }
             ToDashboard => status == 307,
             OpenSocket => status == 426,
             CreateTopic | RegisterSchema | ReadEntries => status == 200,

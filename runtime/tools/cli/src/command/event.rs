@@ -19,6 +19,7 @@ use tidings_types::name::TopicName;
 
 use crate::command::answers::FirstAnswers;
 use crate::command::event_text::{self, duration, excerpt, status_line};
+use crate::command::workflow_text::run_command;
 use crate::command::{event_tree, reply, scheduled};
 
 #[derive(Debug, Subcommand)]
@@ -97,7 +98,15 @@ async fn look_up(context: &Context, args: Args) -> Result<(), CliError> {
         Some(ServiceDeliveryInfo { service: group, .. }) => {
             output.next(&[&format!("tidings dead show {group} {place}")])
         }
-        None => suggest(output, chain, Some(&history.event.id)),
+        None => {
+            let starter = history.services.iter().find(|it| it.run_status.is_some());
+            match starter.zip(history.event.key.as_deref()) {
+                Some((it, key)) => {
+                    output.next(&[&run_command("show", &it.service, key, &history.event.id)])
+                }
+                None => suggest(output, chain, Some(&history.event.id)),
+            }
+        }
     }
     Ok(())
 }

@@ -81,6 +81,9 @@ pub(crate) fn status_line(history: &ServiceDeliveryInfo) -> String {
         let by = history.cancelled_by.as_ref().map(|name| format!(" by {name}"));
         return format!("{group}: cancelled{} at {at}", by.unwrap_or_default());
     }
+    if let Some(status) = &history.run_status {
+        return format!("{group}: started a workflow run ({status})");
+    }
     let failed = match history.failed_attempts {
         0 => String::new(),
         n_failed => format!(", {}", count_noun(n_failed.into(), "failed attempt")),

@@ -7,11 +7,15 @@ use tidings::api::{
 use tidings_command::output::{count, count_noun, table};
 use tidings_config::quantity::show_size;
 
+use crate::command::workflow_text;
+
 /// Paragraphs on the patterns, the keyed state, the waiting events, the workers of each node and instance, and the event
 /// types. Empty paragraphs are left out.
 pub(crate) fn details(group: &ServiceInfo) -> Vec<String> {
     let mut paragraphs: Vec<_> =
         patterns(group).into_iter().chain(group.keyed_state.iter().map(keyed_state)).collect();
+    paragraphs
+        .extend(group.runs.map(|runs| format!("workflow runs: {}", workflow_text::counts(runs))));
     if group.open_tickets > 0 {
         paragraphs.push(format!("open tickets: {}", count(group.open_tickets)));
     }

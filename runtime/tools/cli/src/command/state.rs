@@ -13,6 +13,7 @@ use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
+use tidings_types::workflow::is_reserved;
 
 use crate::command::event_text::{excerpt, on_one_line};
 use crate::command::{answers, entries};
@@ -134,14 +135,16 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     Ok(())
 }
 
-/// Suggests the entries of the first map of a key, and the chain of its oldest ask.
+/// Suggests a key's workflow runs, the entries of its first map, and the chain of its oldest ask.
 fn suggest(output: &Output, group: &str, info: &KeyStateInfo) {
     let word = |text: &str| shell_quote(&printable(text));
-    let entries = info.maps.first().map(|map| {
+    let entries = own_maps(info).next().map(|map| {
         format!("tidings state entries {group} {} {}", word(&info.key), word(&map.name))
     });
     let chain = info.asks.first().map(|ask| format!("tidings event show {}", word(&ask.caused_by)));
-    let commands: Vec<_> = entries.iter().chain(&chain).map(String::as_str).collect();
+    let runs =
+        has_runs(info).then(|| format!("tidings workflow ls {group} --key {}", word(&info.key)));
+    let commands: Vec<_> = runs.iter().chain(&entries).chain(&chain).map(String::as_str).collect();
     if !commands.is_empty() {
         output.next(&commands);
     }
@@ -230,15 +233,31 @@ fn show(info: &KeyStateInfo) -> String {
     if let Some(version) = info.version {
         text.push_str(&format!("\nversion {version}, {}", count_noun(info.bytes, "byte")));
     }
+    if has_runs(info) {
+        text.push_str("\nalso stores workflow runs; `--output json` lists their maps and timers");
+    }
     let mut add_table = |header: &[&str], rows: Vec<Vec<String>>| {
         if !rows.is_empty() {
             text.push_str(&format!("\n\n{}", table(header, rows.into_iter())));
         }
     };
-    add_table(&TIMER_HEADER, info.timers.iter().map(timer_cells).collect());
-    add_table(&MAP_HEADER, info.maps.iter().map(map_cells).collect());
+    add_table(&TIMER_HEADER, own_timers(info).map(timer_cells).collect());
+    add_table(&MAP_HEADER, own_maps(info).map(map_cells).collect());
     add_table(&ASK_HEADER, info.asks.iter().map(ask_cells).collect());
     text
+}
+
+fn has_runs(info: &KeyStateInfo) -> bool {
+    info.maps.iter().any(|map| is_reserved(&map.name))
+}
+
+/// The maps that handlers have written, without those of workflows.
+fn own_maps(info: &KeyStateInfo) -> impl Iterator<Item = &MapInfo> {
+    info.maps.iter().filter(|map| !is_reserved(&map.name))
+}
+
+fn own_timers(info: &KeyStateInfo) -> impl Iterator<Item = &TimerInfo> {
+    info.timers.iter().filter(|timer| !timer.name.as_deref().is_some_and(is_reserved))
 }
 
 fn key_cells(info: &KeyStateInfo) -> Vec<String> {
@@ -247,8 +266,8 @@ fn key_cells(info: &KeyStateInfo) -> Vec<String> {
         info.key.clone(),
         version,
         count(info.bytes),
-        info.timers.len().to_string(),
-        count(info.maps.iter().map(|map| map.entries).sum()),
+        own_timers(info).count().to_string(),
+        count(own_maps(info).map(|map| map.entries).sum()),
         info.asks.len().to_string(),
         excerpt(&state_text(info)),
     ]

@@ -15,6 +15,7 @@ use crate::command::backup_text::known_until_text;
 use crate::command::cell_text::{cell_lines, cells_text};
 use crate::command::instance::instances_table;
 use crate::command::node::nodes_table;
+use crate::command::workflow_text;
 
 /// Commands that are suggested for problems.
 const PROBLEMS_SHOWN: usize = 3;
@@ -155,6 +156,7 @@ fn show(status: &StatusInfo, with_details: bool) -> String {
         ),
         format!("  cluster  {cluster}   version {cluster_version}"),
     ]);
+    lines.extend(status.runs.map(|runs| format!("  runs     {}", workflow_text::counts(runs))));
     lines.extend(status.cell.iter().flat_map(cell_lines));
     if let Some(restored) = &status.restored {
         let known =

@@ -175,7 +175,11 @@ impl Subject {
         };
         let rows = scan(Table::State(self.group));
         let entries = scan(Table::Entries(self.group));
-        let counted = EntryTotals { n_entries: entries.len() as u64, n_bytes: n_bytes(&entries) };
+        let counted = EntryTotals {
+            n_entries: entries.len() as u64,
+            n_bytes: n_bytes(&entries),
+            ..EntryTotals::default()
+        };
         let row = rows.first().map(|(_, row)| row.clone()).unwrap_or_default();
         assert_eq!(EntryTotals::of(&Row::maps_in(row).unwrap()), counted);
         assert_eq!(self.totals().n_entries, counted.n_entries);

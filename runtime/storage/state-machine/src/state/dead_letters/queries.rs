@@ -5,7 +5,7 @@ use tidings_types::effect::RedrivenEvent;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
-use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::state::StateMachine;
 
@@ -25,6 +25,13 @@ impl<'a> DeadLetterQueries<'a> {
     /// The dead letters that a redrive would take now; `None` if the group does not exist.
     pub fn redrive_capacity(self, group: GroupId) -> Option<DeadLetterTotals> {
         Some(self.state.groups.get(&group)?.dead_letters.redrive_capacity(&self.state.quota))
+    }
+
+    /// A value that changes whenever a group's dead letters do; `None` if it has none.
+    pub fn revision(self, group: GroupId) -> Option<(u64, LogIndex)> {
+        let dead_letters = &self.state.groups.get(&group)?.dead_letters;
+        let n_rows = dead_letters.stored().n_rows;
+        (n_rows > 0).then(|| (n_rows, dead_letters.removed_at()))
     }
 
     /// The payload of a redriven event that is not settled yet.

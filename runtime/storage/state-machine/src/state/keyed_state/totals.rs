@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tidings_types::cell::moves::RowTotals;
-use tidings_types::layout::entry_change::EntryChange;
+use tidings_types::layout::entry_change::{EntryChange, RunTotals};
 use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::row::row_bytes;
 
@@ -17,6 +17,7 @@ pub struct StateTotals {
     pub n_bytes: u64,
     /// Timers that are set, including expiries and timers whose handler has not succeeded yet.
     pub n_timers: u64,
+    pub runs: RunTotals,
 }
 
 impl StateTotals {
@@ -26,6 +27,7 @@ impl StateTotals {
         self.n_entries = self.n_entries.saturating_add(new.n_entries).saturating_sub(old.n_entries);
         self.n_bytes = self.n_bytes.saturating_add(new.n_bytes).saturating_sub(old.n_bytes);
         self.n_timers = self.n_timers.saturating_add(new.n_timers).saturating_sub(old.n_timers);
+        self.runs.replace(old.runs, new.runs);
     }
 
     /// Counts the replacement of a row by a row with `n_timers`.
@@ -45,6 +47,7 @@ impl StateTotals {
                 self.n_entries.saturating_add(after.n_entries).saturating_sub(before.n_entries);
             self.n_bytes =
                 self.n_bytes.saturating_add(after.n_bytes).saturating_sub(before.n_bytes);
+            self.runs.replace(before.runs, after.runs);
         }
     }
 }

@@ -73,6 +73,12 @@ impl SubscriptionQueries<'_> {
         (failures.attempts > 0).then_some(failures.since_ms)
     }
 
+    /// The latest error text of an unsettled or redriven event.
+    pub fn last_error(self, group: GroupId, event: TopicOffset) -> Option<String> {
+        let failed = self.state.groups.get(&group)?.failed(event.topic, event.offset)?;
+        Some(failed.message.as_ref().to_owned())
+    }
+
     /// The ack floors of a group.
     pub fn floors_of(self, group: GroupId) -> BTreeMap<TopicId, Offset> {
         let subscriptions =
