@@ -30,6 +30,7 @@ fn help_names_every_command() {
         "service",
         "dead",
         "state",
+        "workflow",
         "status",
         "node",
         "config",

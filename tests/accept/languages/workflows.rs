@@ -125,7 +125,8 @@ pub(super) fn signals_are_buffered_and_filtered(it: &Deployment) {
     run.signal("early");
     let run = run.start("receive a 0 last, receive b 0, receive c 0, receive d 1");
     run.signal("middle");
-    run.signal("last");
+    let last = json!({"key": "picky", "text": "last"});
+    it.cluster.run(&format!("workflow signal scripts picky {last} --type script.signal.v1"));
     assert_eq!(run.result(), json!(["last", "early", "middle", "timeout"]));
 }
 
@@ -176,10 +177,14 @@ pub(super) fn an_unhandled_failure_pauses_until_it_is_resumed(it: &Deployment) {
     let refusal = it.flag("refuse-unhandled-ship");
     let run = Script::new(it, "unhandled").start("step pay, sleep a 1, step ship");
     assert_contains(&run.wait_until_it_is("paused"), "ship is refused");
+    assert_contains(&it.cluster.command("workflow list --status paused").text(), &run.id);
+    assert_contains(&it.cluster.command("workflow show scripts unhandled").text(), "in step ship");
+    assert!(!it.cluster.command("state get scripts unhandled").text().contains("tidings."));
     drop(refusal);
-    run.resume();
+    it.cluster.run("workflow resume scripts unhandled");
     assert_eq!(run.result(), json!(["pay", "a", "ship"]));
     assert_eq!(run.calls(), ["pay", "ship"]);
+    assert_contains(&it.cluster.command("workflow result scripts unhandled").text(), "ship");
 }
 
 pub(super) fn a_failed_child_triggers_the_compensation(it: &Deployment) {
@@ -202,7 +207,7 @@ pub(super) fn a_cancelled_run_compensates(it: &Deployment) {
         let run = Script::new(it, status).start_saga(&ops, "sleep c 1, step refund");
         run.wait_for_call(if status == "waiting" { "a" } else { "b" });
         run.wait_until_it_is(status);
-        run.cancel(false);
+        it.cluster.run(&format!("workflow cancel scripts {status}"));
         run.wait_until_it_is("cancelled");
         let mut calls = run.calls();
         calls.retain(|call| call != "b");
