@@ -1,5 +1,10 @@
 //! The program of the shared cases in Rust; `languages.rs` describes it, and `test-node` runs it.
 
+#[path = "scripted_workflow.rs"]
+mod scripted_workflow;
+#[path = "typical_workflows.rs"]
+mod typical_workflows;
+
 use std::fmt::Write;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
@@ -31,6 +36,8 @@ pub(crate) fn add_to(node: Node) -> Node {
         "office" => return node.service(|| Mailer).service(|| Chores).service(|| Metered),
         "merchant" => return node.service(|| Checkouts).service(|| Payouts),
         "banker" => return node.service(|| Bank::<true>).service(|| Bank::<false>),
+        name if name.starts_with("typical") => return typical_workflows::add_to(node),
+        name if name.starts_with("scripted") => return scripted_workflow::add_to(node),
         "canary" => node.service(|| Accounts::<2>),
         _ => node.service(|| Accounts::<1>),
     };

@@ -19,8 +19,10 @@ use tidings_actors::process::{Profile, Runtimes};
 use tidings_actors::service::ServiceSpec;
 use tidings_actors::time::clock::RuntimeClock;
 use tidings_actors::time::clock_agreement::difference_ms;
+use tidings_core::Input;
 use tidings_log::{Disk, Identity, LogOptions, MemoryDisk, OpenedLog};
 use tidings_replica::{RecoveredLog, Replica as ReplicaCore, ReplicaOptions};
+use tidings_types::backoff::Backoff;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
@@ -29,6 +31,7 @@ use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;
 use tidings_types::seam::{Clock, TurnTime};
 use tokio::runtime::Handle;
+use tokio::time::sleep;
 
 use crate::handle::NodeHandle;
 use crate::lifecycle::StartError;
@@ -41,6 +44,10 @@ pub use network::TestNetwork;
 
 /// The size of a segment, which is small, so that tests use several segments.
 const SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
+/// How often [`TestCore::advance`] checks a busy node.
+const BUSY_POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
+/// How long past its end it waits for running work.
+const OVERRUN_MAX: Duration = Duration::from_secs(10);
 
 /// Disk of a node in memory.
 pub type TestDisk = MemoryDisk;
@@ -184,6 +191,40 @@ impl TestCore {
     /// Moves the node's wall clock by `by_ms`. Its monotonic clock is not affected.
     pub fn set_wall_clock(&self, by_ms: i64) {
         self.clock.set_wall_clock(by_ms);
+    }
+
+    /// Lets time pass on a lone node. The clock jumps only while the node is idle, and only as far as its next work.
+    ///
+    /// # Panics
+    /// If the node is part of a cluster, or does not reply.
+    pub async fn advance(&self, by: Duration) {
+        assert!(
+            self.network.is_none(),
+            "only a lone node can skip time; in a cluster, sleep instead"
+        );
+        let end = self.clock.now() + by;
+        let mut poll = BUSY_POLL;
+        while self.clock.now() < end + OVERRUN_MAX {
+            // The actor's own timer knows nothing of a jump.
+            self.handle.pubsub().tell(Input::Wake);
+            sleep(poll.next_delay()).await;
+            let left = end.saturating_sub(self.clock.now());
+            let clock = Arc::clone(&self.clock);
+            let skipping = self.handle.parts.replica.inspect(move |process| {
+                let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };
+                let idle = process.next_work(now).map_or(Duration::MAX, |next| next.after);
+                clock.skip(idle.min(left));
+                idle
+            });
+            let idle = skipping.await.unwrap_or_else(|error| panic!("advance: {error}"));
+            if idle.is_zero() {
+                continue;
+            }
+            if left.is_zero() {
+                return;
+            }
+            poll = BUSY_POLL;
+        }
     }
 
     /// The time that the wall clock of the node's machine shows, in milliseconds since 1970.

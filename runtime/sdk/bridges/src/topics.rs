@@ -122,7 +122,8 @@ fn add_feeds<W: Writer, P: Rebalancing>(
 /// Refuses a service that pauses keys of a topic at the broker. A key that waits for an operator would hold back its
 /// partition for days.
 fn check(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
-    if service.pausing_topics.contains(topic) {
+    // The node rejects workflows itself, with better advice.
+    if service.pausing_topics.contains(topic) && service.declaration.workflows.is_empty() {
         Err(Error::Broker {
             reason: format!(
                 "service {} pauses keys of the topic {topic}, which the broker stores; use \

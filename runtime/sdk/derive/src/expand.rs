@@ -12,6 +12,7 @@ pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
     let name = &input.ident;
     let (generics, arguments, bounds) = input.generics.split_for_impl();
     let Options { topic, event_type, key, upgrades, reply } = options;
+    let is_unordered = key.is_none();
     let key = match key {
         Some(key) => key.expand(),
         None => quote!(""),
@@ -49,6 +50,7 @@ pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
             type Reply = #reply_type;
 
             const IS_REQUEST: bool = #is_request;
+            const IS_UNORDERED: bool = #is_unordered;
             const TOPIC: &'static str = #topic;
             const TYPE: &'static str = #event_type;
 

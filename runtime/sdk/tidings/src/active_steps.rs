@@ -9,15 +9,16 @@ use std::future::{pending, poll_fn};
 use std::iter::successors;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Waker;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tidings_actors::cluster::BoxFuture;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::failure::{Failure, FailureAction};
+use crate::failure::{Failure, FailureAction, Handled};
 
 /// How often a waiting step checks that the handler still polls its siblings.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,6 +78,23 @@ pub(crate) fn forbid_in_step(what: &'static str) {
     if let Ok(step) = CURRENT.try_with(Arc::clone) {
         *step.forbidden_use.lock() = Some(what);
     }
+}
+
+/// Runs a handler until it returns, or until it is suspended. A suspended step or wait never returns.
+#[inline]
+pub(crate) fn until_stopped<T>(
+    mut handler: BoxFuture<'_, Handled<T>>,
+    stop: &StopSignal,
+) -> impl Future<Output = Handled<T>> {
+    poll_fn(move |task| {
+        let polled = handler.as_mut().poll(task);
+        if polled.is_pending()
+            && let Some(reason) = stop.lock().take()
+        {
+            return Poll::Ready(Err(reason));
+        }
+        polled
+    })
 }
 
 impl ActiveSteps {

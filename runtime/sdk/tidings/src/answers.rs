@@ -228,17 +228,25 @@ impl<T> Answers<T> {
 
     async fn read(&self, from: u32) -> Handled<AnswersPage> {
         let reader = self.reader();
-        let service = reader.context.group.clone();
-        let query = AnswersQuery { ask: self.ended.ask, late: self.ended.late.clone(), from };
-        let page = reader.context.publisher().handle.read_answers(service, query).await;
-        page.map_err(|error| {
-            let reason = format!("the answers cannot be read: {error}");
-            reader.fail(match error {
-                ReadStateError::AskGone => Failure::unstorable(reason),
-                _ => Failure::unavailable(reason),
-            })
-        })
+        read_page(&reader.context, &self.ended, from).await.map_err(|failure| reader.fail(failure))
     }
+}
+
+/// Reads one page of an ended ask's answers.
+pub(crate) async fn read_page(
+    context: &ServiceContext,
+    ended: &EndedAsk,
+    from: u32,
+) -> Handled<AnswersPage> {
+    let query = AnswersQuery { ask: ended.ask, late: ended.late.clone(), from };
+    let page = context.publisher().handle.read_answers(context.group.clone(), query).await;
+    page.map_err(|error| {
+        let reason = format!("the answers cannot be read: {error}");
+        match error {
+            ReadStateError::AskGone => Failure::unstorable(reason),
+            _ => Failure::unavailable(reason),
+        }
+    })
 }
 
 impl<T: Requests> Answers<T> {

@@ -10,6 +10,7 @@ mod progress;
 mod replies;
 mod steps;
 
+use std::mem;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -18,7 +19,11 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_actors::service::steps::StepLog;
+use tidings_types::derived_id::timer_token;
+use tidings_types::layout::entries::EntryWrites;
+use tidings_types::layout::row::Row;
 use tidings_types::seam::millis;
+use tidings_types::workflow::is_reserved;
 
 use crate::actor::ChildActor;
 use crate::context::ServiceContext;
@@ -26,6 +31,7 @@ use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::Failure;
 use crate::map::call::LazyEntries;
+use crate::map::raw::RawMap;
 use crate::map::{Map, MapHandle};
 use crate::metadata::Metadata;
 use crate::outbox::OutboxRow;
@@ -198,8 +204,12 @@ impl StateCx {
     /// Opens a map of this key, without reading anything. The result does not borrow the context, so a handler can
     /// hold several maps and emit meanwhile. It serves only this handler call.
     pub fn map<K, V>(&self, map: Map<K, V>) -> MapHandle<K, V> {
-        MapHandle {
-            map,
+        MapHandle { map, raw: self.raw_map(map.name) }
+    }
+
+    pub(crate) fn raw_map(&self, name: &'static str) -> RawMap {
+        RawMap {
+            name,
             key: Bytes::copy_from_slice(self.cx.metadata.delivery.event.key()),
             context: Arc::clone(&self.cx.context),
             entries: self.entries.open(),
@@ -221,14 +231,27 @@ impl StateCx {
     ///
     /// The handled event becomes a dead letter in these cases:
     /// - The name does not have 1 to 128 bytes, or the key would have more than 16 timers with its expiry.
+    /// - The name starts with `tidings.`, which is reserved for workflows.
     /// - The plan has no handler for `Timer`.
     pub fn set_timer(&mut self, name: impl Into<String>, delay: Duration) {
-        self.edits.push(RowEdit::SetTimer { name: name.into(), due_ms: self.due_ms(delay) });
+        let name = self.timer_name(name.into());
+        self.edits.push(RowEdit::SetTimer { name, due_ms: self.due_ms(delay) });
     }
 
     /// Cancels the timer of this key with this name, if it has one and this handler call succeeds.
     pub fn cancel_timer(&mut self, name: impl Into<String>) {
-        self.edits.push(RowEdit::CancelTimer { name: name.into() });
+        let name = self.timer_name(name.into());
+        self.edits.push(RowEdit::CancelTimer { name });
+    }
+
+    /// Fails the call if the name is reserved.
+    fn timer_name(&mut self, name: String) -> String {
+        if is_reserved(&name) {
+            self.emitted.refuse(format!(
+                "the timer name {name:?} is reserved for workflows; choose one that does not start with `tidings.`"
+            ));
+        }
+        name
     }
 
     /// Deletes the state, the entries and the timers of this key after `delay`, if this handler call succeeds. It replaces an
@@ -244,9 +267,27 @@ impl StateCx {
 
     /// Deletes the state of this key, whatever the handler does with it, if this handler call succeeds. It also
     /// removes the entries and the timers that the key has so far. The next event of the key starts from `Default`.
+    /// The key's workflow runs are not affected.
     pub fn delete_state(&mut self) {
         self.edits.push(RowEdit::Delete);
         self.entries.clear_all();
+    }
+
+    /// Gives the row its new timers and its new revision, and returns the writes of entries.
+    pub(crate) fn apply_edits(
+        &mut self,
+        row: &mut Row,
+        handles_timers: bool,
+    ) -> Result<EntryWrites, Failure> {
+        let Self { cx, edits, .. } = self;
+        if edits.sets_timer() && !handles_timers {
+            return Err(Failure::unstorable(
+                "the handler has set a timer, but the plan has no handler that takes a `Timer`",
+            ));
+        }
+        let Metadata { topic, delivery } = &cx.metadata;
+        let token = || timer_token(cx.context.service(), topic, &delivery.event);
+        mem::take(edits).apply(row, delivery.revision_origin(), token).map_err(Failure::unstorable)
     }
 }
 

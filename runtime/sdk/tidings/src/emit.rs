@@ -127,12 +127,20 @@ impl Emitted {
         })
     }
 
+    /// Dead-letters an event that was acked earlier. `timer_topic` is where the dead letter is stored.
+    pub(crate) fn dead_letter(&mut self, timer_topic: TopicId, event: &NewEvent<'_>, error: &str) {
+        if let Err(reason) = self.conversation().replies.push_dead_letter(timer_topic, event, error)
+        {
+            self.refuse(format!("dead-lettering {}: {reason}", event.kind));
+        }
+    }
+
     fn conversation(&mut self) -> &mut Conversation {
         self.conversation.get_or_insert_default()
     }
 
     /// Fails the call, unless it has an earlier problem.
-    fn refuse(&mut self, problem: String) {
+    pub(crate) fn refuse(&mut self, problem: String) {
         self.problem.get_or_insert(problem);
     }
 
@@ -158,7 +166,7 @@ impl Emitted {
         self.sections.is_empty() && self.conversation.is_none() && self.problem.is_none()
     }
 
-    fn n_bytes(&self) -> usize {
+    pub(crate) fn n_bytes(&self) -> usize {
         let of_events: usize = self.sections.iter().map(|section| section.builder.n_bytes()).sum();
         let conversation = self.conversation.as_ref();
         of_events + conversation.map_or(0, |it| it.asks.n_bytes() + it.replies.n_bytes())

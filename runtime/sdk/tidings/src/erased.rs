@@ -3,7 +3,8 @@
 //! Only two things depend on a user's types: decoding the event, and calling the method. This module wraps them in
 //! closures. Everything here is compiled again for each handler in each user's crate, so keep it small.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_actors::cluster::BoxFuture;
@@ -15,6 +16,7 @@ use crate::codec::DecodeError;
 #[cfg(feature = "postgres")]
 use crate::cx::DbCx;
 use crate::cx::{Cx, StateCx};
+use crate::event::{self, decode_as};
 use crate::failure::{FinalError, Handled};
 use crate::given_cx::PartOf;
 use crate::handler::{Handler, Reaction, StatefulHandler};
@@ -23,7 +25,10 @@ use crate::postgres::Postgres;
 use crate::received::Received;
 use crate::returned::{Encoder, LazyReply, no_reply};
 use crate::state::{Stateful, format_of};
+use crate::step::run::{Encoded, encode};
 use crate::stored::{AnyFormat, Storable};
+use crate::workflow::Workflow;
+use crate::workflow::spec::{CheckPayload, WorkflowSpec};
 
 /// A service, a state or a decoded event.
 pub(crate) type AnyValue = dyn Any + Send;
@@ -50,6 +55,15 @@ type BatchCall = dyn for<'a> Fn(
     + Send
     + Sync;
 
+/// Decodes a run's input from its event type and JSON, and returns the call of its function.
+pub(crate) type WorkflowFn =
+    Arc<dyn Fn(&str, &[u8]) -> Result<WorkflowCall, DecodeError> + Send + Sync>;
+
+type WorkflowCall = Box<
+    dyn for<'a> FnOnce(&'a mut AnyValue, &'a mut Workflow) -> BoxFuture<'a, Handled<Encoded>>
+        + Send,
+>;
+
 type RunningCall<'a> = BoxFuture<'a, Handled<LazyReply>>;
 
 /// Binds a reaction to an event's final error, which turns it into an ordinary handler.
@@ -71,6 +85,24 @@ pub(crate) enum ErasedSingle {
     Stateful(ErasedStateful),
     /// The built-in handler that deletes an expired key.
     Expiry,
+    Workflow(Arc<ErasedWorkflows>, WorkflowEvent),
+}
+
+/// All workflows of a service. They share their keys, so any event may concern any of them.
+pub(crate) struct ErasedWorkflows {
+    pub(crate) specs: Arc<[WorkflowSpec]>,
+    /// The functions, by the newest version of their start type.
+    pub(crate) functions: BTreeMap<&'static str, WorkflowFn>,
+    pub(crate) service_type: TypeId,
+}
+
+/// What an event type is to a service's workflows.
+#[derive(Clone, Copy)]
+pub(crate) enum WorkflowEvent {
+    Start(CheckPayload),
+    Signal(CheckPayload),
+    Timer,
+    Answers,
 }
 
 /// A handler or a reaction that takes no state.
@@ -193,6 +225,17 @@ pub(crate) fn erase_stateful<S: Stateful, E: Received, C: PartOf<StateCx>, R: 's
         default_state: || Box::new(S::State::default()),
         takes_timers: E::NAME == TIMER_TYPE,
     }))
+}
+
+pub(crate) fn erase_workflow<S: 'static, E: event::Event>(
+    function: impl for<'a> Handler<'a, S, E, Workflow, Reply = E::Reply>,
+) -> WorkflowFn {
+    Arc::new(move |event_type, json| {
+        let input = decode_as::<E>(event_type, json)?;
+        Ok(Box::new(move |service, wf| {
+            Box::pin(async move { Ok(encode(&function.call(downcast(service), input, wf).await?)) })
+        }))
+    })
 }
 
 /// `split` divides the handler's value into the replies to the given number of events.

@@ -19,6 +19,7 @@ use crate::erased::{ErasedBatch, ErasedHandler, ErasedSingle};
 use crate::hook::HookFn;
 use crate::limit::Limit;
 use crate::planned_handler::{PlannedHandler, PlannedReaction};
+use crate::planned_workflow::PlannedWorkflow;
 
 /// The settings and handlers that a [`Plan`](crate::plan::Plan) has collected.
 pub(crate) struct ErasedPlan {
@@ -28,6 +29,7 @@ pub(crate) struct ErasedPlan {
     pub(crate) is_broadcast: bool,
     pub(crate) start: GroupStart,
     pub(crate) handlers: Vec<PlannedHandler>,
+    pub(crate) workflows: Vec<PlannedWorkflow>,
     pub(crate) reactions: Vec<PlannedReaction>,
     pub(crate) hooks: Vec<HookFn>,
     pub(crate) propagated: Vec<&'static str>,
@@ -68,6 +70,7 @@ impl ErasedPlan {
             is_broadcast: false,
             start: GroupStart::Earliest,
             handlers: Vec::new(),
+            workflows: Vec::new(),
             reactions: Vec::new(),
             hooks: Vec::new(),
             propagated: Vec::new(),
@@ -86,7 +89,7 @@ impl ErasedPlan {
     }
 
     pub(crate) fn is_stateful(&self) -> bool {
-        self.handlers.iter().any(PlannedHandler::is_stateful)
+        !self.workflows.is_empty() || self.handlers.iter().any(PlannedHandler::is_stateful)
     }
 
     /// Whether a handler or a reaction takes a transaction.
@@ -141,7 +144,7 @@ impl ErasedPlan {
             high: with_priority(Priority::High),
             low: with_priority(Priority::Low),
             cancellable: cancellable.flat_map(PlannedHandler::types).filter_map(filter).collect(),
-            workflows: Vec::new(),
+            workflows: self.workflows.iter().flat_map(PlannedWorkflow::declared).collect(),
         }
     }
 

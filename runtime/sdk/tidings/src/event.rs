@@ -54,6 +54,8 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// Whether the type is a [`Request`](crate::publish::Request). It matters only if its reply is `()`: a request
     /// then gets the reply `null`, and any other event gets none.
     const IS_REQUEST: bool = false;
+    /// Whether events of this type never have a key. Such a type cannot start or signal a workflow.
+    const IS_UNORDERED: bool = false;
     /// Topic to which events of this type are published.
     const TOPIC: &'static str;
     /// Wire name of the type, with its version: `user.signed_up.v1`.

@@ -141,6 +141,8 @@ impl Failure {
     }
 
     /// The details of a step's recorded failure, if this is one. See [the example](crate::step#failures).
+    ///
+    /// In a workflow, this also covers a failed ask and a cancelled wait.
     pub fn step_failed(&self) -> Option<&StepFailed> {
         self.origin.step_failed.as_ref()
     }
@@ -181,6 +183,10 @@ impl Failure {
 
     pub(crate) fn with_action(self, action: FailureAction) -> Self {
         Self { action, ..self }
+    }
+
+    pub(crate) fn with_message(self, message: String) -> Self {
+        Self { message, ..self }
     }
 
     /// A copy for one event of a failed batch, with the same action, text and trace.

@@ -11,11 +11,13 @@ use std::time::Duration;
 use tidings_actors::service::OnMaxAttempts;
 use tidings_core::declaration::Priority;
 
+use crate::event::Event;
 use crate::failure::{FinalError, Handled};
 use crate::hook::{Call, Next};
 use crate::received::Scheduled;
 use crate::retry::Retry;
 use crate::state::Stateful;
+use crate::workflow::spec::{IfRunning, InputType};
 
 /// A method that [`Plan::on`](crate::plan::Plan::on) takes. It has one of these signatures:
 ///
@@ -181,6 +183,49 @@ pub(crate) enum HandlerOption {
     OnMaxAttempts(OnMaxAttempts),
     Priority(Priority),
     Cancellable,
+}
+
+/// The options of a [workflow](crate::plan::Plan::workflow). It also takes a handler's `timeout`, `retry` and `priority`.
+pub trait WorkflowExt<A>: Sized {
+    /// Declares a signal type that the workflow can [receive](crate::workflow::Workflow::receive), and subscribes to its
+    /// topic. Several workflows may share the type, but it cannot also have an ordinary handler.
+    fn receives<E: Event>(self) -> WithWorkflowOption<Self> {
+        WithWorkflowOption {
+            workflow: self,
+            option: WorkflowOption::Receives(InputType::of::<E>()),
+        }
+    }
+
+    /// What happens to a start while its key has an open run. Default: it is queued.
+    fn if_running(self, if_running: IfRunning) -> WithWorkflowOption<Self> {
+        WithWorkflowOption { workflow: self, option: WorkflowOption::IfRunning(if_running) }
+    }
+
+    /// Lets only operators cancel its runs. By default, anyone who may start a run may also cancel it.
+    fn not_cancellable(self) -> WithWorkflowOption<Self> {
+        WithWorkflowOption { workflow: self, option: WorkflowOption::NotCancellable }
+    }
+}
+
+impl<H: Method<A>, A> WorkflowExt<A> for H {}
+
+/// A workflow with one more option, from [`WorkflowExt`].
+#[derive(Clone, Debug)]
+#[must_use = "an option has an effect only if the plan gets this value: `plan.workflow(…)`"]
+pub struct WithWorkflowOption<H> {
+    pub(crate) workflow: H,
+    pub(crate) option: WorkflowOption,
+}
+
+impl<H: Method<A>, A> Method<WithWorkflowOption<A>> for WithWorkflowOption<H> {
+    type Input = H::Input;
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum WorkflowOption {
+    Receives(InputType),
+    IfRunning(IfRunning),
+    NotCancellable,
 }
 
 /// A [`Method`] that takes an event or a batch `I`, the context `C`, and no state.

@@ -74,6 +74,7 @@
 //! - An event waits only for earlier events of its own key, for a free worker, or for a
 //!   [`Limit`](limit::Limit) that you set.
 //! - A [`step`] commits the result of a call, so that a retry does not charge a card again.
+//! - A [`workflow`] is one function that sleeps, waits for events and awaits other actors, without holding a worker.
 //! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per
 //!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
 //! - A [`Stateful`](state::Stateful) service keeps a state and timers for each key. They are committed with the
@@ -181,6 +182,8 @@ pub mod state;
 
 mod received;
 
+pub mod workflow;
+
 pub mod retry;
 
 pub mod handler;
@@ -197,9 +200,13 @@ mod run;
 
 mod run_stateful;
 
+mod run_workflow;
+
 pub mod limit;
 
 mod planned_handler;
+
+mod planned_workflow;
 
 mod erased_plan;
 

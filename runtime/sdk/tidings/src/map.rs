@@ -7,6 +7,7 @@ pub(crate) mod call;
 mod handle;
 mod name;
 mod range;
+pub(crate) mod raw;
 pub(crate) mod reading;
 
 use std::fmt;
@@ -64,11 +65,15 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> Map<K, V> {
     /// A map with this name, whose values have version 1. The name is stored, so a map with another name is empty.
     ///
     /// # Panics
-    /// Unless the name has 1 to 64 bytes. In a `const`, that is an error of the compiler.
+    /// If the name does not have 1 to 64 bytes, or starts with the reserved `tidings.`. In a `const`, that is a compile error.
     pub const fn new(name: &'static str) -> Self {
         assert!(
             !name.is_empty() && name.len() <= MAP_NAME_BYTES_MAX,
             "the name of a map must have 1 to 64 bytes"
+        );
+        assert!(
+            !matches!(name.as_bytes().first_chunk::<8>(), Some(b"tidings.")),
+            "map names that start with `tidings.` are reserved for workflows"
         );
         let format = Format { kind: Kind::Entry, version: 1, upgrade: decode_unchanged };
         Self { name, format, names: PhantomData }

@@ -19,6 +19,7 @@ use crate::failure::Handled;
 use crate::handler::{Hook, Method, Reaction};
 use crate::limit::Limit;
 use crate::planned_handler::{Plannable, PlannedReaction};
+use crate::planned_workflow::PlannableWorkflow;
 #[cfg(feature = "postgres")]
 use crate::postgres::Postgres;
 use crate::received::{Received, Scheduled, Unscheduled};
@@ -157,6 +158,24 @@ impl<S: 'static> Plan<S> {
     #[must_use]
     pub fn on<A>(mut self, handler: impl Method<A> + Plannable<S, A, Kind: Unscheduled>) -> Self {
         self.erased.handlers.push(handler.planned());
+        self
+    }
+
+    /// Adds a [workflow](crate::workflow): a function that can sleep, wait for signals and await other actors.
+    ///
+    /// ```text
+    /// async fn name(&mut self, event: E, wf: &mut Workflow) -> Handled<E::Reply>
+    /// ```
+    ///
+    /// Its [options](crate::handler::WorkflowExt) go on the method, as in `plan.workflow(Self::claim.receives::<Decide>())`.
+    /// A `timeout` limits the work between two waits, not the whole run.
+    ///
+    /// Runs are stored as keyed state, but the service need not implement [`Stateful`](crate::state::Stateful), and its
+    /// other handlers need not take a state. An existing stateless service needs a new name to gain a workflow.
+    /// A broadcast, a database or a batch handler is a [`PlanError::Workflow`](crate::service::PlanError::Workflow).
+    #[must_use]
+    pub fn workflow<A>(mut self, workflow: impl Method<A> + PlannableWorkflow<S, A>) -> Self {
+        self.erased.workflows.push(workflow.planned());
         self
     }
 

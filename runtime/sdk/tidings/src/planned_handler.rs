@@ -53,7 +53,7 @@ impl PlannedHandler {
         Self { policy: HandlerPolicy::default(), ..planned }
     }
 
-    fn new(versions: Vec<EventType>, handler: ErasedHandler) -> Self {
+    pub(crate) fn new(versions: Vec<EventType>, handler: ErasedHandler) -> Self {
         Self {
             versions,
             policy: default_policy(),
@@ -67,7 +67,7 @@ impl PlannedHandler {
         }
     }
 
-    fn with_option(mut self, option: HandlerOption) -> Self {
+    pub(crate) fn with_option(mut self, option: HandlerOption) -> Self {
         match option {
             HandlerOption::Zone(zone) => self.zone = Some(zone),
             HandlerOption::Timeout(timeout) => self.policy.timeout = timeout,
@@ -97,6 +97,10 @@ impl PlannedHandler {
             self.handler,
             ErasedHandler::Single(ErasedSingle::Stateful(_) | ErasedSingle::Expiry)
         )
+    }
+
+    pub(crate) const fn is_for_workflows(&self) -> bool {
+        matches!(self.handler, ErasedHandler::Single(ErasedSingle::Workflow(..)))
     }
 
     /// Makes a handler of ticks the handler of one schedule.

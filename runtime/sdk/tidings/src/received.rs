@@ -50,7 +50,7 @@ pub trait Received: Sized + Send + 'static {
 }
 
 /// A type and its earlier versions. The check of the plan finds a cycle, as a type that is named twice.
-fn versions_of(event_type: EventType) -> impl Iterator<Item = EventType> {
+pub(crate) fn versions_of(event_type: EventType) -> impl Iterator<Item = EventType> {
     event_type.versions().take(GROUP_TYPES_MAX + 1)
 }
 

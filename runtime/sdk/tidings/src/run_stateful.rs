@@ -8,7 +8,6 @@ use bytes::Bytes;
 use tidings_actors::service::WorkerEvents;
 use tidings_actors::service::row_edits::{RowEdits, take_fired, unreadable_state};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_types::derived_id::timer_token;
 use tidings_types::layout::entries::EntryWrites;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
@@ -21,7 +20,6 @@ use crate::failure::{Failure, FailureAction};
 use crate::kept_row::KeptRow;
 use crate::map::UnreadableEntry;
 use crate::map::call::{EntryProblems, LazyEntries};
-use crate::metadata::Metadata;
 use crate::stored::{Loaded, UnreadableState};
 use crate::worker_context::WorkerContext;
 
@@ -97,14 +95,7 @@ async fn handle_with_row(
     let mut prepared = worker_context.prepare_call(&cx.metadata, 1);
     let handled = prepared.run(call(service, &mut *loaded.value, &mut cx)).await;
     let handled = cx.conclude(handled);
-    let mut problems = EntryProblems::default();
-    if let Some(work) = cx.entries.end(&mut kept.entries) {
-        for name in &work.kept_fields {
-            worker_context.warn_of_kept_field(name);
-        }
-        problems = work.problems;
-    }
-    cx.edits.entries = kept.entries.take_writes();
+    let problems = end_entries(&mut cx, kept, worker_context);
     if let Some(error) = &problems.unreadable {
         let result = unreadable_entry(worker_context, &cx.metadata.delivery, error);
         if let Some(running) = running {
@@ -126,7 +117,7 @@ async fn handle_with_row(
             row.state = encoded.json;
             next_state = encoded.loaded;
         }
-        apply_edits(&mut row, &mut cx, worker_context)
+        cx.apply_edits(&mut row, worker_context.handles_timers)
     });
     let StateCx { cx, .. } = cx;
     let result = match changed {
@@ -158,25 +149,26 @@ fn load_state(handler: &ErasedStateful, kept: &mut KeptRow) -> Result<Loaded, Un
     Loaded::decode(&*handler.format, kept.row.version, &kept.row.state)
 }
 
-/// Gives the row its new timers and its new revision, and returns the writes of entries.
-fn apply_edits(
-    row: &mut Row,
+/// Closes a call's maps: the view returns to the kept row, and the writes join the call's edits.
+#[inline]
+pub(crate) fn end_entries(
     cx: &mut StateCx,
-    worker_context: &WorkerContext,
-) -> Result<EntryWrites, Failure> {
-    let StateCx { cx, edits, .. } = cx;
-    if edits.sets_timer() && !worker_context.handles_timers {
-        return Err(Failure::unstorable(
-            "the handler has set a timer, but the plan has no handler that takes a `Timer`",
-        ));
+    kept: &mut KeptRow,
+    worker_context: &mut WorkerContext,
+) -> EntryProblems {
+    let mut problems = EntryProblems::default();
+    if let Some(work) = cx.entries.end(&mut kept.entries) {
+        for name in &work.kept_fields {
+            worker_context.warn_of_kept_field(name);
+        }
+        problems = work.problems;
     }
-    let Metadata { topic, delivery } = &cx.metadata;
-    let token = || timer_token(cx.context.service(), topic, &delivery.event);
-    mem::take(edits).apply(row, delivery.revision_origin(), token).map_err(Failure::unstorable)
+    cx.edits.entries = kept.entries.take_writes();
+    problems
 }
 
 /// The result of a success that leaves this row in place of the kept row.
-async fn commit(
+pub(crate) async fn commit(
     row: Row,
     writes: EntryWrites,
     kept: &mut KeptRow,
@@ -205,7 +197,7 @@ async fn commit(
     })
 }
 
-fn unreadable(
+pub(crate) fn unreadable(
     worker_context: &WorkerContext,
     delivery: &Delivery,
     error: &UnreadableState,
@@ -219,7 +211,7 @@ fn unreadable(
     result
 }
 
-fn unreadable_entry(
+pub(crate) fn unreadable_entry(
     worker_context: &WorkerContext,
     delivery: &Delivery,
     error: &UnreadableEntry,

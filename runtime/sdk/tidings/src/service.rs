@@ -24,6 +24,7 @@ use crate::erased_plan::ErasedPlan;
 use crate::failure::Failure;
 use crate::plan::{BATCH_WAIT_MAX, Plan};
 use crate::planned_handler::{PlannedHandler, default_policy};
+use crate::planned_workflow::add_handlers;
 use crate::service_handler::{Lifecycle, new_handler};
 use tidings_actors::service::headers;
 
@@ -290,6 +291,14 @@ pub enum PlanError {
         /// Name of the service.
         service: &'static str,
     },
+    /// A workflow has an invalid event type or option, or the service cannot store its runs.
+    #[error("service {service}: {reason}")]
+    Workflow {
+        /// Name of the service.
+        service: &'static str,
+        /// The mistake and its fix.
+        reason: String,
+    },
     /// A schedule has an invalid name, expression or zone, or the service cannot have it.
     #[error("service {service}: {reason}")]
     Schedule {
@@ -333,6 +342,7 @@ fn checked_spec(
 ) -> Result<ServiceSpec, PlanError> {
     let service = plan.name;
     let name = GroupName::new(service).map_err(|source| PlanError::Name { service, source })?;
+    add_workflows(&mut plan).map_err(|reason| PlanError::Workflow { service, reason })?;
     let schedules =
         schedules(&plan, &name).map_err(|reason| PlanError::Schedule { service, reason })?;
     let mut topics = topics_of(&plan)?;
@@ -391,6 +401,25 @@ pub(crate) fn node_task(task: TaskSpec) -> Result<ServiceSpec, PlanError> {
     Ok(ServiceSpec::of_task(name, task))
 }
 
+fn add_workflows(plan: &mut ErasedPlan) -> Result<(), String> {
+    if plan.workflows.is_empty() {
+        return Ok(());
+    }
+    let conflicts = [
+        (plan.is_broadcast, "a broadcast"),
+        (!plan.declaration().batched.is_empty(), "a batch handler"),
+        #[cfg(feature = "postgres")]
+        (plan.database.is_some(), "a database"),
+    ];
+    if let Some((_, conflict)) = conflicts.into_iter().find(|&(is_planned, _)| is_planned) {
+        return Err(format!(
+            "workflows need keyed state, which a service with {conflict} cannot have; move the workflow to its own \
+             service, and let it ask this one or emit events to it"
+        ));
+    }
+    add_handlers(&plan.workflows, &mut plan.handlers)
+}
+
 fn check_handlers(plan: &ErasedPlan) -> Result<(), PlanError> {
     let service = plan.name;
     if plan.hooks.len() > 1 {
@@ -426,7 +455,10 @@ fn schedules(plan: &ErasedPlan, service: &GroupName) -> Result<DeclaredSchedules
 fn check_state(plan: &ErasedPlan) -> Result<(), PlanError> {
     let service = plan.name;
     let is_stateful = plan.is_stateful();
-    if is_stateful && let Some(planned) = plan.handlers.iter().find(|it| !it.is_stateful()) {
+    if is_stateful
+        && plan.workflows.is_empty()
+        && let Some(planned) = plan.handlers.iter().find(|it| !it.is_stateful())
+    {
         return Err(PlanError::HandlerWithoutState { service, event_type: planned.kind() });
     }
     if is_stateful && plan.is_broadcast {

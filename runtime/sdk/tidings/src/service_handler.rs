@@ -14,7 +14,7 @@ use crate::failure::{FinalError, Handled};
 use crate::mixed_batch::run_mixed_batch;
 use crate::publish::IN_WORKER;
 use crate::worker_context::WorkerContext;
-use crate::{run, run_stateful};
+use crate::{run, run_stateful, run_workflow};
 
 /// Creates and stops the values of one service type.
 pub(crate) struct Lifecycle {
@@ -36,7 +36,8 @@ pub(crate) fn new_handler(
         let mut context = ServiceContext::new(env, probes.clone())
             .for_worker(&plan.propagated)
             .with_answer_handlers(plan.answer_handlers());
-        context.has_cancellable_handler = plan.handlers.iter().any(|it| it.is_cancellable);
+        context.has_cancellable_handler =
+            plan.handlers.iter().any(|it| it.is_cancellable && !it.is_for_workflows());
         let plan = Arc::clone(&plan);
         let starting = start(context.clone());
         Box::pin(async move {
@@ -148,6 +149,17 @@ async fn run_same_type(
         let result = match handler {
             ErasedSingle::Stateless(handler) => {
                 run::handle(service, handler, worker_context, events, delivery).await
+            }
+            ErasedSingle::Workflow(workflows, kind) => {
+                let handling = run_workflow::handle(
+                    service,
+                    workflows,
+                    *kind,
+                    worker_context,
+                    events,
+                    delivery,
+                );
+                Box::pin(handling).await
             }
             ErasedSingle::Stateful(handler) => {
                 run_stateful::handle(service, handler, worker_context, events, delivery).await

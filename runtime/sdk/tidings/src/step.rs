@@ -63,7 +63,7 @@
 //! - **Only the result is kept.** Let the call return its findings, and change the state or emit events after the step.
 //!   Doing either inside a step does not compile, and a write to a map or the inbox transaction fails the attempt.
 //! - **A finished step renews the attempts** of its event. The timeout of the handler covers all steps of one attempt.
-//! - Steps end with the ack. To wait for hours or for a person, use [state and timers](crate::state).
+//! - Steps end with the ack. To wait for hours or for a person, use a [workflow](crate::workflow).
 //! - Handlers of batches and reactions to dead letters have no steps.
 //!
 //! # Borrowed keys, and calls with several statements
@@ -183,6 +183,7 @@
 //! If the cluster cannot take a step now, the attempt fails without being counted.
 
 pub(crate) mod call;
+pub(crate) mod replay;
 pub(crate) mod run;
 
 use std::fmt;
@@ -278,6 +279,12 @@ impl<'a, T> Step<'a, T> {
     /// covers the whole attempt.
     pub fn timeout(mut self, limit: Duration) -> Self {
         self.options().timeout = Some(limit);
+        self
+    }
+
+    /// Marks a step that only records a value, so it is never cancelled and compensates nothing.
+    pub(crate) fn without_effect(mut self) -> Self {
+        self.options().is_value = true;
         self
     }
 

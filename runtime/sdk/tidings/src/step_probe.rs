@@ -2,6 +2,7 @@
 
 #![cfg_attr(not(feature = "testkit"), allow(dead_code, unreachable_pub))]
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -38,6 +39,8 @@ pub(crate) struct StepProbe {
     steps: Mutex<Vec<TestStep>>,
     must_crash: AtomicBool,
     faults: Mutex<Vec<Fault>>,
+    /// The events whose workflow activation has crashed before its ack.
+    crashed: Mutex<BTreeSet<String>>,
 }
 
 /// Makes the calls of a named step fail in a test, instead of running. By default the error is an ordinary one.
@@ -136,6 +139,14 @@ impl StepProbe {
                 n_calls: 1,
                 result: None,
             }),
+        }
+    }
+
+    /// If the test wants crashes, loses the first ack of each workflow activation.
+    pub(crate) fn activation_ended(&self, service: &str, event: &Metadata) {
+        let place = format!("{}@{} in {service}", event.topic(), event.offset());
+        if self.must_crash.load(Ordering::Relaxed) && self.crashed.lock().insert(place.clone()) {
+            simulate_crash(format!("the test crashes the workflow before it acks {place}"));
         }
     }
 

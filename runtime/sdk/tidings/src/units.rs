@@ -12,6 +12,8 @@ pub trait Units {
     fn mins(self) -> Duration;
     /// A duration in hours.
     fn hours(self) -> Duration;
+    /// A duration in days of 24 hours.
+    fn days(self) -> Duration;
 }
 
 impl Units for u64 {
@@ -29,6 +31,10 @@ impl Units for u64 {
 
     fn hours(self) -> Duration {
         Duration::from_secs(self * 3_600)
+    }
+
+    fn days(self) -> Duration {
+        (self * 24).hours()
     }
 }
 

@@ -6,7 +6,6 @@ use std::future::poll_fn;
 use std::mem;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,7 +23,7 @@ use tidings_types::stack_trace::StackTrace;
 use tokio::time::sleep;
 use tracing::{debug, error, info, warn};
 
-use crate::active_steps::StopSignal;
+use crate::active_steps::{StopSignal, until_stopped};
 use crate::codec::DecodeError;
 use crate::context::ServiceContext;
 use crate::cx::Cx;
@@ -284,12 +283,13 @@ impl WorkerContext {
         events: &WorkerEvents,
     ) -> DeliveryResult {
         let result = events.undecodable(delivery, error.to_string());
-        self.log(
-            delivery,
-            &result,
-            Some("content cannot be decoded; see `tidings event show` for the reason"),
-        );
+        self.log_undecodable(delivery, &result);
         result
+    }
+
+    pub(crate) fn log_undecodable(&self, delivery: &Delivery, result: &DeliveryResult) {
+        let shown = "content cannot be decoded; see `tidings event show` for the reason";
+        self.log(delivery, result, Some(shown));
     }
 
     /// Result for an event whose type has a handler only for another version.
@@ -434,19 +434,9 @@ impl PreparedCall<'_> {
     /// It borrows `self`, because an async function would copy an owned argument twice.
     pub(crate) async fn run<R: Send>(
         &mut self,
-        mut handler: BoxFuture<'_, Handled<R>>,
+        handler: BoxFuture<'_, Handled<R>>,
     ) -> Handled<Option<R>> {
-        // A step that suspends the attempt never returns, so the handler ends here.
-        let stop_signal = self.stop_signal;
-        let handler = poll_fn(move |task| {
-            let polled = handler.as_mut().poll(task);
-            if polled.is_pending()
-                && let Some(reason) = stop_signal.lock().take()
-            {
-                return Poll::Ready(Err(reason));
-            }
-            polled
-        });
+        let handler = until_stopped(handler, self.stop_signal);
         let Some((hook, call)) = self.hook.take() else {
             return self.spans.around(handler).await.map(Some);
         };

@@ -1,6 +1,6 @@
 //! Clocks: the system's, and one that follows the runtime's paused time.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use rustix::time::ClockId;
@@ -49,6 +49,7 @@ fn elapsed(clock: ClockId) -> Duration {
 pub struct RuntimeClock {
     origin: Instant,
     wall_offset_ms: AtomicI64,
+    skipped_ms: AtomicU64,
 }
 
 /// Wall time at the start of a [`RuntimeClock`]: 2026-01-01, in milliseconds since 1970.
@@ -57,7 +58,16 @@ const WALL_ORIGIN_MS: u64 = 1_767_225_600_000;
 impl RuntimeClock {
     /// Starts at the current time of the runtime.
     pub fn start() -> Self {
-        Self { origin: Instant::now(), wall_offset_ms: AtomicI64::new(0) }
+        Self {
+            origin: Instant::now(),
+            wall_offset_ms: AtomicI64::new(0),
+            skipped_ms: AtomicU64::new(0),
+        }
+    }
+
+    /// Moves monotonic time and wall time ahead of the runtime's clock, by whole milliseconds.
+    pub fn skip(&self, time: Duration) {
+        self.skipped_ms.fetch_add(millis(time), Ordering::Relaxed);
     }
 
     /// Moves wall time by `by_ms`, as an operator or NTP would. Monotonic time is not affected.
@@ -68,7 +78,7 @@ impl RuntimeClock {
 
 impl Clock for RuntimeClock {
     fn now(&self) -> Duration {
-        self.origin.elapsed()
+        self.origin.elapsed() + Duration::from_millis(self.skipped_ms.load(Ordering::Relaxed))
     }
 
     fn wall_ms(&self) -> u64 {

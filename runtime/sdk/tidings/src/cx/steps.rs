@@ -10,6 +10,7 @@ use super::Cx;
 use crate::failure::{Failure, Handled};
 use crate::step::Step;
 use crate::step::call::CallSteps;
+use crate::step::replay::Replay;
 use crate::step::run::{PlannedStep, StepFn, StepOptions, encode};
 
 impl Cx {
@@ -55,12 +56,14 @@ impl Cx {
         Step::new(self.plan_step(name.into()), call)
     }
 
+    pub(crate) fn new_steps(&self, replay: Option<Replay>) -> Box<CallSteps> {
+        let stop = Arc::clone(&self.context.stop_signal);
+        Box::new(CallSteps::new(self.step_log.clone(), self.progress_reporter(), stop, replay))
+    }
+
     #[track_caller]
     fn plan_step(&self, name: String) -> PlannedStep<'_> {
-        let steps = self.steps.get_or_init(|| {
-            let stop = Arc::clone(&self.context.stop_signal);
-            Box::new(CallSteps::new(self.step_log.clone(), self.progress_reporter(), stop))
-        });
+        let steps = self.steps.get_or_init(|| self.new_steps(None));
         PlannedStep {
             steps,
             context: &self.context,
@@ -81,7 +84,7 @@ impl Cx {
     }
 
     /// Reports the recorded steps that a successful handler has not reached.
-    pub(super) fn note_unreached_steps(&self) {
+    pub(crate) fn note_unreached_steps(&self) {
         if !self.metadata.delivery.has_steps() {
             return;
         }

@@ -11,6 +11,7 @@ use tidings_actors::service::asks::{AskingCall, Asks, NewRequest, Route, check_t
 use tidings_core::worker_batches::Delivery;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::workflow::WORKFLOW_ASK_TYPE;
 
 use super::Emitted;
 use crate::codec::to_json;
@@ -38,13 +39,56 @@ impl Emitted {
                     "the plan has no handler for the answers; add a method that takes `Answers<{request}>` with `plan.on`"
                 ));
             }
-            emitted.conversation().first_type = R::TYPE;
-            let mut asks = std::mem::take(&mut emitted.conversation().asks);
-            let ids = emitted.ids(cause, context);
-            let begun = asks.begin(R::TYPE, timeout, ids, &asking_call(cause, context));
-            emitted.conversation().asks = asks;
-            begun.map_err(|error| error.to_string())
+            emitted.begin(R::TYPE, timeout, cause, context)
         });
+    }
+
+    /// Adds a workflow's ask, whose answers return to its run whatever the requests' type.
+    pub(crate) fn ask_for_workflow(
+        &mut self,
+        service: &str,
+        requests: &[Box<dyn Outgoing + Send>],
+        timeout: Duration,
+        cause: &Metadata,
+        context: &ServiceContext,
+    ) {
+        let event_type = requests.first().expect("a workflow sends no empty ask").event_type();
+        self.try_asking(event_type.name, |emitted| {
+            emitted.begin(WORKFLOW_ASK_TYPE, timeout, cause, context)?;
+            let (group, topic) = address_of(service, event_type.topic)?;
+            let call = asking_call(cause, context);
+            for request in requests {
+                let id = emitted.request_id(event_type, cause, context);
+                emitted.push_request(&**request, &id, &group, &topic, &call)?;
+            }
+            Ok(())
+        });
+    }
+
+    fn begin(
+        &mut self,
+        request_type: &'static str,
+        timeout: Duration,
+        cause: &Metadata,
+        context: &ServiceContext,
+    ) -> Result<(), String> {
+        self.conversation().first_type = request_type;
+        let mut asks = std::mem::take(&mut self.conversation().asks);
+        let ids = self.ids(cause, context);
+        let begun = asks.begin(request_type, timeout, ids, &asking_call(cause, context));
+        self.conversation().asks = asks;
+        begun.map_err(|error| error.to_string())
+    }
+
+    fn request_id(
+        &mut self,
+        event_type: EventType,
+        cause: &Metadata,
+        context: &ServiceContext,
+    ) -> EventId {
+        let mut id = [0; ID_BYTES];
+        self.ids(cause, context).make(event_type.topic, event_type.name, &mut id);
+        EventId::generated(id)
     }
 
     /// Adds requests to the ask that has begun last.
@@ -62,13 +106,11 @@ impl Emitted {
                     "the ask also has {first_type}, so one handler must take both, as in `Answers<(A, B)>`"
                 ));
             }
-            let group = GroupName::new(group).map_err(|it| format!("service {group:?}: {it}"))?;
-            let topic = TopicName::new(R::TOPIC).map_err(|error| error.to_string())?;
+            let (group, topic) = address_of(group, R::TOPIC)?;
             let call = asking_call(cause, context);
             for request in requests {
-                let mut id = [0; ID_BYTES];
-                emitted.ids(cause, context).make(R::TOPIC, R::TYPE, &mut id);
-                emitted.push_request(&request, &EventId::generated(id), &group, &topic, &call)?;
+                let id = emitted.request_id(EventType::of::<R>(), cause, context);
+                emitted.push_request(&request, &id, &group, &topic, &call)?;
             }
             Ok(())
         });
@@ -150,6 +192,11 @@ impl Emitted {
         }
         Ok(asks.seal(cause, |topic| *ids.get(topic.as_str()).expect("each request has a type")))
     }
+}
+
+fn address_of(service: &str, topic: &str) -> Result<(GroupName, TopicName), String> {
+    let group = GroupName::new(service).map_err(|error| format!("service {service:?}: {error}"))?;
+    Ok((group, TopicName::new(topic).map_err(|error| error.to_string())?))
 }
 
 fn asking_call<'a>(cause: &'a Metadata, context: &'a ServiceContext) -> AskingCall<'a> {

@@ -92,6 +92,11 @@ impl CallEntries {
         self.lock().take().expect("a call ends once")
     }
 
+    /// Whether a read has failed, or has found an unreadable entry.
+    pub(crate) fn has_failed_read(&self) -> bool {
+        self.with(|work| work.problems.failed_read.is_some() || work.problems.unreadable.is_some())
+    }
+
     fn clear_all(&self) {
         self.with(|work| {
             work.view.clear_all();
@@ -110,11 +115,11 @@ impl CallEntries {
 
 impl EntryProblems {
     /// The result of a call whose entries were all readable, and whose handler has returned `handled`.
-    pub(crate) fn overrule(self, handled: Handled) -> Handled {
+    pub(crate) fn overrule<T>(self, handled: Handled<T>) -> Handled<T> {
         if let Some(reason) = self.failed_read {
             return Err(Failure::unavailable(reason));
         }
-        handled?;
-        self.unstorable.map_or(Ok(()), |reason| Err(Failure::unstorable(reason)))
+        let value = handled?;
+        self.unstorable.map_or(Ok(value), |reason| Err(Failure::unstorable(reason)))
     }
 }

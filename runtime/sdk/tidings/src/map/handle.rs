@@ -1,22 +1,16 @@
 //! A map as a handler reads and changes it.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tidings_actors::cluster::{BoxFuture, EntryQuery, EntrySelection};
-use tidings_core::worker_batches::entry_view::{EntryView, Lookup, NameRange, Scan, StoredPage};
+use tidings_actors::cluster::BoxFuture;
+use tidings_core::worker_batches::entry_view::NameRange;
 use tidings_types::layout::entries::MapEntry;
-use tidings_types::name::GroupName;
 
 use crate::active_steps::forbid_in_step;
-use crate::context::ServiceContext;
 use crate::failure::Failure;
-use crate::map::call::CallEntries;
 use crate::map::name::{AsName, Name, NamePrefix};
 use crate::map::range::{MapRange, NameBounds};
-use crate::map::reading::{selection_of, take_page};
+use crate::map::raw::RawMap;
 use crate::map::{Map, UnreadableEntry};
 use crate::stored::Encoded;
 
@@ -35,9 +29,7 @@ use crate::stored::Encoded;
 #[derive(Debug)]
 pub struct MapHandle<K, V> {
     pub(crate) map: Map<K, V>,
-    pub(crate) key: Bytes,
-    pub(crate) context: Arc<ServiceContext>,
-    pub(crate) entries: CallEntries,
+    pub(crate) raw: RawMap,
 }
 
 impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> {
@@ -52,13 +44,13 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         forbid_in_step("a map");
         let map = self.map.name;
         let name = name.to_name();
-        let unknown = self.entries.with(|work| work.unknown.get(map)?.get(&name).cloned());
+        let unknown = self.raw.entries.with(|work| work.unknown.get(map)?.get(&name).cloned());
         let encoded = Encoded::of(
             value,
             unknown.unwrap_or_default(),
             &format_args!("the entry {name:?} of the map {map}"),
         );
-        self.entries.with(|work| match encoded {
+        self.raw.entries.with(|work| match encoded {
             Ok(Encoded { json, .. }) => {
                 let entry = MapEntry { version: self.map.format.version, json };
                 work.view.set(map, name, Some(entry));
@@ -73,7 +65,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     pub fn remove(&mut self, name: impl AsName<K>) {
         forbid_in_step("a map");
         let name = name.to_name();
-        self.entries.with(|work| {
+        self.raw.entries.with(|work| {
             if let Some(unknown) = work.unknown.get_mut(self.map.name) {
                 unknown.remove(&name);
             }
@@ -84,7 +76,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     /// Removes all entries, however many they are.
     pub fn clear(&mut self) {
         forbid_in_step("a map");
-        self.entries.with(|work| {
+        self.raw.entries.with(|work| {
             work.unknown.remove(self.map.name);
             work.view.clear(self.map.name);
         });
@@ -96,13 +88,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     /// See [`MapHandle`].
     pub async fn get(&self, name: impl AsName<K>) -> Result<Option<V>, Failure> {
         let name = name.to_name();
-        let entry = match self.view(|view| view.get(self.map.name, &name)) {
-            Lookup::Known(entry) => entry,
-            Lookup::Stored => {
-                let mut page = self.read(EntrySelection::Names(vec![name.clone()])).await?;
-                page.entries.pop().map(|(_, entry)| entry)
-            }
-        };
+        let entry = self.raw.get(&name).await?;
         entry.map(|entry| self.load(name, &entry)).transpose()
     }
 
@@ -111,12 +97,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     /// # Errors
     /// See [`MapHandle`].
     pub async fn len(&self) -> Result<u64, Failure> {
-        let mut count = self.view(|view| view.count(self.map.name));
-        while let Some(names) = count.next_names() {
-            let page = self.read(EntrySelection::Names(names.to_vec())).await?;
-            count.add_page(&page);
-        }
-        Ok(count.total())
+        self.raw.len().await
     }
 
     /// Whether it has no entries.
@@ -138,42 +119,12 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     }
 
     async fn scan(self, range: NameRange) -> Result<Vec<(K, V)>, Failure> {
-        let map = self.map.name;
-        let mut scan = Scan::new(range);
-        while let Some(wanted) = self.view(|view| view.next_page(map, &mut scan)) {
-            let page = self.read(selection_of(wanted)).await?;
-            self.view(|view| view.add_page(map, &mut scan, &page));
-        }
+        let entries = self.raw.scan(range).await?;
         let decode = |(name, entry): (String, MapEntry)| {
             let parsed = self.map.parse_name(&name).map_err(|error| self.unreadable(error))?;
             Ok((parsed, self.load(name, &entry)?))
         };
-        scan.into_entries().into_iter().map(decode).collect()
-    }
-
-    fn view<T>(&self, look: impl FnOnce(&mut EntryView) -> T) -> T {
-        self.entries.with(|work| look(&mut work.view))
-    }
-
-    async fn read(&self, selection: EntrySelection) -> Result<StoredPage, Failure> {
-        let query = EntryQuery {
-            group: GroupName::new(self.context.service()).expect("the group has started"),
-            key: self.key.clone(),
-            map: self.map.name.to_owned(),
-            selection,
-            expected: self.view(|view| view.expected()),
-            with_state: false,
-        };
-        match self.context.publisher().handle.read_entries(query).await {
-            Ok(mut reading) => Ok(take_page(&mut reading)),
-            Err(error) => {
-                let reason = format!("the map {} cannot be read: {error}", self.map.name);
-                self.entries.with(|work| {
-                    work.problems.failed_read.get_or_insert_with(|| reason.clone());
-                });
-                Err(Failure::unavailable(reason))
-            }
-        }
+        entries.into_iter().map(decode).collect()
     }
 
     /// Decodes an entry, and notes its unknown fields for [`insert`](Self::insert).
@@ -181,7 +132,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         let mut loaded = self.map.load(&name, entry).map_err(|error| self.unreadable(error))?;
         let unknown = std::mem::take(&mut loaded.unknown);
         if !unknown.is_empty() {
-            self.entries.with(|work| {
+            self.raw.entries.with(|work| {
                 work.kept_fields.extend(unknown.names_with_values().map(str::to_owned));
                 work.unknown.entry(self.map.name).or_default().insert(name, unknown);
             });
@@ -191,7 +142,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
 
     fn unreadable(&self, error: UnreadableEntry) -> Failure {
         let failure = Failure::unavailable(error.to_string());
-        self.entries.with(|work| {
+        self.raw.entries.with(|work| {
             work.problems.unreadable.get_or_insert(error);
         });
         failure
@@ -200,8 +151,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
 
 impl<K, V> Clone for MapHandle<K, V> {
     fn clone(&self) -> Self {
-        let Self { map, key, context, entries } = self;
-        Self { map: *map, key: key.clone(), context: Arc::clone(context), entries: entries.clone() }
+        Self { map: self.map, raw: self.raw.clone() }
     }
 }
 

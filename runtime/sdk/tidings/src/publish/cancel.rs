@@ -78,19 +78,25 @@ impl Publisher {
         target: CancelTarget,
         except: Option<SparedEvent>,
     ) -> Result<Cancelled, CancelError> {
-        let missing = |_| CancelError::NotFound { what: format!("the service {service}") };
-        let group = GroupName::new(service).map_err(missing)?;
-        let request = CancelRequest {
-            group,
-            target,
-            except,
-            by: None,
-            is_operator: false,
-            is_forced: false,
-            audit: None,
-        };
-        self.handle.cancel(request).await
+        self.handle.cancel(CancelRequest { except, ..cancel_request(service, target)? }).await
     }
+}
+
+/// A publisher's request to cancel `target`.
+pub(crate) fn cancel_request(
+    service: &str,
+    target: CancelTarget,
+) -> Result<CancelRequest, CancelError> {
+    let missing = |_| CancelError::NotFound { what: format!("the service {service}") };
+    Ok(CancelRequest {
+        group: GroupName::new(service).map_err(missing)?,
+        target,
+        except: None,
+        by: None,
+        is_operator: false,
+        is_forced: false,
+        audit: None,
+    })
 }
 
 pub(crate) fn offset_target(event: Position<'_>) -> Result<CancelTarget, CancelError> {

@@ -7,15 +7,17 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::delivery::progress::{ProgressReporter, StartedStep};
 use tidings_actors::service::steps::{StepLog, StepLogError};
 use tidings_types::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX};
 use tidings_types::step::{Step, StepResult};
+use tidings_types::workflow::Operation;
 use tokio::sync::OnceCell;
 
 use crate::active_steps::{ActiveStep, ActiveSteps, StopSignal};
 use crate::failure::{Failure, FailureAction, Handled};
+use crate::step::replay::{Replay, repeated_name};
 
 /// The part of a drain that is kept for the record of a step and for the report.
 const DRAIN_MARGIN: Duration = Duration::from_millis(250);
@@ -25,9 +27,11 @@ pub(crate) struct CallSteps {
     log: StepLog,
     reporter: ProgressReporter,
     earlier: OnceCell<EarlierSteps>,
-    pub(super) active: ActiveSteps,
+    pub(crate) active: ActiveSteps,
     /// Concurrent steps share it. The lock is never held during a call.
     usage: Mutex<Usage>,
+    /// Only a workflow has it.
+    replay: Option<Mutex<Replay>>,
 }
 
 /// The journal as this attempt found it.
@@ -40,7 +44,8 @@ pub(super) struct EarlierSteps {
 /// What a handler call has done with its steps.
 #[derive(Default)]
 struct Usage {
-    names: BTreeSet<String>,
+    /// The names in use, each with its position in the call.
+    names: BTreeMap<String, usize>,
     /// The steps whose calls run, the newest last.
     running: Vec<StartedStep>,
     /// The committed `Running` records whose calls have not ended, by [`ActiveStep::id`].
@@ -75,9 +80,41 @@ struct Opening<'a> {
 }
 
 impl CallSteps {
-    pub(crate) fn new(log: StepLog, reporter: ProgressReporter, stop: Arc<StopSignal>) -> Self {
+    pub(crate) fn new(
+        log: StepLog,
+        reporter: ProgressReporter,
+        stop: Arc<StopSignal>,
+        replay: Option<Replay>,
+    ) -> Self {
         let active = ActiveSteps::new(stop);
-        Self { log, reporter, earlier: OnceCell::new(), active, usage: Mutex::default() }
+        Self {
+            log,
+            reporter,
+            earlier: OnceCell::new(),
+            active,
+            usage: Mutex::default(),
+            replay: replay.map(Mutex::new),
+        }
+    }
+
+    pub(crate) fn replay(&self) -> Option<MutexGuard<'_, Replay>> {
+        self.replay.as_ref().map(Mutex::lock)
+    }
+
+    /// The steps that all attempts of a workflow's event have finished, by name.
+    pub(crate) async fn finished(&self, has_steps: bool) -> Handled<BTreeMap<String, Step>> {
+        let earlier = if has_steps { Some(self.earlier().await?) } else { self.earlier.get() };
+        let mut steps = earlier.map(|earlier| earlier.by_name.clone()).unwrap_or_default();
+        steps.retain(|_, step| step.result.is_finished());
+        if let Some(mut replay) = self.replay() {
+            steps.extend(replay.finished.drain(..).map(|step| (step.name.clone(), step)));
+        }
+        Ok(steps)
+    }
+
+    /// Sorts names in the order in which this call has used them, and unused ones last.
+    pub(crate) fn position(&self, name: &str) -> usize {
+        self.usage.lock().names.get(name).copied().unwrap_or(usize::MAX)
     }
 
     /// The attempt's result, given what its handler returned.
@@ -136,54 +173,71 @@ impl CallSteps {
     pub(crate) fn unreached(&self) -> Option<Vec<String>> {
         let names = &self.usage.lock().names;
         let earlier = self.earlier.get()?.by_name.values().filter(|it| it.result.is_finished());
-        let (replayed, others): (Vec<_>, Vec<_>) = earlier.partition(|it| names.contains(&it.name));
+        let (replayed, others): (Vec<_>, Vec<_>) =
+            earlier.partition(|it| names.contains_key(&it.name));
         // The steps inside a replayed step are not reached either.
         let unreached =
             others.iter().filter(|it| !replayed.iter().any(|outer| ran_inside(it, outer)));
         Some(unreached.map(|it| it.name.clone()).collect())
     }
 
-    pub(super) fn use_name(&self, name: &str) -> Handled {
-        if !(1..=STEP_NAME_BYTES_MAX).contains(&name.len()) {
+    pub(crate) fn use_name(&self, name: &str, kind: Operation) -> Handled {
+        // A reply's name extends that of its receive, which may already be at the limit.
+        let chosen =
+            name.strip_suffix("/reply").filter(|_| kind == Operation::Once).unwrap_or(name);
+        if !(1..=STEP_NAME_BYTES_MAX).contains(&chosen.len()) {
             return Err(Failure::unstorable(format!(
                 "the name of a step has {} bytes; it needs 1 to {STEP_NAME_BYTES_MAX}",
                 name.len()
             )));
         }
-        if !self.usage.lock().names.insert(name.to_owned()) {
-            return Err(Failure::unstorable(format!(
+        let names = &mut self.usage.lock().names;
+        let is_repeated = names.insert(name.to_owned(), names.len()).is_some();
+        match self.replay() {
+            Some(_) if is_repeated => Err(repeated_name(name)),
+            Some(replay) => replay.check(name, kind),
+            None if is_repeated => Err(Failure::unstorable(format!(
                 "the step {name:?} is used twice in one attempt; give each step its own name"
-            )));
+            ))),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     pub(super) async fn open(&self, step: &ActiveStep<'_>, name: &str) -> Handled<&EarlierSteps> {
         let opening = Opening { steps: self, name, may_be_dropped: !step.is_outermost() };
-        let open = || async {
-            let opened = self.log.open().await.map_err(|error| refusal(&error))?;
-            let by_name = opened.steps.into_iter().map(|it| (it.name.clone(), it)).collect();
-            Ok::<_, Failure>(EarlierSteps {
-                key_prefix: opened.key_prefix,
-                by_name,
-                is_cancelling: opened.is_cancelling,
-            })
-        };
-        let opened = self.earlier.get_or_try_init(open).await;
+        let opened = self.earlier().await;
         opening.finish();
         opened
     }
 
-    /// Checks that neither a dropped step nor a drain keeps a new outermost step from starting.
-    pub(super) fn admit(&self, earlier: &EarlierSteps) -> Handled {
-        let mut usage = self.usage.lock();
-        // A later attempt might see that step succeed, and so contradict this one.
-        if let Some(name) = &usage.dropped {
-            return Err(Failure::retryable(format!(
+    async fn earlier(&self) -> Handled<&EarlierSteps> {
+        let open = || async {
+            let opened = self.log.open().await.map_err(|error| refusal(&error))?;
+            let by_name = opened.steps.into_iter().map(|it| (it.name.clone(), it)).collect();
+            Ok::<_, Failure>(EarlierSteps {
+                key_prefix: self.replay().map_or(opened.key_prefix, |it| it.key_prefix.clone()),
+                by_name,
+                is_cancelling: opened.is_cancelling,
+            })
+        };
+        self.earlier.get_or_try_init(open).await
+    }
+
+    /// Fails if the handler has dropped a step, which a later attempt might see succeed.
+    pub(crate) fn check_none_dropped(&self) -> Handled {
+        match &self.usage.lock().dropped {
+            Some(name) => Err(Failure::retryable(format!(
                 "the handler dropped the step {name:?} while it ran, and then started another step; use the step's \
                  `timeout` option, or wrap the race in a step"
-            )));
+            ))),
+            None => Ok(()),
         }
+    }
+
+    /// Checks that neither a dropped step nor a drain keeps a new outermost step from starting.
+    pub(super) fn admit(&self, earlier: &EarlierSteps) -> Handled {
+        self.check_none_dropped()?;
+        let mut usage = self.usage.lock();
         let Some(time_left) = self.log.drain_time_left() else { return Ok(()) };
         let durations_ms = earlier.by_name.values().map(|it| it.duration_ms);
         let longest = Duration::from_millis(durations_ms.fold(usage.longest_ms, u64::max));
@@ -229,6 +283,9 @@ impl CallSteps {
             StepLogError::TooLarge(reason) if has_value => unrecordable(&name, &reason),
             other => refusal(&other),
         })?;
+        if let Some(mut replay) = self.replay().filter(|_| counting.result.is_finished()) {
+            replay.finished.push(counting.clone());
+        }
         let mut usage = self.usage.lock();
         usage.has_recorded = true;
         usage.longest_ms = usage.longest_ms.max(counting.duration_ms);
@@ -245,14 +302,20 @@ impl CallSteps {
         }
     }
 
-    /// Whether an earlier attempt finished this step.
+    /// Whether an earlier attempt or activation finished this step.
     pub(super) fn is_replayed(&self, name: &str) -> bool {
         let record = self.earlier.get().and_then(|earlier| earlier.by_name.get(name));
         record.is_some_and(|record| record.result.is_finished())
+            || self.replay().is_some_and(|replay| replay.steps.contains_key(name))
     }
 
-    pub(super) fn has_seen_failure(&self) -> bool {
-        self.usage.lock().has_seen_failure
+    /// Whether a step without a finished record must fail as cancelled.
+    pub(super) fn must_cancel(&self, earlier: &EarlierSteps) -> bool {
+        match self.replay() {
+            Some(replay) => replay.must_cancel(),
+            // Steps after a failure may be its compensation, which must run.
+            None => earlier.is_cancelling && !self.usage.lock().has_seen_failure,
+        }
     }
 
     pub(super) fn has_unhandled_failure(&self) -> bool {

@@ -15,6 +15,7 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::STEP_RESULT_BYTES_MAX;
 use tidings_types::seam::SplitMix;
 use tidings_types::step::{Step, StepHistory, StepResult, step_key};
+use tidings_types::workflow::Operation;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
@@ -31,7 +32,7 @@ const RETRY_TOLERANCE_MS: u64 = 50;
 const INTERRUPTED: &str = "the call was interrupted by a crash or by the handler's timeout";
 
 /// A call's value as JSON.
-type Encoded = Result<Vec<u8>, EncodeError>;
+pub(crate) type Encoded = Result<Vec<u8>, EncodeError>;
 
 /// A step's call, which takes the idempotency key.
 pub(crate) type StepFn<'a> = Box<dyn FnOnce(String) -> BoxFuture<'a, Handled<Encoded>> + Send + 'a>;
@@ -54,6 +55,8 @@ pub(crate) struct StepOptions {
     pub(super) input_hash: Option<Result<u64, EncodeError>>,
     pub(super) policy: StepPolicy,
     pub(super) timeout: Option<Duration>,
+    /// Whether it only records a value, such as a workflow's time.
+    pub(super) is_value: bool,
 }
 
 /// A finished record, with the original error if its call failed in this attempt.
@@ -122,6 +125,9 @@ impl<'a> PlannedStep<'a> {
                 is_cancelled: record.result == StepResult::Cancelled,
                 name: record.name,
             };
+            if let Some(mut replay) = self.steps.replay().filter(|_| active.is_outermost()) {
+                replay.note_failure_seen(&failed);
+            }
             Err(self.own(Failure::of_step(failed, cause)))
         }))
     }
@@ -130,7 +136,16 @@ impl<'a> PlannedStep<'a> {
     async fn finish(&self, active: &ActiveStep<'_>, call: StepFn<'a>) -> Handled<Finished> {
         let Self { steps, name, .. } = self;
         let input_hash = self.input_hash()?;
-        steps.use_name(name)?;
+        steps.use_name(name, Operation::Step)?;
+        if let Some(mut replay) = steps.replay() {
+            if !self.options.is_value {
+                replay.unhandled.clear();
+            }
+            if let Some(record) = replay.recorded_step(name, active.is_outermost())? {
+                check_input(&record, input_hash)?;
+                return Ok(Finished { record, cause: None });
+            }
+        }
         // Steps that start together all run, even if one fails while the others still wait for the journal.
         let suspension = steps.active.suspension();
         let earlier = steps.open(active, name).await?;
@@ -172,8 +187,7 @@ impl<'a> PlannedStep<'a> {
         earlier: &EarlierSteps,
     ) -> Handled<Finished> {
         let policy = self.options.policy;
-        // Steps after a failure may be its compensation, which must run.
-        if earlier.is_cancelling && !self.steps.has_seen_failure() {
+        if !self.options.is_value && self.steps.must_cancel(earlier) {
             record.history.is_outcome_unknown = true;
             return self.record_final(record, StepResult::Cancelled, None).await;
         }
@@ -203,7 +217,7 @@ impl<'a> PlannedStep<'a> {
 
         record.history.n_calls += 1;
         let mut stored = previous.cloned();
-        let has_start_record = self.must_record_start(earlier);
+        let has_start_record = !self.options.is_value && self.must_record_start(earlier);
         if has_start_record {
             let counting = self.steps.record(record.clone()).await?;
             if counting.result.is_finished() {

@@ -56,6 +56,8 @@ impl<N> TestBuilder<N> {
     /// Crashes a handler whenever it has recorded a [step](crate::step), so that one run of a test resumes after each
     /// step. The test must then end as it does without crashes. See [the example](crate::step).
     ///
+    /// A [workflow](crate::workflow) also crashes once at each wait and at its end, just before the ack.
+    ///
     /// The worker restarts with a new value of its service, and the crash does not count against the retry policy.
     /// Concurrent steps that still run are cancelled, and so run again. Clones of this builder crash too.
     #[must_use]

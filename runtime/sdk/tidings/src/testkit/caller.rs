@@ -9,6 +9,7 @@ use crate::event::Event;
 use crate::publish::{Published, Publisher, Request};
 use crate::service::Service;
 use crate::state::Stateful;
+use crate::workflow::RunHandle;
 
 /// How long a test waits for a service to settle, by the clock of its node. By default, an event becomes a dead letter
 /// much earlier.
@@ -28,6 +29,15 @@ impl Caller {
     pub(super) async fn publish<E: Event>(&self, event: E) -> Published {
         let published = self.publisher.publish(&event).await;
         published.unwrap_or_else(|error| panic!("publishing {}: {error}", E::TYPE))
+    }
+
+    pub(super) async fn start_workflow<E: Event>(
+        &self,
+        service: &str,
+        event: E,
+    ) -> RunHandle<E::Reply> {
+        let started = self.publisher.start_workflow(service, &event).await;
+        started.unwrap_or_else(|error| panic!("starting {}: {error}", E::TYPE))
     }
 
     pub(super) async fn state<S: Service + Stateful>(

@@ -38,6 +38,7 @@ use crate::state::Stateful;
 use crate::step_probe::{FailStep, StepProbe, TestStep};
 use crate::testkit::builder::TestBuilder;
 use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, is_settled};
+use crate::workflow::RunHandle;
 
 pub use cluster::TestCluster;
 pub use instance::{TestCredential, TestInstance};
@@ -198,11 +199,30 @@ impl TestNode {
         self.caller.publish(event).await
     }
 
+    /// Starts a [workflow](crate::workflow), and returns a handle to its run.
+    ///
+    /// # Panics
+    /// If the event has no key, or publishing fails.
+    pub async fn start_workflow<E: Event>(&self, service: &str, event: E) -> RunHandle<E::Reply> {
+        self.caller.start_workflow(service, event).await
+    }
+
+    /// Lets time pass, and stops at each timer, retry and scheduled event until the node is idle again. Unlike
+    /// `tokio::time::sleep`, it jumps over idle time, so skipping months costs no more than skipping minutes.
+    ///
+    /// Tokio's own clock does not jump.
+    ///
+    /// # Panics
+    /// If the node is part of a [`TestCluster`], whose nodes need their heartbeats. Sleep there instead.
+    pub async fn advance(&self, by: Duration) {
+        self.core.advance(by).await;
+    }
+
     /// Waits, in virtual time, until the service has settled all events: each is handled or a dead
     /// letter.
     ///
     /// It does not wait for timers, for events that are published later, or for the answers to asks and tickets. Let their time come with
-    /// `tokio::time::sleep(10.mins()).await`, which takes no real time.
+    /// [`advance`](Self::advance).
     ///
     /// # Panics
     /// If the service does not exist after a minute, or events are unsettled after an hour. The message shows the state of the service.

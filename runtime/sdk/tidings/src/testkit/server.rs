@@ -34,6 +34,7 @@ use crate::step_probe::{FailStep, StepProbe, TestStep};
 use crate::testkit::builder::TestBuilder;
 use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, is_settled};
 use crate::testkit::child_node::ChildNode;
+use crate::workflow::RunHandle;
 
 /// How long a test waits for handlers, or for the start of its services, in real time.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(25);
@@ -185,6 +186,14 @@ impl TestServer {
     /// If publishing fails.
     pub async fn publish<E: Event>(&self, event: E) -> Published {
         self.caller.publish(event).await
+    }
+
+    /// Starts a [workflow](crate::workflow), and returns a handle to its run.
+    ///
+    /// # Panics
+    /// If the event has no key, or publishing fails.
+    pub async fn start_workflow<E: Event>(&self, service: &str, event: E) -> RunHandle<E::Reply> {
+        self.caller.start_workflow(service, event).await
     }
 
     /// Moves the clock of the node and of the services. It stops at each timer, retry and scheduled event, until the

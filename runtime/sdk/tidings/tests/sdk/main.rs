@@ -21,3 +21,4 @@ mod steps;
 mod tickets;
 mod traces;
 mod values;
+mod workflows;

@@ -21,6 +21,7 @@ use tidings::failure::{DeadReason, FinalError};
 use tidings::plan::{OnMaxAttempts, Priority, Restart, Strategy};
 use tidings::query::ReadStateError;
 use tidings::testkit::{DeadLetterReason, TestNode};
+use tidings::workflow::{RunLookupError, RunStatus};
 use tidings::{Offset, RetryClass};
 
 fn is_plain(_: impl Copy + Debug + Eq + Send + Sync) {}
@@ -39,6 +40,15 @@ fn closed_enums(restart: Restart, strategy: Strategy, class: RetryClass) {
 fn priorities(priority: Priority) {
     let (Priority::Low | Priority::Normal | Priority::High) = priority;
     is_plain(priority.max(Priority::default()));
+}
+
+fn workflow_runs(status: &RunStatus, error: RunLookupError) -> bool {
+    use RunLookupError::{Forbidden, NotFound, Unavailable};
+    use RunStatus::{
+        Cancelled, Cancelling, Completed, Failed, Paused, Queued, Retrying, Running, Waiting,
+    };
+    is_error(error);
+    status.is_finished()
 }
 
 fn open_enums() {

@@ -1,0 +1,195 @@
+//! Typed signals: waiting for them, and replying to them.
+
+use std::fmt;
+use std::ops::Deref;
+use std::time::Duration;
+
+use tidings_actors::cluster::BoxFuture;
+use tidings_types::workflow::{self as stored, Outcome};
+
+use super::Workflow;
+use crate::codec::{DecodeError, to_json};
+use crate::event::{Event, EventType, decode_as};
+use crate::failure::Handled;
+use crate::publish::Request;
+use crate::workflow::activation::{Activation, SignalFilter, unfit};
+use crate::workflow::journal::json_of;
+use crate::workflow::spec::has_version;
+
+/// An event that a workflow has [received](Workflow::receive). It dereferences to that event.
+#[derive(Clone, Debug)]
+pub struct Signal<E> {
+    /// The event.
+    pub event: E,
+    /// The name of its `receive`.
+    name: String,
+    ticket: Option<String>,
+}
+
+/// One of two signal types, as in `wf.receive::<Either<Approve, Reject>>(name)`. Nest it for more types.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Either<A, B> {
+    /// The first type.
+    Left(A),
+    /// The second type.
+    Right(B),
+}
+
+/// What a workflow can wait for: an [`Event`], or an [`Either`] of several. Do not implement it yourself.
+pub trait Receivable: 'static {
+    /// A [`Signal`], or an `Either` of signals.
+    type Output: Send + 'static;
+
+    #[doc(hidden)]
+    fn event_types() -> Vec<EventType>;
+
+    #[doc(hidden)]
+    fn from_signal(event_type: &str, json: Signal<&str>) -> Result<Self::Output, DecodeError>;
+}
+
+type Filter<'a, T> = Box<dyn Fn(&T) -> bool + Send + Sync + 'a>;
+
+/// A wait for a signal, from [`Workflow::receive`].
+#[must_use = "a workflow only waits if this is awaited"]
+pub struct Receive<'a, T: Receivable> {
+    activation: &'a mut Activation,
+    name: String,
+    filters: Vec<Filter<'a, T::Output>>,
+}
+
+/// A [`Receive`] with a timeout, after which it yields `None`.
+#[must_use = "a workflow only waits if this is awaited"]
+pub struct ReceiveWithin<'a, T: Receivable> {
+    receive: Receive<'a, T>,
+    timeout: Duration,
+}
+
+impl Workflow {
+    /// Waits for the oldest matching [signal](crate::workflow#signals), which may have arrived earlier. The plan must
+    /// declare its type with [`receives`](crate::handler::WorkflowExt::receives).
+    ///
+    /// # Errors
+    /// Only if the run is [cancelled](crate::workflow#cancellation).
+    pub fn receive<T: Receivable>(&mut self, name: impl Into<String>) -> Receive<'_, T> {
+        Receive { activation: &mut self.activation, name: name.into(), filters: Vec::new() }
+    }
+
+    /// Answers the caller that sent a signal with `ask`. The reply may have 64 KiB, and commits with the next wait or
+    /// the run's end. If the run ends without a reply, that caller gets an error.
+    pub fn reply<R: Request>(&mut self, signal: &Signal<R>, reply: R::Reply) {
+        self.activation.reply(&signal.name, signal.ticket.as_deref(), to_json(&reply));
+    }
+}
+
+impl<'a, T: Receivable> Receive<'a, T> {
+    /// Takes only a signal for which `filter` returns `true`. Other signals stay buffered for a later `receive`.
+    pub fn filter(mut self, filter: impl Fn(&T::Output) -> bool + Send + Sync + 'a) -> Self {
+        self.filters.push(Box::new(filter));
+        self
+    }
+
+    /// Gives up after `timeout`. The log's order decides a race between the signal and the timeout.
+    pub fn timeout(self, timeout: Duration) -> ReceiveWithin<'a, T> {
+        ReceiveWithin { receive: self, timeout }
+    }
+
+    async fn run(self, timeout: Option<Duration>) -> Handled<Option<T::Output>> {
+        let Self { activation, name, filters } = self;
+        let decode = |event_type: &str, json: &str, ticket: &Option<String>| {
+            let signal = Signal { event: json, name: name.clone(), ticket: ticket.clone() };
+            T::from_signal(event_type, signal)
+        };
+        let accepts = |signal: &stored::Signal| {
+            let decoded = decode(&signal.event_type, &signal.json, &signal.ticket)?;
+            Ok(filters.iter().all(|filter| filter(&decoded)))
+        };
+        let filter = SignalFilter { types: T::event_types(), accepts: &accepts };
+        let received = activation.receive(&name, filter, timeout).await;
+        let record = activation.leave(received).await;
+        activation.raise_if_cancelled(&record)?;
+        let signal = if record.outcome != Outcome::TimedOut {
+            let event_type = record.event_type.as_deref().unwrap_or_default();
+            let decoded = decode(event_type, json_of(&record), &record.ticket);
+            decoded.map(Some).map_err(|error| unfit(&name, &error.reason))
+        } else if timeout.is_some() {
+            Ok(None)
+        } else {
+            Err(unfit(&name, "it timed out, but the receive no longer has a timeout"))
+        };
+        Ok(activation.leave(signal).await)
+    }
+}
+
+impl<'a, T: Receivable> ReceiveWithin<'a, T> {
+    /// See [`Receive::filter`].
+    pub fn filter(self, filter: impl Fn(&T::Output) -> bool + Send + Sync + 'a) -> Self {
+        self.receive.filter(filter).timeout(self.timeout)
+    }
+}
+
+impl<'a, T: Receivable> IntoFuture for Receive<'a, T> {
+    type Output = Handled<T::Output>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async { Ok(self.run(None).await?.expect("only a timeout yields `None`")) })
+    }
+}
+
+impl<'a, T: Receivable> IntoFuture for ReceiveWithin<'a, T> {
+    type Output = Handled<Option<T::Output>>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.receive.run(Some(self.timeout)))
+    }
+}
+
+impl<E: Event> Receivable for E {
+    type Output = Signal<E>;
+
+    fn event_types() -> Vec<EventType> {
+        vec![EventType::of::<E>()]
+    }
+
+    fn from_signal(event_type: &str, json: Signal<&str>) -> Result<Signal<E>, DecodeError> {
+        let Signal { event, name, ticket } = json;
+        Ok(Signal { event: decode_as(event_type, event.as_bytes())?, name, ticket })
+    }
+}
+
+impl<A: Receivable, B: Receivable> Receivable for Either<A, B> {
+    type Output = Either<A::Output, B::Output>;
+
+    fn event_types() -> Vec<EventType> {
+        [A::event_types(), B::event_types()].concat()
+    }
+
+    fn from_signal(event_type: &str, json: Signal<&str>) -> Result<Self::Output, DecodeError> {
+        if A::event_types().into_iter().any(|left| has_version(left, event_type)) {
+            A::from_signal(event_type, json).map(Either::Left)
+        } else {
+            B::from_signal(event_type, json).map(Either::Right)
+        }
+    }
+}
+
+impl<E> Deref for Signal<E> {
+    type Target = E;
+
+    fn deref(&self) -> &E {
+        &self.event
+    }
+}
+
+impl<T: Receivable> fmt::Debug for Receive<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Receive").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl<T: Receivable> fmt::Debug for ReceiveWithin<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ReceiveWithin").field(&self.receive).field(&self.timeout).finish()
+    }
+}

@@ -1,0 +1,115 @@
+//! A signal reaches the run that it was meant for, or nobody.
+
+use tidings::prelude::*;
+use tidings_admin::{DeadLetterSelection, NodeInternals};
+
+use super::{
+    FLOWS, Fixture, Nap, Say, Script, Stop, ann, assert_failed, group, listen, outcome, say,
+};
+
+const LISTENER: Script = script!(|_, _, wf| listen(wf, "wait").await);
+
+#[tokio::test]
+async fn a_receive_takes_the_oldest_match_and_other_types_do_not_wake_it() {
+    let it = Fixture::new(script!(|_, _, wf| {
+        let mut texts =
+            vec![wf.receive::<Say>("picky").filter(|it| it.text == "last").await?.event.text];
+        while let Either::Left(said) =
+            wf.receive::<Either<Say, Stop>>(texts.len().to_string()).await?
+        {
+            texts.push(said.event.text);
+        }
+        Ok(texts.join(" "))
+    }))
+    .await;
+    it.say("early").await;
+    let run = it.start("").await;
+    it.node.advance(2.hours()).await;
+    it.say("middle").await;
+    it.node.publish(Stop { key: ann() }).await;
+    it.say("last").await;
+    assert_eq!(outcome(&run).await, "last early middle");
+    assert_eq!(it.node.attempts(), 3);
+}
+
+#[tokio::test]
+async fn a_finished_runs_signals_never_reach_the_next_run() {
+    let it = Fixture::new(LISTENER).await;
+    let first = it.start("").await;
+    let second = it.start("").await;
+    let third = it.start("").await;
+    third.signal(say("addressed")).await.unwrap();
+    it.node.publisher().publish_all(&[say("click"), say("double click")]).await.unwrap();
+    assert_eq!(outcome(&first).await, "click");
+    first.signal(say("late")).await.unwrap();
+    assert!(matches!(
+        first.signal(Stop { key: "bob".into() }).await,
+        Err(RunError::WrongKey { .. })
+    ));
+    it.node.advance(25.hours()).await;
+    assert_eq!([outcome(&second).await, outcome(&third).await], ["timeout", "addressed"]);
+    it.node.advance(60.days()).await;
+    assert_failed(it.try_ask(say("much later")).await, "too late");
+    assert!(it.node.dead_letters().await.is_empty());
+
+    it.node.publish(Nap { key: ann() }).await;
+    it.say("for another workflow").await;
+    assert!(it.dead_letter().await.contains("does not receive flow.say.v1"));
+}
+
+#[tokio::test]
+async fn an_early_signal_without_a_run_becomes_a_redrivable_dead_letter() {
+    let it = Fixture::new(LISTENER).await;
+    it.say("early").await;
+    it.node.advance(59.mins()).await;
+    assert!(it.node.dead_letters().await.is_empty());
+    it.node.advance(2.mins()).await;
+    assert!(it.dead_letter().await.contains("no run started"));
+    let run = it.start("").await;
+    assert_eq!(run.status().await.unwrap(), RunStatus::Waiting);
+    it.node.admin().dead_letters().redrive(&group(), DeadLetterSelection::All).await.unwrap();
+    assert_eq!(outcome(&run).await, "early");
+}
+
+#[tokio::test]
+async fn every_caller_of_a_signal_gets_an_answer() {
+    let it = Fixture::new(script!(|_, _, wf| {
+        let now = wf.receive::<Say>("now").await?;
+        wf.reply(&now, "at once".into());
+        let later = wf.receive::<Say>("later").filter(|it| it.text == "later").await?;
+        wf.receive::<Say>("ignored").filter(|it| it.text == "ignored").await?;
+        wf.sleep("think", 1.secs()).await?;
+        wf.reply(&later, "after a wait".into());
+        Ok(String::new())
+    }))
+    .await;
+    it.start("").await;
+    assert_eq!(it.node.ask(FLOWS, say("now")).await, "at once");
+    let ask = |text| it.try_ask(say(text));
+    let (unread, later, ignored) = tokio::join!(ask("unread"), ask("later"), ask("ignored"));
+    assert_eq!(later.unwrap(), "after a wait");
+    assert_failed(unread, "without receiving");
+    assert_failed(ignored, "without replying");
+}
+
+#[tokio::test]
+async fn a_long_buffer_drains_in_several_commits_without_timing_out() {
+    let it = Fixture::new(script!(|_, _, wf| {
+        wf.receive::<Stop>("gate").await?;
+        let mut texts = Vec::new();
+        for n in 0..70 {
+            texts.push(listen(wf, &n.to_string()).await?);
+        }
+        Ok(texts.join(" "))
+    }))
+    .await;
+    let run = it.start("").await;
+    let texts: Vec<_> = (0..70).map(|n| n.to_string()).collect();
+    let signals: Vec<_> = texts.iter().map(|text| say(text)).collect();
+    it.say(&"x".repeat(250_000)).await;
+    assert!(it.dead_letter().await.contains(run.id()));
+    it.node.publisher().publish_all(&signals).await.unwrap();
+    it.node.publish(Stop { key: ann() }).await;
+    assert_eq!(outcome(&run).await, texts.join(" "));
+    assert_eq!(it.node.attempts(), 1 + 3);
+}
