@@ -10,8 +10,9 @@ use serde::Serialize;
 use tidings_actors::service::asks::{AskingCall, Asks, NewRequest, Route, check_topic};
 use tidings_core::worker_batches::Delivery;
 use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::layout::headers;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::workflow::WORKFLOW_ASK_TYPE;
+use tidings_types::workflow::{PARENT_HEADER, WORKFLOW_ASK_TYPE};
 
 use super::Emitted;
 use crate::codec::to_json;
@@ -49,6 +50,7 @@ impl Emitted {
         service: &str,
         requests: &[Box<dyn Outgoing + Send>],
         timeout: Duration,
+        token: &str,
         cause: &Metadata,
         context: &ServiceContext,
     ) {
@@ -59,10 +61,11 @@ impl Emitted {
             let call = asking_call(cause, context);
             for request in requests {
                 let id = emitted.request_id(event_type, cause, context);
-                emitted.push_request(&**request, &id, &group, &topic, &call)?;
+                emitted.push_request(&**request, Some(token), &id, &group, &topic, &call)?;
             }
             Ok(())
         });
+        self.set_ask_context(&token);
     }
 
     fn begin(
@@ -110,7 +113,7 @@ impl Emitted {
             let call = asking_call(cause, context);
             for request in requests {
                 let id = emitted.request_id(EventType::of::<R>(), cause, context);
-                emitted.push_request(&request, &id, &group, &topic, &call)?;
+                emitted.push_request(&request, None, &id, &group, &topic, &call)?;
             }
             Ok(())
         });
@@ -146,6 +149,7 @@ impl Emitted {
     fn push_request(
         &mut self,
         request: &dyn Outgoing,
+        parent: Option<&str>,
         id: &EventId,
         group: &GroupName,
         topic: &TopicName,
@@ -153,7 +157,13 @@ impl Emitted {
     ) -> Result<(), String> {
         let event_type = request.event_type();
         let encoded = EncodedEvent::of(request).map_err(|error| error.to_string())?;
-        let event = encoded.event(id, call.now_ms);
+        let mut event = encoded.event(id, call.now_ms);
+        let mut with_parent = Vec::new();
+        if let Some(parent) = parent {
+            headers::put(&mut with_parent, PARENT_HEADER, parent);
+            with_parent.extend_from_slice(event.headers);
+            event.headers = &with_parent;
+        }
         let has_chosen_id = request.id().is_some();
         let new = NewRequest { group, topic, event, has_chosen_id, is_delayed: false };
         let n_bytes = self.n_bytes();

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 use parking_lot::MutexGuard;
 use tidings_types::layout::reply::ReplyBody;
 use tidings_types::limits::{REPLY_BYTES_MAX, STEP_RESULT_BYTES_MAX};
-use tidings_types::workflow::{Cancellation, Operation, Outcome, Record, Run, token};
+use tidings_types::workflow::{Cancellation, Operation, Outcome, Record, Run};
 
 use crate::codec::EncodeError;
 use crate::cx::Cx;
@@ -106,11 +106,6 @@ impl Activation {
 
     pub(super) fn replay(&self) -> MutexGuard<'_, Replay> {
         self.steps().replay().expect("an activation's steps belong to a run")
-    }
-
-    /// Identifies the ask with this name.
-    pub(super) fn ask_token(&self, name: &str) -> String {
-        token(&format!("{}\n{name}", self.replay().key_prefix))
     }
 
     /// Whether the function has come further than in any earlier activation or attempt. Only a step may call this.

@@ -214,7 +214,8 @@ impl Workflow {
     /// Restarts the function with a new input and an empty journal: `return wf.continue_as_new(event).await`.
     ///
     /// Use it in endless loops, since each wake replays the whole journal. The run keeps its ID, callers and buffered
-    /// signals. Names can be used again, and steps get new idempotency keys.
+    /// signals. Names can be used again, and steps get new idempotency keys. A run that has caught its cancellation
+    /// ends as cancelled instead.
     ///
     /// # Errors
     /// It never returns. The key pauses unless `event` has the workflow's start type and the run's key.

@@ -90,6 +90,16 @@ impl RunStore {
             Some(run) if run.finished_ms.is_some() => {
                 self.skip(&format!("the signal came too late: {} has finished", describe(&run)))?;
             }
+            // This comes first, because the run's workflow may no longer exist.
+            Some(run) if self.is_pending(TERMINATE_TIMER_PREFIX, &run) => {
+                if run.state == RunState::Open {
+                    return Ok(Routed::Activate(self.wake(run, Trigger::Signal(Box::new(signal)))));
+                }
+                self.skip(&format!(
+                    "the signal came too late: {} is being terminated",
+                    describe(&run)
+                ))?;
+            }
             Some(run) if self.receives(&run, &signal)? => return self.deliver(signal, run).await,
             Some(run) if is_addressed || self.has_history().await? => {
                 return Err(Failure::fatal(format!(
@@ -200,28 +210,30 @@ impl RunStore {
 
     /// Adds the cancellations whose own events are still behind this one.
     fn wake(&self, run: Run, trigger: Trigger) -> Box<Waking> {
-        let is_pending = |prefix: &str| {
-            let timers = self.cx.row.timers.iter();
-            timers.filter_map(|it| it.name.strip_prefix(prefix)).any(|it| is_target(&run, it))
-        };
         let was_cancelled_in_queue = has_just_left_queue(&run) && run.cancellation.is_some();
         Box::new(Waking {
-            is_cancel_pending: is_pending(CANCEL_TIMER_PREFIX),
-            must_terminate: is_pending(TERMINATE_TIMER_PREFIX) || was_cancelled_in_queue,
+            is_cancel_pending: self.is_pending(CANCEL_TIMER_PREFIX, &run),
+            must_terminate: self.is_pending(TERMINATE_TIMER_PREFIX, &run) || was_cancelled_in_queue,
             run,
             trigger,
         })
     }
 
+    /// Whether the key has a timer with this prefix that targets the run.
+    fn is_pending(&self, prefix: &str, run: &Run) -> bool {
+        let timers = self.cx.row.timers.iter();
+        timers.filter_map(|it| it.name.strip_prefix(prefix)).any(|it| is_target(run, it))
+    }
+
     fn new_run(&self) -> Run {
         let cx = &self.cx;
         let key = String::from_utf8_lossy(cx.key());
-        let time_ms = cx.delivery.event.time_ms;
         Run {
             id: cx.event_id().to_owned(),
             workflow: cx.event_type().to_owned(),
             topic: cx.topic().to_owned(),
-            seed: token(&format!("{}\n{key}\n{}\n{time_ms}", cx.service(), cx.event_id())),
+            // A restore repeats a start with another time, which must not change its idempotency keys.
+            seed: token(&[cx.service(), &key, cx.event_id(), cx.event_type()].join("\n")),
             state: RunState::Open,
             input: Value::Json(self.payload()),
             started_ms: self.now_ms(),

@@ -263,7 +263,7 @@ impl RunStore {
     }
 
     /// Sets a timer unless it fires by then anyway. Replacing a due timer again and again would starve it.
-    fn fire_by(&mut self, name: &str, due_ms: u64) {
+    pub(super) fn fire_by(&mut self, name: &str, due_ms: u64) {
         if self.timer_due_ms(name).is_none_or(|set_ms| set_ms > due_ms) {
             self.set_timer(name, Some(due_ms));
         }

@@ -23,6 +23,10 @@ impl Activation {
     pub(crate) fn continue_as_new(&mut self, event: &dyn Outgoing) -> Handled<Infallible> {
         self.check_running()?;
         self.check_reached_open_wait("`continue_as_new`")?;
+        // Otherwise a loop that swallows its cancellation would run forever.
+        if self.replay().cancellation == Some(Cancellation::Raised) {
+            return Err(self.suspend(Ending::Cancelled));
+        }
         let start = self.store.spec_of(&self.run)?.start;
         let mut key = String::new();
         event.write_key(&mut key);

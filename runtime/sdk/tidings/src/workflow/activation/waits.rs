@@ -1,6 +1,5 @@
 //! Sleeps, receives and asks: each replays its record, finishes now, or suspends the run.
 
-use std::collections::BTreeSet;
 use std::mem;
 use std::time::Duration;
 
@@ -91,10 +90,22 @@ impl Activation {
             let until_ms = timeout.map(|timeout| self.deadline_ms(timeout));
             let mut unfinished = self.reach(name, Operation::Receive, until_ms)?;
             unfinished.wait.types = filter.types.iter().map(|it| it.name.to_owned()).collect();
-            let Some(found) = self.find_signal(name, &filter).await? else {
+            let found = self.find_signal(name, &filter).await?;
+            // A signal that is not taken may still become a dead letter, so the run must not advance in its event.
+            if unfinished.was_open
+                && matches!(self.trigger, Trigger::Signal(_))
+                && found.as_ref().is_none_or(|found| found.place.is_some())
+            {
+                if found.is_some() {
+                    self.store.fire_by(WAKE_TIMER, self.store.now_ms());
+                }
+                let until_ms = unfinished.wait.until_ms;
+                return Err(self.suspend_at(unfinished, until_ms));
+            }
+            let Some(found) = found else {
                 return self.wait_for_timer(unfinished, Outcome::TimedOut);
             };
-            if self.n_received >= RECEIVED_MAX && found.place.is_some() {
+            if self.n_received >= RECEIVED_MAX {
                 return Err(self.suspend_at(unfinished, Some(self.store.now_ms())));
             }
             Ok(self.take_signal(unfinished.wait, found))
@@ -104,7 +115,11 @@ impl Activation {
     pub(crate) fn ask<'a>(&'a mut self, ask: &'a NewAsk) -> BoxFuture<'a, Handled<Record>> {
         Box::pin(async move {
             let name = &ask.name;
+            let keys_hash = ask.keys_hash();
             if let Some(record) = self.enter(name, Operation::Ask)? {
+                if record.input_hash.as_ref().is_some_and(|recorded| *recorded != keys_hash) {
+                    return Err(ask.changed_requests());
+                }
                 return Ok(record);
             }
             if ask.requests.is_empty() && self.run.wait.as_ref().is_none_or(|it| it.name != *name) {
@@ -112,18 +127,23 @@ impl Activation {
             }
             let until_ms = self.deadline_ms(ask.timeout);
             let mut unfinished = self.reach(name, Operation::Ask, Some(until_ms))?;
+            let started_ms = unfinished.wait.started_ms;
+            let token =
+                token(&format!("{}\n{name}\n{started_ms}\n{keys_hash}", self.replay().key_prefix));
             let must_cancel = self.replay().must_cancel();
             if !unfinished.was_open {
                 if must_cancel {
                     return Ok(self.finish(self.record(unfinished.wait, Outcome::Cancelled)));
                 }
-                self.send(ask, &mut unfinished.wait)?;
+                self.send(ask, token, &mut unfinished.wait)?;
+            } else if unfinished.wait.token.as_ref() != Some(&token) {
+                return Err(ask.changed_requests());
             } else if let Trigger::Answers(results) = &mut self.trigger {
                 let results = mem::take(results);
-                return Ok(self.take_answers(unfinished.wait, &results));
+                return Ok(self.take_answers(unfinished.wait, keys_hash, &results));
             } else if must_cancel {
                 // The ask stays open, so that a compensation never overlaps the work that it undoes.
-                self.cancel_children(ask, &unfinished.wait).await?;
+                self.cancel_children(ask, &token, &unfinished.wait).await?;
             }
             Err(self.suspend_at(unfinished, None))
         })
@@ -227,7 +247,7 @@ impl Activation {
         })
     }
 
-    fn send(&mut self, ask: &NewAsk, wait: &mut Wait) -> Handled {
+    fn send(&mut self, ask: &NewAsk, token: String, wait: &mut Wait) -> Handled {
         let event_type = ask.requests.first().expect("an empty ask is not sent").event_type().name;
         let mut specs = self.store.specs.iter();
         if ask.service == self.store.cx.service()
@@ -240,17 +260,22 @@ impl Activation {
                 ask.name
             )));
         }
-        let token = self.ask_token(&ask.name);
         let Cx { emitted, metadata, context, .. } = self.store.event_cx();
-        emitted.ask_for_workflow(&ask.service, &ask.requests, ask.timeout, metadata, context);
-        emitted.set_ask_context(&token);
+        emitted.ask_for_workflow(
+            &ask.service,
+            &ask.requests,
+            ask.timeout,
+            &token,
+            metadata,
+            context,
+        );
         wait.types = vec![event_type.to_owned()];
         wait.service = Some(ask.service.clone());
         wait.token = Some(token);
         Ok(())
     }
 
-    fn take_answers(&mut self, wait: Wait, results: &[AskResult]) -> Record {
+    fn take_answers(&mut self, wait: Wait, keys_hash: String, results: &[AskResult]) -> Record {
         let failures: Vec<_> = results.iter().filter_map(|it| outcome_of(it).err()).collect();
         // Only a stored cancellation counts, because an earlier attempt may not have seen a pending one.
         let is_cancelling = self.run.cancellation.is_some() && self.replay().must_cancel();
@@ -262,17 +287,18 @@ impl Activation {
             Outcome::Failed
         };
         let value = value_of(json_text(&results).as_bytes());
-        self.finish(Record { value, ..self.record(wait, outcome) })
+        self.finish(Record { value, input_hash: Some(keys_hash), ..self.record(wait, outcome) })
     }
 
-    async fn cancel_children(&self, ask: &NewAsk, wait: &Wait) -> Handled {
+    async fn cancel_children(&self, ask: &NewAsk, token: &str, wait: &Wait) -> Handled {
         let service = wait.service.as_ref().unwrap_or(&ask.service);
-        let token = self.ask_token(&ask.name);
-        let keys: Vec<_> = ask.keys().into_iter().collect();
+        let mut keys = ask.keys();
+        keys.sort_unstable();
+        keys.dedup();
         for keys in keys.chunks(FORWARDED_MAX) {
             let mut cancelling = Vec::new();
             for key in keys {
-                let target = CancelTarget::Parent { key: key.clone(), token: token.clone() };
+                let target = CancelTarget::Parent { key: key.clone(), token: token.to_owned() };
                 cancelling.push(self.store.cx.publisher().cancel_except(service, target, None));
             }
             for cancelled in join_all(cancelling).await {
@@ -296,12 +322,27 @@ impl Activation {
 }
 
 impl NewAsk {
-    fn keys(&self) -> BTreeSet<String> {
-        let mut keys = BTreeSet::new();
+    /// The rule error for a replay whose requests would get each other's replies.
+    pub(crate) fn changed_requests(&self) -> Failure {
+        Failure::unstorable(format!(
+            "the ask {:?} was sent with other request keys, or in another order; sort the requests, create new keys \
+             with `wf.uuid`, and guard a deploy's change with `patched`",
+            self.name
+        ))
+    }
+
+    fn keys_hash(&self) -> String {
+        let mut hash = token(&self.keys().join("\n"));
+        hash.truncate(16);
+        hash
+    }
+
+    fn keys(&self) -> Vec<String> {
+        let mut keys = Vec::new();
         for request in &self.requests {
             let mut key = String::new();
             request.write_key(&mut key);
-            keys.insert(key);
+            keys.push(key);
         }
         keys
     }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tidings_actors::cluster::BoxFuture;
 use tidings_types::limits::REQUEST_OPEN_MAX;
-use tidings_types::workflow::{AskResult, Outcome, PARENT_HEADER, Record};
+use tidings_types::workflow::{AskResult, Outcome, Record};
 
 use super::Workflow;
 use crate::answers::NoAnswer;
 use crate::codec::{DecodeError, Json};
-use crate::failure::{Failure, Handled, StepFailed};
+use crate::failure::{Handled, StepFailed};
 use crate::outgoing::Outgoing;
 use crate::publish::Request;
 use crate::workflow::activation::{Activation, NewAsk, unfit};
@@ -51,6 +51,8 @@ impl Workflow {
     /// Scatter-gather: sends all requests at once, and returns their replies in the same order. The requests may have
     /// 1 MiB together. Without requests it returns immediately.
     ///
+    /// Every replay must pass the same keys in the same order, or the run pauses. So sort what comes from a `HashMap`.
+    ///
     /// # Errors
     /// As for [`ask`](Self::ask), once every request has an outcome. The error lists them all.
     pub fn ask_all<R: Request>(
@@ -82,8 +84,7 @@ impl Workflow {
         requests: impl IntoIterator<Item: Request>,
         decode: Decode<T>,
     ) -> Ask<'_, T> {
-        let token = self.activation.ask_token(&name);
-        let requests = requests.into_iter().map(|request| erase(request, &token)).collect();
+        let requests = requests.into_iter().map(erase).collect();
         let ask = NewAsk { name, service: service.to_owned(), requests, timeout: REQUEST_OPEN_MAX };
         Ask { activation: &mut self.activation, ask, is_settled: false, decode }
     }
@@ -118,8 +119,8 @@ impl<T> fmt::Debug for Ask<'_, T> {
     }
 }
 
-fn erase(request: impl Request, token: &str) -> Box<dyn Outgoing + Send> {
-    Box::new(request.with_header(PARENT_HEADER, token))
+fn erase(request: impl Request) -> Box<dyn Outgoing + Send> {
+    Box::new(request)
 }
 
 /// Returns one outcome for each request, or the failure that the function sees.
@@ -155,12 +156,7 @@ fn recorded_outcomes(record: &Record, ask: &NewAsk) -> Handled<Vec<RawOutcome>> 
     let results =
         serde_json::from_str::<Option<Vec<AskResult>>>(json_of(record))?.unwrap_or_default();
     if record.outcome != Outcome::Cancelled && results.len() != ask.requests.len() {
-        return Err(Failure::unstorable(format!(
-            "the ask {:?} was sent with {} requests, but now has {}; guard the change with `patched`",
-            ask.name,
-            results.len(),
-            ask.requests.len()
-        )));
+        return Err(ask.changed_requests());
     }
     Ok(results.iter().map(outcome_of).collect())
 }

@@ -93,7 +93,8 @@ impl RunStore {
         if let Some(open) = open
             && signal.run.as_ref().is_none_or(|target| *target == token(&open.id))
         {
-            return self.receives(open, signal);
+            // Failing for a missing workflow would block the timer that terminates its run.
+            return Ok(self.receives(open, signal).unwrap_or(true));
         }
         let Some(target) = &signal.run else { return Ok(false) };
         Ok(self.other_run(target).await?.is_some_and(|run| run.state == RunState::Queued))

@@ -66,3 +66,27 @@ async fn an_unhandled_failed_ask_pauses_until_the_run_is_cancelled() {
     run.cancel().await.unwrap();
     assert_eq!(outcome(&run).await, "cancelled");
 }
+
+#[tokio::test]
+async fn reordered_requests_pause_instead_of_swapping_their_replies() {
+    let it = Fixture::new(script!(|world, input, wf| {
+        if input.key != "ann" {
+            return child(input, wf).await;
+        }
+        let keys = if world.version() == 0 { ["a", "b"] } else { ["b", "a"] };
+        let replies = wf.ask_all("all", FLOWS, keys.map(|key| start(key, "1"))).await?;
+        wf.sleep("later", 1.hours()).await?;
+        Ok(replies.concat())
+    }))
+    .await;
+    let run = it.start("").await;
+    for _ask in ["open", "recorded"] {
+        it.deploy(1);
+        it.node.advance(61.mins()).await;
+        it.assert_paused(&run, "sort the requests").await;
+        it.deploy(0);
+        it.resume(&run).await;
+        it.idle().await;
+    }
+    assert_eq!(outcome(&run).await, "ab");
+}

@@ -4,7 +4,7 @@ use std::future::pending;
 
 use tidings::prelude::*;
 
-use super::{FLOWS, Fixture, Nap, Script, Told, ann, listen, outcome, start};
+use super::{FLOWS, Fixture, Nap, Say, Script, Told, ann, listen, outcome, start};
 
 /// Charges, gets stuck where its text says, and refunds after any failure.
 const SAGA: Script = script!(|world, input, wf| {
@@ -113,4 +113,39 @@ async fn queued_and_forced_cancellations_run_no_code() {
         nap.cancel().await,
         Err(RunError::Cancel(CancelError::NotCancellable { .. }))
     ));
+}
+
+#[tokio::test]
+async fn a_loop_that_swallows_its_cancellation_still_ends() {
+    let it = Fixture::new(script!(|_, input, wf| {
+        wf.sleep("month", 30.days()).await.ok();
+        wf.continue_as_new(input).await
+    }))
+    .await;
+    let run = it.start("").await;
+    run.cancel().await.unwrap();
+    assert_eq!(outcome(&run).await, "cancelled");
+}
+
+/// The signal's event is retrying when the cancellation arrives, so it sees the cancellation first.
+#[tokio::test]
+async fn a_compensation_never_runs_in_a_signal_that_becomes_a_dead_letter() {
+    let it = Fixture::new(script!(|world, _, wf| {
+        if world.version() == 1 {
+            return Err(Failure::retryable_in(1.hours(), "down"));
+        }
+        let failure = wf.receive::<Say>("picky").filter(|_| false).await.unwrap_err();
+        world.step(wf, "refund").await?;
+        wf.sleep("settle", 1.secs()).await?;
+        Err(failure)
+    }))
+    .await;
+    let run = it.start("").await;
+    it.deploy(1);
+    it.say(&"x".repeat(250_000)).await;
+    it.deploy(0);
+    run.cancel().await.unwrap();
+    assert_eq!(outcome(&run).await, "cancelled");
+    assert_eq!(it.calls(), ["refund"]);
+    assert!(it.dead_letter().await.contains("a buffered signal may have"));
 }

@@ -107,13 +107,17 @@ async fn a_run_waits_for_its_removed_workflow_and_follows_an_upgrade() {
     node.wait_until_settled(FLOWS).await;
     let run_of = |node: &TestNode, key| node.publisher().workflow_run::<Start>(FLOWS, key, key);
 
-    let node = planned(|plan| plan.workflow(nap)).start_on(node.crash().await).await;
-    node.advance(1.days() + 5.secs()).await;
+    let node =
+        planned(|plan| plan.workflow(nap.receives::<Say>())).start_on(node.crash().await).await;
+    for key in ["ann", "bob"] {
+        node.publish(Say { key: key.into(), text: "hello".into() }).await;
+    }
+    node.advance(5.secs()).await;
     assert_eq!(run_of(&node, "ann").status().await.unwrap(), RunStatus::Retrying);
     run_of(&node, "bob").force_cancel().await.unwrap();
     assert_eq!(outcome(&run_of(&node, "bob")).await, "cancelled");
 
     let upgraded = planned(|plan| plan.workflow(new_run.receives::<Say>()));
     let node = upgraded.start_on(node.stop().await).await;
-    assert_eq!(outcome(&run_of(&node, "ann")).await, "timeout ann");
+    assert_eq!(outcome(&run_of(&node, "ann")).await, "hello ann");
 }

@@ -92,3 +92,15 @@ async fn a_key_keeps_nothing_of_its_runs_in_the_end() {
     it.node.advance(92.days()).await;
     assert_eq!(sizes().await, [0; 3]);
 }
+
+/// The second node stands for a restored cluster, which gets the same start at a later time.
+#[tokio::test]
+async fn idempotency_keys_do_not_depend_on_the_time_of_the_start() {
+    let mut keys = Vec::new();
+    for delay in [1.secs(), 1.hours()] {
+        let it = Fixture::new(script!(|world, _, wf| world.step(wf, "charge").await)).await;
+        it.node.advance(delay).await;
+        keys.push(it.node.ask(FLOWS, start("ann", "").with_id("order-1")).await);
+    }
+    assert_eq!(keys[0], keys[1]);
+}
