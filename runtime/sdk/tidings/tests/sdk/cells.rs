@@ -59,6 +59,13 @@ struct Split {
     key: String,
 }
 
+/// Starts a run that sleeps for a day.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "job.postponed.v1", key = key)]
+struct Postponed {
+    key: String,
+}
+
 struct Jobs;
 
 impl Service for Jobs {
@@ -69,6 +76,7 @@ impl Service for Jobs {
             .on(Self::approve)
             .on(Self::split)
             .on(Self::joined)
+            .workflow(Self::postponed)
     }
 }
 
@@ -89,6 +97,11 @@ impl Jobs {
     async fn split(&mut self, _: &mut Vec<u32>, _: Split, cx: &mut StateCx) -> Handled<bool> {
         cx.ask_all(JOBS, [job("c", 99), job(FOREIGN, 99)], 1.hours());
         Ok(true)
+    }
+
+    async fn postponed(&mut self, _: Postponed, wf: &mut Workflow) -> Handled {
+        wf.sleep("a day", 1.days()).await?;
+        Ok(())
     }
 
     async fn joined(&mut self, _: &mut Vec<u32>, _: Answers<Job>, _: &mut StateCx) -> Handled {
@@ -251,6 +264,26 @@ async fn a_cancellation_comes_after_its_event_by_key_position_or_id() {
 
     assert_eq!(cells.follower().ask(JOBS, job(FOREIGN, 1)).await, 1);
     assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![0, 1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn runs_are_cancelled_through_another_cell_even_if_they_need_several_batches() {
+    let cells = Cells::start().await;
+    let publisher = cells.follower().publisher();
+    let start = Postponed { key: FOREIGN.to_owned() };
+    let mut runs = Vec::new();
+    for _ in 0..20 {
+        runs.push(publisher.start_workflow(JOBS, &start).await.unwrap());
+    }
+    assert_eq!(runs[0].cancel().await.unwrap().outcome, CancelOutcome::Cancelling);
+    runs[0].result(1.mins()).await.unwrap_err();
+    assert_eq!(runs[0].cancel().await.unwrap().outcome, CancelOutcome::TooLate);
+
+    assert_eq!(publisher.cancel_key(JOBS, FOREIGN).await.unwrap().count, 19);
+    for run in runs {
+        run.result(1.mins()).await.unwrap_err();
+        assert_eq!(run.status().await.unwrap(), RunStatus::Cancelled);
+    }
 }
 
 #[tokio::test(start_paused = true)]
