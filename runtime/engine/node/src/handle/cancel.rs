@@ -101,7 +101,17 @@ impl ServerParts {
         }
         self.replica.catch_up().await.map_err(CancelError::unfinished)?;
         let asked = request.clone();
-        self.query(move |state| Scope::of(state, &asked, None)).await?
+        self.query(move |state| {
+            let scope = Scope::of(state, &asked, None)?;
+            // No search finds these requests, so they would start after their parent's cancellation.
+            if let CancelTarget::Parent { key, token } = &asked.target
+                && state.asks().has_queued_child(token, key.as_bytes())
+            {
+                return Err(CancelError::unfinished("the ask is still sending its requests"));
+            }
+            Ok(scope)
+        })
+        .await?
     }
 
     /// Cancels the events that are in the log.

@@ -172,6 +172,24 @@ fn cancelling_a_key_reaches_all_its_runs_and_settles_only_ordinary_events() {
 }
 
 #[test]
+fn a_repeated_cancellation_reaches_a_run_until_it_is_raised() {
+    let node = served();
+    let mail = Service::start(&node, "mail", &plan());
+    for (stage, expected) in [("raised", Value::Null), ("requested", json!([timer("open")]))] {
+        let mut open = run("open", "open");
+        open["cancellation"] = stage.into();
+        send(&node, "decide.v1", stage, None);
+        mail.lease().report(json!({"maps": {"tidings.run": {"set": {"run": open}}}}));
+        wait_for_group(&node, "lag", &json!(0));
+        assert_eq!(cancel_run(&node, "open"), "cancelling");
+        publish(&node, &["ann"]);
+        let next = mail.lease();
+        assert_eq!(pending(&next), expected);
+        next.report(json!({}));
+    }
+}
+
+#[test]
 fn a_parent_cancels_only_its_own_cancellable_children() {
     let node = served();
     let mail = Service::start(&node, "mail", &plan());

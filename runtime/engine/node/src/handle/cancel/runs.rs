@@ -27,9 +27,9 @@ use tidings_types::limits::{
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::store::{Table, successor};
 use tidings_types::workflow::{
-    CANCEL_TIMER_PREFIX, DeclaredWorkflow, OPEN_RUN_ENTRY, OPEN_RUN_MAP, PARENT_HEADER, QUEUE_MAP,
-    QueuedRun, RUNS_MAP, Run, RunState, TERMINATE_TIMER_PREFIX, WORKFLOW_ANSWERS_TYPE,
-    WORKFLOW_TIMER_TYPE, token,
+    CANCEL_TIMER_PREFIX, Cancellation, DeclaredWorkflow, OPEN_RUN_ENTRY, OPEN_RUN_MAP,
+    PARENT_HEADER, QUEUE_MAP, QueuedRun, RUNS_MAP, Run, RunState, TERMINATE_TIMER_PREFIX,
+    WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE, token,
 };
 use tokio::time::sleep;
 
@@ -57,8 +57,10 @@ enum Stage {
     Behind,
     /// The key's running, retrying or paused event may be its activation.
     Active,
-    /// It is active, and has already stored a cancellation.
+    /// It is active, and has stored a cancellation that it has not raised. A repeat lets it cancel its children again.
     Cancelling,
+    /// It is active, and has raised a cancellation.
+    Compensating,
     Finished,
 }
 
@@ -154,7 +156,7 @@ impl ServerParts {
         }
         let is_forced = request.is_forced && request.is_operator;
         // A repeated cancellation must not interrupt the compensation.
-        runs.retain(|run| is_forced || run.stage != Stage::Cancelling);
+        runs.retain(|run| is_forced || run.stage != Stage::Compensating);
         if runs.is_empty() {
             return Ok(result);
         }
@@ -166,7 +168,9 @@ impl ServerParts {
                 .map(|run| format!("{prefix}{}", shared.unwrap_or(&run.token)))
                 .collect();
             timers.dedup();
-            let is_active = runs.iter().any(|run| run.stage != Stage::Behind);
+            let is_active = runs
+                .iter()
+                .any(|run| run.stage == Stage::Active || (is_forced && run.stage != Stage::Behind));
             let interrupts = if is_active { scope.activating_types() } else { Vec::new() };
             CancelRuns { group, key: Bytes::copy_from_slice(key), timers, interrupts }
         };
@@ -345,8 +349,11 @@ impl FoundRun {
     fn of_stored(run: Run) -> Self {
         let stage = match run.state {
             RunState::Queued => Stage::Behind,
-            RunState::Open if run.cancellation.is_some() => Stage::Cancelling,
-            RunState::Open => Stage::Active,
+            RunState::Open => match run.cancellation {
+                None => Stage::Active,
+                Some(Cancellation::Requested) => Stage::Cancelling,
+                Some(Cancellation::Raised) => Stage::Compensating,
+            },
             RunState::Completed | RunState::Failed | RunState::Cancelled => Stage::Finished,
         };
         Self {

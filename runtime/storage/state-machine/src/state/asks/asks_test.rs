@@ -34,7 +34,7 @@ use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::priority::Priority;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::ticket::{Ticket, request_identity};
-use tidings_types::workflow::DeclaredWorkflow;
+use tidings_types::workflow::{DeclaredWorkflow, PARENT_HEADER};
 
 use crate::naive_test::records;
 use crate::state::asks::table::BYTES_MAX;
@@ -650,6 +650,19 @@ fn a_dry_run_counts_discarded_asks_and_requests() {
     assert_eq!(dry_run(reset), Inventory { n_asks: 1, ..requests });
     let unsubscribe = Command::Unsubscribe { group: STOCK, topic: REQUESTS };
     assert_eq!(dry_run(unsubscribe), Inventory { n_unhandled_events: 2, ..requests });
+}
+
+#[test]
+fn queued_children_are_found_by_their_parent_and_key() {
+    let mut cluster = Cluster::new();
+    cluster.commit("order", 0, sections("stock", &["a"], &["b"]));
+    let id = cluster.state.asks.iter().next().unwrap().id;
+    let mut parent = Vec::new();
+    tidings_types::layout::headers::put(&mut parent, PARENT_HEADER, "p1");
+    cluster.state.asks.update(id, |ask| ask.queue[0].headers = parent.into());
+    let asks = cluster.state.asks();
+    assert!(asks.has_queued_child("p1", b"b"));
+    assert!(!asks.has_queued_child("p1", b"a") && !asks.has_queued_child("p2", b"b"));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::priority::Priority;
 use tidings_types::store::{KeyRange, Table};
+use tidings_types::workflow::PARENT_HEADER;
 
 use crate::collections::chunked_map::ChunkedMap;
 use crate::state::StateMachine;
@@ -230,6 +231,15 @@ impl<'a> AskQueries<'a> {
     /// A snapshot of the open asks that are in memory. It shares that memory, so it costs little.
     pub fn open(self) -> OpenAsks {
         OpenAsks { asks: self.state.asks.records(), group_names: self.group_names() }
+    }
+
+    /// Whether the workflow ask with this token has a request for `key` that is not yet in the log.
+    pub fn has_queued_child(self, token: &str, key: &[u8]) -> bool {
+        let asks = &self.state.asks;
+        asks.with_queue.iter().filter_map(|(id, _)| asks.get(id)).any(|ask| {
+            let parent = ask.queue.front().and_then(|it| headers::find(&it.headers, PARENT_HEADER));
+            parent == Some(token.as_bytes()) && ask.queue.iter().any(|it| it.key == key)
+        })
     }
 
     /// The spilled asks of one group, or of all groups.

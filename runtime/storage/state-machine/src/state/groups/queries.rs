@@ -112,10 +112,13 @@ impl<'a> GroupQueries<'a> {
             TIMER_TYPE => totals.n_timers > 0,
             kind if is_answers_type(kind) => self.state.asks().n_kept(group) > 0,
             // A run that waits for a signal has no timer, and one in its first activation has only steps.
-            kind if kind == WORKFLOW_TIMER_TYPE || found.workflows.contains(filter) => {
-                totals.n_timers > 0 || totals.n_entries > 0 || found.steps.n_events() > 0
+            WORKFLOW_TIMER_TYPE => {
+                totals.n_timers > 0 || totals.runs.n_open > 0 || found.steps.n_events() > 0
             }
-            _ => false,
+            _ => {
+                found.workflows.contains(filter)
+                    && (totals.runs.n_open > 0 || found.steps.n_events() > 0)
+            }
         }
     }
 
