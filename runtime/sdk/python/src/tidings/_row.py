@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from ._entries import Entries, Fetch, Skips
 from ._unknown_fields import UnknownFields
 from ._wire import ABSENT, Entry, EntryPage, EntryQuery, MapWrites, Outcome, StoredState
-from ._workflow.format import is_reserved
+from ._workflow.format import OPEN_RUN_ENTRY, OPEN_RUN_MAP, is_reserved
 from .state import Loaded, StateType
 
 
@@ -64,6 +64,10 @@ class Row:
         # The writes of the earlier calls, which may be committed or not.
         self._writes: dict[str, dict[str, Entry | None]] = {}
         self._n_changes = 0
+        if delivered.open_run:
+            # Like an earlier call's write, it saves a read until a later write replaces it.
+            entry = Entry(OPEN_RUN_ENTRY, 1, delivered.open_run)
+            self._writes[OPEN_RUN_MAP] = {OPEN_RUN_ENTRY: entry}
 
     def take_state(self, state_type: StateType) -> Loaded:
         """Gives a call its own copy of the state. Raises `UnreadableState`."""

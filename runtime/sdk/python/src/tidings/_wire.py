@@ -203,6 +203,8 @@ class StoredState(Struct, gc=False):
     maps: dict[str, int] | None = None
     # The pending timers that cancel workflow runs.
     cancellations: tuple[str, ...] = ()
+    # The key's open run, if the node has read it.
+    open_run: Raw = ABSENT
 
 
 class Entry(Struct, gc=False):
