@@ -124,7 +124,7 @@ async def test_values_keep_their_types_and_replay() -> None:
     key = await started(body)
     assert key.timers == {"tidings.wake": 10**12 + 60_000}
     await key.advance(60)
-    seed = token_of(f"flows\na\nr1\n{10**12}")
+    seed = token_of("flows\na\nr1\nstart.v1")
     assert seen[0] == seen[1]
     assert seen[0][:4] == (token_of(f"{seed}/0\nkey"), Decimal("1.10"), 1 << 70, Job())
 
@@ -191,6 +191,7 @@ async def delete_and_change(wf: Workflow[int]) -> None:
         (lambda wf: wf.once("a", lambda cx: wf.sleep("b", 1)), "inside the once 'a'"),
         (lambda wf: wf.once("a", change_and_fail), "half done"),
         (lambda wf: wf.once("a", lambda cx: Decimal(1)), "returns="),
+        (lambda wf: asyncio.gather(wf.step("a", slow), wf.once("b", increment)), "runs beside 'a'"),
         (delete_and_change, "the same commit deletes"),
         (forgetting(lambda wf: wf.sleep("a", 1), "charge"), "never awaited"),
         (forgetting(lambda wf: wf.emit("a", Done()), ""), "never awaited"),
@@ -347,6 +348,24 @@ async def test_an_ask_takes_only_its_own_answers() -> None:
     await key.answer("timeout")
     assert key.replies == {"r1": [7, ["dead_letter", False], ["timeout", True]]}
     assert [it["timeout_ms"] for it in key.acked("asks")] == [90 * DAY * 1000, 5000]
+
+
+async def test_reordered_requests_never_get_each_others_replies() -> None:
+    keys = ["x", "y"]
+
+    async def body(wf: Workflow[int]) -> object:
+        replies = await wf.ask_all("all", "parts", [Add(key=it) for it in keys])
+        await asyncio.gather(wf.step("log", slow), wf.emit("emit", Done()))
+        await wf.sleep("nap", 1)
+        return dict(zip(keys, replies, strict=True))
+
+    key = await started(body)
+    for waking in (key.answer(1, 2), key.advance(1)):
+        keys.reverse()
+        assert re.match("unstorable: .*sort", await waking)
+        keys.reverse()
+        await key.resume()
+    assert key.replies == {"r1": {"x": 1, "y": 2}}
 
 
 async def test_starts_are_idempotent_for_a_day_and_otherwise_queue(
@@ -515,6 +534,25 @@ async def test_a_cancellation_reaches_an_unhandled_start(op: str) -> None:
     await key.cancel()
     assert key.calls == ["uuid", "undo"] and not key.acked("asks")
     assert key.replies["r1"].startswith("cancelled")
+
+
+async def test_an_endless_loop_cannot_swallow_its_cancellation() -> None:
+    key = await started(script("sleep", undo="mail continue"))
+    await key.cancel()
+    assert key.calls == ["mail"] and key.replies["r1"].startswith("cancelled")
+
+
+async def test_a_failed_compensation_is_not_a_clean_cancellation() -> None:
+    async def body(wf: Workflow[int]) -> None:
+        try:
+            await script("sleep", undo="refund")(wf)
+        finally:
+            await wf.emit("alert", Done())
+
+    key = await started(body)
+    key.refuse("refund")
+    await key.cancel()
+    assert key.replies["r1"].startswith("failed: the step 'refund'")
 
 
 async def test_a_compensation_is_shielded_until_its_next_sleep() -> None:

@@ -4,6 +4,7 @@ import random
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Never, NoReturn, TypeAlias, Unpack, overload
 from uuid import UUID
 
@@ -274,8 +275,8 @@ class Workflow(_Context, Generic[State]):
         may be async. Its changes commit exactly once, with the next wait or the run's end. Until
         then a retry calls it again, so it must depend only on the state and on recorded values.
 
-        It cannot contain steps or waits, and the workflow cannot catch its errors. `returns` works
-        as in `Cx.step`.
+        It cannot contain or run beside steps and waits, and the workflow cannot catch its errors.
+        `returns` works as in `Cx.step`.
         """
         return self._activation.once(name, change, returns)
 
@@ -292,7 +293,8 @@ class Workflow(_Context, Generic[State]):
 
         The options are those of `Cx.emit`.
         """
-        return self.once(name, lambda cx: cx.emit(event, delay=delay, id=id, headers=headers))
+        emit = partial(Cx.emit, event=event, delay=delay, id=id, headers=headers)
+        return self._activation.once(name, emit, Any, uses_state=False)
 
     def now(self, name: str) -> _Async[datetime]:
         """Records the cluster time, in UTC."""
@@ -327,6 +329,7 @@ class Workflow(_Context, Generic[State]):
         A journal holds at most 10,000 records and 64 MiB, so an endless loop calls this regularly.
         `event` is the new input, with the same type and key. The run keeps its ID, its callers and
         its buffered signals. The call never returns, and operations in `finally` blocks don't run.
+        If the function has caught a cancellation, the run ends as cancelled instead.
         """
         return self._activation.continue_as_new(event)
 
@@ -484,7 +487,7 @@ class BlockingWorkflow(_Context, Generic[State]):
         headers: Mapping[str, str] | None = None,
     ) -> None:
         """Publishes an event with the next wait or the run's end; see `Workflow`."""
-        return self.once(name, lambda cx: cx.emit(event, delay=delay, id=id, headers=headers))
+        complete(Workflow(self._activation).emit(name, event, delay=delay, id=id, headers=headers))
 
     def now(self, name: str) -> datetime:
         """Records the cluster time, in UTC."""

@@ -158,11 +158,11 @@ class Activation:
         return self._start(name, "ask", ask)
 
     def once(
-        self, name: str, change: Callable[[Cx], object], returns: object
+        self, name: str, change: Callable[[Cx], object], returns: object, uses_state: bool = True
     ) -> Coroutine[Any, Any, Any]:
         async def once() -> Any:
             check_name(name, "a once")
-            return await self._once(name, change, returns)
+            return await self._once(name, change, returns, uses_state)
 
         return self._start(name, "once", once)
 
@@ -178,7 +178,7 @@ class Activation:
                 self.run.signal_tickets.remove(record.ticket)
                 self._draft.answer(record.ticket, encoded)
 
-        return self._start(name, "once", partial(self._once, name, answer, Any))
+        return self._start(name, "once", partial(self._once, name, answer, Any, uses_state=False))
 
     def continue_as_new(self, event: Event) -> Coroutine[Any, Any, NoReturn]:
         return self._start("continue_as_new", "call", partial(self._continue_as_new, event))
@@ -392,23 +392,32 @@ class Activation:
         timeout: Duration,
         select: Callable[[list[Any]], object],
     ) -> object:
+        keys = [key_of(request) or "" for request in requests]
+        keys_hash = token_of("\n".join(keys))[:16]
+
         async def resolve(wait: Wait, is_new: bool) -> Record:
             is_cancelling, answers = self._replay.is_cancelling, self._trigger.answers
+            token = token_of(f"{self.run.key_prefix}\n{name}\n{wait.started_ms}\n{keys_hash}")
+            if not is_new and token != wait.token:
+                raise _other_requests(name)
             if is_new and not requests:
                 return self._record(wait, "succeeded", b"[]")
             if is_new and is_cancelling:
                 return self._record(wait, "cancelled")
             if is_new:
-                self._send(wait, service, requests, timeout)
+                self._send(wait, token, service, requests, timeout)
             if is_new or answers is None:
-                keys = dict.fromkeys(map(key_of, requests if is_cancelling else ()))
-                self._suspend(name, Waiting(wait, list(filter(None, keys))))
+                cancelled_keys = dict.fromkeys(filter(None, keys)) if is_cancelling else ()
+                self._suspend(name, Waiting(wait, list(cancelled_keys)))
             outcomes, json = {it.outcome for it in answers}, msgspec.json.encode(answers)
             if is_cancelling and self._was_cancelled and "cancelled" in outcomes:
                 return self._record(wait, "cancelled", json)
             return self._record(wait, "succeeded" if outcomes == {"replied"} else "failed", json)
 
         record = await self._wait(name, "ask", resolve)
+        if record.input_hash not in (None, keys_hash):
+            raise _other_requests(name)
+        record.input_hash = keys_hash
         results = _results_of(name, requests, self._json_of(record)) if record.value else []
         if record.outcome == "cancelled":
             cancelled = self._cancelled(name, outcome_unknown=bool(results))
@@ -419,7 +428,7 @@ class Activation:
         return select(results)
 
     def _send(
-        self, wait: Wait, service: str, requests: list[Request[Any]], timeout: Duration
+        self, wait: Wait, token: str, service: str, requests: list[Request[Any]], timeout: Duration
     ) -> None:
         cx, timeout_ms = self.cx, min(millis(timeout), REQUEST_MS_MAX)
         types = [declaration_of(type(request)).type for request in requests]
@@ -432,7 +441,7 @@ class Activation:
                     f"the ask {wait.name!r} would deadlock, because it waits for a workflow of the "
                     "run's own key; give the request another key"
                 )
-        wait.token = token_of(f"{self.run.key_prefix}\n{wait.name}")
+        wait.token = token
         wait.service, wait.types = service, list(dict.fromkeys(types))
         wait.until_ms = wait.started_ms + timeout_ms
         ask = NewAsk(timeout_ms, len(cx._ack.emit or ()), [], context=encode_context(wait.token))
@@ -440,7 +449,9 @@ class Activation:
         ask.type = WORKFLOW_ASK_TYPE
         cx._ack.asks = [*(cx._ack.asks or ()), ask]
 
-    async def _once(self, name: str, change: Callable[[Cx], object], returns: object) -> Any:
+    async def _once(
+        self, name: str, change: Callable[[Cx], object], returns: object, uses_state: bool
+    ) -> Any:
         record = self._claim(name, "once")
         try:
             adapter = result_type(change, returns)
@@ -449,6 +460,12 @@ class Activation:
             raise Unstorable(reason) from error
         if record is None:
             self.steps.check_none_dropped(name)
+            running = [*self.steps.attempt.unawaited, *self._replay.active_onces]
+            if uses_state and running:
+                raise Unstorable(
+                    f"the once {name!r} runs beside {running[0]!r}, so a retry might change the "
+                    "state in another order; call it before or after the concurrent work"
+                )
             started_ms, result = self._draft.now_ms(), await self._change(name, change)
             try:
                 value = value_of(encode_result(adapter, result))
@@ -524,6 +541,13 @@ def _decode(name: str, parse: Callable[[bytes], _Result], json: bytes) -> _Resul
         raise ServiceError(f"the recorded value of {name!r} does not fit its type") from error
     except Exception as error:
         raise _misfit(name, "it cannot be decoded") from error
+
+
+def _other_requests(name: str) -> Unstorable:
+    return Unstorable(
+        f"the ask {name!r} was sent with other keys or in another order, so its replies would not "
+        "match; sort the requests, and use wf.uuid for new keys"
+    )
 
 
 def _misfit(name: str, reason: str) -> Unstorable:

@@ -116,7 +116,7 @@ class Router:
             return
         if store.open and self._plan.workflows[cx.event_type].if_running == "skip":
             return self._skip(f"the start was skipped, because {store.open} is still open")
-        seed = token_of(f"{cx.service}\n{cx.key}\n{cx.event_id}\n{self._event_ms()}")
+        seed = token_of(f"{cx.service}\n{cx.key}\n{cx.event_id}\n{cx.event_type}")
         run = Run(cx.event_id, cx.event_type, cx.topic, seed, "open", input, self._draft.now_ms())
         run.parent = cx.header(PARENT_HEADER)
         store.add_caller(run)

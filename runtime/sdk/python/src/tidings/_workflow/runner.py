@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 from typing import TypeAlias
 
 from .._wire import Cancellation
@@ -134,6 +133,10 @@ class Runner:
         await attempt.drain()
         if attempt.is_over:
             raise error if isinstance(error, asyncio.CancelledError) else Interrupted
+        if isinstance(activation.stop, Continuing) and self._run.cancellation == "raised":
+            # A loop that catches every `StepFailed` must not outlive its cancellation.
+            self._failure = Fatal(CANCELLED)
+            return "cancelled"
         if activation.stop is not None:
             return activation.stop
         if attempt.suspension is not None:
@@ -151,9 +154,9 @@ class Runner:
         if not is_unhandled and self._steps.attempt.suspension is None:
             activation.check_ending()
         self._failure = error
-        if is_unhandled or cancellation == "raised" or isinstance(error, StepCancelled):
-            return "cancelled"
-        return "failed"
+        if isinstance(error, StepFailed):
+            return "cancelled" if is_unhandled or isinstance(error, StepCancelled) else "failed"
+        return "cancelled" if cancellation == "raised" else "failed"
 
     def _is_unhandled(self, name: str) -> bool:
         step = self._steps.finished(name)
@@ -180,10 +183,13 @@ class Runner:
 
         async def forward() -> None:
             for key in keys:
-                # A request that cannot be cancelled runs to its end.
-                with suppress(Refused):
+                try:
                     request = Cancellation(key=key, parent=wait.token)
                     await self._cx._cancel(wait.service or "", request)
+                except Refused as refused:
+                    log.warning(
+                        "%s waits for a request that it cannot cancel: %s", self._run, refused
+                    )
 
         workers = [forward() for _ in range(_CONCURRENT_CANCELLATIONS)]
         for error in await asyncio.gather(*workers, return_exceptions=True):
