@@ -1,7 +1,7 @@
 // An ask that a handler makes: it collects the requests whose answers return as one event.
 
 import { Unstorable } from "./errors.js";
-import { type EventFields, type EventType, type RequestType, encodeEvent } from "./event.js";
+import { type EventType, type RequestType, encodeEvent } from "./event.js";
 import { toJson } from "./json.js";
 import type { NewAsk } from "./protocol.js";
 import type { Input, Schema } from "./schema.js";
@@ -69,10 +69,9 @@ export function encodeRequest(
   serviceName: string,
   type: EventType,
   data: unknown,
-  fields: EventFields = {},
 ): NewAsk["requests"][number] {
   try {
-    const event = encodeEvent(type, data, fields);
+    const event = encodeEvent(type, data, {});
     injectTrace(event);
     return Object.assign(event, { service: serviceName });
   } catch (cause) {

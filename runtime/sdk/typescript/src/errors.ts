@@ -67,6 +67,8 @@ export class AskFailed extends StepFailed {
     readonly results: readonly unknown[] = [],
   ) {
     super(step, text, { outcomeUnknown: !["failed", "dead_letter", "no_reply"].includes(outcome) });
+    // The list contains this error, and a cycle would break loggers that use JSON.stringify.
+    Object.defineProperty(this, "results", { enumerable: false });
     this.message = `the ask "${step}" has failed: ${text}`;
   }
 }

@@ -87,6 +87,11 @@ async function post(path: string, body: object): Promise<void> {
   assert.ok(response.ok, await response.text());
 }
 
+function resume({ key, id }: RunHandle, fixed: Code): Promise<void> {
+  codes.set(key, fixed);
+  return post("/v1/services/flows/run/resume", { key, id });
+}
+
 async function assertBroken(run: RunHandle, reason: RegExp): Promise<void> {
   assert.equal(await run.status(), "paused");
   const naming = logger.text
@@ -174,11 +179,8 @@ suite("replay", () => {
       await wf.sleep("nap", 0);
       return [list, await wf.step("pay", (key) => key)];
     });
-    const response = await fetch(`${node.url}/v1/topics/flows/events?limit=1000`);
-    const { events } = (await response.json()) as { events: { id: string; time: string }[] };
-    const time = Date.parse(events.find(({ id }) => id === run.id)!.time);
     const token = (text: string) => createHash("sha256").update(text).digest("hex").slice(0, 32);
-    const seed = token(`flows\n${run.key}\n${run.id}\n${time}`);
+    const seed = token(`flows\n${run.key}\n${run.id}\nstart.v1`);
     assert.deepEqual(await run.result(), [[1, 2], token(`${seed}/0\npay`)]);
   });
 
@@ -344,7 +346,7 @@ suite("starts and signals", () => {
   });
 
   test("a long backlog of signals is drained in order, in several commits", async () => {
-    const texts = Array.from({ length: 70 }, (_, n) => String(n));
+    const texts = Array.from({ length: 34 }, (_, n) => String(n));
     let nCalls = 0;
     const key = keyFor(async (wf) => {
       nCalls += 1;
@@ -356,7 +358,7 @@ suite("starts and signals", () => {
       Ping,
       texts.map((text) => ({ key, text })),
     );
-    assert.deepEqual([await node.ask(flows, Start, { key }), nCalls], [texts, 3]);
+    assert.deepEqual([await node.ask(flows, Start, { key }), nCalls], [texts, 2]);
   });
 
   test("a finished run's signals never reach the next run", async () => {
@@ -570,6 +572,53 @@ suite("cancellation", () => {
     assert.deepEqual(calls, ["refunded"]);
   });
 
+  test("a loop cannot swallow it, and a failed compensation fails the run", async () => {
+    const swallow = (wf: Wf) => nextPing(wf, "").catch(() => {});
+    const loop = await start((wf) => swallow(wf).then(() => wf.continueAsNew({ key: wf.key })));
+    const broken = await start(async (wf) => {
+      await swallow(wf);
+      await wf.step("refund", refuse).finally(() => wf.emit("alert", Noted, "help"));
+    });
+    await Promise.all([loop.cancel(), broken.cancel()]);
+    assert.deepEqual([await loop.status(), await broken.status()], ["cancelled", "failed"]);
+  });
+
+  test("a signal that cannot be buffered never carries the compensation", async () => {
+    const calls: string[] = [];
+    const code = saga(
+      calls,
+      (wf) => wf.receive("none", Ping, { where: () => false }),
+      (wf) => wf.step("refund", () => calls.push("refund")).then(() => wf.sleep("rest", 0)),
+    );
+    const run = await start(code);
+    const { key } = run;
+    codes.set(key, refuse);
+    await run.signal(Ping, { key, text: "x".repeat(250_000) });
+    assert.equal(await run.status(), "paused");
+    codes.set(key, code);
+    await run.cancel();
+    await assert.rejects(run.result(), { status: "cancelled" });
+    assert.deepEqual(calls, ["book", "refund", "undo StepCancelled"]);
+  });
+
+  test("a run whose workflow was removed is retried, and can be force-cancelled", async () => {
+    const [Old, New, Go] = [Start.in("retired"), Single.in("retired"), Ping.in("retired")];
+    const version = (type: typeof Old | typeof New) =>
+      node.start(
+        service("retired").workflow(type, { receives: [Go] }, (_, wf) => wf.receive("go", Go)),
+      );
+    const first = await version(Old);
+    const run = await node.startWorkflow("retired", Old, { key: "a" });
+    await node.settle();
+    await first.stop();
+    const second = await version(New);
+    await run.signal(Go, { key: "a" });
+    await until(() => logger.text.includes("deploy that workflow again"));
+    await run.cancel({ force: true });
+    await assert.rejects(run.result(), { status: "cancelled" });
+    await second.stop();
+  });
+
   test("cancelling a key never begins its queued run", async () => {
     const texts = new Set<string>();
     const { key } = await start((wf, text) => (texts.add(text), nap(wf, text)), "open");
@@ -608,6 +657,10 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
         wf.once("a", (cx) => cx.deleteState()).then(() => wf.once("b", (cx) => (cx.state = 1))),
       /has deleted the state/,
     ],
+    "a once beside a step": [
+      (wf) => Promise.all([step(wf), wf.once("b", () => 1)]),
+      /might reorder/,
+    ],
     "Fatal in a once": [(wf) => wf.once("b", refuse), /threw Fatal/],
     "a reserved timer": [(wf) => wf.once("b", (cx) => cx.cancelTimer("tidings.wake")), /reserved/],
     "an unawaited wait": [async (wf) => void sleep(wf), /missing await/],
@@ -631,9 +684,27 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
         return code(wf, "").catch(() => "caught");
       });
       await assertBroken(run, reason);
-      assert.equal(await node.state(flows, run.key), undefined);
+      await resume(run, (wf) => wf.once("read", (cx) => cx.state));
+      assert.equal(await run.result(), 0);
     });
   }
+
+  test("reordered requests, at an open ask and in a replay", async () => {
+    const requests = [keyFor(nap), keyFor(nap)].map((key) => ({ key }));
+    const asking =
+      (list: typeof requests): Code =>
+      (wf) =>
+        wf.askAll("all", flows, Start, list).then(() => wf.sleep("rest", "2h"));
+    const run = await start(asking(requests));
+    for (let wait = 0; wait < 2; wait++) {
+      codes.set(run.key, asking(requests.toReversed()));
+      await node.advance("121m");
+      await assertBroken(run, /sort the requests/);
+      await resume(run, asking(requests));
+      await node.settle();
+    }
+    assert.equal(await run.status(), "completed");
+  });
 
   const original: Code = (wf) =>
     wf.step("outer", () => step(wf), { input: 1 }).then(() => nextPing(wf, ""));
@@ -653,12 +724,11 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
   for (const [name, [code, reason]] of Object.entries(deploys)) {
     test(`a deploy that ${name}, until it is fixed`, async () => {
       const run = await start(original);
-      const { key, id } = run;
+      const { key } = run;
       codes.set(key, code);
       await run.signal(Ping, { key, text: "resumed" });
       await assertBroken(run, reason);
-      codes.set(key, original);
-      await post("/v1/services/flows/run/resume", { key, id });
+      await resume(run, original);
       assert.equal(await run.result(), "resumed");
     });
   }

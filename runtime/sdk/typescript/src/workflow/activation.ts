@@ -1,7 +1,7 @@
 // An activation: it calls a run's function from the top, and stores where that stopped.
 
 import { utf8Length } from "#platform";
-import { Fatal, Skip, StepCancelled, Unstorable, describe } from "../errors.js";
+import { Fatal, Skip, StepCancelled, StepFailed, Unstorable, describe } from "../errors.js";
 import { encodeInput } from "../input.js";
 import { stringify } from "../json.js";
 import { decode } from "../schema.js";
@@ -53,6 +53,13 @@ export async function activate(store: RunStore, run: StoredRun, trigger: Trigger
   if (steps.isOver) throw steps.suspension?.error ?? cx.signal.reason;
   if (stop.kind === "aborted") throw stop.error;
   steps.crashIfTesting();
+  const isRaised = run.cancellation === "raised";
+  // A loop that has swallowed its cancellation could never be cancelled again.
+  if (stop.kind === "continued" && isRaised)
+    return finish(store, replay, trigger, {
+      state: "cancelled",
+      error: "the run was cancelled, so it does not continue as new",
+    });
   if (stop.kind === "waiting" || stop.kind === "continued")
     return suspend(store, replay, trigger, stop);
   if (stop.kind === "returned")
@@ -67,8 +74,9 @@ export async function activate(store: RunStore, run: StoredRun, trigger: Trigger
     throw error;
   }
   if (!isUnhandled) replay.checkCaughtUp(`the error "${describe(error)}"`);
+  // A failed compensation must not look like a clean cancellation.
   const isCancelled =
-    isUnhandled || error instanceof StepCancelled || run.cancellation === "raised";
+    isUnhandled || error instanceof StepCancelled || (isRaised && !(error instanceof StepFailed));
   await finish(store, replay, trigger, {
     state: isCancelled ? "cancelled" : "failed",
     error: describe(error),
@@ -78,7 +86,7 @@ export async function activate(store: RunStore, run: StoredRun, trigger: Trigger
 }
 
 /** Throws an ordinary error if this instance lacks the workflow, so that the retry can go to another one. */
-export function definitionOf({ definitions }: RunStore, run: StoredRun): Definition {
+function definitionOf({ definitions }: RunStore, run: StoredRun): Definition {
   const definition = definitions.get(run.workflow);
   if (definition) return definition;
   throw new Error(

@@ -7,13 +7,19 @@ import { AskFailed, StepCancelled, Unstorable } from "../errors.js";
 import { type EventType, type RequestType, encodeEvent } from "../event.js";
 import { encodeInput } from "../input.js";
 import { type Json, parse, stringify } from "../json.js";
-import { WORKFLOW_ASK_TYPE } from "../protocol.js";
 import type { Schema } from "../schema.js";
 import { checkReplayed, decodeResult, encodeResult } from "../step-values.js";
 import type { AnyStepOptions } from "../steps.js";
 import { type ServiceRef, nameOf } from "../ticket.js";
 import { type Duration, millis } from "../time.js";
-import { encodeRequests, forwardCancellation, settle } from "./asks.js";
+import {
+  type Requests,
+  changedRequests,
+  encodeRequests,
+  forwardCancellation,
+  send,
+  settle,
+} from "./asks.js";
 import {
   type AskResult,
   type Operation,
@@ -317,7 +323,8 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     const isDue =
       dueMs !== undefined && (wait.kind === "sleep" || dueMs >= (wait.until_ms ?? Infinity));
     if (open && isDue) return this.#finish(wait, ifDue);
-    if (this.#replay.isCancelling) return this.#finish(wait, "cancelled");
+    // A signal that was not taken may still be dead-lettered, so its event must not carry the compensation.
+    if (this.#replay.isCancelling && !this.#trigger.signal) return this.#finish(wait, "cancelled");
     return this.#replay.stop({ kind: "waiting", wait });
   }
 
@@ -357,43 +364,40 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     unwrap: (results: unknown[]) => unknown,
   ): Promise<unknown> {
     const replay = this.#replay;
+    let encoded: Requests | undefined;
+    const encode = () => (encoded ??= encodeRequests(service, type, data));
     const resolve = async (open: Wait | undefined) => {
-      if (!type.reply)
-        throw new Unstorable(`cannot ask with ${type.type}, which declares no reply`);
-      const results = open ? this.#trigger.results : data.length === 0 ? [] : undefined;
+      const { requests, hash } = encode();
       const wait = open ?? this.#begin(name, "ask", timeout);
-      if (results) return this.#finish(wait, this.#outcomeOf(results), stringify(results));
-      if (!open && replay.isCancelling) return this.#finish(wait, "cancelled");
-      const context = (wait.token ??= token(`${replay.keyPrefix}\n${name}`));
-      const requests = encodeRequests(this.#store, service, type, data, context);
-      if (!open) {
-        const { effects } = this.#cx;
-        const timeout_ms = Math.min(millis(timeout), REQUEST_MS_MAX);
+      const context = token(`${replay.keyPrefix}\n${name}\n${wait.started_ms}\n${hash}`);
+      if (open && open.token !== context) throw changedRequests(name);
+      const results = data.length === 0 ? [] : open && this.#trigger.results;
+      if (results)
+        return {
+          ...this.#finish(wait, this.#outcomeOf(results), stringify(results)),
+          input_hash: hash,
+        };
+      if (replay.isCancelling) {
+        if (!open) return this.#finish(wait, "cancelled");
+        await forwardCancellation(this.#cx, open.service ?? service, requests, context);
+      } else if (!open) {
+        const timeoutMs = Math.min(millis(timeout), REQUEST_MS_MAX);
         Object.assign(wait, {
           service,
           types: [type.type],
-          until_ms: wait.started_ms + timeout_ms,
+          token: context,
+          until_ms: wait.started_ms + timeoutMs,
         });
-        (effects.asks ??= []).push({
-          type: WORKFLOW_ASK_TYPE,
-          timeout_ms,
-          context,
-          n_emitted_before: effects.emit?.length ?? 0,
-          requests,
-        });
-      } else if (replay.isCancelling) {
-        await forwardCancellation(this.#cx, open.service ?? service, requests, context);
+        send(this.#store, type, requests, context, timeoutMs);
       }
       return replay.stop({ kind: "waiting", wait });
     };
-    return replay.wait(name, "ask", resolve, ({ outcome, value }) => {
+    return replay.wait(name, "ask", resolve, ({ outcome, value, input_hash }) => {
+      if (input_hash && input_hash !== encode().hash) throw changedRequests(name);
       const stored = (replay.journal.read(value) ?? []) as unknown as AskResult[];
       const results = settle(name, stored, (reply) => decodeRecorded(name, type.reply, reply));
       if (outcome === "cancelled") throw new StepCancelled(name, results);
-      if (results.length !== data.length)
-        throw new Unstorable(
-          `the ask "${name}" sent ${results.length} requests, but now has ${data.length}; guard the change with wf.patched`,
-        );
+      if (results.length !== data.length) throw changedRequests(name);
       return unwrap(results);
     });
   }

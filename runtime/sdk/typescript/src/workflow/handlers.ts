@@ -6,7 +6,7 @@ import { Fatal, Skip, Unstorable } from "../errors.js";
 import { stringify } from "../json.js";
 import type { TimerData } from "../protocol.js";
 import { deadlineOf } from "../ticket.js";
-import { activate, definitionOf } from "./activation.js";
+import { activate } from "./activation.js";
 import {
   CANCEL_TIMER_PREFIX,
   EARLY_SIGNAL_KEPT_MS,
@@ -24,7 +24,7 @@ import {
 } from "./format.js";
 import { RunJournal } from "./journal.js";
 import { CANCELLED_IN_QUEUE, RunStore } from "./store.js";
-import { type Definitions, receives } from "./types.js";
+import type { Definitions } from "./types.js";
 
 const HANDLERS = { start, signal, timer, answers };
 
@@ -59,7 +59,7 @@ async function start(store: RunStore): Promise<void> {
     id,
     workflow: type,
     topic,
-    seed: token(`${cx.service}\n${cx.key}\n${id}\n${cx.time.getTime()}`),
+    seed: token(`${cx.service}\n${cx.key}\n${id}\n${type}`),
     state: open ? "queued" : "open",
     input: { json: payloadOf(cx) },
     started_ms: store.nowMs(),
@@ -115,7 +115,7 @@ async function signal(store: RunStore): Promise<void> {
   };
   const run = await store.targetOf(signal, await store.openRun());
   if (run?.finished_ms) return skip(store, `the signal is late: ${describeRun(run)} has finished`);
-  if (run && receives(definitionOf(store, run), type)) {
+  if (run && store.mayReceive(run, signal)) {
     const { wait, generation, dequeued_ms = -Infinity } = run;
     if (!signal.run && !wait && !generation && cx.time.getTime() <= dequeued_ms)
       return skip(

@@ -154,6 +154,11 @@ export class Replay {
 
   /** Calls the user's part of a `once`, which must not start other operations. */
   async inside(name: string, call: () => unknown): Promise<unknown> {
+    const step = this.steps.unsettled;
+    if (step)
+      throw new Unstorable(
+        `the once "${name}" began while the step "${step.name}" was running, so a retry might reorder it; await all steps first`,
+      );
     this.#runningOnces.add(name);
     return (inOnce ??= new (builtin("node:async_hooks").AsyncLocalStorage)()).run(name, call);
   }

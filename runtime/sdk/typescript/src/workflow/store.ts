@@ -191,7 +191,7 @@ export class RunStore {
     for await (const [name, signal] of this.signals()) {
       const isOwn = signal.run
         ? signal.run === runToken
-        : wasOpen && (!signal.expires_ms || this.#receives(run, signal));
+        : wasOpen && (!signal.expires_ms || this.mayReceive(run, signal));
       if (!isOwn) continue;
       this.removeSignal(name);
       this.dropSignal(signal, run);
@@ -247,7 +247,7 @@ export class RunStore {
       nBytes +=
         utf8Length(stringify(signal)) + 2 * (utf8Length(this.cx.key) + ENTRY_OVERHEAD_BYTES);
       const target = await this.targetOf(signal, open);
-      if (target && !target.finished_ms && this.#receives(target, signal)) {
+      if (target && !target.finished_ms && this.mayReceive(target, signal)) {
         this.cx.map(SIGNALS).set(name, { ...signal, expires_ms: undefined });
         continue;
       }
@@ -321,7 +321,7 @@ export class RunStore {
   }
 
   /** If this instance lacks the workflow, another version may receive the signal. */
-  #receives(run: StoredRun, { type }: StoredSignal): boolean {
+  mayReceive(run: StoredRun, { type }: StoredSignal): boolean {
     const definition = this.definitions.get(run.workflow);
     return !definition || receives(definition, type);
   }

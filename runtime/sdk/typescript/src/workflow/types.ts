@@ -126,6 +126,7 @@ export interface Workflow<
   ): Promise<Output<Reply>>;
   /**
    * Scatter-gather: sends all requests at once, and returns their replies in order. The requests may total 1 MiB.
+   * Every replay must pass the same keys in the same order.
    *
    * @throws {AskFailed} once all requests have ended, if any has no reply. Its `results` include the other replies.
    */
@@ -153,7 +154,8 @@ export interface Workflow<
    * const cents = await wf.once("price", (cx) => cx.state.cents);
    * ```
    *
-   * It cannot contain steps or waits. Its errors cannot be caught: they retry the event, and `Fatal` pauses the key.
+   * It cannot contain steps or waits, or run beside them. Its errors cannot be caught: they retry the event, and
+   * `Fatal` pauses the key.
    */
   once<Result extends Schema>(
     name: string,
@@ -193,6 +195,7 @@ export interface Workflow<
    * Restarts the function with new input and an empty journal, so that an endless loop stays cheap. The run keeps its
    * ID, key, callers and buffered signals. A journal holds at most 10,000 records and 64 MiB.
    *
+   * After a `StepCancelled`, it ends the run as cancelled instead.
    * The promise never settles, so write `return wf.continueAsNew(next)`.
    */
   continueAsNew(data: Input<Start["data"]>): Promise<never>;
