@@ -634,6 +634,13 @@ suite("cancellation", () => {
     await queued.cancel();
     assert.equal(await queued.status(), "cancelled");
     await open.cancel({ force: true });
+    await node.settle();
+    const response = await fetch(`${node.url}/v1/services/flows/run?key=${open.key}&id=${open.id}`);
+    const { timeline } = (await response.json()) as { timeline: { name: string }[] };
+    assert.deepEqual(
+      timeline.map(({ name }) => name),
+      ["book", "ping"],
+    );
     assert.deepEqual(
       [await open.status(), await next.status(), calls],
       ["cancelled", "waiting", ["book 1", "book 3"]],

@@ -36,11 +36,7 @@ export async function activate(store: RunStore, run: StoredRun, trigger: Trigger
   if (run.cancellation && !run.wait && !run.generation)
     return finish(store, replay, trigger, CANCELLED_IN_QUEUE);
   const cancellation = store.cancellationOf(run);
-  if (cancellation === "terminate")
-    return finish(store, replay, trigger, {
-      state: "cancelled",
-      error: "the run was force-cancelled, without compensation",
-    });
+  if (cancellation === "terminate") return terminate(store, replay, trigger);
   if (cancellation) run.cancellation ??= "requested";
 
   const definition = definitionOf(store, run);
@@ -92,6 +88,17 @@ function definitionOf({ definitions }: RunStore, run: StoredRun): Definition {
   throw new Error(
     `this instance cannot continue ${describeRun(run)}; deploy that workflow again, or force-cancel the run`,
   );
+}
+
+/** Ends a run without calling its function. Its timeline shows operators where it stopped. */
+function terminate(store: RunStore, replay: Replay, trigger: Trigger): Promise<void> {
+  if (replay.run.wait) {
+    const { name, kind, started_ms } = replay.run.wait;
+    const duration_ms = Math.max(store.nowMs() - started_ms, 0);
+    replay.add({ name, kind, outcome: "cancelled", started_ms, duration_ms });
+  }
+  const error = "the run was force-cancelled, without compensation";
+  return finish(store, replay, trigger, { state: "cancelled", error });
 }
 
 function completion(replay: Replay, { type: { reply } }: Definition, value: unknown): RunEnding {
