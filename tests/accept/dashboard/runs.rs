@@ -46,8 +46,8 @@ fn a_paused_run_resumes(browser: &mut Browser) {
     go_to(browser, "keys/broke");
     browser.click(".runs td a", "broke");
     send_signal(browser, "broke");
-    go_to(browser, "runs");
-    browser.click(".tabs button", "Stuck");
+    go_to(browser, "");
+    browser.click("a", "Show stuck runs");
     browser.wait_for("document.querySelectorAll('.runs tbody tr').length === 1");
     wait_for_one(browser, ".runs tr", &["paused", "the account is empty"]);
     assert_fits(browser);
@@ -61,6 +61,9 @@ fn a_paused_run_resumes(browser: &mut Browser) {
 
 fn a_run_is_cancelled(browser: &mut Browser) {
     go_to(browser, "runs");
+    browser.click(".tabs button", "Completed");
+    wait_for_one(browser, ".runs tr", &["completed", "ann"]);
+    browser.click(".tabs button", "Waiting");
     browser.click(".runs td a", ODD_KEY);
     browser.click(".run button", "Cancel");
     browser.click("dialog button", "Cancel the run");

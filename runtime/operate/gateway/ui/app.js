@@ -50,7 +50,7 @@ function page() {
     case 'services':
       return rest[0] ? servicePage(rest[0]) : servicesPage();
     case 'runs':
-      return rest[1] ? runPage(rest[0], rest[1], rest[2]) : runsPage(rest[0]);
+      return rest[2] ? runPage(rest[0], rest[1], rest[2]) : runsPage(rest[0], rest[1]);
     case 'events':
       return eventPage(rest[0]);
     case 'at':

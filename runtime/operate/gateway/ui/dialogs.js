@@ -355,6 +355,12 @@ export function openCancel(group, { topic, offset }, key) {
         'p',
         'A running handler is interrupted, and what it has done so far stays done. A handler with steps runs again to compensate. The event does not become a dead letter, so it cannot be redriven. Other services still get it.',
       ),
+      state.tick.services.some((it) => it.name === group && it.runs)
+        ? h(
+            'p',
+            'Cancelling a start event or a whole key also cancels its workflow runs. Signals, timers and answers cannot be cancelled individually: cancel their run instead.',
+          )
+        : null,
       canNameKey
         ? h(
             'label.option',

@@ -52,9 +52,9 @@ export function age(ms) {
   if (seconds < 1) return 'under 1 s';
   if (seconds < 60) return `${seconds} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
-  return seconds < 172800
-    ? `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`
-    : `${Math.floor(seconds / 86400)} days`;
+  if (seconds >= 172800) return `${Math.floor(seconds / 86400)} days`;
+  const minutes = Math.floor((seconds % 3600) / 60);
+  return `${Math.floor(seconds / 3600)} h${minutes ? ` ${minutes} min` : ''}`;
 }
 
 /** A duration that was measured in whole milliseconds. It keeps its seconds, so that a running job visibly runs. */
@@ -83,7 +83,7 @@ export function clock(time, isExact = false) {
 /** For example "2 Jan 17:30:05", with the year if it is not this one. */
 export function dateTime(time) {
   const date = new Date(time);
-  const year = date.getFullYear() === new Date().getFullYear() ? undefined : 'numeric';
+  const year = date.getFullYear() === new Date(now()).getFullYear() ? undefined : 'numeric';
   const day = date.toLocaleDateString('en-GB', { day: 'numeric', month: 'short', year });
   return `${day} ${clock(time)}`;
 }

@@ -3,7 +3,7 @@
 import { openPublishLike } from './dialogs.js';
 import { h } from './dom.js';
 import { eventName } from './event-names.js';
-import { clock, count, dateTime, eventLink, position } from './format.js';
+import { count, dateTime, eventLink, position } from './format.js';
 import { payloadLine } from './payload.js';
 import { keyRunsViews } from './runs-view.js';
 import { stateViews } from './state-view.js';
@@ -116,10 +116,7 @@ function recentStepsView(events) {
   return h(
     'section.steps',
     { key: 'steps' },
-    h(
-      'h2',
-      events.length > STEP_EVENTS_MAX ? `Steps of the last ${STEP_EVENTS_MAX} events` : 'Steps',
-    ),
+    h('h2', 'Recent steps'),
     axisView(scale, dateTime(scale.start)),
     jobs.map(({ event, delivery }) =>
       h(
@@ -191,7 +188,7 @@ function eventsView(events) {
           location.hash = eventLink(event);
         },
       },
-      h('td.soft.wide-only', { title: event.time }, clock(event.time, true)),
+      h('td.soft.wide-only', { title: event.time }, dateTime(event.time)),
       h(
         'td',
         h(

@@ -379,6 +379,7 @@ function shortResult(results) {
   const active = groups.filter((group) => !isPassive(group));
   const shown = (active.length ? active : groups).toSorted(byAttention);
   return [...Map.groupBy(shown, (group) => resultOf(group).text)].map(([text, alike]) => {
+    if (alike[0].run_status && map.width <= 900) return h('div', resultView(alike[0]));
     const who =
       map.width > 900 && alike.length <= 4
         ? list(alike.map((it) => it.base_service).toSorted())

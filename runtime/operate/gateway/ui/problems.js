@@ -4,7 +4,7 @@ import { isInbound } from './bridge-view.js';
 import { resume, retryAll } from './dialogs.js';
 import { h } from './dom.js';
 import { clock, command, isAtLeast, since } from './format.js';
-import { services } from './store.js';
+import { services, workflowServices } from './store.js';
 
 /** @param {Api.OperationalProblem} problem */
 export const toneOf = (problem) =>
@@ -16,7 +16,7 @@ export const toneOf = (problem) =>
  */
 export function linkOf({ kind, base_service: service }) {
   if (kind === 'dead_letters') return '#/dead';
-  if (kind === 'failed_runs') return `#/runs/${service}`;
+  if (kind === 'failed_runs') return `#/runs/${service}/failed`;
   return services().some(({ name }) => name === service) ? `#/services/${service}` : '#/cluster';
 }
 
@@ -27,6 +27,8 @@ export function linkOf({ kind, base_service: service }) {
 export function remedy({ kind, service: group }) {
   if (kind === 'failing' && !isInbound(services().find(({ name }) => name === group)))
     return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
+  if (kind === 'paused_keys' && workflowServices().some(({ name }) => name === group))
+    return h('a.button', { href: `#/runs/${group}/stuck` }, 'Show stuck runs');
   return kind === 'paused' ? h('button.button', { onclick: () => resume(group) }, 'Resume') : null;
 }
 

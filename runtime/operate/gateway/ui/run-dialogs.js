@@ -100,7 +100,7 @@ async function blankPayload({ topic, type }, key) {
   const { required = [], properties = {} } = /** @type {JsonSchema} */ (registered?.schema ?? {});
   const valueOf = (name) => {
     const kind = properties[name]?.type;
-    if (name !== registered.key) return BLANKS[kind] ?? null;
+    if (`/${name}` !== registered.key) return BLANKS[kind] ?? null;
     return kind === 'integer' && /^-?\d+$/.test(key) ? new JsonText(key) : key;
   };
   return stringify(Object.fromEntries(required.map((name) => [name, valueOf(name)])));

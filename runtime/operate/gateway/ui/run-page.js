@@ -27,7 +27,7 @@ const WAITS = ['sleep', 'receive', 'ask'];
 
 /** @param {string} service */
 export function runPage(service, key, id) {
-  const query = new URLSearchParams(id ? { key, id } : { key });
+  const query = new URLSearchParams({ key, id });
   const path = /** @type {const} */ (`/v1/services/${service}/run?${String(query)}`);
   const { value: detail, error } = get(path, get(path).value?.run.finished_ms ? 15e3 : 1000);
   if (!detail && !error) return h('p.soft', { key: 'loading' }, 'Loading…');
@@ -68,7 +68,7 @@ function actionsView(service, detail) {
   if (isFinished(run.status) || !canOperate(service)) return null;
   return h(
     'div.actions',
-    run.status === 'paused' || run.status === 'retrying'
+    run.event && ['paused', 'retrying'].includes(run.status)
       ? h('button.button.primary', { onclick: () => openResumeRun(service, run) }, 'Resume…')
       : null,
     receives.length
@@ -126,7 +126,7 @@ function factsView(service, { run, input, result }) {
 }
 
 /** @param {Api.RunDetail} detail */
-function timelineView({ run, timeline, generation }) {
+function timelineView({ run, timeline, generation, omitted_operations: nOmitted }) {
   const section = (...parts) =>
     h(
       'section',
@@ -137,6 +137,9 @@ function timelineView({ run, timeline, generation }) {
             'p.soft.intro',
             `This run has continued as new ${count(generation, 'time')}. Earlier timelines are not kept.`,
           )
+        : null,
+      nOmitted
+        ? h('p.soft.intro', `The timeline omits the first ${count(nOmitted, 'operation')}.`)
         : null,
       parts,
     );

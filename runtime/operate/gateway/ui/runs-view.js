@@ -27,9 +27,13 @@ export const RUN_TONES = { retrying: 'warn', paused: 'warn', failed: 'bad' };
 const filters = new Map();
 addEventListener('hashchange', () => filters.clear());
 
-/** The runs of one service, or of all services that have workflows. */
-export function runsPage(name) {
-  const shown = workflowServices().filter((it) => !name || it.name === name);
+/** The runs of one service, or of all services that have workflows. A link can preselect a tab. */
+export function runsPage(name, tabName) {
+  const tab = TABS.find((it) => it.label.toLowerCase() === tabName);
+  if (tab && !filters.has(name)) filters.set(name, { tab, prefix: '' });
+  const shown = workflowServices()
+    .filter((it) => !name || it.name === name)
+    .sort((a, b) => a.name.localeCompare(b.name));
   const limit = shown.length > 1 ? PAGE_ROWS : FULL_PAGE_ROWS;
   return h(
     'div',
