@@ -127,7 +127,7 @@ fn a_cancellation_ends_its_runs_backoff_or_pause() {
     let node = served();
     let mail = Service::start(&node, "mail", &plan());
     store_runs(&node, &mail, 0, json!({"timers": {"tidings.wake": 0}}));
-    mail.lease().report(json!({"outcome": "retry_in", "delay_ms": 600_000, "error": "down"}));
+    mail.lease().report(json!({"outcome": "retry", "delay_ms": 600_000, "error": "down"}));
     wait_for_group(&node, "retrying", &json!(1));
     let web = Person::with(&node, "web", json!({"publish": ["users"]}));
     let asked = web.ask(&node, &format!("POST {CANCEL}"), r#"{"key":"ann","run":"open"}"#);
