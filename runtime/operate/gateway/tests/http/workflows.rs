@@ -106,7 +106,9 @@ fn a_running_start_is_redelivered_with_its_cancellation_through_any_node() {
     assert_eq!(fired.event["data"]["name"], timer("c1"));
     fired.report(json!({}));
     publish(node, &["ann"]);
-    assert_eq!(pending(&mail.lease()), Value::Null);
+    let next = mail.lease();
+    assert_eq!(pending(&next), Value::Null);
+    next.report(json!({}));
 }
 
 #[test]
@@ -119,7 +121,9 @@ fn a_lease_brings_its_keys_open_run() {
     assert_eq!(leased.event["state"]["open_run"], run("open", "open"));
     leased.report(json!({"maps": {"tidings.run": {"remove": ["run"]}}}));
     publish(&node, &["ann"]);
-    assert_eq!(mail.lease().event["state"].get("open_run"), None);
+    let next = mail.lease();
+    assert_eq!(next.event["state"].get("open_run"), None);
+    next.report(json!({}));
 }
 
 #[test]
@@ -141,6 +145,7 @@ fn a_cancellation_ends_its_runs_backoff_or_pause() {
     let resumed = mail.lease();
     assert_eq!(resumed.event["data"]["name"], "tidings.wake");
     assert_eq!(pending(&resumed)[1], format!("tidings.terminate:{}", token("open")));
+    resumed.report(json!({}));
 }
 
 #[test]
@@ -210,6 +215,7 @@ fn a_parent_cancels_only_its_own_cancellable_children() {
     let next = mail.lease();
     assert_eq!(next.event["id"], "unrelated");
     assert_eq!(pending(&next), json!(["tidings.cancel:p1", timer("c2")]));
+    next.report(json!({}));
 }
 
 #[test]
@@ -249,6 +255,7 @@ fn a_workflows_ask_has_its_own_answers_type_and_outlasts_a_cancellation() {
     let answers = mail.lease();
     assert_eq!(answers.event["type"], WORKFLOW_ANSWERS_TYPE);
     assert_eq!(answers.event["answers"]["items"][0]["reply"], 7);
+    answers.report(json!({}));
 }
 
 #[test]
@@ -271,7 +278,9 @@ fn a_version_without_workflows_leaves_runs_and_their_timers_alone() {
     let next = older.lease();
     assert_eq!(next.event["key"], "bob");
     next.report(json!({}));
-    assert_eq!(mail.lease().event["data"]["name"], timer("open"));
+    let fired = mail.lease();
+    assert_eq!(fired.event["data"]["name"], timer("open"));
+    fired.report(json!({}));
 
     let reset = node.post("/v1/services/mail/state/reset", "{}");
     assert!(reset.text().contains("workflows, so it cannot replay"), "{}", reset.text());
