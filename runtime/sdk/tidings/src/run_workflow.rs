@@ -260,7 +260,8 @@ fn name_run(failure: Failure, run: Option<&Run>) -> Failure {
     match (run, failure.action()) {
         (Some(run), FailureAction::Unstorable | FailureAction::StepFailed) => {
             let message = format!("{}: {failure}", describe(run));
-            failure.with_message(message)
+            // Five unstorable events would open the circuit breaker, which retries them instead of pausing.
+            failure.with_message(message).with_action(FailureAction::StepFailed)
         }
         _ => failure,
     }

@@ -204,7 +204,7 @@ impl ServerParts {
             status: view.info.status,
             result: runs.with_id(&query.id).and_then(|run| run.result.clone()),
             // An attempt's error is only for those who may read the service.
-            error: view.info.error.filter(|_| is_finished),
+            error: view.info.error.filter(|_| is_finished || query.by.is_none()),
         };
         if !is_finished && !wait.is_zero() {
             let start = view.activation.filter(|event| event.role == Role::Start);

@@ -204,7 +204,10 @@ fn a_run_whose_waking_event_fails_or_is_given_up_does_not_look_healthy() {
     assert_eq!(resume(), false);
     wake.report(json!({"outcome": "retry", "error": "down", "delay_ms": 3_600_000}));
     wait_for_list(&node, "status=retrying", "a1 retrying");
-    assert_eq!(node.get(&result_path("a1")).json(), json!({"status": "retrying"}));
+    assert_eq!(node.get(&result_path("a1")).json()["error"], "down");
+    let starter = Person::with(&node, "shop", json!({"publish": ["users"]}));
+    let seen = starter.ask(&node, &format!("GET {}", result_path("a1")), "");
+    assert_eq!(seen.json(), json!({"status": "retrying"}));
     assert_eq!(resume(), true);
 
     let pause_and_give_up = || {

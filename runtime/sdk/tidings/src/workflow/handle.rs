@@ -47,6 +47,14 @@ pub enum RunError {
     /// The start event's key is empty. Nothing was published.
     #[error("a workflow's start event needs a key")]
     NoKey,
+    /// The topic deduplicated the start event, and the earlier event with its ID started no run for this key.
+    #[error(
+        "no run was started, because the ID {id:?} belongs to another key's event or to a skipped start; use an ID that is unique in the topic"
+    )]
+    IdInUse {
+        /// The start event's ID.
+        id: String,
+    },
     /// The signal's key differs from the run's. Nothing was published.
     #[error("the signal has the key {signal_key:?}, but its run has the key {run_key:?}")]
     WrongKey {
@@ -73,7 +81,7 @@ pub enum RunError {
     )]
     AwaitedByHandler,
     /// The run is still open. Call [`RunHandle::result`] again to keep waiting.
-    #[error("run {id:?} is still {status} after {timeout:?}")]
+    #[error("run {id:?} is still {status} after {timeout:?}{}", cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default())]
     Timeout {
         /// The run's ID.
         id: String,
@@ -81,6 +89,8 @@ pub enum RunError {
         status: RunStatus,
         /// How long the caller waited.
         timeout: Duration,
+        /// Why it is retrying or paused. Only a node's own publisher, such as a `TestNode`'s, may see this.
+        cause: Option<String>,
     },
     /// The run has failed.
     #[error("run {id:?} has failed: {message}")]
@@ -105,10 +115,10 @@ impl Publisher {
     /// Publishes a workflow's start event, and returns a handle once it is stored. It does not wait for `service`.
     ///
     /// Give the event [an ID](Event::with_id) to make the start idempotent: until a day after the run has finished, the
-    /// same ID and key refer to that run. Use each ID for one key only.
+    /// same ID and key refer to that run. IDs must be unique in their topic, not only in their key.
     ///
     /// # Errors
-    /// [`RunError::NoKey`] or [`RunError::Publish`].
+    /// [`RunError::NoKey`], [`RunError::IdInUse`] or [`RunError::Publish`].
     pub async fn start_workflow<E: Event>(
         &self,
         service: &str,
@@ -119,7 +129,14 @@ impl Publisher {
             return Err(RunError::NoKey);
         }
         let published = self.publish(event).await?;
-        Ok(self.workflow_run::<E>(service, key, published.id))
+        let handle = self.workflow_run::<E>(service, key, published.id);
+        if published.is_duplicate
+            && let Err(RunLookupError::NotFound { id, .. }) =
+                handle.run.look_up(Duration::ZERO).await
+        {
+            return Err(RunError::IdInUse { id });
+        }
+        Ok(handle)
     }
 
     /// A handle to the run that an event of type `E` has started. This does not check that the run exists.
@@ -230,7 +247,7 @@ impl RunAddress {
                 Err(RunError::Failed { id, message: found.error.unwrap_or_default() })
             }
             RunStatus::Cancelled => Err(RunError::Cancelled { id }),
-            status => Err(RunError::Timeout { id, status, timeout }),
+            status => Err(RunError::Timeout { id, status, timeout, cause: found.error }),
         }
     }
 

@@ -63,6 +63,7 @@ async fn an_unhandled_failed_ask_pauses_until_the_run_is_cancelled() {
     .await;
     let run = it.start("").await;
     it.assert_paused(&run, "sold out").await;
+    assert!(run.result(0.secs()).await.unwrap_err().to_string().contains("sold out"));
     run.cancel().await.unwrap();
     assert_eq!(outcome(&run).await, "cancelled");
 }

@@ -104,3 +104,14 @@ async fn idempotency_keys_do_not_depend_on_the_time_of_the_start() {
     }
     assert_eq!(keys[0], keys[1]);
 }
+
+#[tokio::test]
+async fn a_start_fails_if_another_key_has_just_used_its_id() {
+    let it = Fixture::new(LISTENER).await;
+    for _ in 0..2 {
+        it.node.start_workflow(FLOWS, start("ann", "a").with_id("order-1")).await;
+    }
+    let other = start("bob", "b").with_id("order-1");
+    let started = it.node.publisher().start_workflow(FLOWS, &other).await;
+    assert_eq!(started.unwrap_err(), RunError::IdInUse { id: "order-1".into() });
+}
