@@ -152,6 +152,10 @@ mod slow {
         crashes_in_the_first_step_pause_the_key,
     );
 
+    in_each_language!("slow", workflows:
+        a_full_signal_buffer_keeps_the_run,
+    );
+
     in_each_language!("slow", workflow_chaos:
         typical_workflows_survive_chaos_on_three_nodes,
     );

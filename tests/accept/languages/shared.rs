@@ -119,7 +119,6 @@ const WORKFLOWS: &[Case] = cases![
     workflows::signals_are_buffered_and_filtered,
     workflows::a_double_click_never_reaches_the_next_run,
     workflows::a_signal_can_be_a_request,
-    workflows::a_full_signal_buffer_keeps_the_run,
     workflows::an_outage_never_lets_a_timeout_overtake_a_step,
     workflows::an_unhandled_failure_pauses_until_it_is_resumed,
     workflows::a_failed_child_triggers_the_compensation,

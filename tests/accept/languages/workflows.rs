@@ -147,10 +147,12 @@ pub(super) fn a_signal_can_be_a_request(it: &Deployment) {
     assert_eq!(it.ask_within(SERVICE, &buffered, 1)["outcome"], "pending");
     assert_eq!(it.ask(SERVICE, &run.event("question", "now"))["reply"], "re: now");
     assert_eq!(it.ask(SERVICE, &buffered)["reply"], "re: later");
-    assert_eq!(it.ask(SERVICE, &run.event("question", "too late"))["outcome"], "failed");
+    assert_eq!(it.ask(SERVICE, &run.event("question", "too-late"))["outcome"], "failed");
 }
 
-pub(super) fn a_full_signal_buffer_keeps_the_run(it: &Deployment) {
+pub(super) fn a_full_signal_buffer_keeps_the_run(language: Language) {
+    let it = &Deployment::on_one_node(language);
+    let _process = it.start(["scripted"]);
     let run = Script::new(it, "flooded").start("ask a dam receive b 0, receive c 0 999");
     it.publish(SERVICE, (0..=1_000).map(|n| run.event("signal", &n.to_string())));
     let dead = eventually(3 * PATIENCE, || it.dead_letter("flooded-signal-1000").ok_or("none"));
