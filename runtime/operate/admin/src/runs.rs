@@ -9,6 +9,7 @@ mod timeline;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde_json::value::RawValue;
 use tidings_actors::error::CommandError;
 use tidings_api::{
     AuditRecord, ResumedRunInfo, RunDetail, RunPage, RunSelector, RunStatus, SignalTypeInfo,
@@ -157,12 +158,18 @@ impl Runs<'_> {
             run: info,
             ..RunDetail::default()
         };
+        let mut signal = None;
         if let Some(event) = activation {
-            self.add_activation(group, &event, &mut detail).await?;
+            let payload = self.add_activation(group, &event, &mut detail).await?;
+            match event.role {
+                Role::Start => detail.input = payload,
+                Role::Other { .. } => signal = payload,
+                Role::Timer(_) | Role::Answers => {}
+            }
         }
         let key = checked_key(&selector.key)?;
         let read = move |store: &Store| {
-            timeline::add_stored(KeyStore { store, group, key: &key }, run, &mut detail)?;
+            timeline::add_stored(KeyStore { store, group, key: &key }, run, signal, &mut detail)?;
             Ok(detail)
         };
         Ok(self.admin.reader.read_store(read).await?)
@@ -333,18 +340,18 @@ impl Runs<'_> {
         Ok(())
     }
 
-    /// Adds the steps that a run has recorded since its last wait, and an unstored run's input.
+    /// Adds the steps that a run has recorded since its last wait, and returns the event's payload.
     async fn add_activation(
         self,
         group: GroupId,
         event: &Unhandled,
         detail: &mut RunDetail,
-    ) -> Result<(), FindError> {
+    ) -> Result<Option<Box<RawValue>>, FindError> {
         let at @ TopicOffset { topic, offset } = event.at;
         let (journal, records) = if event.stage == Stage::Dead {
             let key = DeadLetterKey { topic, position: offset.into(), offset };
             let Some(row) = self.admin.dead_letters().read_row(group, key).await? else {
-                return Ok(());
+                return Ok(None);
             };
             (row.journal.map(|it| *it), Some(row.records))
         } else {
@@ -354,13 +361,10 @@ impl Runs<'_> {
             };
             self.admin.node.read_state(query).await?
         };
-        if event.role == Role::Start {
-            let start = match records {
-                Some(records) => only_event(records),
-                None => self.admin.reader.event_at(topic, offset).await?,
-            };
-            detail.input = start.and_then(|start| timeline::input_of(start.payload()));
-        }
+        let stored = match records {
+            Some(records) => only_event(records),
+            None => self.admin.reader.event_at(topic, offset).await?,
+        };
         let mut recorded = Vec::new();
         if let Some(journal) = journal {
             recorded =
@@ -369,7 +373,7 @@ impl Runs<'_> {
         }
         let running = self.admin.work().running_attempts(group, Some(at)).await?.remove(&at);
         timeline::add_live_steps(recorded, running, detail);
-        Ok(())
+        Ok(stored.and_then(|stored| timeline::payload_json(stored.payload())))
     }
 }
 

@@ -86,8 +86,13 @@ impl ServerParts {
                 }
             };
             match found {
-                Some(found) if found.result.status.is_finished() || wait.is_zero() => {
-                    self.authorize_run_query(&query, Some(found.topic)).await?;
+                Some(mut found) if found.result.status.is_finished() || wait.is_zero() => {
+                    let can_read_service =
+                        self.authorize_run_query(&query, Some(found.topic)).await?;
+                    // Unlike a run's outcome, an attempt's error is not meant for its caller.
+                    if !can_read_service && !found.result.status.is_finished() {
+                        found.result.error = None;
+                    }
                     return Ok(found.result);
                 }
                 Some(_) => {}
@@ -203,8 +208,7 @@ impl ServerParts {
         let result = RunResultInfo {
             status: view.info.status,
             result: runs.with_id(&query.id).and_then(|run| run.result.clone()),
-            // An attempt's error is only for those who may read the service.
-            error: view.info.error.filter(|_| is_finished || query.by.is_none()),
+            error: view.info.error,
         };
         if !is_finished && !wait.is_zero() {
             let start = view.activation.filter(|event| event.role == Role::Start);
@@ -283,19 +287,20 @@ impl ServerParts {
     }
 
     /// Checks that the caller may publish to a run's topic. Until that is known, any of the service's topics will do.
+    /// Returns whether the caller may also read the service's state.
     async fn authorize_run_query(
         &self,
         query: &RunQuery,
         topic: Option<String>,
-    ) -> Result<(), RunLookupError> {
-        let Some(credential) = query.by.clone() else { return Ok(()) };
+    ) -> Result<bool, RunLookupError> {
+        let Some(credential) = query.by.clone() else { return Ok(true) };
         let group = query.group.clone();
         let check = move |state: &StateMachine| {
+            if state.credential(&credential).is_some_and(|it| it.permissions.may_join(&group)) {
+                return Ok(true);
+            }
             let is_allowed = state.credential(&credential).is_some_and(|found| {
                 let may_publish = |name: &TopicName| found.permissions.may_publish(name);
-                if found.permissions.may_join(&group) {
-                    return true;
-                }
                 if let Some(topic) = topic {
                     return TopicName::new(topic).is_ok_and(|name| may_publish(&name));
                 }
@@ -307,7 +312,7 @@ impl ServerParts {
                     .any(may_publish)
             });
             if is_allowed {
-                return Ok(());
+                return Ok(false);
             }
             Err(RunLookupError::Forbidden {
                 credential: credential.to_string(),

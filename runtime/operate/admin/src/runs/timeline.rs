@@ -25,7 +25,7 @@ pub(super) const VALUE_BYTES_MAX: usize = 256 << 10;
 const RECORDS_MAX: usize = 1_000;
 const SIGNALS_MAX: usize = 100;
 
-pub(super) fn input_of(payload: &[u8]) -> Option<Box<RawValue>> {
+pub(super) fn payload_json(payload: &[u8]) -> Option<Box<RawValue>> {
     if payload.len() > VALUE_BYTES_MAX {
         return None;
     }
@@ -77,10 +77,11 @@ pub(super) fn add_live_steps(
     }
 }
 
-/// Adds a run's signals, and puts its journal and its wait before the live steps.
+/// Adds a run's signals, and puts its journal and its wait before the live steps. `signal` has ended that wait.
 pub(super) fn add_stored(
     store: KeyStore<'_>,
     run: Option<Run>,
+    signal: Option<Box<RawValue>>,
     detail: &mut RunDetail,
 ) -> Result<(), ReadError> {
     if !detail.run.status.is_finished() {
@@ -126,6 +127,7 @@ pub(super) fn add_stored(
             state,
             started_ms: wait.started_ms,
             duration_ms: end_ms.saturating_sub(wait.started_ms),
+            value: signal,
             ..OperationInfo::default()
         });
     }

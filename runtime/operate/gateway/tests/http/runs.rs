@@ -147,7 +147,8 @@ fn lists_and_counts_cover_stored_runs_and_unhandled_starts() {
         "tidings workflow ls mail --status failed"
     );
 
-    assert!(node.post("/v1/erasures", r#"{"keys":["a"]}"#).status < 300);
+    let erased = node.post("/v1/erasures", r#"{"keys":["a"],"discard_unhandled":true}"#);
+    assert!(erased.status < 300, "{}", erased.text());
     wait_for_group(&node, "runs", &json!({"open": 0, "queued": 0, "failed": 0, "finished": 1}));
 }
 
@@ -204,10 +205,10 @@ fn a_run_whose_waking_event_fails_or_is_given_up_does_not_look_healthy() {
     assert_eq!(resume(), false);
     wake.report(json!({"outcome": "retry", "error": "down", "delay_ms": 3_600_000}));
     wait_for_list(&node, "status=retrying", "a1 retrying");
-    assert_eq!(node.get(&result_path("a1")).json()["error"], "down");
+    assert_eq!(node.get(&result_path("a1")).json(), json!({"status": "retrying", "error": "down"}));
     let starter = Person::with(&node, "shop", json!({"publish": ["users"]}));
-    let seen = starter.ask(&node, &format!("GET {}", result_path("a1")), "");
-    assert_eq!(seen.json(), json!({"status": "retrying"}));
+    let shown = starter.ask(&node, &format!("GET {}", result_path("a1")), "");
+    assert_eq!(shown.json(), json!({"status": "retrying"}));
     assert_eq!(resume(), true);
 
     let pause_and_give_up = || {
@@ -217,7 +218,8 @@ fn a_run_whose_waking_event_fails_or_is_given_up_does_not_look_healthy() {
             problem(&node, "paused_keys").unwrap()["command"],
             "tidings workflow ls mail --status paused"
         );
-        let event = json!({"topic": wake.event["topic"], "offset": wake.event["offset"], "reason": "test"});
+        let event =
+            json!({"topic": wake.event["topic"], "offset": wake.event["offset"], "reason": "test"});
         assert_eq!(node.post(&format!("{MAIL}/dead-letter"), &event.to_string()).status, 200);
         assert_eq!(listed(&node, "status=paused"), "a1 paused");
     };
@@ -248,7 +250,9 @@ fn a_published_run_gives_its_result_to_waiters_and_to_a_request_with_its_id() {
         assert_eq!(ask("a1", 0)["outcome"], "pending");
         mail.lease().report(opening(&waiting("a1", "receive")));
         wait_for_list(node, "", "a1 waiting");
-        node.post("/v1/topics/decisions/events", r#"{"type":"decide.v1","key":"a"}"#);
+        node.post("/v1/topics/decisions/events", r#"{"type":"decide.v1","key":"a","data":7}"#);
+        let woken = node.get(&format!("{MAIL}/run?key=a")).json()["timeline"][0].take();
+        assert_eq!(json!([woken["state"], woken["value"]]), json!(["woken", 7]));
         mail.lease().report(completion("a1"));
         assert_eq!(
             waiter.join().unwrap().json(),

@@ -187,7 +187,9 @@ async fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
     for hint in hints {
         output.hint(&hint);
     }
-    match runs.first() {
+    let stuck =
+        runs.iter().find(|it| matches!(it.run.status, RunStatus::Paused | RunStatus::Retrying));
+    match stuck.or_else(|| runs.first()) {
         Some(ListedRun { service, run }) => {
             output.next(&[&run_command("show", service, &run.key, &run.id)])
         }
@@ -223,7 +225,7 @@ async fn result(context: &Context, run: &Run) -> Result<(), CliError> {
         }
         RunStatus::Failed => (1, format!("failed{reason}")),
         RunStatus::Cancelled => (1, "was cancelled".to_owned()),
-        status => (4, format!("is still {status}")),
+        status => (4, format!("is still {status}{reason}")),
     };
     Err(run_error(run, &id, exit, &what))
 }
@@ -294,7 +296,7 @@ async fn cancel(context: &Context, run: &Run, force: bool) -> Result<(), CliErro
     let shown = printable(&id);
     context.output.one(&done, |done| match &done.outcome {
         CancellationOutcome::Cancelling if force => {
-            format!("ending run {shown} without compensation")
+            format!("run {shown} ends without compensation, as soon as an instance takes it")
         }
         CancellationOutcome::Cancelling => {
             format!("cancelling run {shown}; it may compensate first")
