@@ -338,7 +338,7 @@ pub struct RunResultInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,
-    /// Why it failed or was cancelled.
+    /// Why it failed or was cancelled. Those who may read the service's state also see why it is retrying or paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }

@@ -311,6 +311,31 @@ pub enum Expiry {
     Tombstone,
 }
 
+/// The number of stored runs, which follows from the sizes of their maps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunTotals {
+    pub n_open: u64,
+    pub n_queued: u64,
+    pub n_failed: u64,
+    /// Includes the failed runs.
+    pub n_finished: u64,
+}
+
+impl RunTotals {
+    pub fn include(&mut self, other: Self) {
+        self.replace(Self::default(), other);
+    }
+
+    /// Counts the replacement of some runs by others.
+    pub const fn replace(&mut self, old: Self, new: Self) {
+        self.n_open = self.n_open.saturating_add(new.n_open).saturating_sub(old.n_open);
+        self.n_queued = self.n_queued.saturating_add(new.n_queued).saturating_sub(old.n_queued);
+        self.n_failed = self.n_failed.saturating_add(new.n_failed).saturating_sub(old.n_failed);
+        self.n_finished =
+            self.n_finished.saturating_add(new.n_finished).saturating_sub(old.n_finished);
+    }
+}
+
 /// The first 32 hex digits of a text's SHA-256. A run's token is that of its ID.
 pub fn token(text: &str) -> String {
     let digest = Sha256::digest(text);

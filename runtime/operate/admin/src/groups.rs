@@ -20,11 +20,11 @@ use tidings_types::cell::SENDER_GROUP;
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
-use tidings_types::layout::entry_change::RunTotals;
 use tidings_types::limits::{GROUP_DEAD_LETTER_BYTES_DEFAULT, STATE_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
+use tidings_types::workflow::RunTotals;
 
 use crate::admin::Admin;
 use crate::bridges::is_failing_bridge;

@@ -7,10 +7,10 @@ use thiserror::Error;
 
 use crate::filter::{EventFilter, EventFilters};
 use crate::id::{GroupId, TopicId};
-use crate::layout::entry_change::RunTotals;
 use crate::name::{GroupName, TopicName};
 use crate::retention::TopicRetention;
 use crate::version::ClusterVersion;
+use crate::workflow::RunTotals;
 
 /// What moves with some partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,12 +14,11 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
-use serde::{Deserialize, Serialize};
 
 use super::byte_reader::{ByteReader, Malformed};
 use super::entries::{EntryWrites, MapEntry, MapWrites, store_key_bytes};
 use super::row::MapTotals;
-use crate::workflow::{FAILED_MAP, OPEN_RUN_MAP, QUEUE_MAP, RUNS_MAP};
+use crate::workflow::{FAILED_MAP, OPEN_RUN_MAP, QUEUE_MAP, RUNS_MAP, RunTotals};
 
 const CHANGE_FIXED_BYTES: usize = 34;
 const RUNS_BYTES: usize = 32;
@@ -46,16 +45,6 @@ pub struct EntryTotals {
     pub runs: RunTotals,
 }
 
-/// The number of stored [workflow runs](crate::workflow), which follows from the sizes of their maps.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunTotals {
-    pub n_open: u64,
-    pub n_queued: u64,
-    pub n_failed: u64,
-    /// Includes the failed runs.
-    pub n_finished: u64,
-}
-
 impl RunTotals {
     /// The runs of a key with these maps.
     pub fn of(maps: &[MapTotals]) -> Self {
@@ -68,19 +57,6 @@ impl RunTotals {
             n_failed: len(FAILED_MAP),
             n_finished: len(RUNS_MAP).saturating_sub(n_queued),
         }
-    }
-
-    pub fn include(&mut self, other: Self) {
-        self.replace(Self::default(), other);
-    }
-
-    /// Counts the replacement of some runs by others.
-    pub const fn replace(&mut self, old: Self, new: Self) {
-        self.n_open = self.n_open.saturating_add(new.n_open).saturating_sub(old.n_open);
-        self.n_queued = self.n_queued.saturating_add(new.n_queued).saturating_sub(old.n_queued);
-        self.n_failed = self.n_failed.saturating_add(new.n_failed).saturating_sub(old.n_failed);
-        self.n_finished =
-            self.n_finished.saturating_add(new.n_finished).saturating_sub(old.n_finished);
     }
 
     fn put(self, bytes: &mut BytesMut) {

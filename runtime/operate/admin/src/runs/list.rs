@@ -14,11 +14,10 @@ use tidings_node::runs::status::{KeyView, RunView};
 use tidings_node::runs::stored::KeyStore;
 use tidings_store::Store;
 use tidings_types::id::GroupId;
-use tidings_types::layout::entry_change::RunTotals;
 use tidings_types::layout::row::Row;
 use tidings_types::store::{KeyRange, Table, successor};
 use tidings_types::workflow::{
-    FAILED_MAP, QUEUE_MAP, QueuedRun, RUNS_MAP, Run, RunState, WAKE_TIMER, padded,
+    FAILED_MAP, QUEUE_MAP, QueuedRun, RUNS_MAP, Run, RunState, RunTotals, WAKE_TIMER, padded,
 };
 
 use crate::admin::unreadable;

@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 use tidings_types::cell::moves::RowTotals;
-use tidings_types::layout::entry_change::{EntryChange, RunTotals};
+use tidings_types::layout::entry_change::EntryChange;
 use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::row::row_bytes;
+use tidings_types::workflow::RunTotals;
 
 /// The size of the keyed state of one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
