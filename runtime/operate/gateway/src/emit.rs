@@ -82,9 +82,9 @@ impl Emitted {
             let replied = emitted.reply_to_ticket(reply, call);
             replied.map_err(|it| call.blame(it, &format!("ticket reply {number}")))?;
         }
-        for (number, letter) in (1..).zip(&ack.dead_letters) {
+        for (number, dead_letter) in (1..).zip(&ack.dead_letters) {
             consume_budget().await;
-            let pushed = emitted.dead_letter(letter, call);
+            let pushed = emitted.dead_letter(dead_letter, call);
             pushed.map_err(|it| call.blame(it, &format!("dead letter {number}")))?;
         }
         // A request keeps its place among the emitted events, because both can have the same key.
@@ -169,7 +169,7 @@ impl Emitted {
 
     fn dead_letter(
         &mut self,
-        letter: &NewDeadLetter,
+        dead_letter: &NewDeadLetter,
         call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
         let invalid = |detail: &str| Problem::new(error_codes::BAD_EVENT, detail);
@@ -180,22 +180,22 @@ impl Emitted {
                 "dead_letters needs a stateful service, and cannot be in a reaction",
             ));
         };
-        if letter.kind.starts_with(INTERNAL_PREFIX) {
-            return Err(invalid(&format!("the type {} is reserved for tidings", letter.kind)));
+        if dead_letter.kind.starts_with(INTERNAL_PREFIX) {
+            return Err(invalid(&format!("the type {} is reserved for tidings", dead_letter.kind)));
         }
-        if let Some(name) = letter.headers.keys().find(|name| is_reserved(name)) {
+        if let Some(name) = dead_letter.headers.keys().find(|name| is_reserved(name)) {
             return Err(invalid(&format!("the header {name} is set by tidings")));
         }
-        let pairs = letter.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let pairs = dead_letter.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let event = NewEvent {
-            id: &letter.id,
-            kind: &letter.kind,
+            id: &dead_letter.id,
+            kind: &dead_letter.kind,
             key: call.cause.delivery.event.key(),
             time_ms: call.node.wall_ms(),
             headers: &headers::encode(pairs)?,
-            payload: letter.data.as_deref().unwrap_or(RawValue::NULL).get().as_bytes(),
+            payload: dead_letter.data.as_deref().unwrap_or(RawValue::NULL).get().as_bytes(),
         };
-        self.replies.push_dead_letter(topic, &event, &letter.error)?;
+        self.replies.push_dead_letter(topic, &event, &dead_letter.error)?;
         self.check_size(call)
     }
 

@@ -91,8 +91,11 @@ mod tests {
             let section = EmittedDeadLetter::section(topic, &event, "no").unwrap();
             EmittedDeadLetter::parse(&Records::parse(section).unwrap())
         };
-        let letter = parse(event).unwrap();
-        assert_eq!((letter.error(), letter.records()), ("no", single_event(topic, &event)));
+        let dead_letter = parse(event).unwrap();
+        assert_eq!(
+            (dead_letter.error(), dead_letter.records()),
+            ("no", single_event(topic, &event))
+        );
         assert!(parse(NewEvent { kind: TIMER_TYPE, ..event }).is_none());
     }
 }

@@ -32,6 +32,17 @@ fn names(node: &Served, map: &str) -> Value {
     column(&node.post("/v1/services/mail/state/entries", &body).json()["entries"], "name")
 }
 
+/// Lets `ann`'s state expire. The node handles an expiry only while a lease request waits.
+fn expire(node: &Served, mail: &Service<'_>) {
+    publish(node, &["ann"]);
+    mail.lease().report(json!({"expire_in_ms": 0}));
+    let request = json!({"client": {"id": "mail"}, "plan": with_timers(), "wait_ms": 100});
+    assert!((0..600).any(|_| {
+        node.post("/v1/services/mail/lease", &request.to_string());
+        node.get(STATE).json()["version"].is_null()
+    }));
+}
+
 fn erase(node: &Served) {
     let mut request = json!({"keys": ["ann"], "topics": ["users"]});
     loop {
@@ -43,7 +54,7 @@ fn erase(node: &Served) {
     }
 }
 
-fn letter(id: &str) -> Value {
+fn dead_letter(id: &str) -> Value {
     json!({"id": id, "type": "a.v1", "data": [7], "headers": {"h": "v"}, "error": "no run started"})
 }
 
@@ -55,7 +66,7 @@ fn only_an_erasure_removes_reserved_maps_and_timers() {
     commit(&node, &mail, json!({"maps": {JOURNAL: {"set": {"page": 1}}}, "timers": timers}));
     let deletions: [&dyn Fn(); 3] = [
         &|| commit(&node, &mail, json!({"delete_state": true})),
-        &|| commit(&node, &mail, json!({"expire_in_ms": 0})),
+        &|| expire(&node, &mail),
         &|| assert_eq!(node.ask("DELETE", STATE, "", "").status, 200),
     ];
     for (number, delete) in deletions.into_iter().enumerate() {
@@ -64,7 +75,7 @@ fn only_an_erasure_removes_reserved_maps_and_timers() {
         commit(&node, &mail, json!({"state": 1, "maps": maps, "timers": {"own": 600_000}}));
         assert_eq!(names(&node, "own"), json!([name]));
         delete();
-        assert!((0..6_000).any(|_| node.get(STATE).json()["version"].is_null() || pause()));
+        assert_eq!(node.get(STATE).json()["version"], Value::Null);
         assert_eq!([names(&node, "own"), names(&node, JOURNAL)], [json!([]), json!(["page"])]);
         assert_eq!(column(&node.get(STATE).json()["timers"], "name"), json!(["tidings.wake"]));
     }
@@ -106,7 +117,7 @@ fn a_checkpoint_stores_entries_and_redelivers_its_timer_under_the_same_attempt()
 fn emitted_dead_letters_survive_a_restart_and_can_be_redriven_and_erased() {
     let node = served();
     let mail = Service::start(&node, "mail", &stateful());
-    commit(&node, &mail, json!({"dead_letters": [letter("first"), letter("second")]}));
+    commit(&node, &mail, json!({"dead_letters": [dead_letter("first"), dead_letter("second")]}));
     let node = node.restart();
     let listed = node.get(DEAD).json()["dead_letters"].take();
     assert_eq!(column(&column(&listed, "event"), "id"), json!(["first", "second"]));
@@ -120,7 +131,7 @@ fn emitted_dead_letters_survive_a_restart_and_can_be_redriven_and_erased() {
         json!(["tidings.timers.mail", "first", "ann", [7], [["h", "v"]]])
     );
     first.report(json!({}));
-    mail.lease().report(json!({"dead_letters": [letter("third")]}));
+    mail.lease().report(json!({"dead_letters": [dead_letter("third")]}));
     assert!((0..6_000).any(|_| node.get(DEAD).text().contains("third") || pause()));
     erase(&node);
     assert_eq!(node.get(DEAD).json()["dead_letters"], json!([]));
@@ -136,16 +147,20 @@ fn an_ack_waits_while_the_dead_letter_quota_is_full() {
             node.ask("PUT", "/v1/services/mail", "content-type: application/json\r\n", &body);
         assert_eq!(answer.status, 200, "{}", answer.text());
     };
-    set_quota("1KiB");
+    set_quota("1MiB");
+    let mut large = dead_letter("e");
+    large["data"] = "x".repeat(200_000).into();
+    let mut ack = json!({"dead_letters": vec![large; 3]});
+    commit(&node, &mail, ack.clone());
+    ack["state"] = 1.into();
     publish(&node, &["ann"]);
-    let ack = json!({"state": 1, "dead_letters": vec![letter("e"); 20]});
     mail.lease().report(ack.clone());
     let again = mail.lease();
     assert_eq!(again.event["state"].get("value"), None);
     set_quota("default");
     again.report(ack);
     wait_for_group(&node, "lag", &json!(0));
-    assert_eq!(node.get(DEAD).json()["dead_letters"].as_array().unwrap().len(), 20);
+    assert_eq!(node.get(&format!("{DEAD}?limit=1")).json()["more"], 5);
 }
 
 #[test]
@@ -155,8 +170,10 @@ fn emitted_dead_letters_need_a_stateful_service_and_cannot_forge_answers() {
     let plain = Service::start(&node, "plain", &stateless("users"));
     publish(&node, &["ann"]);
     let forged = json!({"id": "e", "type": "tidings.answers.a.v1", "error": ""});
-    for (service, letter, why) in [(mail, forged, "reserved"), (plain, letter("e"), "stateful")] {
-        let answer = service.lease().try_report(json!({"dead_letters": [letter]}));
+    for (service, dead_letter, why) in
+        [(mail, forged, "reserved"), (plain, dead_letter("e"), "stateful")]
+    {
+        let answer = service.lease().try_report(json!({"dead_letters": [dead_letter]}));
         assert!(answer.text().contains(why), "{}", answer.text());
     }
 }

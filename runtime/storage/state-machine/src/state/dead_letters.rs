@@ -124,7 +124,7 @@ pub(crate) fn parse_emitted(
     records: &Records,
 ) -> Option<EmittedDeadLetter> {
     EmittedDeadLetter::parse(records)
-        .filter(|letter| group.timer_topic(&state.topics) == Some(letter.topic))
+        .filter(|dead_letter| group.timer_topic(&state.topics) == Some(dead_letter.topic))
 }
 
 /// Appends a section that passed [`parse_emitted`], and dead-letters its event. It starts at `at` in its entry's data.
@@ -135,16 +135,16 @@ pub(crate) fn add_emitted(
     records: &Records,
     effects: &mut Vec<Effect>,
 ) {
-    let letter = EmittedDeadLetter::parse(records).expect("checked by the caller");
+    let dead_letter = EmittedDeadLetter::parse(records).expect("checked by the caller");
     let row = DeadLetterRow {
-        topic: letter.topic,
+        topic: dead_letter.topic,
         offset: assign_offsets(state, at, records, &[], effects).first,
         reason: DeadReason::Fatal,
-        message: letter.error().to_owned(),
+        message: dead_letter.error().to_owned(),
         attempts: 1,
         dead_at_ms: state.wall_ms,
         added_at: state.applied,
-        records: letter.records(),
+        records: dead_letter.records(),
         original: None,
         journal: None,
         steps_discarded_ms: 0,

@@ -144,7 +144,7 @@ fn check(
     for records in &emitted {
         if records.is_dead_letter() {
             dead_letters::parse_emitted(state, found, records)
-                .filter(|letter| transaction.key == letter.event.key())?;
+                .filter(|dead_letter| transaction.key == dead_letter.event.key())?;
         } else {
             check_emitted(state, slice::from_ref(records)).ok()?;
         }

@@ -110,9 +110,9 @@ impl AskQueries<'_> {
         let sections: Vec<_> = sections.iter().cloned().flat_map(Records::parse).collect();
         let mut dead_bytes = 0;
         for records in sections.iter().filter(|records| records.is_dead_letter()) {
-            let letter =
+            let dead_letter =
                 parse_emitted(self.state, found, records).ok_or(Rejection::BadDeadLetter)?;
-            dead_bytes += dead_letter::quota_bytes(&letter.records(), None);
+            dead_bytes += dead_letter::quota_bytes(&dead_letter.records(), None);
             if !found.dead_letters.has_capacity(dead_bytes) || !has_disk_space(self.state, group) {
                 return Err(Rejection::DeadLettersFull);
             }
