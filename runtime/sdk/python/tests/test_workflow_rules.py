@@ -192,6 +192,8 @@ async def delete_and_change(wf: Workflow[int]) -> None:
         (lambda wf: wf.once("a", change_and_fail), "half done"),
         (lambda wf: wf.once("a", lambda cx: Decimal(1)), "returns="),
         (lambda wf: asyncio.gather(wf.step("a", slow), wf.once("b", increment)), "runs beside 'a'"),
+        (lambda wf: wf.step("a", lambda: 1), "lambda key:"),
+        (lambda wf: wf.step("a", 1), "lambda key:"),
         (delete_and_change, "the same commit deletes"),
         (forgetting(lambda wf: wf.sleep("a", 1), "charge"), "never awaited"),
         (forgetting(lambda wf: wf.emit("a", Done()), ""), "never awaited"),
@@ -579,7 +581,7 @@ async def test_a_siblings_failure_neither_hides_nor_delays_a_cancellation() -> N
     key.probe.fail("b", 1, None, None)
     await key.start()
     await key.cancel()
-    assert key.replies["r1"].startswith("cancelled: the step 'b'")
+    assert key.replies["r1"].startswith("cancelled: the run was cancelled at 'b'")
     key.refuse("a", "b")
     await key.start("r2")
     await key.advance(DAY)
@@ -613,6 +615,17 @@ async def test_queued_and_terminated_runs_end_without_running_code() -> None:
     await key.cancel(force=True)
     assert list(key.replies.values()) == ["cancelled: the run was cancelled"] * 32
     assert len(key.inputs) == 1 and not key.map("queue")
+
+
+async def test_a_terminated_runs_timeline_shows_where_it_stopped() -> None:
+    key = await started(script("sleep a b"))
+    key.probe.fail("b", 1, None, None)
+    await key.advance(DAY)
+    await key.cancel(force=True)
+    tail = key.map("runs")[token_of("r1")]["tail"]
+    outcomes = [(it["name"], it["outcome"]) for it in tail]
+    assert outcomes == [("sleep", "cancelled"), ("a", "succeeded"), ("b", "cancelled")]
+    assert tail[-1]["outcome_unknown"]
 
 
 async def test_large_values_are_stored_in_checkpoints_and_deleted_in_slices(

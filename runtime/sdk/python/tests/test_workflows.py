@@ -68,7 +68,7 @@ async def test_runs_complete_fail_and_are_cancelled_despite_crashes(
         await run.signal(Job(key="b"))
     await run.signal(Job())
     await node.advance(days=59)
-    with pytest.raises(tidings.RunTimeout, match="still waiting"):
+    with pytest.raises(tidings.RunTimeout, match="still waiting: at the ask 'ship'"):
         await run.result(timeout=0)
     await node.advance(days=1.5)
     assert assert_type(await run.result(), int) == await node.ask("orders", Order(), id="o-1") == 7
@@ -96,6 +96,12 @@ async def test_runs_complete_fail_and_are_cancelled_despite_crashes(
     with pytest.raises(tidings.RunCancelled):
         await hanging.result()
     assert effects == ["charge", "refund"]
+
+    node.fail_step("charge", times=1, error=tidings.RetryIn(DAY, "the bank is closed"))
+    stuck = await node.start_workflow("orders", Order(key="stuck"))
+    await node.wait_until_settled()
+    with pytest.raises(tidings.RunTimeout, match="the bank is closed"):
+        await stuck.result(timeout=0)
 
     await node.advance(days=2)
     with pytest.raises(tidings.RunNotFound):

@@ -568,6 +568,10 @@ def _spec_of(
     input: object,
     options: Mapping[str, Any],
 ) -> _Spec:
+    if not _takes_key(call):
+        raise Unstorable(
+            f"the step {name!r} needs a function of its idempotency key; write `lambda key: ...`"
+        )
     try:
         adapter = result_type(call, returns)
     except Exception as error:
@@ -581,6 +585,13 @@ def _spec_of(
         return _Spec(name, call, adapter, hash, StepPolicy.of(**options) if options else _NO_POLICY)
     except (ValueError, TypeError, OverflowError) as error:
         raise Unstorable(f"the step {name!r} has an invalid option") from error
+
+
+def _takes_key(call: object) -> bool:
+    """Finds the common mistakes without the cost of `inspect.signature`."""
+    if isinstance(call, FunctionType):
+        return bool(call.__code__.co_argcount or call.__code__.co_flags & inspect.CO_VARARGS)
+    return callable(call)
 
 
 def _captured(call: FunctionType) -> dict[str, object]:

@@ -149,7 +149,10 @@ class RunCancelled(RunError):
 
 
 class RunNotFound(RunError):
-    """The run never started, or it finished more than a day ago."""
+    """The run finished more than a day ago, or never started.
+
+    Its start may have been skipped, or deduplicated because another key had used the same ID.
+    """
 
 
 class RunTimeout(RunError):

@@ -7,12 +7,12 @@ import re
 import shutil
 import sysconfig
 from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from time import monotonic
 from typing import Any, Protocol, Self, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 from uuid import uuid4
 
 import aiohttp
@@ -25,7 +25,8 @@ from ._steps import failure_of
 from ._threads import background_loop
 from ._transport import Body
 from ._values import dump_untyped
-from ._wire import Cancellation, Delivery, Response, Step, StoredEvent, StoredState
+from ._wire import Cancellation, Delivery, Response, RunResult, Step, StoredEvent, StoredState
+from ._workflow.format import Wait
 from .ask import Ask
 from .cancellation import Cancelled
 from .client import AsyncClient, ServiceRef, name_of_service
@@ -36,6 +37,7 @@ from .event import AnyEvent, Event, RawEvent, Request, declaration_of, reply_typ
 from .failure import Fatal, StepCancelled, StepFailed, describe
 from .instance import Instance, Runnable
 from .maps import Map, Name, Value
+from .run_handle import RunRef
 from .state import State
 from .ticket import Ticket, made_up_text, typed_ticket
 
@@ -98,6 +100,15 @@ class _Problem(msgspec.Struct):
 
 class _Status(Response):
     problems: list[_Problem]
+
+
+class _RunInfo(msgspec.Struct):
+    wait: Wait | None = None
+    error: str | None = None
+
+
+class _RunDetail(Response):
+    run: _RunInfo
 
 
 class TestNode(AsyncClient):
@@ -288,6 +299,17 @@ class TestNode(AsyncClient):
     def step_calls(self, name: str) -> int:
         """How often the calls of the steps with this name have started. A replay does not count."""
         return self._step_probe.calls[name]
+
+    async def _read_run(self, run: RunRef, timeout: Duration | None) -> RunResult:
+        """Adds why the run is unfinished, which only operators may read."""
+        found = await super()._read_run(run, timeout)
+        if found.status != "completed" and not found.error:
+            query = urlencode({"key": run.key, "id": run.id})
+            with suppress(TidingsError):
+                info = (await self._get(f"/v1/services/{run.service}/run?{query}", _RunDetail)).run
+                place = f"at the {info.wait.kind} {info.wait.name!r}" if info.wait else None
+                found.error = info.error or place
+        return found
 
     async def _wait_until_asks_are_stored(self) -> None:
         await asyncio.sleep(0)  # A task that the test has just created begins its ask.
@@ -588,7 +610,7 @@ async def _advance(url: str, ms: int, wait_ms: int) -> None:
     ) as response:
         answer = await response.json(content_type=None)
     if answer.get("code") == "T0340":
-        raise TimeoutError(answer["detail"])
+        raise TimeoutError(f"{answer['detail']}\nTo wait longer, pass `timeout=` to `advance`.")
     if not response.ok:
         raise Refused(answer["detail"], response.status, answer["code"])
 

@@ -290,7 +290,9 @@ class Activation:
         raise stop
 
     def _record(self, wait: Wait, outcome: RecordOutcome, json: bytes = b"") -> Record:
-        duration_ms = max(0, self._draft.now_ms() - wait.started_ms)
+        # The wait ended with the waking event, however long later steps are retried.
+        end_ms = min(self._draft.now_ms(), round(self.cx.time.timestamp() * 1000))
+        duration_ms = max(0, end_ms - wait.started_ms)
         return Record(wait.name, wait.kind, outcome, wait.started_ms, duration_ms, value_of(json))
 
     def _cancelled(self, name: str, outcome_unknown: bool = False) -> StepCancelled:

@@ -10,6 +10,7 @@ import msgspec
 
 from .._step_attempt import Frame, yield_to_siblings
 from .._step_guard import Guard
+from .._step_policy import cancelled
 from .._step_testing import MemoryHost, StepProbe
 from .._steps import Steps
 from .._wire import OpenSteps, Step
@@ -119,6 +120,17 @@ class WorkflowSteps(Steps):
         known = self._replay.journal.records
         steps = [it for it in self._records.copy().values() if it.is_finished]
         return {it.name: _record_of(it) for it in steps if it.name not in known}
+
+    def terminated_records(self, now_ms: int) -> list[Record]:
+        """The open wait and all of the event's steps, which show where a terminated run stopped."""
+        steps = [it if it.is_finished else cancelled(it, it) for it in self._records.values()]
+        records = list(map(_record_of, steps))
+        if wait := self._replay.run.wait:
+            duration_ms = max(0, now_ms - wait.started_ms)
+            records.insert(
+                0, Record(wait.name, wait.kind, "cancelled", wait.started_ms, duration_ms)
+            )
+        return records
 
     def _use_name(self, name: str) -> None:
         if self.attempt.suspension is None:

@@ -92,7 +92,7 @@ class Runner:
             await steps.open()
         was_cancelled_in_queue = run.cancellation is not None and not run.has_begun
         if was_cancelled_in_queue or is_affected(run, TERMINATE_TIMER_PREFIX, cancellations):
-            await self._journal.append(steps.new_records().values())
+            await self._journal.append(steps.terminated_records(self._store.draft.now_ms()))
             return await self._store.finish(run, "cancelled", CANCELLED)
         if self._workflow is None:
             raise ServiceError(f"this version lacks the function for {run}")
@@ -108,6 +108,8 @@ class Runner:
         else:
             await self._append_records()
             error = None if self._failure is None else describe(self._failure)
+            if isinstance(self._failure, StepCancelled):
+                error = f"{CANCELLED} at {self._failure.name!r}"
             await self._store.finish(run, ending, error)
 
     async def _call(
