@@ -4,7 +4,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, assert_type
 
@@ -194,6 +194,7 @@ async def delete_and_change(wf: Workflow[int]) -> None:
         (lambda wf: asyncio.gather(wf.step("a", slow), wf.once("b", increment)), "runs beside 'a'"),
         (lambda wf: wf.step("a", lambda: 1), "lambda key:"),
         (lambda wf: wf.step("a", 1), "lambda key:"),
+        (lambda wf: wf.receive("a", Job, timeout=-1), "until="),
         (delete_and_change, "the same commit deletes"),
         (forgetting(lambda wf: wf.sleep("a", 1), "charge"), "never awaited"),
         (forgetting(lambda wf: wf.emit("a", Done()), ""), "never awaited"),
@@ -214,7 +215,7 @@ async def test_a_broken_rule_pauses_the_run_until_it_is_fixed(broken: Body, erro
 
     key = FakeKey(body)
     assert re.match(
-        f"unstorable: the run 'r1' of the workflow start.v1 .*{error}", await key.start()
+        f"step_failed: the run 'r1' of the workflow start.v1 .*{error}", await key.start()
     )
     while unawaited:
         unawaited.pop().close()
@@ -237,7 +238,7 @@ async def test_a_broken_rule_pauses_the_run_until_it_is_fixed(broken: Body, erro
 async def test_an_incompatible_deploy_pauses_the_run(deployed: Body, error: str) -> None:
     key = await started(script("a sleep b"))
     key.body = deployed
-    assert re.match(f"unstorable: the run 'r1' .*{error}", await key.advance(DAY))
+    assert re.match(f"step_failed: the run 'r1' .*{error}", await key.advance(DAY))
     key.body = script("new sleep b a")
     await key.resume()
     assert (key.calls, key.replies) == (["a", "new", "b"], {"r1": []})
@@ -329,7 +330,7 @@ async def test_a_hook_cannot_lose_a_runs_timer(way: str) -> None:
             with suppress(Exception):
                 await call_next()
 
-    assert (await key.advance(DAY)).startswith("retry" if way == "swallows" else "unstorable")
+    assert (await key.advance(DAY)).startswith("retry" if way == "swallows" else "step_failed")
 
 
 async def test_an_ask_takes_only_its_own_answers() -> None:
@@ -364,7 +365,7 @@ async def test_reordered_requests_never_get_each_others_replies() -> None:
     key = await started(body)
     for waking in (key.answer(1, 2), key.advance(1)):
         keys.reverse()
-        assert re.match("unstorable: .*sort", await waking)
+        assert re.match("step_failed: .*sort", await waking)
         keys.reverse()
         await key.resume()
     assert key.replies == {"r1": {"x": 1, "y": 2}}
@@ -438,6 +439,22 @@ async def test_a_receive_takes_the_oldest_match_and_keeps_its_deadline() -> None
     await key.send(Job())
     await key.advance(5)
     assert key.replies == {"r1": ["y", True, None]} and not key.map("signals")
+
+
+async def test_one_deadline_covers_a_loop_even_after_an_outage() -> None:
+    async def body(wf: Workflow[int]) -> list[str]:
+        end, bids = await wf.now("start") + timedelta(hours=1), list[str]()
+        while bid := await wf.receive(f"bid {len(bids)}", Job, until=end):
+            bids.append(bid.action)
+        return bids
+
+    key = await started(body)
+    assert key.map("run")["run"]["tail"][0]["value"] == {"json": str(key.now_ms)}
+    key.add(Job(action="5"))
+    key.add(Job(action="6"))
+    key.now_ms += 70 * 60_000
+    await key.send(Job(action="99"))
+    assert key.replies == {"r1": ["5", "6"]}
 
 
 async def test_a_backlog_of_signals_drains_in_several_commits() -> None:
@@ -660,7 +677,7 @@ async def test_a_full_journal_advises_continue_as_new(
 ) -> None:
     monkeypatch.setattr(module, limit, 50)
     key = FakeKey(script(" ".join(f"once:{n}" for n in range(60)) + " sleep"))
-    assert re.match("unstorable: .*continue_as_new", await key.start())
+    assert re.match("step_failed: .*continue_as_new", await key.start())
 
 
 async def test_continue_as_new_keeps_only_the_callers_and_signals() -> None:

@@ -64,6 +64,9 @@ async def test_runs_complete_fail_and_are_cancelled_despite_crashes(
     node = await tidings_node(*shop(effects), crash_after_each_step=True)
     node.fail_step("charge", times=2)
     run = await node.start_workflow("orders", Order(), id="o-1")
+    await node.start_workflow("orders", Order(), id="o-1")
+    with pytest.raises(tidings.RunNotFound, match="unique per topic"):
+        await node.start_workflow("orders", Order(key="b"), id="o-1")
     with pytest.raises(ValueError, match="run's key"):
         await run.signal(Job(key="b"))
     await run.signal(Job())

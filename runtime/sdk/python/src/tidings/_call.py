@@ -174,7 +174,8 @@ class Caller:
                 _renew_attempts(handler, delivery, cx._steps)
             if isinstance(error, CancelledError) and is_cancelling():
                 return outcome_of(error, delivery, scope)
-            if isinstance(error, StepFailed):
+            # `unstorable` would open the circuit breaker, which retries runs instead of pausing.
+            if isinstance(error, StepFailed | Unstorable):
                 return _step_failed(error, delivery, scope)
             return _outcome_of_failed_read(cx) or outcome_of(error, delivery, scope)
         finally:

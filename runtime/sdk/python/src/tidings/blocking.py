@@ -236,7 +236,10 @@ class Client:
     ) -> BlockingRunHandle[Any]:
         """Starts a run and returns its handle; see `AsyncClient.start_workflow`."""
         run = RunRef.of_start(name_of_service(service), event, id)
-        self.publish(event, id=run.id, headers=headers, within=within)
+        stored: Published | str = self.publish(event, id=run.id, headers=headers, within=within)
+        if id and isinstance(stored, Published) and stored.is_duplicate:
+            with run.explaining_duplicate():
+                self._read_run(run, 0)
         return BlockingRunHandle(self, run)
 
     @overload

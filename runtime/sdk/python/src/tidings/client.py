@@ -493,13 +493,18 @@ class AsyncClient:
 
         `id` becomes the run's ID, and must be unique within the topic. Starting is idempotent: the
         same ID names the same run while it is open, and for a day afterwards. Raises `ValueError`
-        if the event has no key.
+        if the event has no key, and `RunNotFound` if another event has recently used the ID.
 
         With `within`, the run starts only if that transaction commits; see `publish`. The handle
         finds it once the outbox has relayed the event.
         """
         run = RunRef.of_start(name_of_service(service), event, id)
-        await self.publish(event, id=run.id, headers=headers, within=within)
+        stored: Published | str = await self.publish(
+            event, id=run.id, headers=headers, within=within
+        )
+        if id and isinstance(stored, Published) and stored.is_duplicate:
+            with run.explaining_duplicate():
+                await self._read_run(run, 0)
         return RunHandle(self, run)
 
     @overload

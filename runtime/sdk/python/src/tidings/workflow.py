@@ -5,9 +5,20 @@ import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Never, NoReturn, TypeAlias, Unpack, overload
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    Generic,
+    Never,
+    NoReturn,
+    TypeAlias,
+    Unpack,
+    overload,
+)
 from uuid import UUID
 
+from pydantic import PlainSerializer
 from typing_extensions import TypeVar
 
 from ._blocking_io import complete
@@ -34,6 +45,8 @@ _Async: TypeAlias = Coroutine[Any, Any, _Result]
 _Types: TypeAlias = (
     type[_A] | tuple[type[_A], type[_B]] | tuple[type[_A], type[_B], type[_C]] | list[type[_A]]
 )
+# All languages record a time as milliseconds since 1970.
+_Time = Annotated[datetime, PlainSerializer(lambda time: round(time.timestamp() * 1000), int)]
 
 _ASK_TIMEOUT = timedelta(days=90)
 
@@ -59,6 +72,10 @@ class _Context:
     def raise_if_cancelled(self) -> None:
         """Lets a blocking step notice a timeout or an interruption; see `Cx.raise_if_cancelled`."""
         self._activation.cx.raise_if_cancelled()
+
+    def _now(self) -> datetime:
+        now = self._activation.cx.now()
+        return now.replace(microsecond=now.microsecond // 1000 * 1000)
 
 
 class Workflow(_Context, Generic[State]):
@@ -157,6 +174,7 @@ class Workflow(_Context, Generic[State]):
         types: _Types[_A, _B, _C],
         *,
         timeout: None = None,
+        until: None = None,
         where: Callable[[_A | _B | _C], object] | None = None,
     ) -> _Async[_A | _B | _C]: ...
 
@@ -166,7 +184,8 @@ class Workflow(_Context, Generic[State]):
         name: str,
         types: _Types[_A, _B, _C],
         *,
-        timeout: Duration | None,
+        timeout: Duration | None = None,
+        until: datetime | None = None,
         where: Callable[[_A | _B | _C], object] | None = None,
     ) -> _Async[_A | _B | _C | None]: ...
 
@@ -176,6 +195,7 @@ class Workflow(_Context, Generic[State]):
         types: object,
         *,
         timeout: Duration | None = None,
+        until: datetime | None = None,
         where: Callable[[Any], object] | None = None,
     ) -> Any:
         """Returns the oldest matching signal, or `None` after the timeout.
@@ -189,9 +209,11 @@ class Workflow(_Context, Generic[State]):
         Args:
             types: An event class, a tuple of two or three, or a list of any length.
             timeout: Seconds or a `timedelta`. By default, the run waits forever.
+            until: A fixed deadline with a time zone, instead of `timeout`. Signals published after
+                it never match, so a loop can share one deadline even across an outage.
             where: A filter without side effects. Rejected signals stay buffered.
         """
-        return self._activation.receive(name, types, timeout, where)
+        return self._activation.receive(name, types, timeout, until, where)
 
     def reply(self, signal: Request[_Reply], reply: _Reply) -> _Async[None]:
         """Answers a request that `receive` returned.
@@ -298,7 +320,7 @@ class Workflow(_Context, Generic[State]):
 
     def now(self, name: str) -> _Async[datetime]:
         """Records the cluster time, in UTC."""
-        time: _Async[datetime] = self._activation.value(name, self._activation.cx.now, datetime)
+        time: _Async[datetime] = self._activation.value(name, self._now, _Time)
         return time
 
     def random(self, name: str) -> _Async[float]:
@@ -396,6 +418,7 @@ class BlockingWorkflow(_Context, Generic[State]):
         types: _Types[_A, _B, _C],
         *,
         timeout: None = None,
+        until: None = None,
         where: Callable[[_A | _B | _C], object] | None = None,
     ) -> _A | _B | _C: ...
 
@@ -405,7 +428,8 @@ class BlockingWorkflow(_Context, Generic[State]):
         name: str,
         types: _Types[_A, _B, _C],
         *,
-        timeout: Duration | None,
+        timeout: Duration | None = None,
+        until: datetime | None = None,
         where: Callable[[_A | _B | _C], object] | None = None,
     ) -> _A | _B | _C | None: ...
 
@@ -415,10 +439,11 @@ class BlockingWorkflow(_Context, Generic[State]):
         types: object,
         *,
         timeout: Duration | None = None,
+        until: datetime | None = None,
         where: Callable[[Any], object] | None = None,
     ) -> Any:
         """Returns the oldest matching signal, or `None` after the timeout; see `Workflow`."""
-        return complete(self._activation.receive(name, types, timeout, where))
+        return complete(self._activation.receive(name, types, timeout, until, where))
 
     def reply(self, signal: Request[_Reply], reply: _Reply) -> None:
         """Answers a request that `receive` returned; see `Workflow`."""
@@ -491,7 +516,7 @@ class BlockingWorkflow(_Context, Generic[State]):
 
     def now(self, name: str) -> datetime:
         """Records the cluster time, in UTC."""
-        time: datetime = self._activation.value(name, self._activation.cx.now, datetime)
+        time: datetime = self._activation.value(name, self._now, _Time)
         return time
 
     def random(self, name: str) -> float:

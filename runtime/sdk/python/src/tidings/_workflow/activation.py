@@ -19,7 +19,7 @@ from .._steps import check_name
 from .._wire import NewAsk
 from ..ask import Ask, encode_context
 from ..cx import Cx, _encode_reply
-from ..duration import Duration, due_time, millis
+from ..duration import Duration, due_time, millis, seconds
 from ..errors import ServiceError
 from ..event import Event, Request, declaration_of, decode_reply, encode, key_of, reply_type_of
 from ..failure import (
@@ -128,7 +128,7 @@ class Activation:
         # The received events and their records, by the events' identities.
         self._received: dict[int, tuple[Event, Record]] = {}
 
-    def value(self, name: str, make: Callable[[], object], returns: type) -> Any:
+    def value(self, name: str, make: Callable[[], object], returns: object) -> Any:
         """Like any step, it returns a coroutine only in an event loop."""
         self.steps.values.add(name)
         return self.steps.run(name, lambda _key: make(), returns, ..., {})
@@ -140,10 +140,17 @@ class Activation:
         return self._start(name, "sleep", partial(self._sleep, name, when))
 
     def receive(
-        self, name: str, types: Any, timeout: Duration | None, where: Callable[[Any], object] | None
+        self,
+        name: str,
+        types: Any,
+        timeout: Duration | None,
+        until: datetime | None,
+        where: Callable[[Any], object] | None,
     ) -> Coroutine[Any, Any, Any]:
         models = types if isinstance(types, tuple | list) else [types]
-        return self._start(name, "receive", partial(self._receive, name, models, timeout, where))
+        return self._start(
+            name, "receive", partial(self._receive, name, models, timeout, until, where)
+        )
 
     def ask(
         self,
@@ -301,9 +308,10 @@ class Activation:
 
     def _set_deadline(self, wait: Wait, when: datetime | Duration) -> None:
         if isinstance(when, datetime):
-            when = due_time(when).timestamp() - wait.started_ms / 1000
-        delay_ms = self._draft.timers[WAKE_TIMER] = millis(when)
-        wait.until_ms = wait.started_ms + delay_ms
+            wait.until_ms = millis(due_time(when).timestamp())
+        else:
+            wait.until_ms = wait.started_ms + millis(when)
+        self._draft.timers[WAKE_TIMER] = max(0, wait.until_ms - wait.started_ms)
 
     async def _sleep(self, name: str, when: datetime | Duration) -> StepCancelled | None:
         async def resolve(wait: Wait, is_new: bool) -> Record:
@@ -323,11 +331,15 @@ class Activation:
         name: str,
         types: Iterable[type[Event]],
         timeout: Duration | None,
+        until: datetime | None,
         where: Callable[[Any], object] | None,
     ) -> Event | StepCancelled | None:
         models = {declaration_of(model).type: model for model in types}
+        deadline = until or timeout
 
-        def matches(signal: Signal) -> bool:
+        def matches(wait: Wait, signal: Signal) -> bool:
+            if until and wait.until_ms is not None and signal.arrived_ms > wait.until_ms:
+                return False
             if signal.type not in models or (signal.run and signal.run != self.run.token):
                 return False
             parse = models[signal.type].model_validate_json
@@ -337,13 +349,20 @@ class Activation:
             for event_type, model in models.items():
                 if not self._store.receives(self.run, event_type):
                     raise Unstorable(f"add {model.__name__} to the workflow's `receives`")
+            if is_new and timeout is not None and (until or seconds(timeout) < 0):
+                raise Unstorable(
+                    f"the timeout of {name!r} is negative or combined with `until`; "
+                    "for a fixed deadline, pass only `until=`"
+                )
+            if is_new and deadline is not None:
+                self._set_deadline(wait, deadline)
             wait.types = list(models)
-            return await self._resolve_receive(wait, is_new, timeout, matches)
+            return await self._resolve_receive(wait, is_new, partial(matches, wait))
 
         record = await self._wait(name, "receive", resolve)
         if record.outcome == "cancelled":
             return self._cancelled(name)
-        if record.outcome == "timed_out" and timeout is not None:
+        if record.outcome == "timed_out" and deadline is not None:
             return None
         if record.type not in models:
             raise _misfit(name, f"it is {record.type or 'a timeout'}")
@@ -352,7 +371,7 @@ class Activation:
         return event
 
     async def _resolve_receive(
-        self, wait: Wait, is_new: bool, timeout: Duration | None, matches: Callable[[Signal], bool]
+        self, wait: Wait, is_new: bool, matches: Callable[[Signal], bool]
     ) -> Record:
         trigger, buffered = self._trigger, await self._store.signals()
         entry = next((name for name, signal in buffered.items() if matches(signal)), None)
@@ -372,8 +391,6 @@ class Activation:
         # An unwanted signal may not fit the buffer, so the cancel timer's event compensates.
         if self._replay.is_cancelling and not entry and trigger.signal is None:
             return self._record(wait, "cancelled")
-        if is_new and timeout is not None:
-            self._set_deadline(wait, timeout)
         if entry:
             self._draft.timers[WAKE_TIMER] = 0
         self._suspend(wait.name, Waiting(wait))

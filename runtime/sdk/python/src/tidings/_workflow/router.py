@@ -132,7 +132,7 @@ class Router:
     async def _on_signal(self) -> None:
         cx, store, draft = self._cx, self._store, self._draft
         json = self._checked_payload()
-        signal = Signal(cx.topic, cx.offset, cx.event_id, cx.event_type, json, draft.now_ms())
+        signal = Signal(cx.topic, cx.offset, cx.event_id, cx.event_type, json, self._event_ms())
         signal.run, signal.ticket = cx.header(RUN_HEADER) or None, draft.ticket
         draft.keep_caller_waiting()
         run = await store.find(signal.run) if signal.run else store.open

@@ -157,8 +157,8 @@ class RunStore:
     async def buffer(self, signal: Signal, run: Run | None) -> None:
         """Without a run, the signal is early. Raises `Fatal` if it does not fit."""
         if run is None:
-            signal.expires_ms = signal.arrived_ms + EARLY_SIGNAL_KEPT_MS
-            if not any(it.expires_ms for it in (await self.signals()).values()):
+            signal.expires_ms = self.draft.now_ms() + EARLY_SIGNAL_KEPT_MS
+            if not await self._has_early_signal():
                 self.draft.timers[SIGNALS_TIMER] = EARLY_SIGNAL_KEPT_MS
         problem = f"cannot buffer this signal for {run or 'a run that has not started'}"
         advice = "redrive it once the run waits for it"
@@ -243,6 +243,13 @@ class RunStore:
                 run.state, run.dequeued_ms = "open", draft.now_ms()
                 self.save(run)
                 draft.timers[WAKE_TIMER] = 0
+
+    async def _has_early_signal(self) -> bool:
+        """During a flood of early signals, the first entry is enough to tell."""
+        first = await self.draft.items(SIGNALS_MAP, Signal, 1)
+        if any(it.expires_ms for it in first.values()):
+            return True
+        return any(it.expires_ms for it in (await self.signals()).values())
 
     async def _has_run(self, signal: Signal) -> bool:
         run = await self.find(signal.run) if signal.run else self.open
