@@ -412,7 +412,8 @@ export class Client {
 
   /**
    * Publishes a workflow's start event, and returns a handle for its run. The event's `id` becomes the run's ID, so a
-   * repeat with the same `id` finds the same run, until a day after its end.
+   * repeat with the same `id` finds the same run, until a day after its end. IDs must be unique per topic, not only per
+   * key: the topic drops an event whose ID it has stored in the last ten minutes.
    *
    * ```ts
    * const run = await client.startWorkflow(approval, Claim, claim, { id: "claim-7" });

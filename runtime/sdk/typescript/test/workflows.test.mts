@@ -568,7 +568,10 @@ suite("cancellation", () => {
     });
     await run.cancel();
     await node.advance("1h");
-    await assert.rejects(run.result(), { status: "cancelled", message: /next month/ });
+    await assert.rejects(run.result(), {
+      status: "cancelled",
+      message: /was cancelled at "next month"/,
+    });
     assert.deepEqual(calls, ["refunded"]);
   });
 

@@ -75,7 +75,8 @@ export async function activate(store: RunStore, run: StoredRun, trigger: Trigger
     isUnhandled || error instanceof StepCancelled || (isRaised && !(error instanceof StepFailed));
   await finish(store, replay, trigger, {
     state: isCancelled ? "cancelled" : "failed",
-    error: describe(error),
+    error:
+      error instanceof StepCancelled ? `the run was cancelled at "${error.step}"` : describe(error),
   });
   if (!isCancelled && !cx.checkpoint)
     cx.reportError("a workflow run has failed", error, { run: run.id, workflow: run.workflow });

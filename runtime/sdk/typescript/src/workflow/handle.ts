@@ -104,7 +104,7 @@ export class RunHandle<Result = unknown> {
     const response = await this.#access.read(options, waits);
     if (response) return response;
     throw this.#error(
-      "is unknown; check the service and key; its start may have been skipped, or it ended over a day ago",
+      "is unknown: the service or key is wrong, its start was skipped, it ended over a day ago, or another event had the same ID (IDs must be unique per topic, not only per key)",
       "unknown",
     );
   }
