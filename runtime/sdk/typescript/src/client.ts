@@ -421,6 +421,7 @@ export class Client {
    * ```
    *
    * @throws {DataError} if the event has no key.
+   * @throws {RunError} if the topic already has this ID, but the service knows no such run for this key.
    */
   async startWorkflow<Start extends EventType>(
     service: ServiceRef,
@@ -431,8 +432,11 @@ export class Client {
     const event = encodeEvent(type, data, options);
     if (!event.key) throw new DataError(`${type.type} needs a key to start a workflow`);
     const publication = this.#prepare(type, [event], options);
-    await this.#store(publication);
-    return this.workflowRun(service, type, event.key, publication.ids[0]!);
+    const { duplicate } = await this.#store(publication);
+    const run = this.workflowRun(service, type, event.key, publication.ids[0]!);
+    // The earlier event with this ID may have had another key, so that no run starts.
+    if (duplicate && options.id !== undefined) await run.status(options);
+    return run;
   }
 
   /** Returns a handle for a run that any process has started. It sends no request. */

@@ -183,8 +183,12 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   get forcedFailure(): Suspension | undefined {
     const failure = this.#steps?.suspension ?? this.#reader?.failure;
     if (!this.runName || failure?.outcome !== "unstorable") return failure;
-    const { outcome, error: cause } = failure;
-    return { outcome, error: new Unstorable(`${this.runName}: ${describe(cause)}`, { cause }) };
+    const cause = failure.error;
+    // Many `unstorable` events would open the circuit breaker, which retries them instead of pausing their runs.
+    return {
+      outcome: "step_failed",
+      error: new Unstorable(`${this.runName}: ${describe(cause)}`, { cause }),
+    };
   }
   /** Set once the handler has used a step. */
   get usedSteps() {

@@ -329,6 +329,10 @@ export class Steps {
     const { name } = step;
     this.#check(step);
     this.#useName(name);
+    if (typeof call !== "function")
+      throw this.#refuse(
+        `the step "${name}" needs a function, not its result; write (key) => call(key)`,
+      );
     const policy = this.#orRefuse(`the step "${name}" has an invalid option`, () =>
       policyOf(options),
     );

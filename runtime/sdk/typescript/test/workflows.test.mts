@@ -291,6 +291,8 @@ suite("starts and signals", () => {
   test("the same ID shares a result, and other IDs queue in order", async () => {
     const first = await start(nap, "first");
     const { key, id } = first;
+    await startAt(key, "repeated", id);
+    await assert.rejects(startAt("another key", "", id), /unique per topic/);
     const [second, third] = [await startAt(key, "second"), await startAt(key, "third")];
     await node.advance("30m");
     const joined = node.ask(flows, Start, { key, text: "ignored" }, { id });
@@ -671,6 +673,7 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
       (wf) => Promise.all([step(wf), wf.once("b", () => 1)]),
       /might reorder/,
     ],
+    "a promise as a step": [(wf) => wf.step("a", Promise.resolve() as never), /needs a function/],
     "Fatal in a once": [(wf) => wf.once("b", refuse), /threw Fatal/],
     "a reserved timer": [(wf) => wf.once("b", (cx) => cx.cancelTimer("tidings.wake")), /reserved/],
     "an unawaited wait": [async (wf) => void sleep(wf), /missing await/],
@@ -698,6 +701,11 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
       assert.equal(await run.result(), 0);
     });
   }
+
+  test("many broken runs all pause, and open no circuit breaker", async () => {
+    for (let n = 0; n < 12; n++)
+      await assertBroken(await start(async (wf) => void sleep(wf)), /missing await/);
+  });
 
   test("reordered requests, at an open ask and in a replay", async () => {
     const requests = [keyFor(nap), keyFor(nap)].map((key) => ({ key }));
