@@ -73,8 +73,8 @@ async function mapsOf(key: string): Promise<Record<string, number>> {
 }
 
 async function deadLettersOf(key: string): Promise<string> {
-  const letters = (await node.deadLetters()).filter(({ event }) => event.key === key);
-  return letters.map(({ message }) => message).join("\n");
+  const dead = (await node.deadLetters()).filter(({ event }) => event.key === key);
+  return dead.map(({ message }) => message).join("\n");
 }
 
 async function post(path: string, body: object): Promise<void> {
@@ -345,6 +345,26 @@ suite("starts and signals", () => {
       unread,
       assert.rejects(run.signal(Ping, { key: "other" }), /run's key/),
     ]);
+  });
+
+  test("a deadline counts exactly the signals published in time, even after an outage", async () => {
+    const auction: Code = async (wf) => {
+      const until = new Date((await wf.now("start")).getTime() + 3_600_000);
+      const bids: string[] = [];
+      for (;;) {
+        const bid = await wf.receive(`bid ${bids.length}`, Ping, { until });
+        if (!bid) return bids;
+        bids.push(bid.data.text);
+      }
+    };
+    const run = await start(auction);
+    const { key } = run;
+    codes.set(key, refuse);
+    for (const text of ["5", "6"]) await run.signal(Ping, { key, text });
+    await node.advance("70m");
+    await run.signal(Ping, { key, text: "99" });
+    await resume(run, auction);
+    assert.deepEqual(await run.result(), ["5", "6"]);
   });
 
   test("a long backlog of signals is drained in order, in several commits", async () => {
@@ -674,6 +694,7 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
       /might reorder/,
     ],
     "a promise as a step": [(wf) => wf.step("a", Promise.resolve() as never), /needs a function/],
+    "a negative timeout": [(wf) => wf.receive("a", Ping, { timeout: -1 }), /deadline as `until`/],
     "Fatal in a once": [(wf) => wf.once("b", refuse), /threw Fatal/],
     "a reserved timer": [(wf) => wf.once("b", (cx) => cx.cancelTimer("tidings.wake")), /reserved/],
     "an unawaited wait": [async (wf) => void sleep(wf), /missing await/],

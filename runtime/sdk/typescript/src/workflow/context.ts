@@ -187,7 +187,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
   receive(
     name: string,
     oneOrMore: EventType | EventType[],
-    { timeout, where }: ReceiveOptions<EventType> = {},
+    { timeout, until, where }: ReceiveOptions<EventType> = {},
   ): Promise<unknown> {
     const types = Array.isArray(oneOrMore) ? oneOrMore : [oneOrMore];
     const typeNamed = (wanted: string | undefined) => types.find(({ type }) => type === wanted);
@@ -207,9 +207,10 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
         throw new Unstorable(
           `"${name}" cannot receive ${undeclared.type}; add that type to the workflow's \`receives\``,
         );
-      const wait = open ?? this.#begin(name, "receive", timeout);
+      const wait = open ?? this.#beginReceive(name, timeout, until);
       wait.types = types.map(({ type }) => type);
-      const signal = await this.#takeSignal(wait, matches);
+      const latestMs = (until && wait.until_ms) ?? Infinity;
+      const signal = await this.#takeSignal(wait, (it) => it.arrived_ms <= latestMs && matches(it));
       if (!signal) return this.#suspendUnlessDue(wait, open, "timed_out");
       const { type, json, ticket } = signal;
       if (ticket) this.#keepTicket(ticket);
@@ -217,7 +218,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     };
     return this.#replay.wait(name, "receive", resolve, (record) => {
       if (record.outcome === "cancelled") throw new StepCancelled(name);
-      if (record.outcome === "timed_out" && timeout !== undefined) return undefined;
+      if (record.outcome === "timed_out" && (timeout ?? until) !== undefined) return undefined;
       const type = typeNamed(record.type);
       if (!type)
         throw new Unstorable(
@@ -410,6 +411,20 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     )
       return "cancelled";
     return results.every(({ outcome }) => outcome === "replied") ? "succeeded" : "failed";
+  }
+
+  #beginReceive(name: string, timeout: Duration | undefined, until: Date | undefined): Wait {
+    if (typeof timeout === "number" && timeout < 0)
+      throw new Unstorable(
+        `the receive "${name}" has a negative timeout; pass a fixed deadline as \`until\``,
+      );
+    if (until === undefined) return this.#begin(name, "receive", timeout);
+    if (timeout !== undefined)
+      throw new Unstorable(`the receive "${name}" has both timeout and until; choose one`);
+    const until_ms = orRefuse(`the receive "${name}" needs a valid Date as \`until\``, () =>
+      millis(until.getTime()),
+    );
+    return { ...this.#begin(name, "receive"), until_ms };
   }
 
   #begin(name: string, kind: Operation, duration?: Duration): Wait {

@@ -102,7 +102,7 @@ function join(store: RunStore, run: StoredRun): void {
 async function signal(store: RunStore): Promise<void> {
   const { cx, ticket } = store;
   const { topic, offset, id, type } = cx.event;
-  const arrived_ms = store.nowMs();
+  const arrived_ms = cx.time.getTime();
   const signal: StoredSignal = {
     topic,
     offset,
@@ -117,7 +117,7 @@ async function signal(store: RunStore): Promise<void> {
   if (run?.finished_ms) return skip(store, `the signal is late: ${describeRun(run)} has finished`);
   if (run && store.mayReceive(run, signal)) {
     const { wait, generation, dequeued_ms = -Infinity } = run;
-    if (!signal.run && !wait && !generation && cx.time.getTime() <= dequeued_ms)
+    if (!signal.run && !wait && !generation && arrived_ms <= dequeued_ms)
       return skip(
         store,
         "the signal is late: its run has finished, and the next run had not begun",
@@ -127,7 +127,7 @@ async function signal(store: RunStore): Promise<void> {
   }
   const isEarly = signal.run ? !run : !(await store.hasHistory());
   if (isEarly)
-    return store.buffer({ ...signal, expires_ms: arrived_ms + EARLY_SIGNAL_KEPT_MS }, undefined);
+    return store.buffer({ ...signal, expires_ms: store.nowMs() + EARLY_SIGNAL_KEPT_MS }, undefined);
   if (!run) return skip(store, "the signal is late: this key's last run has finished");
   throw new Fatal(
     `${describeRun(run)} does not receive ${type}; redrive the signal once its run is open`,

@@ -32,6 +32,11 @@ export type Signal<E extends EventType> = E extends EventType
 export interface ReceiveOptions<E extends EventType> {
   /** Resolves with `undefined` after this time. Default: waits forever. */
   timeout?: Duration | undefined;
+  /**
+   * An absolute deadline instead of `timeout`, which several receives can share. Only signals published by then count,
+   * however late they are handled.
+   */
+  until?: Date | undefined;
   /** Takes only a matching signal, and leaves the others buffered. It must be a pure function. */
   where?: ((data: DataOf<E>) => boolean) | undefined;
 }
@@ -96,9 +101,9 @@ export interface Workflow<
   receive<E extends Receives>(
     name: string,
     types: E | readonly E[],
-    options?: NoInfer<ReceiveOptions<E>> & { timeout?: undefined },
+    options?: NoInfer<ReceiveOptions<E>> & { timeout?: undefined; until?: undefined },
   ): Promise<Signal<E>>;
-  /** Waits for a signal, and resolves with `undefined` after the timeout. */
+  /** Waits for a signal, and resolves with `undefined` after the timeout or deadline. */
   receive<E extends Receives>(
     name: string,
     types: E | readonly E[],
