@@ -25,7 +25,7 @@ use crate::workflow::journal::{Journal, new_record, step_of_record, value_of};
 use crate::workflow::routing::{Trigger, Waking};
 use crate::workflow::store::{CANCELLED, RunStore};
 
-pub(super) use waits::{NewAsk, SignalFilter};
+pub(super) use waits::{Deadline, NewAsk, SignalFilter};
 
 pub(crate) struct Activation {
     pub(crate) store: RunStore,

@@ -82,8 +82,7 @@ impl Workflow {
     /// # Errors
     /// Only if the run is [cancelled](crate::workflow#cancellation).
     pub async fn sleep_until(&mut self, name: impl Into<String>, time: SystemTime) -> Handled {
-        let until_ms = wall_ms(time).max(self.activation.store.now_ms());
-        self.sleep_until_ms(name.into(), until_ms).await
+        self.sleep_until_ms(name.into(), wall_ms(time)).await
     }
 
     async fn sleep_until_ms(&mut self, name: String, until_ms: u64) -> Handled {

@@ -11,7 +11,7 @@ use tidings_api::{RunResultInfo, RunStatus};
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 use tidings_types::workflow::{RUN_HEADER, token};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::codec::{DecodeError, Json};
 use crate::event::Event;
@@ -225,8 +225,8 @@ impl RunAddress {
         if !timeout.is_zero() && self.publisher.is_used_by_handler() {
             return Err(RunError::AwaitedByHandler);
         }
-        let began = Instant::now();
-        let time_left = || timeout.saturating_sub(began.elapsed());
+        let deadline = self.publisher.handle.now().saturating_add(timeout);
+        let time_left = || deadline.saturating_sub(self.publisher.handle.now());
         let found = loop {
             let found = self.look_up(time_left().min(LOOKUP_WAIT_MAX)).await;
             let is_final = match &found {

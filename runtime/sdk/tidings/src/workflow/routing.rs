@@ -112,7 +112,7 @@ impl RunStore {
                 self.skip("the signal came too late: its key's last run has finished")?;
             }
             _ => {
-                signal.expires_ms = Some(signal.arrived_ms + EARLY_SIGNAL_KEPT_MS);
+                signal.expires_ms = Some(self.now_ms() + EARLY_SIGNAL_KEPT_MS);
                 self.buffer(&signal, None).await?;
             }
         }
@@ -121,8 +121,10 @@ impl RunStore {
 
     /// Passes a signal to an open or queued run that receives its type.
     async fn deliver(&mut self, signal: Signal, run: Run) -> Handled<Routed> {
-        let sent_ms = self.cx.delivery.event.time_ms;
-        if signal.run.is_none() && has_just_left_queue(&run) && Some(sent_ms) <= run.dequeued_ms {
+        if signal.run.is_none()
+            && has_just_left_queue(&run)
+            && Some(signal.arrived_ms) <= run.dequeued_ms
+        {
             self.skip(
                 "the signal came too late: the run that was open when it was sent has finished",
             )?;
@@ -259,7 +261,7 @@ impl RunStore {
             id: self.cx.event_id().to_owned(),
             event_type: self.cx.event_type().to_owned(),
             json: self.payload(),
-            arrived_ms: self.now_ms(),
+            arrived_ms: self.cx.delivery.event.time_ms,
             run: self.cx.header(RUN_HEADER).map(str::to_owned),
             ticket: self.take_ticket(),
             expires_ms: None,

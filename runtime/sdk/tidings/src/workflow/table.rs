@@ -75,7 +75,9 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
     }
 
     async fn first_in(&self, range: NameRange) -> Handled<Option<(String, T)>> {
-        self.raw.scan(NameRange { limit: 1, ..range }).await?.pop().map(decode_named).transpose()
+        let mut found = self.raw.scan(NameRange { limit: 1, ..range }).await?;
+        let Some((name, entry)) = found.pop() else { return Ok(None) };
+        decode(&name, &entry).map(|value| Some((name, value)))
     }
 }
 
@@ -90,7 +92,8 @@ impl<T: DeserializeOwned> Cursor<T> {
             }
             self.page = page.into_iter();
         }
-        self.page.next().map(decode_named).transpose()
+        let Some((name, entry)) = self.page.next() else { return Ok(None) };
+        decode(&name, &entry).map(|value| Some((name, value)))
     }
 }
 
@@ -104,11 +107,6 @@ pub(super) fn encode(value: &impl Serialize) -> MapEntry {
 
 pub(super) fn decode<T: DeserializeOwned>(name: &str, entry: &MapEntry) -> Handled<T> {
     serde_json::from_slice(&entry.json).map_err(|error| corrupted(name, error))
-}
-
-fn decode_named<T: DeserializeOwned>(named: (String, MapEntry)) -> Handled<(String, T)> {
-    let value = decode(&named.0, &named.1)?;
-    Ok((named.0, value))
 }
 
 /// The failure for stored data that this library cannot read. It is retried, since a newer instance may succeed.

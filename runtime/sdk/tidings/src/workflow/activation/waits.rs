@@ -36,6 +36,16 @@ pub(crate) struct SignalFilter<'a> {
     pub(crate) accepts: &'a (dyn Fn(&Signal) -> Result<bool, DecodeError> + Sync),
 }
 
+/// When a `receive` gives up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Deadline {
+    After(Duration),
+    /// It also rules out the signals that were sent later.
+    At {
+        time_ms: u64,
+    },
+}
+
 /// An ask without its request type.
 pub(crate) struct NewAsk {
     pub(crate) name: String,
@@ -73,7 +83,7 @@ impl Activation {
         &'a mut self,
         name: &'a str,
         filter: SignalFilter<'a>,
-        timeout: Option<Duration>,
+        deadline: Option<Deadline>,
     ) -> BoxFuture<'a, Handled<Record>> {
         Box::pin(async move {
             self.replay().is_shielded = false;
@@ -87,10 +97,15 @@ impl Activation {
                     unknown.name
                 )));
             }
-            let until_ms = timeout.map(|timeout| self.deadline_ms(timeout));
+            let until_ms = deadline.map(|deadline| match deadline {
+                Deadline::After(timeout) => self.deadline_ms(timeout),
+                Deadline::At { time_ms } => time_ms,
+            });
             let mut unfinished = self.reach(name, Operation::Receive, until_ms)?;
             unfinished.wait.types = filter.types.iter().map(|it| it.name.to_owned()).collect();
-            let found = self.find_signal(name, &filter).await?;
+            let is_absolute = matches!(deadline, Some(Deadline::At { .. }));
+            let sent_by_ms = unfinished.wait.until_ms.filter(|_| is_absolute).unwrap_or(u64::MAX);
+            let found = self.find_signal(name, &filter, sent_by_ms).await?;
             // A signal that is not taken may still become a dead letter, so the run must not advance in its event.
             if unfinished.was_open
                 && matches!(self.trigger, Trigger::Signal(_))
@@ -190,7 +205,8 @@ impl Activation {
     fn suspend_at(&mut self, unfinished: Unfinished, wake_ms: Option<u64>) -> Failure {
         // An open wait's timer may have fired already. Replacing it would let later signals overtake the timeout.
         if !unfinished.was_open || self.store.timer_due_ms(WAKE_TIMER).is_none() {
-            self.store.set_timer(WAKE_TIMER, wake_ms);
+            let now_ms = self.store.now_ms();
+            self.store.set_timer(WAKE_TIMER, wake_ms.map(|wake_ms| wake_ms.max(now_ms)));
         }
         self.run.wait = Some(unfinished.wait);
         self.suspend(Ending::Waiting)
@@ -207,10 +223,16 @@ impl Activation {
     }
 
     /// Finds the oldest matching signal.
-    async fn find_signal(&self, name: &str, filter: &SignalFilter<'_>) -> Handled<Option<Match>> {
+    async fn find_signal(
+        &self,
+        name: &str,
+        filter: &SignalFilter<'_>,
+        sent_by_ms: u64,
+    ) -> Handled<Option<Match>> {
         let run_token = token(&self.run.id);
         let is_match = |signal: &Signal| -> Handled<bool> {
             Ok(signal.run.as_ref().is_none_or(|target| *target == run_token)
+                && signal.arrived_ms <= sent_by_ms
                 && filter.types.iter().any(|&it| has_version(it, &signal.event_type))
                 && (filter.accepts)(signal).map_err(|error| unfit(name, &error.reason))?)
         };

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tidings_actors::cluster::BoxFuture;
 use tidings_types::workflow::{self as stored, Outcome};
@@ -11,8 +11,8 @@ use super::Workflow;
 use crate::codec::{DecodeError, to_json};
 use crate::event::{Event, EventType, decode_as};
 use crate::failure::Handled;
-use crate::publish::Request;
-use crate::workflow::activation::{Activation, SignalFilter, unfit};
+use crate::publish::{Request, wall_ms};
+use crate::workflow::activation::{Activation, Deadline, SignalFilter, unfit};
 use crate::workflow::journal::json_of;
 use crate::workflow::spec::has_version;
 
@@ -57,11 +57,11 @@ pub struct Receive<'a, T: Receivable> {
     filters: Vec<Filter<'a, T::Output>>,
 }
 
-/// A [`Receive`] with a timeout, after which it yields `None`.
+/// A [`Receive`] with a deadline, after which it yields `None`.
 #[must_use = "a workflow only waits if this is awaited"]
 pub struct ReceiveWithin<'a, T: Receivable> {
     receive: Receive<'a, T>,
-    timeout: Duration,
+    deadline: Deadline,
 }
 
 impl Workflow {
@@ -90,10 +90,16 @@ impl<'a, T: Receivable> Receive<'a, T> {
 
     /// Gives up after `timeout`. The log's order decides a race between the signal and the timeout.
     pub fn timeout(self, timeout: Duration) -> ReceiveWithin<'a, T> {
-        ReceiveWithin { receive: self, timeout }
+        ReceiveWithin { receive: self, deadline: Deadline::After(timeout) }
     }
 
-    async fn run(self, timeout: Option<Duration>) -> Handled<Option<T::Output>> {
+    /// Gives up at `time`, and never takes a signal that was sent after it. Use this when a loop shares one deadline, as
+    /// in an auction: after an outage, timely signals still count and late ones don't.
+    pub fn until(self, time: SystemTime) -> ReceiveWithin<'a, T> {
+        ReceiveWithin { receive: self, deadline: Deadline::At { time_ms: wall_ms(time) } }
+    }
+
+    async fn run(self, deadline: Option<Deadline>) -> Handled<Option<T::Output>> {
         let Self { activation, name, filters } = self;
         let decode = |event_type: &str, json: &str, ticket: &Option<String>| {
             let signal = Signal { event: json, name: name.clone(), ticket: ticket.clone() };
@@ -104,14 +110,14 @@ impl<'a, T: Receivable> Receive<'a, T> {
             Ok(filters.iter().all(|filter| filter(&decoded)))
         };
         let filter = SignalFilter { types: T::event_types(), accepts: &accepts };
-        let received = activation.receive(&name, filter, timeout).await;
+        let received = activation.receive(&name, filter, deadline).await;
         let record = activation.leave(received).await;
         activation.raise_if_cancelled(&record)?;
         let signal = if record.outcome != Outcome::TimedOut {
             let event_type = record.event_type.as_deref().unwrap_or_default();
             let decoded = decode(event_type, json_of(&record), &record.ticket);
             decoded.map(Some).map_err(|error| unfit(&name, &error.reason))
-        } else if timeout.is_some() {
+        } else if deadline.is_some() {
             Ok(None)
         } else {
             Err(unfit(&name, "it timed out, but the receive no longer has a timeout"))
@@ -123,7 +129,7 @@ impl<'a, T: Receivable> Receive<'a, T> {
 impl<'a, T: Receivable> ReceiveWithin<'a, T> {
     /// See [`Receive::filter`].
     pub fn filter(self, filter: impl Fn(&T::Output) -> bool + Send + Sync + 'a) -> Self {
-        self.receive.filter(filter).timeout(self.timeout)
+        Self { receive: self.receive.filter(filter), deadline: self.deadline }
     }
 }
 
@@ -141,7 +147,7 @@ impl<'a, T: Receivable> IntoFuture for ReceiveWithin<'a, T> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.receive.run(Some(self.timeout)))
+        Box::pin(self.receive.run(Some(self.deadline)))
     }
 }
 
@@ -190,6 +196,6 @@ impl<T: Receivable> fmt::Debug for Receive<'_, T> {
 
 impl<T: Receivable> fmt::Debug for ReceiveWithin<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ReceiveWithin").field(&self.receive).field(&self.timeout).finish()
+        f.debug_tuple("ReceiveWithin").field(&self.receive).field(&self.deadline).finish()
     }
 }

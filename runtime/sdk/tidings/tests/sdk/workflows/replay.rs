@@ -156,9 +156,9 @@ async fn an_unreached_step_survives_for_a_rollback() {
 async fn values_that_exceed_one_ack_are_stored_and_expire() {
     let it = Fixture::new(script!(|_, start, wf| {
         let mut n_bytes = start.text.len();
-        for (letter, n) in [("a", 9_000), ("é", 450_000), ("b", 20_000)] {
-            let text = wf.step(letter, |_| ready(Handled::Ok(letter.repeat(n)))).await?;
-            assert!(text == letter.repeat(n));
+        for (name, n) in [("a", 9_000), ("é", 450_000), ("b", 20_000)] {
+            let text = wf.step(name, |_| ready(Handled::Ok(name.repeat(n)))).await?;
+            assert!(text == name.repeat(n));
             n_bytes += text.len();
         }
         wf.emit("tell", Told("once".into()));

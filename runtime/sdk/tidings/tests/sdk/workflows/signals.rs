@@ -113,3 +113,29 @@ async fn a_long_buffer_drains_in_several_commits_without_timing_out() {
     assert_eq!(outcome(&run).await, texts.join(" "));
     assert_eq!(it.node.attempts(), 1 + 3);
 }
+
+/// The service fails from the first bid until after the auction's end, so all bids wait in its backlog.
+#[tokio::test]
+async fn a_deadline_over_a_loop_takes_only_timely_signals_after_an_outage() {
+    let it = Fixture::new(script!(|world, _, wf| {
+        if world.version() == 1 {
+            return Err(Failure::retryable_in(2.hours(), "down"));
+        }
+        let end = wf.now("start").await? + 1.hours();
+        let mut bids = Vec::new();
+        while let Some(bid) = wf.receive::<Say>(bids.len().to_string()).until(end).await? {
+            bids.push(bid.event.text);
+        }
+        Ok(bids.join(" "))
+    }))
+    .await;
+    let run = it.start("").await;
+    it.deploy(1);
+    it.say("5").await;
+    it.say("6").await;
+    it.node.advance(70.mins()).await;
+    it.say("99").await;
+    it.deploy(0);
+    it.node.advance(1.hours()).await;
+    assert_eq!(outcome(&run).await, "5 6");
+}
