@@ -1,5 +1,7 @@
 //! Tasks: disk work that a process requests and its driver runs on another thread.
 
+mod corruption;
+
 mod keyed_state;
 
 pub mod scheduled;
@@ -18,7 +20,6 @@ use tidings_log::{Block, Reader};
 use tidings_replica::{self as replica, DiskTask, DiskTaskResult, WipeError, Written};
 use tidings_store::{Store, StoreError};
 use tidings_types::id::{GroupId, Token, TopicId};
-use tidings_types::layout::Malformed;
 use tidings_types::layout::ask_page::PageRow;
 use tidings_types::offset::Offset;
 use tidings_types::step::OpenSteps;
@@ -211,8 +212,4 @@ impl Task {
             }
         })
     }
-}
-
-fn corrupted(error: Malformed) -> StoreError {
-    StoreError::Corrupted { why: error.to_string() }
 }

@@ -10,7 +10,7 @@ use tidings_types::layout::dead_letter::DeadLetterKey;
 use tidings_types::offset::Offset;
 use tidings_types::store::Table;
 
-use crate::task::corrupted;
+use crate::task::corruption::corrupted;
 
 /// The most scans and rows of events in one read.
 pub(crate) const READ_ROWS_MAX: usize = 4_096;

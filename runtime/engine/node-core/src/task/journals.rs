@@ -11,7 +11,7 @@ use tidings_types::offset::LogIndex;
 use tidings_types::step::{OpenSteps, Step};
 use tidings_types::store::{KeyRange, Table, successor};
 
-use crate::task::corrupted;
+use crate::task::corruption::corrupted;
 
 /// The most rows that one sweep reads. Their keys fit into a command.
 const SWEEP_ROWS: usize = 2_048;
