@@ -268,7 +268,8 @@ impl ServerParts {
             found.extend(topic.and_then(|topic| select(topic, at.offset, &event)));
         }
         for topic in &scope.topics {
-            let mut unread = self.unread_of(scope.group, topic).await?;
+            let mut unread =
+                self.unread_of_key(request, scope.group, topic, key.as_bytes()).await?;
             while !unread.ranges.is_empty() {
                 let visit = |offset: Offset, event: &Event| {
                     found.extend(select(topic, offset, event));
@@ -474,6 +475,35 @@ impl ServerParts {
             unsettled.into_iter().map(|it| it.start..it.start.plus(it.len.into()).min(end));
         let ranges = ranges.filter(|it| !it.is_empty()).collect();
         Ok(Unread { topic: id, ranges, cell_filter: topic.cell_filter.clone() })
+    }
+
+    /// The unsettled events that may have this key. A cancelled workflow asks for each of its children's keys, so those
+    /// searches share an index instead of each reading the whole backlog.
+    async fn unread_of_key(
+        &self,
+        request: &CancelRequest,
+        group: GroupId,
+        topic: &ReadTopic,
+        key: &[u8],
+    ) -> Result<Unread, CancelError> {
+        let mut unread = self.unread_of(group, topic).await?;
+        if unread.ranges.is_empty() || !matches!(request.target, CancelTarget::Parent { .. }) {
+            return Ok(unread);
+        }
+        let name = request.group.clone();
+        let Some(view) = self.query(move |state| state.group(&name)).await? else {
+            return Ok(unread);
+        };
+        let offsets = self.run_backlogs().offsets_of_key(&view, unread.topic, key).await;
+        let Some(offsets) = offsets.map_err(CancelError::unfinished)? else { return Ok(unread) };
+        let mut ranges = VecDeque::new();
+        for offset in offsets {
+            unread.skip_to(offset);
+            if unread.next_offset() == Some(offset) {
+                ranges.push_back(offset..offset.next());
+            }
+        }
+        Ok(Unread { ranges, ..unread })
     }
 
     /// Reads unsettled events in their order, until `visit` returns `false` or none is left.

@@ -55,7 +55,7 @@ impl NodeHandle {
 }
 
 impl ServerParts {
-    fn run_backlogs(&self) -> BacklogReader<'_> {
+    pub(super) fn run_backlogs(&self) -> BacklogReader<'_> {
         BacklogReader { reader: self.reader(), caches: &self.backlog_caches }
     }
 
@@ -197,7 +197,7 @@ impl ServerParts {
         }
         let Some(view) = (KeyView { runs: &runs, events: backlog.of_key(&key) }).find(&query.id)
         else {
-            if backlog.lacks_events {
+            if backlog.is_partial() {
                 return Err(RunLookupError::unavailable(
                     "the service's backlog is too large to search",
                 ));

@@ -278,7 +278,7 @@ impl BacklogReader<'_> {
         let mut candidates = Vec::new();
         let mut lacks_events = false;
         for subscription in service.group.subscriptions.iter().filter(|it| it.lag > 0) {
-            let cache = self.cache(service);
+            let cache = self.cache(&service.group);
             let mut indexes = cache.indexes.lock().await;
             let index = indexes.entry(subscription.topic).or_default();
             lacks_events |= !index.catch_up(&self.reader, group, subscription).await?;
@@ -372,7 +372,7 @@ impl BacklogReader<'_> {
         events.sort_by_key(|event| event.place);
         let mut backlog = Backlog::default();
         if let Some(revision) = revision {
-            let cache = self.cache(service);
+            let cache = self.cache(&service.group);
             let mut dead = cache.dead_letters.lock().await;
             if dead.revision != revision {
                 let service = Arc::clone(service);
@@ -391,8 +391,28 @@ impl BacklogReader<'_> {
         Ok(backlog)
     }
 
-    fn cache(&self, service: &WorkflowService) -> Arc<Cache> {
-        let name = (service.group.id, service.group.epoch);
+    /// The offsets that may hold a key's unsettled events, in order. `None` if the topic cannot be indexed.
+    pub(crate) async fn offsets_of_key(
+        &self,
+        group: &GroupView,
+        topic: TopicId,
+        key: &[u8],
+    ) -> Result<Option<Vec<Offset>>, ReadError> {
+        let Some(subscription) = group.subscriptions.iter().find(|it| it.topic == topic) else {
+            return Ok(None);
+        };
+        let cache = self.cache(group);
+        let mut indexes = cache.indexes.lock().await;
+        let index = indexes.entry(topic).or_default();
+        if !index.catch_up(&self.reader, group.id, subscription).await? {
+            return Ok(None);
+        }
+        let events = index.of_key(key_hash(key, ""), subscription.floor);
+        Ok(Some(events.map(|(offset, _)| offset).collect()))
+    }
+
+    fn cache(&self, group: &GroupView) -> Arc<Cache> {
+        let name = (group.id, group.epoch);
         let mut caches = self.caches.0.lock();
         if let Some(cache) = caches.get(&name).and_then(Weak::upgrade) {
             return cache;

@@ -36,7 +36,10 @@ class RunRef:
         try:
             yield
         except RunNotFound as error:
-            reason = "was not started, because its ID is in use; IDs must be unique per topic"
+            reason = (
+                "is unknown, but its ID is in use; IDs must be unique per topic, "
+                "and the service must have been deployed"
+            )
             raise RunNotFound(self.key, self.id, reason) from error
 
     def signal_headers(self, event: Event) -> dict[str, str]:

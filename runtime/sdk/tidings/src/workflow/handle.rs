@@ -49,7 +49,7 @@ pub enum RunError {
     NoKey,
     /// The topic deduplicated the start event, and the earlier event with its ID started no run for this key.
     #[error(
-        "no run was started, because the ID {id:?} belongs to another key's event or to a skipped start; use an ID that is unique in the topic"
+        "the ID {id:?} is in use, but this key has no such run: another key used the ID, the start was skipped, or the service has not been deployed yet"
     )]
     IdInUse {
         /// The start event's ID.

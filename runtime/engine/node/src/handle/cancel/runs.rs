@@ -92,7 +92,8 @@ impl ServerParts {
         if !scope.may_have_runs(key) {
             return Ok(None);
         }
-        let Backlog { starts, heads } = self.backlog(scope, key, |start| start.id() == id).await?;
+        let Backlog { starts, heads } =
+            self.backlog(request, scope, key, |start| start.id() == id).await?;
         let token = token(id);
         let find = move |stored: &StoredKey<'_>| match starts.into_iter().next() {
             Some(start) => stored.run_of_start(start).map(Some),
@@ -121,7 +122,7 @@ impl ServerParts {
             return Ok(Cancelled::default());
         }
         let is_wanted = |start: &Event| parent.is_none() || start.header(PARENT_HEADER) == parent;
-        let Backlog { starts, heads } = self.backlog(scope, key, is_wanted).await?;
+        let Backlog { starts, heads } = self.backlog(request, scope, key, is_wanted).await?;
         let wanted = parent.map(str::to_owned);
         let find = move |stored: &StoredKey<'_>| stored.unfinished(starts, wanted.as_deref());
         let mut runs = self.read_key(scope.group, key, find).await?;
@@ -249,6 +250,7 @@ impl ServerParts {
     /// Searches all the group's topics, because a run can be stuck at an event that the caller cannot reach.
     async fn backlog(
         &self,
+        request: &CancelRequest,
         scope: &Scope,
         key: &[u8],
         is_wanted: impl Fn(&Event) -> bool,
@@ -291,7 +293,8 @@ impl ServerParts {
                 }
                 add(offset, event, std::mem::take(&mut is_head))
             };
-            self.read_unsettled(&mut self.unread_of(group, topic).await?, visit).await?;
+            let mut unread = self.unread_of_key(request, group, topic, key).await?;
+            self.read_unsettled(&mut unread, visit).await?;
         }
         Ok(backlog)
     }
