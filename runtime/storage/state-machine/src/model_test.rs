@@ -1041,7 +1041,7 @@ proptest! {
         entries in entries(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), 1_u8..), 32),
     ) {
-        let _ = StateMachine::decode(&[b"TDG4\x01\0", &bytes[..]].concat());
+        let _ = StateMachine::decode(&[b"TDG7\x01\0", &bytes[..]].concat());
         let whole = compare(entries, &mut |_| {}).encode();
         for (at, flip) in flips {
             let mut flipped = whole.clone();

@@ -242,13 +242,13 @@ mod tests {
     /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
     fn encoding_never_changes_within_a_version() {
-        assert_eq!(StateMachine::new().encode(), [&b"TDG4\x01\0"[..], &[0; 561]].concat());
+        assert_eq!(StateMachine::new().encode(), [&b"TDG7\x01\0"[..], &[0; 561]].concat());
         assert_eq!(xxh3_64(&sample().encode()[6..]), 0x423a7b88c0c8e3b3);
     }
 
     #[test]
     fn a_state_of_a_newer_version_is_not_taken_for_corruption() {
-        let refused = StateMachine::decode(b"TDG4\xE8\x03and fields of that version");
+        let refused = StateMachine::decode(b"TDG7\xE8\x03and fields of that version");
         assert_eq!(refused, Err(DecodeError::Version(UnknownVersion::Newer(1_000))));
     }
 
