@@ -108,7 +108,7 @@ async def python(*arguments: str, **variables: str) -> AsyncIterator[asyncio.sub
         process_group=0,
     )
     try:
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(360):
             yield process
     finally:
         if process.returncode is None:

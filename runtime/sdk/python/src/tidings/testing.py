@@ -212,7 +212,7 @@ class TestNode(AsyncClient):
         minutes: float = 0,
         hours: float = 0,
         days: float = 0,
-        timeout: Duration = 25,
+        timeout: Duration = 100,
     ) -> None:
         """Moves the clock, and waits for all timers, retries, deadlines and scheduled events.
 

@@ -18,6 +18,8 @@ import { START_MS, type TestServer, startServer } from "./server.js";
 import { type FailStepOptions, TestProbe, type TestStep } from "./steps.js";
 
 const REQUEST_MS = 120_000;
+/** The real time that `advance` may take. Skipping an outage runs every retry in it. */
+const ADVANCE_MS = 100_000;
 const POLL_MS = 5;
 
 export interface TestNodeOptions {
@@ -136,7 +138,7 @@ export class TestNode extends Client implements AsyncDisposable {
     for (const ask of [...this.#asks]) {
       while (this.#asks.has(ask) && !(await this.#isStored(ask.id))) await sleep(POLL_MS);
     }
-    const body = stringify({ ms: millis(duration) });
+    const body = stringify({ ms: millis(duration), wait_ms: ADVANCE_MS });
     const request = { method: "POST", path: "/v1/test/advance", body } as const;
     const { now_ms } = await this.transport.sendOnce<{ now_ms: number }>(request, REQUEST_MS);
     this.#aheadMs = now_ms - Date.now();
