@@ -213,6 +213,20 @@ call("showSchedule", name="report")
 call("listSchedules")
 call("removeSchedule", name="report")
 
+# A workflow run pauses in its first activation, and is resumed.
+claim = {"topic": "claims", "type": "claim.v1", "on_max_attempts": "pause_key", "workflow": {"receives": []}}
+internal = [{"type": "tidings.workflow.timer.v1"}, {"type": "tidings.answers.tidings.workflow.v1"}]
+run = {"key": "ann", "id": "claim-1"}
+call("createTopic", {"name": "claims"}, 201)
+call("publish", {"type": "claim.v1", "data": {}, **run}, 201, topic="claims")
+lease = call("lease", {"plan": {"state_version": 1, "handlers": [claim, *internal]}}, service="claims")["lease"]
+outcome = {"outcome": "step_failed", "topic": "claims", "offset": 0, "error": "the bank refused"}
+call("report", {"outcomes": [outcome]}, lease=lease)
+wait_until(lambda: [it["status"] for it in call("listRuns", service="claims")["runs"]] == ["paused"])
+assert call("waitForRun", service="claims", wait_ms=0, **run)["status"] == "paused"
+call("showRun", service="claims", **run)
+assert call("resumeRun", run, service="claims")["resumed"]
+
 # Removals. A lone node has no other node to remove, and it leaves a service soon after the last lease.
 erasure = {"keys": ["c-1"], "services": ["carts"], "discard_unhandled": True}
 call("erase", erasure, (200, 202))
