@@ -62,7 +62,7 @@ suite("long jobs", () => {
     const step = Promise.withResolvers<void>();
     cx.progress(1, 10);
     cx.progress(2, NaN, `${"x".repeat(255)}😀`);
-    void cx.step("render", () => step.promise);
+    const rendered = cx.step("render", () => step.promise);
     const latest = () => reportsTo(node, lease).at(-1)?.running?.[0];
     await until(() => latest()?.step);
     const { for_ms, step_started_ms, ...running } = latest();
@@ -70,7 +70,7 @@ suite("long jobs", () => {
     assert.deepEqual(running, { topic: "counts", offset: 0, progress, step: "render" });
     assert.ok(for_ms > 0);
     step.resolve();
-    await until(() => node.steps[0]?.length);
+    await rendered;
     assert.equal(step_started_ms, node.steps[0]![0].started_ms);
     finish();
     assert.deepEqual(await node.settled(), ["ack"]);
