@@ -30,6 +30,7 @@ mod blame;
 mod cancellations;
 pub(crate) mod deployment;
 mod exports;
+mod gaps;
 mod handlers;
 mod hosts;
 mod maps;
@@ -100,6 +101,10 @@ in_each_language!("acceptance", restarts:
     a_job_outlasts_a_short_drain_and_goes_on_in_another_language,
 );
 
+in_each_language!("acceptance", gaps:
+    jobs_survive_the_kill_of_a_lone_node,
+);
+
 in_each_language!("acceptance", operations:
     a_withdrawn_canary_stops_only_its_own_type_and_state,
     a_broken_process_beside_a_healthy_one_costs_no_dead_letter,
@@ -144,6 +149,14 @@ mod slow {
         steps_outlast_the_kill_of_the_leader,
         a_graceful_restart_of_a_lone_node_ends_no_job,
         graceful_restarts_of_three_nodes_end_no_job,
+    );
+
+    in_each_language!("slow", gaps:
+        jobs_start_once_through_gaps_and_kills,
+        gaps_that_outlast_the_lease_are_not_crashes,
+        a_dead_machines_jobs_move_within_a_minute,
+        long_jobs_resume_together_after_a_crash,
+        a_short_job_fails_over_quickly,
     );
 
     in_each_language!("slow", steps:

@@ -21,6 +21,8 @@ pub(crate) fn tcp_proxy(folder: &Folder, blocks: &str) -> Process {
 
 fn start(folder: &Folder, config: &str) -> Process {
     let config = format!("{config} daemon off; master_process off; pid nginx.pid; events {{}}");
+    // A killed nginx leaves this file behind.
+    let _ = std::fs::remove_file(folder.join("nginx.pid"));
     let mut nginx = tool("nginx", INSTALL);
     nginx.args(["-e", "stderr", "-p"]).arg(folder.path());
     nginx.arg("-c").arg(folder.write("nginx.conf", config));

@@ -164,26 +164,43 @@ pub(super) fn the_kill_of_a_node_loses_nothing(language: Language) {
 }
 
 /// The rules with which nginx passes WebSockets on. Without them, the libraries use plain HTTP.
-const UPGRADES: &str = "proxy_http_version 1.1; proxy_set_header Upgrade $http_upgrade; \
+pub(super) const UPGRADES: &str = "proxy_http_version 1.1; proxy_set_header Upgrade $http_upgrade; \
                         proxy_set_header Connection upgrade;";
 
-/// Three nodes behind nginx, which sends each request, socket or connection to the next node.
+/// The configuration of an nginx that sends each request, socket or connection to the next node.
+pub(super) struct Proxy {
+    blocks: String,
+}
+
+impl Proxy {
+    /// Routes the processes that start from now on through the proxy.
+    pub(super) fn in_front_of(it: &mut Deployment, http_rules: &str) -> Self {
+        let port = free_port();
+        let servers =
+            it.program_ports.iter().map(|port| format!("server 127.0.0.1:{port} max_fails=0;"));
+        let upstream = format!("upstream nodes {{ {} }}", servers.collect::<Vec<_>>().join(" "));
+        let rules = match it.language {
+            Language::Rust => "proxy_pass nodes;".to_owned(),
+            Language::Python | Language::TypeScript => {
+                let forward = "proxy_pass http://nodes; proxy_set_header Host $host;";
+                format!("location / {{ {forward} {http_rules} }}")
+            }
+        };
+        it.program_ports = vec![port];
+        Self { blocks: format!("{upstream} server {{ listen 127.0.0.1:{port}; {rules} }}") }
+    }
+
+    pub(super) fn start(&self, it: &Deployment) -> Process {
+        match it.language {
+            Language::Rust => tcp_proxy(&it.cluster.folder, &self.blocks),
+            Language::Python | Language::TypeScript => http_proxy(&it.cluster.folder, &self.blocks),
+        }
+    }
+}
+
 fn behind_a_proxy(language: Language, http_rules: &str) -> (Deployment, Process) {
     let mut it = Deployment::on(&NODES, language);
-    let port = free_port();
-    let servers =
-        it.program_ports.iter().map(|port| format!("server 127.0.0.1:{port} max_fails=0;"));
-    let upstream = format!("upstream nodes {{ {} }}", servers.collect::<Vec<_>>().join(" "));
-    let blocks = |rules: &str| format!("{upstream} server {{ listen 127.0.0.1:{port}; {rules} }}");
-    let proxy = match language {
-        Language::Rust => tcp_proxy(&it.cluster.folder, &blocks("proxy_pass nodes;")),
-        Language::Python | Language::TypeScript => {
-            let forward = "proxy_pass http://nodes; proxy_set_header Host $host;";
-            let location = format!("location / {{ {forward} {http_rules} }}");
-            http_proxy(&it.cluster.folder, &blocks(&location))
-        }
-    };
-    it.program_ports = vec![port];
+    let proxy = Proxy::in_front_of(&mut it, http_rules).start(&it);
     (it, proxy)
 }
 

@@ -57,7 +57,7 @@ pub(super) fn steps_outlast_the_kill_of_their_instance(language: Language) {
     assert_eq!(check_export(&it, "job"), 2);
 }
 
-/// The leader is also the first node in the settings of the program. Whether the handler starts again is left open.
+/// The leader is also the first node in the settings of the program.
 pub(super) fn steps_outlast_the_kill_of_the_leader(language: Language) {
     let mut it = Deployment::on(&NODES, language);
     let leader = it.cluster.leader();
@@ -67,7 +67,7 @@ pub(super) fn steps_outlast_the_kill_of_the_leader(language: Language) {
     it.cluster.run(&format!("chaos kill {leader}"));
     check_records(&it, "job", &it.get("/v1/topics/exports/events/0")["services"][0]["steps"]);
     drop(hold);
-    check_export(&it, "job");
+    assert_eq!(check_export(&it, "job"), 1);
 }
 
 pub(super) fn a_graceful_restart_of_a_lone_node_ends_no_job(language: Language) {
