@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 RATE = 100
+BATCH_SIZE = 1_000
 N_WARM_UP = int(os.getenv("N_WARM_UP", "0"))
 N_JOBS = int(os.getenv("N_JOBS", "0"))
 
@@ -103,6 +104,11 @@ def with_tidings(role: str, port: int, is_blocking: bool = False) -> Awaitable[N
         return stay_idle()
     if role == "worker":
         tidings.run(service, server=server)
+    elif role == "backlog":
+        with tidings.Client(server=server) as client:
+            for first in range(0, N_JOBS, BATCH_SIZE):
+                numbers = range(first, min(first + BATCH_SIZE, N_JOBS))
+                client.publish_all(Job(**make_job(number)) for number in numbers)
     elif is_blocking:
         client = tidings.Client(server=server)
         publish_all(lambda fields: client.publish(Job(**fields)))

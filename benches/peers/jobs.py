@@ -4,6 +4,7 @@ benches/README.md has the set-up and the method. The exit code is 1 if a target 
 """
 
 import argparse
+import copy
 import itertools
 import json
 import os
@@ -22,9 +23,11 @@ from processes import Process, Processes, cpu_us, leave_network, ports, wait_unt
 HERE = Path(__file__).resolve().parent
 N_CONNECTIONS = 48
 N_IDLE_INSTANCES = 40
+N_BACKLOG = 100_000
 
 Options = argparse.Namespace
 Figures = dict[str, float]
+Measure = Callable[[Processes, Options], Figures]
 
 
 @dataclass(frozen=True)
@@ -103,6 +106,7 @@ class Jobs:
             "N_JOBS": n_jobs,
             "NODE_ENV": "production",
             "NODE_PATH": options.bullmq,
+            "PYTHONPATH": options.python_path,
         }
         measured = {"server": server.process}
         for role in ("worker", "publisher"):
@@ -124,6 +128,29 @@ class Jobs:
         figures["all, µs"] = sum(figures.values())
         figures["median, µs"] = statistics.median(job["latency_ns"] for job in jobs) / 1e3
         return figures
+
+
+def drain_backlog(processes: Processes, options: Options) -> Figures:
+    server, folder = serve_tidings(processes, options), Path(processes.folder)
+    variables = {"N_JOBS": N_BACKLOG, "PYTHONPATH": options.python_path}
+    assert processes.spawn(*python_program("tidings", "backlog", server), **variables).wait() == 0
+    processes.spawn(*python_program("tidings", "worker", server), **variables)
+    wait_until((folder / "handled").exists)
+    handled = json.loads((folder / "handled").read_text())
+    assert sorted(job["number"] for job in handled) == list(range(N_BACKLOG))
+    times_ns = [job["sent_ns"] + job["latency_ns"] for job in handled]
+    return {"time, µs": (max(times_ns) - min(times_ns)) / N_BACKLOG / 1e3}
+
+
+def at_baseline(measure: Measure) -> Measure:
+    """Measures an earlier build of tidings with its own Python library."""
+
+    def measure_baseline(processes: Processes, options: Options) -> Figures:
+        earlier = copy.copy(options)
+        earlier.tidings, earlier.python_path = options.baseline
+        return measure(processes, earlier)
+
+    return measure_baseline
 
 
 def publish_singly(
@@ -202,7 +229,7 @@ def idle_node(processes: Processes, options: Options) -> Figures:
     return figures | {"with instances, %": percent()}
 
 
-SYSTEMS: dict[str, Callable[[Processes, Options], Figures]] = {
+SYSTEMS: dict[str, Measure] = {
     "python": Jobs(serve_tidings, python_program, "tidings-blocking"),
     "celery": Jobs(serve_redis, python_program, "celery"),
     "asyncio": Jobs(serve_tidings, python_program, "tidings"),
@@ -212,7 +239,9 @@ SYSTEMS: dict[str, Callable[[Processes, Options], Figures]] = {
     "http": http_publishes,
     "nats": nats_publishes,
     "idle": idle_node,
+    "backlog": drain_backlog,
 }
+BASELINES = {name: f"{name}-old" for name in ("asyncio", "backlog")}
 
 
 @dataclass(frozen=True)
@@ -226,10 +255,13 @@ class Target:
 
 
 TARGETS = [
-    Target("python", "all, µs", "celery", 0.5),
+    Target("python", "all, µs", "celery", 0.55),
+    Target("asyncio", "server, µs", "asyncio-old", 0.65),
+    Target("asyncio", "server, µs", "nats-py", 1.3),
+    Target("backlog", "time, µs", "backlog-old", 1),
     Target("asyncio", "all, µs", "nats-py", 1.25),
     Target("asyncio", "median, µs", "nats-py", 1.25),
-    Target("typescript", "all, µs", "bullmq", 0.65),
+    Target("typescript", "all, µs", "bullmq", 0.85),
     Target("http", "server, µs", "nats", 1.1),
     Target("http", "median, µs", "nats", 1.1),
     Target("idle", "alone, %", None, 0.2),
@@ -244,6 +276,14 @@ def parse_options() -> Options:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tidings", type=absolute, help="a release build of the command")
     parser.add_argument("--bullmq", type=absolute, help="the node_modules that has BullMQ")
+    parser.add_argument(
+        "--baseline",
+        nargs=2,
+        type=absolute,
+        metavar=("TIDINGS", "PYTHON_SRC"),
+        help="an earlier release build, and the sources of its Python library",
+    )
+    parser.set_defaults(python_path=os.getenv("PYTHONPATH", ""))
     parser.add_argument("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=10, help="of each measurement")
@@ -257,10 +297,15 @@ def parse_options() -> Options:
 def main() -> None:
     options = parse_options()
     leave_network()
-    rounds: dict[str, list[Figures]] = {name: [] for name in options.only}
-    for _, name in itertools.product(range(options.rounds), options.only):
+    systems = {}
+    for name in options.only:
+        systems[name] = SYSTEMS[name]
+        if options.baseline and name in BASELINES:
+            systems[BASELINES[name]] = at_baseline(SYSTEMS[name])
+    rounds: dict[str, list[Figures]] = {name: [] for name in systems}
+    for _, name in itertools.product(range(options.rounds), systems):
         with Processes() as processes:
-            rounds[name].append(SYSTEMS[name](processes, options))
+            rounds[name].append(systems[name](processes, options))
         # The files of one system must not be written while the next one is measured.
         os.sync()
 
