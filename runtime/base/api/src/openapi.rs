@@ -14,6 +14,9 @@ use crate::cluster::OverviewInfo;
 use crate::problem::Problem;
 use crate::request::{BINARY, JSON};
 
+/// The prefix of every schema reference.
+const SCHEMAS: &str = "#/components/schemas/";
+
 /// A document under construction.
 pub(crate) struct Document {
     paths: Value,
@@ -133,9 +136,9 @@ impl Document {
     /// Describes the parts of bodies that Rust ignores or keeps as text.
     fn describe_untyped_parts(&mut self) {
         let schemas = &mut self.schemas;
-        schemas["JsonSchema"] =
-            json!({"type": ["object", "boolean"], "additionalProperties": true});
-        let event = schemas["NewEvent"].clone();
+        // ogen rejects a list of two types.
+        schemas["JsonSchema"] = json!({"description": "A JSON Schema: an object or a boolean."});
+        let event = schemas["EventInput"].clone();
         merge(&mut schemas["EmittedEvent"], &event);
         schemas["EmittedEvent"]["additionalProperties"] = false.into();
         schemas["EmittedEvent"]["properties"]["id"] = json!({"type": ["string", "null"]});
@@ -145,7 +148,7 @@ impl Document {
             fields.retain(|name, _| !["id", "deliver_at"].contains(&name.as_str()));
         }
         for name in ["topic", "offset", "partition"] {
-            schemas["NewEvent"]["properties"][name] = json!({"description": "Ignored."});
+            schemas["EventInput"]["properties"][name] = json!({"description": "Ignored."});
         }
     }
 
@@ -155,9 +158,9 @@ impl Document {
 
     /// Adds the schema of a type to the components, and returns a reference to it.
     fn component<T: ToSchema>(&mut self) -> Value {
-        let name = T::name().trim_end_matches("Info").to_owned();
+        let name = schema_name(&T::name());
         self.schemas[&name] = self.schema::<T>();
-        json!({"$ref": format!("#/components/schemas/{name}")})
+        json!({"$ref": format!("{SCHEMAS}{name}")})
     }
 
     /// Returns the schema of a type, and adds the schemas of its parts to the components.
@@ -166,8 +169,8 @@ impl Document {
         T::schemas(&mut parts);
         // In reverse order, a flattened type comes before the type that contains it.
         for (name, part) in parts.iter().rev() {
-            let name = name.trim_end_matches("Info");
-            if self.schemas[name].is_null() {
+            let name = schema_name(name);
+            if self.schemas[&name].is_null() {
                 self.schemas[name] = self.adapted(json!(part));
             }
         }
@@ -182,7 +185,9 @@ impl Document {
             schema[&keyword] = match (keyword.as_str(), value) {
                 // Generators take a field with a default for a required field.
                 ("default", _) => continue,
-                ("$ref", Value::String(target)) => target.trim_end_matches("Info").into(),
+                ("$ref", Value::String(target)) => {
+                    format!("{SCHEMAS}{}", schema_name(target.trim_start_matches(SCHEMAS))).into()
+                }
                 ("description", Value::String(text)) => {
                     text.replace("`None`", "`null`").replace('\n', " ").into()
                 }
@@ -269,6 +274,18 @@ impl Document {
             Some("boolean") => true.into(),
             _ => 1.into(),
         }
+    }
+}
+
+/// Turns a Rust type's name into a schema name that code generators can use.
+fn schema_name(rust_name: &str) -> String {
+    let name = rust_name.trim_end_matches("Info");
+    match name.strip_prefix("New") {
+        // In Go, `NewEvent` is the constructor of `Event`.
+        Some(noun) => format!("{noun}Input"),
+        // Generated Java code imports `java.util.Map`.
+        None if name == "Map" => "StateMap".to_owned(),
+        None => name.to_owned(),
     }
 }
 
