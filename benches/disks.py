@@ -129,12 +129,12 @@ class Cluster(contextlib.ExitStack):
 
         def work(client: Client) -> None:
             lease = client.post(f"/v1/services/{name}/lease", request)
-            ack = {"topic": name, "outcome": "ack", "state": time.time_ns()}
+            ack = {"outcome": "ack", "state": time.time_ns()}
             outcomes = [
-                ack | {"offset": it["offset"]} | handle() for it in lease["events"]
+                ack | {"token": it["token"]} | handle() for it in lease["events"]
             ]
             if outcomes:
-                client.post(f"/v1/leases/{lease['lease']}", {"outcomes": outcomes})
+                client.post(f"/v1/services/{name}/report", {"outcomes": outcomes})
 
         self.repeat(work)
 

@@ -36,7 +36,7 @@ def order() -> dict:
 
 def outcome_of(event: dict) -> dict:
     """Changes the state of the key. Some attempts fail, emit an event or set a timer."""
-    outcome = {"topic": event["topic"], "offset": event["offset"], "outcome": "ack"}
+    outcome = {"token": event["token"], "outcome": "ack"}
     match random.randrange(500):
         case 0:
             return outcome | {"outcome": "retry", "error": "the warehouse is closed"}
@@ -79,7 +79,7 @@ class Load:
         request = {"topics": ["orders"], "max_events": 256, "wait_ms": 1_000}
         lease = self.post("/v1/services/billing/lease", request | {"plan": {"state_version": 1}})
         if outcomes := [outcome_of(event) for event in lease["events"]]:
-            self.post(f"/v1/leases/{lease['lease']}", {"outcomes": outcomes})
+            self.post("/v1/services/billing/report", {"outcomes": outcomes})
             self.n_handled += sum(outcome["outcome"] == "ack" for outcome in outcomes)
 
     def visit(self, node: int) -> None:

@@ -167,10 +167,10 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
         for event in lease["events"].as_array().into_iter().flatten() {
             unhandled.remove(&number(&event["offset"]));
             let emit = json!([{ "topic": "pages", "type": "page.counted.v1", "data": 1 }]);
-            outcomes.push(json!({ "topic": "pages", "offset": event["offset"], "outcome": "ack", "emit": emit }));
+            outcomes.push(json!({ "token": event["token"], "outcome": "ack", "emit": emit }));
         }
-        if let Some(id) = lease["lease"].as_str() {
-            post(&format!("/v1/leases/{id}"), json!({ "outcomes": outcomes }));
+        if !outcomes.is_empty() {
+            post("/v1/services/counter/report", json!({ "outcomes": outcomes }));
         }
         unhandled.is_empty().then_some(()).ok_or(unhandled.len())
     });

@@ -84,11 +84,10 @@ impl TestNode {
                 for event in lease["events"].as_array().unwrap() {
                     times.push(number(&lease["now_ms"]));
                     let mut outcome = outcome_of(event);
-                    outcome["topic"] = event["topic"].clone();
-                    outcome["offset"] = event["offset"].clone();
-                    let path = format!("/v1/leases/{}", lease["lease"].as_str().unwrap());
-                    let answer = self.post(&path, &json!({"outcomes": [outcome]}));
-                    assert!(answer["open"].is_number(), "{answer}");
+                    outcome["token"] = event["token"].clone();
+                    let answer =
+                        self.post("/v1/services/g/report", &json!({"outcomes": [outcome]}));
+                    assert!(answer["now_ms"].is_number(), "{answer}");
                 }
             }
             times
@@ -232,7 +231,7 @@ fn a_handler_that_does_not_end_stops_the_clock_and_is_named() {
     let node = TestNode::start();
     node.publish("a");
     let plan = json!({"handlers": [{"topic": "t"}]});
-    wait_until(secs(60), || node.lease(&plan, 1_000)["lease"].is_string());
+    wait_until(secs(60), || node.lease(&plan, 1_000)["events"][0].is_object());
     let problem = node.post("/v1/test/advance", &json!({"ms": DAY_MS, "wait_ms": 50}));
     let detail = problem["detail"].as_str().unwrap();
     assert_contains(detail, "advanced by 0 ms: service g waits for the outcome of t@0");

@@ -93,15 +93,11 @@ fn a_trace_continues_from_a_client_through_a_consumer_over_http() {
     ] {
         let lease = eventually(secs(60), || {
             let lease = post("/v1/services/billing/lease", json!({"topics": ["orders"]}));
-            if lease["lease"].is_string() { Ok(lease) } else { Err(lease) }
+            if lease["events"][0].is_object() { Ok(lease) } else { Err(lease) }
         });
         seen.push(header(&lease["events"][0], "traceparent").to_owned());
-        outcome["topic"] = "orders".into();
-        outcome["offset"] = 0.into();
-        post(
-            &format!("/v1/leases/{}", lease["lease"].as_str().unwrap()),
-            json!({"outcomes": [outcome]}),
-        );
+        outcome["token"] = lease["events"][0]["token"].clone();
+        post("/v1/services/billing/report", json!({"outcomes": [outcome]}));
     }
     node.stop();
 

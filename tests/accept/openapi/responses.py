@@ -81,8 +81,9 @@ for outcome in [
     {"outcome": "dead_letter", "error": "no such customer"},
 ]:
     leased = call("lease", {"topics": ["orders"], "types": [order["type"]]}, service="billing")
-    outcome.update(topic="orders", offset=leased["events"][0]["offset"])
-    call("report", {"outcomes": [outcome]}, lease=leased["lease"])
+    outcome.update(token=leased["events"][0]["token"])
+    call("report", {"outcomes": [outcome]}, service="billing")
+call("report", {"running": [{"token": outcome["token"]}]}, 410, service="billing")
 call("lease", {"topics": ["orders"], "types": [order["type"]], "wait_ms": 0}, service="billing")
 named = {"topics": ["orders"], "types": [order["type"]], "wait_ms": 0, "client": {"id": "a"}, "plan": {"workers": 1}}
 call("lease", named, service="billing")
@@ -118,8 +119,8 @@ call("publish", {"type": "trip.planned.v1", "key": "t-1", "data": {}}, 201, topi
 leased = call("lease", asker, service="trips")
 ask = {"timeout_ms": 1, "context": 7, "requests": [{**order, "service": "billing", "topic": "orders", "key": "b"}]}
 maps = {"legs": {"version": 1, "set": {"first": {"to": "Oslo"}}}}
-outcome = {"outcome": "ack", "topic": "trips", "offset": 0, "asks": [ask], "maps": maps}
-call("report", {"outcomes": [outcome]}, lease=leased["lease"])
+outcome = {"outcome": "ack", "token": leased["events"][0]["token"], "asks": [ask], "maps": maps}
+call("report", {"outcomes": [outcome]}, service="trips")
 (ended,) = call("lease", asker, service="trips")["events"]
 assert call("readAnswers", service="trips", ask=ended["data"]["ask"]) == ended["answers"]
 assert call("readEntries", {"key": "t-1", "map": "legs", "with_state": True}, service="trips")["entries"]
@@ -130,23 +131,23 @@ exporter = {"plan": {"handlers": [{"topic": "exports", "priority": "high", "canc
 call("createTopic", {"name": "exports"}, 201)
 export = {"type": "export.v1", "key": "ann", "data": {}}
 call("publish", {**export, "id": "running"}, 201, topic="exports")
-lease = call("lease", exporter, service="exports")["lease"]
+attempt = {"token": call("lease", exporter, service="exports")["events"][0]["token"]}
 call("publish", {**export, "id": "waiting"}, 201, topic="exports")
 job = {"topic": "exports", "offset": 0}
 charge = {"name": "charge", "input_hash": "0123456789abcdef", "result": None, "started_ms": 1, "duration_ms": 2}
 insure = {"name": "insure", "error": "no cover", "started_ms": 3, "duration_ms": 4}
-assert call("openSteps", job, lease=lease)["steps"] == []
+assert call("openSteps", attempt, service="exports")["steps"] == []
 for step in [charge, insure]:
-    assert call("recordStep", {**job, "step": step}, lease=lease) == {}
-assert call("recordStep", {**job, "step": {**charge, "result": 7}}, lease=lease)["step"]["result"] is None
-running = {**job, "for_ms": 5, "progress": {"done": 1, "total": 2.5, "message": "printing"}, "step": "print"}
-call("report", {"running": [running]}, lease=lease)
+    assert call("recordStep", {**attempt, "step": step}, service="exports") == {}
+assert call("recordStep", {**attempt, "step": {**charge, "result": 7}}, service="exports")["step"]["result"] is None
+running = {**attempt, "for_ms": 5, "progress": {"done": 1, "total": 2.5, "message": "printing"}, "step": "print"}
+call("report", {"running": [running]}, service="exports")
 wait_until(lambda: any("progress" in item for item in call("listWork", service="exports")["items"]))
 assert call("listWork", service="exports", state="waiting", limit=1)["items"][0]["waits_for"]
 assert call("showEventAt", **job)["services"][0]["steps"]
 assert call("cancelEvents", {"topic": "exports", "id": "waiting"}, service="exports")["cancelled"] == 1
 call("cancelEvents", {"topic": "exports", "id": "unknown"}, 404, service="exports")
-call("report", {"outcomes": [{**job, "outcome": "dead_letter", "trace": "at print"}]}, lease=lease)
+call("report", {"outcomes": [{**attempt, "outcome": "dead_letter", "trace": "at print"}]}, service="exports")
 wait_until(lambda: call("showService", service="exports")["dead_letters"])
 assert {"trace", "steps"} <= set(call("showDeadLetter", service="exports", **job))
 assert {item["state"] for item in call("listWork", service="exports")["items"]} == {"dead", "cancelled"}
@@ -219,9 +220,9 @@ internal = [{"type": "tidings.workflow.timer.v1"}, {"type": "tidings.answers.tid
 run = {"key": "ann", "id": "claim-1"}
 call("createTopic", {"name": "claims"}, 201)
 call("publish", {"type": "claim.v1", "data": {}, **run}, 201, topic="claims")
-lease = call("lease", {"plan": {"state_version": 1, "handlers": [claim, *internal]}}, service="claims")["lease"]
-outcome = {"outcome": "step_failed", "topic": "claims", "offset": 0, "error": "the bank refused"}
-call("report", {"outcomes": [outcome]}, lease=lease)
+leased = call("lease", {"plan": {"state_version": 1, "handlers": [claim, *internal]}}, service="claims")
+outcome = {"outcome": "step_failed", "token": leased["events"][0]["token"], "error": "the bank refused"}
+call("report", {"outcomes": [outcome]}, service="claims")
 wait_until(lambda: [it["status"] for it in call("listRuns", service="claims")["runs"]] == ["paused"])
 assert call("waitForRun", service="claims", wait_ms=0, **run)["status"] == "paused"
 call("showRun", service="claims", **run)

@@ -129,11 +129,12 @@ fn check_jobs(node: &Node, prefix: &str) {
     };
     let lease = || {
         let grant = post(&format!("/v1/services/{prefix}-jobs/lease"), json!({"topics": [topic]}));
-        grant["lease"].as_str().map(str::to_owned).ok_or(grant)
+        grant["events"].get(0).cloned().ok_or(grant)
     };
-    let lease = eventually(secs(60), lease);
+    let event = eventually(secs(60), lease);
+    assert_eq!(event["offset"], 2);
     let open =
-        post(&format!("/v1/leases/{lease}/steps/open"), json!({"topic": topic, "offset": 2}));
+        post(&format!("/v1/services/{prefix}-jobs/steps/open"), json!({"token": event["token"]}));
     assert!(open["key_prefix"].is_string(), "{open}");
     assert_eq!(open["steps"][0]["result"], open["key_prefix"]);
 }

@@ -1,4 +1,4 @@
-//! `tidings consume`: runs a command for each event, as an instance of a service, through the two routes for leases.
+//! `tidings consume`: runs a command for each event, as an instance of a service, through the lease and report routes.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, Write};
@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tidings::api::routes::{Lease, Report, StopClient};
 use tidings::api::{
-    ClientRequest, ClientState, LeaseRequest, LeaseStateInfo, OutcomeKind, ProgressInfo,
-    ReportRequest, ReportedOutcome, ReportedRunning, Request, StopClientRequest,
+    ClientRequest, ClientState, LeaseRequest, OutcomeKind, ProgressInfo, ReportRequest,
+    ReportResultInfo, ReportedOutcome, ReportedRunning, Request, StopClientRequest,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
@@ -77,8 +77,10 @@ pub(crate) struct Args {
     command: Vec<String>,
 }
 
+/// The fields of a leased event that the consumer itself needs.
 #[derive(Deserialize)]
-struct Position {
+struct Attempt {
+    token: String,
     topic: TopicName,
     offset: Offset,
 }
@@ -155,9 +157,8 @@ impl Consumer<'_> {
             max_events: None,
             wait_ms: Some(millis(WAIT)),
             lease_ms: Some(millis(*lease)),
-            only_resumed: false,
-            held: Vec::new(),
-            released: Vec::new(),
+            holding: Vec::new(),
+            sequence: None,
         };
         let leased = match self.call(|| Lease::request(group, &body)).await {
             Ok(leased) => leased,
@@ -172,23 +173,25 @@ impl Consumer<'_> {
         };
         last_error.clear();
         let Some(event) = leased.events.first() else { return Ok(false) };
-        self.handle(&leased.lease.unwrap_or_default(), event).await?;
+        self.handle(event).await?;
         Ok(true)
     }
 
-    async fn handle(&self, lease: &str, event: &RawValue) -> Result<(), CliError> {
-        let Position { topic, offset } = serde_json::from_str(event.get()).map_err(|error| {
-            let server = self.client.lock().url().to_owned();
-            ClientError::NotUnderstood { server, reason: error.to_string() }
-        })?;
+    async fn handle(&self, event: &RawValue) -> Result<(), CliError> {
+        let Attempt { token, topic, offset } =
+            serde_json::from_str(event.get()).map_err(|error| {
+                let server = self.client.lock().url().to_owned();
+                ClientError::NotUnderstood { server, reason: error.to_string() }
+            })?;
         // Line breaks in JSON are white space, because strings escape them.
         let line = event.get().replace(['\n', '\r'], " ") + "\n";
+        let position = format!("{topic}@{offset}");
         let (progress, seen) = watch::channel(None);
         let (cancel, is_cancelled) = watch::channel(false);
         let ended = tokio::select! {
             ended = run_command(&self.args.command, line, progress, is_cancelled) => ended,
-            error = self.keep_lease(lease, &topic, offset, seen, &cancel) => {
-                self.context.output.hint(&format!("{topic}@{offset} is delivered again, so its command gets SIGTERM: {error}"));
+            error = self.keep_lease(&token, &position, seen, &cancel) => {
+                self.context.output.hint(&format!("{position} is delivered again, so its command gets SIGTERM: {error}"));
                 return Ok(());
             }
         };
@@ -202,11 +205,9 @@ impl Consumer<'_> {
             // The event is not the cause, so it keeps its attempts.
             Err(error) => (OutcomeKind::Retry, Some(error.to_string()), Some(0)),
         };
-        let event = format!("{topic}@{offset}");
-        let outcome =
-            ReportedOutcome { error, delay_ms, ..ReportedOutcome::new(topic, offset, outcome) };
-        if let Err(error) = self.report(lease, vec![outcome], Vec::new()).await {
-            self.context.output.hint(&format!("{event} may be delivered again: {error}"));
+        let outcome = ReportedOutcome { error, delay_ms, ..ReportedOutcome::new(token, outcome) };
+        if let Err(error) = self.report(vec![outcome], Vec::new()).await {
+            self.context.output.hint(&format!("{position} may be delivered again: {error}"));
         }
         let program = self.args.command.first().cloned().unwrap_or_default();
         let not_run = |error| format!("the command cannot be run: {error}");
@@ -218,9 +219,8 @@ impl Consumer<'_> {
     /// Sends heartbeats with the progress of the command, and passes a cancellation on, until the lease is lost.
     async fn keep_lease(
         &self,
-        lease: &str,
-        topic: &TopicName,
-        offset: Offset,
+        token: &str,
+        position: &str,
         progress: watch::Receiver<Option<ProgressInfo>>,
         cancel: &watch::Sender<bool>,
     ) -> ClientError {
@@ -228,19 +228,18 @@ impl Consumer<'_> {
         loop {
             sleep(HEARTBEAT_INTERVAL_MAX.min(self.args.lease / HEARTBEATS_PER_LEASE)).await;
             let running = ReportedRunning {
-                topic: topic.clone(),
-                offset,
-                for_ms: millis(began.elapsed()),
+                token: token.to_owned(),
+                for_ms: Some(millis(began.elapsed())),
                 progress: progress.borrow().clone(),
                 step: None,
                 step_started_ms: None,
             };
-            let state = match self.report(lease, Vec::new(), vec![running]).await {
+            let state = match self.report(Vec::new(), vec![running]).await {
                 Ok(state) => state,
                 Err(error) => return error,
             };
             if !state.cancelled.is_empty() && !cancel.send_replace(true) {
-                let hint = format!("{topic}@{offset} was cancelled, so its command gets SIGTERM");
+                let hint = format!("{position} was cancelled, so its command gets SIGTERM");
                 self.context.output.hint(&hint);
             }
         }
@@ -249,14 +248,13 @@ impl Consumer<'_> {
     /// Repeats a report until it arrives, or until the lease must have expired.
     async fn report(
         &self,
-        lease: &str,
         outcomes: Vec<ReportedOutcome>,
         running: Vec<ReportedRunning>,
-    ) -> Result<LeaseStateInfo, ClientError> {
-        let body = ReportRequest { give_back: false, outcomes, running };
+    ) -> Result<ReportResultInfo, ClientError> {
+        let body = ReportRequest { outcomes, running };
         let began = Instant::now();
         loop {
-            match self.call(|| Report::request(lease, &body)).await {
+            match self.call(|| Report::request(&self.args.group, &body)).await {
                 Err(error) if is_temporary(&error) && began.elapsed() < self.args.lease => {
                     sleep(RETRY_DELAY).await;
                 }
