@@ -60,14 +60,14 @@ loom() {
 lint_python() (
     cd runtime/sdk/python || return
     programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/brokers/formats/handlers.py,tests/accept/verify/bank})
-    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{fixtures,kafka,linearizability} ../../../services/marketplace)
+    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{fixtures,frameworks/*.py,kafka,linearizability} ../../../services/{marketplace,payments})
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" ../../tools/cli/templates/django &&
         mypy --strict src tests "${programs[@]}"
 )
 
 # The same for TypeScript. The library's tsconfig.json is strict, and lists the programs.
 lint_typescript() {
-    npm run --silent --workspace tidings check &&
+    .ci/generate-typescript --check && npm run --silent --workspace tidings check &&
         prettier --check --config runtime/sdk/typescript/.prettierrc.json services/{welcome-typescript,shop}/*.mts tests/accept/{languages,brokers/formats}/*.mts \
             runtime/tools/cli/templates/typescript/*.mts
 }

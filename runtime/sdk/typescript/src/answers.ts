@@ -180,10 +180,10 @@ export class PagedAnswers implements Answers<RequestType> {
   #decodeItem({
     index,
     service,
-    type,
+    type = "",
     key = "",
-    data,
-    outcome,
+    data = null,
+    outcome: stored,
     reply,
     error,
   }: AnswerItem): AnyAnswer {
@@ -191,7 +191,7 @@ export class PagedAnswers implements Answers<RequestType> {
     // Another version of the service may have asked. The retry goes to another process.
     if (!known) throw this.#reader.fail("retry", `this handler takes no answers to ${type}`);
     const request = this.#decodeRequest(known, data);
-    if (!OUTCOMES.has(outcome)) outcome = "unavailable";
+    let outcome: string = OUTCOMES.has(stored) ? stored : "unavailable";
     let decoded;
     if (outcome === "replied") {
       try {

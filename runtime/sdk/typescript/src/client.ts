@@ -25,6 +25,7 @@ import {
   type NewEvent,
   PAGE_ITEMS_MAX,
   type PublishResponse,
+  type RunResponse,
   type StoredState,
   entriesRequest,
   route,
@@ -37,7 +38,7 @@ import { type ServiceRef, nameOf } from "./ticket.js";
 import { type Duration, endsWithin, millis, monotonicMs, optionalMillis } from "./time.js";
 import { injectTrace } from "./tracing.js";
 import { Transport } from "./transport.js";
-import { type ResultOf, RunHandle, type RunResponse, hasFinished } from "./workflow/handle.js";
+import { type ResultOf, RunHandle, hasFinished } from "./workflow/handle.js";
 
 /** An `ask` waits in parts of this length, so that it notices a node that hangs. */
 const ASK_WAIT_MS = 2_000;
@@ -232,6 +233,7 @@ export class Client {
     const events = data.map((one, index) => encodeEvent(type, one, { id: ids?.[index], headers }));
     const publication = this.#prepare(type, events, options);
     publication.request.contentType = "application/x-ndjson";
+    publication.request.frame += ',"batch":true';
     const response = await this.#store(publication);
     return publication.ids.map((id, index) => {
       const { offset = response.first_offset + index, duplicate = false } =
@@ -374,10 +376,11 @@ export class Client {
     if (publication.offer) await endsWithin((deadline - monotonicMs()) / 2, publication.offer);
     const waitMs = nextWaitMs(deadline);
     const path = request.path + route`?reply_from=${serviceName}&wait_ms=${waitMs}`;
+    const frame = `${request.frame},"reply_from":${JSON.stringify(serviceName)},"wait_ms":${waitMs}`;
     let response = await this.#store({
       ...publication,
       offer: undefined,
-      request: { ...request, path, waitMs },
+      request: { ...request, path, frame, waitMs },
       deadline: deadline + ASK_GRACE_MS,
     });
     const { offset } = response;
@@ -540,7 +543,7 @@ export class Client {
     const { prefix = "", signal } = options;
     const list = route`/v1/services/${nameOf(service)}/state/keys?prefix=${prefixText(prefix)}`;
     let nLeft = limitOf(options);
-    let cursor: KeyPage["cursor"];
+    let cursor: KeyPage["cursor"] | undefined;
     await this.beforeRead();
     while (nLeft > 0) {
       const limit = Math.min(nLeft, cursor ? PAGE_ITEMS_MAX : FIRST_KEYS);
@@ -662,7 +665,8 @@ export class Client {
       body += body ? `\n${stringify(event)}` : stringify(event);
     }
     const path = route`/v1/topics/${topic}/events`;
-    const request: Request = { method: "POST", path, body, signal: options.signal };
+    const frame = `"op":"publish","topic":${JSON.stringify(topic)}`;
+    const request: Request = { method: "POST", path, frame, body, signal: options.signal };
     return { topic, ids, request, deadline: this.#deadline(options), offer: undefined };
   }
 

@@ -190,6 +190,11 @@ export class RequestError extends Error {
   }
 }
 
+/** Whether a running job should wait this error out. Some proxies answer 404 while they have no backend. */
+export function isOutage({ isTransient, status, code }: RequestError): boolean {
+  return isTransient || (status === 404 && code === undefined);
+}
+
 /** A handler, or work that it has started, wants to wait for a reply. Nothing was sent. */
 export class AskedByHandler extends Error {
   override readonly name = "AskedByHandler";

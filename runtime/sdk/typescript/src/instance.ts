@@ -1,12 +1,13 @@
 // Starts and stops the services of a process, which operators see as one instance.
 
-import { builtin, env, randomUUID, setImmediate, setTimeout } from "#platform";
+import { builtin, env, randomUUID, setTimeout } from "#platform";
 import { type CallOptions, Client, type Published } from "./client.js";
 import type { FailedEvent } from "./delivery.js";
 import { PlanError, describe } from "./errors.js";
 import { Journal } from "./journal.js";
 import { stringify } from "./json.js";
 import { Member, type Shared } from "./member.js";
+import { type ProbeOptions, Probes } from "./probes.js";
 import { route } from "./protocol.js";
 import { ReadModels } from "./read-models.js";
 import { Registry } from "./registry.js";
@@ -24,7 +25,7 @@ const ANNOUNCE_MS = 1_000;
 const EXIT_MS = 2_000;
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 
-export interface InstanceOptions extends ClientOptions {
+export interface InstanceOptions extends ClientOptions, ProbeOptions {
   /** The version of this program for operators. Default: `TIDINGS_PROGRAM_VERSION`, or under `npm start` its package version. */
   version?: string | undefined;
   /**
@@ -68,6 +69,7 @@ export class Instance implements AsyncDisposable {
   readonly #id = randomUUID();
   readonly #transport: Transport;
   readonly #watchdog: Watchdog;
+  readonly #probes: Probes | undefined;
   readonly #members: Member[];
   readonly #drainMs: number;
   readonly #draining = new AbortController();
@@ -89,13 +91,13 @@ export class Instance implements AsyncDisposable {
     const settings = new Settings(options);
     const version = options.version ?? (env.TIDINGS_PROGRAM_VERSION || env.npm_package_version);
     const nWorkers = services.reduce((sum, { plan }) => sum + plan.workers, 0);
+    this.#probes = Probes.of(options);
     this.client = new Client(options);
     this.#drainMs = drainMs(options);
-    // A notice can arrive together with its lease, which exists only after the promises of this turn.
-    this.#transport = new Transport(settings, (notice) =>
-      setImmediate(() => this.#members.forEach((member) => member.notice(notice))),
+    this.#transport = new Transport(settings, ({ service, token }) =>
+      this.#members[names.indexOf(service)]?.attempts.revoke({ cancelled: [token] }),
     );
-    this.#watchdog = new Watchdog(settings, nWorkers);
+    this.#watchdog = new Watchdog(settings, names, nWorkers);
     builtin("node:events").setMaxListeners(0, this.#draining.signal);
     const shared: Shared = {
       identity: {
@@ -115,6 +117,7 @@ export class Instance implements AsyncDisposable {
       isRepeating,
       probe,
       onError: options.onError,
+      onOutcome: this.#probes?.count.bind(this.#probes),
       draining: this.#draining.signal,
       onReady: () => this.ready() && this.#firstReady.resolve(),
     };
@@ -167,6 +170,7 @@ export class Instance implements AsyncDisposable {
   stop(): Promise<void> {
     if (!this.#draining.signal.aborted) {
       this.#draining.abort();
+      this.#probes?.drain({ hasFailed: this.#failure !== undefined });
       this.#stopped.resolve(this.#drain());
     }
     return this.#stopped.promise;
@@ -178,6 +182,7 @@ export class Instance implements AsyncDisposable {
 
   async #run(): Promise<void> {
     try {
+      await this.#probes?.start(this.#members, this.#transport.settings.logger);
       const journal = await Journal.open();
       await Promise.all(this.#members.map((member) => member.run(journal)));
     } catch (error) {
@@ -203,6 +208,7 @@ export class Instance implements AsyncDisposable {
       this.#watchdog.stop(),
       ...this.#members.map((member) => member.supervisor.stop(deadline)),
     ]);
+    await this.#probes?.stop();
   }
 
   async #announce(state: "draining" | "stopped"): Promise<void> {

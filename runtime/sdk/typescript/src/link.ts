@@ -3,7 +3,7 @@
 import { type Problem, RequestError, describe } from "./errors.js";
 import { isRecord, parse } from "./json.js";
 import { linkToText } from "./payload.js";
-import type { LeaseResponse } from "./protocol.js";
+import type { Grant } from "./protocol.js";
 import type { Access } from "./settings.js";
 import { monotonicMs } from "./time.js";
 
@@ -16,6 +16,8 @@ export interface Request {
   method: "GET" | "POST" | "PUT" | "DELETE";
   /** Made by `route`, so that it needs no further escaping. */
   path: string;
+  /** The head fields of an equivalent native frame, as JSON without braces. A socket prefers them to `path`. */
+  frame?: string;
   body?: string;
   contentType?: string;
   /** Further headers. */
@@ -27,6 +29,8 @@ export interface Request {
   /** When the first attempt with an unknown outcome was sent. A node refuses a retry whose ids may be forgotten. */
   unknownSince?: number;
   signal?: AbortSignal | undefined;
+  /** Makes it a subscription, whose timeout ends with its first push. The node made the grant after `since`. */
+  onPush?: (grant: Grant, since: number) => void;
 }
 
 export interface Link {
@@ -34,6 +38,8 @@ export interface Link {
   readonly drainedAt?: number;
   /** Sends a request once. Gives the body of a successful response, or rejects with a `RequestError`. */
   exchange(request: Request, access: Access, timeoutMs: number): Promise<unknown>;
+  /** Cancels all subscriptions, which resolve as if the node had ended them. */
+  endSubscriptions?(): void;
   /** Cuts all connections. A later request opens a new one. */
   close(): void;
 }
@@ -67,8 +73,8 @@ export function noAnswer(timeoutMs: number): Error {
 
 function parseBody(text: string): unknown {
   try {
-    const body = parse(text) as Partial<LeaseResponse> | null;
-    if (body?.lease && body.events) linkToText(body.events, text);
+    const body = parse(text) as Partial<Grant> | null;
+    if (body?.instance && body.events) linkToText(body.events, text);
     return body;
   } catch {
     return undefined;

@@ -1,48 +1,44 @@
-// A service as it runs in this instance: it keeps one lease request waiting, and looks after its leases.
+// A service as it runs in this instance: it decides what to ask the node for, and tracks readiness.
 
+import { Attempts } from "./attempts.js";
 import type { Client } from "./client.js";
 import type { Host } from "./delivery.js";
-import { RequestError, describe } from "./errors.js";
+import { RequestError, describe, isOutage } from "./errors.js";
 import type { EventType } from "./event.js";
 import type { Journal } from "./journal.js";
-import { stringify } from "./json.js";
-import { LeaseRequests } from "./lease-requests.js";
-import { Lease, type LeaseHost } from "./lease.js";
-import { PATIENCE_MS, type Request } from "./link.js";
+import type { Request } from "./link.js";
 import type { Logger } from "./log.js";
 import { Permits } from "./permits.js";
 import { LEASE_EVENTS_MAX, type Plan, tickType } from "./plan.js";
-import { type LeaseResponse, type Notice, route } from "./protocol.js";
+import type { Grant, LeaseRequest } from "./protocol.js";
 import type { ReadModels } from "./read-models.js";
 import type { Registry } from "./registry.js";
-import { type HeldEvents, Reservations } from "./reservations.js";
+import { Reporter } from "./reporter.js";
+import type { RunHost } from "./run.js";
 import type { StepProbe } from "./steps.js";
 import { Stragglers } from "./stragglers.js";
+import { type Subscriber, Subscription, WAIT_MS } from "./subscription.js";
 import { Supervisor } from "./supervisor.js";
 import { Alarm, endsWithin, monotonicMs, sleep } from "./time.js";
 import type { Transport } from "./transport.js";
 import type { Watchdog } from "./watchdog.js";
 
 const LEASE_MS = 10_000;
-/** Short, because only a missing answer reveals a node that hangs. */
-const WAIT_MS = 2_000;
 const WAIT_MS_OF_LINK = { down: 0, "catching up": 100, up: WAIT_MS };
-/** After this time without an answer, a read model may have missed events. */
+/** After this time without a response, a read model may have missed events. */
 const CURRENT_FOR_MS = WAIT_MS + 2_000;
-/** The time between two looks at the read models, while one of them is behind. */
-const READ_MODEL_PAUSE_MS = 20;
-/** While there are leases, the watchdog learns this often that the event loop runs. */
+/** How often a service checks the resources and read models that it waits for. */
+const POLL_MS = 20;
+/** While there are attempts, the watchdog learns this often that the event loop runs. */
 const PULSE_MS = 250;
-/** How long a stop waits for the answer to the last lease request. */
+/** How long a stop waits for the node to take back the grants that were on their way. */
 const LAST_ANSWER_MS = 1_000;
-/** The pause between two requests for resumed events, which a node may answer at once. */
-const RESUME_PAUSE_MS = 50;
 /** Over plain HTTP, each read of a handler takes a connection, and a node has only so many for one client. */
 const READS_MAX = 64;
 
 /** The parts that the services of one instance share. */
 export interface Shared {
-  readonly identity: object;
+  readonly identity: LeaseRequest["client"];
   readonly client: Client;
   readonly transport: Transport;
   readonly registry: Registry;
@@ -51,11 +47,12 @@ export interface Shared {
   readonly isRepeating: boolean;
   readonly probe: StepProbe | undefined;
   readonly onError: Host["onError"];
+  readonly onOutcome: RunHost["onOutcome"];
   readonly draining: AbortSignal;
   onReady(): void;
 }
 
-export class Member implements LeaseHost {
+export class Member implements RunHost, Subscriber {
   service: string;
   journal: Journal | undefined;
   drainDeadline = Infinity;
@@ -68,27 +65,28 @@ export class Member implements LeaseHost {
   readonly isRepeating: boolean;
   readonly supervisor: Supervisor;
   readonly stragglers: Stragglers;
-  readonly reservations = new Reservations(this);
+  readonly subscription: Subscription;
+  readonly attempts: Attempts = new Attempts(this);
+  readonly reporter: Reporter = new Reporter(this, (response) => this.attempts.revoke(response));
   readonly probe: StepProbe | undefined;
   readonly onError: Host["onError"];
+  readonly onOutcome: RunHost["onOutcome"];
   readonly #declared: ReturnType<Plan["seal"]>;
-  readonly #leases = new Set<Lease>();
-  readonly #requests = new LeaseRequests();
-  /** The requests for resumed events can overlap the others, and a node keeps their numbers apart. */
-  readonly #resumingRequests = new LeaseRequests();
   readonly #reads = new Permits(READS_MAX);
-  /** One timer serves all leases and handlers. */
+  /** One timer serves all heartbeats and handlers. */
   readonly #alarm = new Alarm((now) => this.#tick(now));
   #link: "down" | "catching up" | "up" = "down";
   #instance: string | undefined;
   #hasSchemas = false;
+  /** Whether the node's latest response has accepted the service, with its read model caught up. */
+  #wasUp = false;
   #lastError: string | undefined;
   #clockOffsetMs = Date.now() - monotonicMs();
-  /** The latest request for a lease, whose text rarely changes. */
-  #lastRequest: { waitMs: number; request: Request } | undefined;
-  #polling: Promise<void> | undefined;
-  #isResuming = false;
-  #onIdle: (() => void) | undefined;
+  #isOpening = true;
+  #hasStopped = false;
+  /** What the current subscription has told the node. */
+  #requested = { takesEvents: false, isOpening: true, crashReason: "" };
+  #onAnswer: (() => void) | undefined;
 
   constructor(
     readonly plan: Plan,
@@ -103,14 +101,29 @@ export class Member implements LeaseHost {
     this.isRepeating = shared.isRepeating;
     this.probe = shared.probe;
     this.onError = shared.onError;
+    this.onOutcome = shared.onOutcome;
     this.supervisor = new Supervisor(plan, this);
     this.stragglers = new Stragglers(plan.workers);
+    this.subscription = new Subscription(shared.transport, plan.name, this);
     this.#declared = plan.seal();
     this.#followReadModel(false);
   }
 
   get isReady(): boolean {
     return this.#link === "up" && this.#hasSchemas;
+  }
+
+  get isConnected(): boolean {
+    return this.#link !== "down";
+  }
+
+  /** Like {@link isReady}, but it ignores outages. */
+  get isServing(): boolean {
+    return this.#wasUp && this.#hasSchemas;
+  }
+
+  get hasAttempts(): boolean {
+    return !this.attempts.isEmpty;
   }
 
   get isDraining(): boolean {
@@ -145,19 +158,6 @@ export class Member implements LeaseHost {
     this.#alarm.ringBy(time);
   }
 
-  remove(lease: Lease): void {
-    this.#leases.delete(lease);
-    this.noteIdle();
-  }
-
-  noteIdle(): void {
-    if (this.#isIdle) this.#onIdle?.();
-  }
-
-  notice(notice: Notice): void {
-    for (const lease of this.#leases) if (lease.id === notice.lease) lease.notice(notice);
-  }
-
   /** Works until the instance drains. Rejects if the service cannot go on. */
   async run(journal: Journal | undefined): Promise<void> {
     this.journal = journal;
@@ -168,155 +168,77 @@ export class Member implements LeaseHost {
         journal?.addHandler(this.service, `tidings.schedules.${this.service}`, tickType(schedule));
       else journal?.addHandler(this.service, topic, type);
     }
-    const opening = new AbortController();
-    await Promise.all([
-      this.supervisor.openResources().finally(() => opening.abort()),
-      this.#reportDown(opening.signal),
-    ]);
-    const tasks = this.supervisor.runTasks();
-    this.#polling = this.#poll();
-    await Promise.all([tasks, this.#polling]);
+    const opened = this.supervisor.openResources().then(() => {
+      this.#isOpening = false;
+      this.#renewIfOutdated();
+    });
+    await Promise.all([opened.then(() => this.supervisor.runTasks()), this.#subscribe(opened)]);
   }
 
-  /** Gives unstarted events back, and lets running handlers finish until the deadline. */
+  /** Releases unstarted events, and lets running handlers finish until the deadline. */
   async drain(deadline: number): Promise<void> {
     this.drainDeadline = deadline;
-    for (const lease of this.#leases) lease.drain();
-    await endsWithin(LAST_ANSWER_MS, Promise.allSettled([this.#polling]));
-    if (!this.#isIdle) {
-      await endsWithin(
-        deadline - monotonicMs(),
-        new Promise<void>((resolve) => (this.#onIdle = resolve)),
-      );
+    this.attempts.releaseUnstarted();
+    if (this.#requested.takesEvents) {
+      this.subscription.renew();
+      await endsWithin(LAST_ANSWER_MS, new Promise<void>((resolve) => (this.#onAnswer = resolve)));
     }
-    const reason = "the process stops, and its drain timeout has passed";
-    for (const lease of this.#leases) lease.cancel(reason);
-    this.reservations.cancel(undefined, reason);
+    await endsWithin(deadline - monotonicMs(), this.attempts.whenEmpty());
+    this.#hasStopped = true;
+    this.reporter.close();
+    this.subscription.close();
+    this.attempts.interruptAll("the process stops, and its drain timeout has passed");
   }
 
-  get #isIdle(): boolean {
-    return this.#leases.size === 0 && this.reservations.isEmpty;
-  }
-
-  /** Shows operators why a resource does not open. These requests get no events. */
-  async #reportDown(signal: AbortSignal): Promise<void> {
-    while (!signal.aborted && !this.shared.draining.aborted) {
-      const reason = this.supervisor.crashReason;
-      if (reason) {
-        const request = { ...this.#newRequest(0, { crash: { reason, is_down: true } }), signal };
-        // The first request for events deals with any error.
-        await this.transport.sendOnce(request, PATIENCE_MS).catch(() => {});
-      }
-      await sleep(WAIT_MS, signal);
-    }
-  }
-
-  async #poll(): Promise<void> {
-    const { draining } = this.shared;
-    let nFailures = 0;
-    while (!draining.aborted) {
-      if (this.#awaitsReadModel) {
-        await sleep(READ_MODEL_PAUSE_MS, draining);
-        continue;
-      }
-      const requestedAt = monotonicMs();
-      let response: LeaseResponse;
-      try {
-        response = await this.#requests.send(
-          this.transport,
-          this.#request(),
-          WAIT_MS + PATIENCE_MS,
-        );
-      } catch (error) {
-        if (draining.aborted) return;
-        this.#noteFailure(error);
-        await sleep(this.transport.pauseMs(error, ++nFailures), draining);
-        continue;
-      }
-      nFailures = 0;
-      // A late answer may have lain unread while this process was suspended or blocked.
-      const isTimely = monotonicMs() - requestedAt < CURRENT_FOR_MS;
-      this.#followReadModel(isTimely && !response.is_catching_up);
-      if (!draining.aborted) this.#noteAnswer(response);
-      response.cancelled?.forEach((place) => this.reservations.cancelHeld(place));
-      if (response.lease) this.#open(response, requestedAt);
-    }
-  }
-
-  /** Whether events wait to be resumed while no ordinary request for a lease is sent. */
-  get #mustResume(): boolean {
-    return (this.isDraining || this.#awaitsReadModel) && this.reservations.areWaiting;
-  }
-
-  async #pollResumed(): Promise<void> {
-    this.#isResuming = true;
-    let nFailures = 0;
-    while (this.#mustResume) {
-      const news = this.reservations.takeNews();
-      const request = this.#newRequest(WAIT_MS, { only_resumed: true, ...news });
-      const requestedAt = monotonicMs();
-      try {
-        const response = await this.#resumingRequests.send(
-          this.transport,
-          request,
-          WAIT_MS + PATIENCE_MS,
-        );
-        nFailures = 0;
-        response.cancelled?.forEach((place) => this.reservations.cancelHeld(place));
-        if (response.lease) this.#open(response, requestedAt);
-        else await sleep(RESUME_PAUSE_MS);
-      } catch (error) {
-        if (this.#mustResume) await sleep(this.transport.pauseMs(error, ++nFailures));
-      }
-    }
-    this.#isResuming = false;
-  }
-
-  get #awaitsReadModel(): boolean {
-    return !this.#declared.broadcast && this.shared.readModels.areBehind;
-  }
-
-  #followReadModel(isCurrent: boolean): void {
-    if (!this.#declared.broadcast) return;
-    const { readModels } = this.shared;
-    if (isCurrent) readModels.setCurrent(this.plan.name, monotonicMs() + CURRENT_FOR_MS);
-    else readModels.setBehind(this.plan.name);
-  }
-
-  #request(): Request {
+  leaseRequest(): LeaseRequest {
+    const { crashReason } = this.supervisor;
     const isBehind = this.#link === "up" && this.shared.readModels.areBehind;
-    const waitMs = WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link];
-    const reason = this.supervisor.crashReason;
-    const news = this.reservations.takeNews();
-    if (reason) return this.#newRequest(waitMs, { crash: { reason, is_down: false }, ...news });
-    if (news) return this.#newRequest(waitMs, news);
-    if (this.#lastRequest?.waitMs !== waitMs)
-      this.#lastRequest = { waitMs, request: this.#newRequest(waitMs) };
-    return this.#lastRequest.request;
-  }
-
-  #newRequest(
-    waitMs: number,
-    fields?: Partial<
-      HeldEvents & { crash: { reason: string; is_down: boolean }; only_resumed: true }
-    >,
-  ): Request {
-    const body = stringify({
+    this.#requested = { takesEvents: this.#takesEvents, isOpening: this.#isOpening, crashReason };
+    const waitMs = this.#isOpening
+      ? WAIT_MS
+      : WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link];
+    return {
       client: this.shared.identity,
       plan: this.#declared,
-      max_events: LEASE_EVENTS_MAX,
-      wait_ms: waitMs,
+      max_events: this.#requested.takesEvents ? LEASE_EVENTS_MAX : 0,
+      wait_ms: this.#onAnswer ? 0 : waitMs,
       lease_ms: LEASE_MS,
-      ...fields,
-    });
-    return { method: "POST", path: route`/v1/services/${this.plan.name}/lease`, body };
+      holding: this.attempts.tokens,
+      crash: crashReason ? { reason: crashReason, is_down: this.#isOpening } : undefined,
+    };
+  }
+
+  onGrant(grant: Grant, since: number): void {
+    const now = monotonicMs();
+    this.#endLastWait();
+    this.wakeBy(now + PULSE_MS);
+    if (this.#isOpening) return;
+    // A late grant may have lain unread while this process was suspended or blocked.
+    this.#followReadModel(now - since < CURRENT_FOR_MS && !grant.is_catching_up);
+    if (!this.isDraining) this.#noteAnswer(grant);
+    this.attempts.revoke(grant);
+    if (grant.events.length > 0) {
+      this.watchdog.pulse(now);
+      this.attempts.accept(grant, since, this.#takesEvents);
+    }
+    this.#renewIfOutdated();
+  }
+
+  onAlive(since: number): void {
+    if (!this.#declared.broadcast || this.#link !== "up") return;
+    // After a silence, only a new subscription reveals whether events are waiting.
+    if (this.shared.readModels.isBehind(this.plan.name)) this.subscription.renew();
+    else this.#followReadModel(monotonicMs() - since < CURRENT_FOR_MS);
   }
 
   /** Throws if the cluster has never accepted the plan. A secret or a permission may still arrive. */
-  #noteFailure(error: unknown): void {
+  onFailure(error: unknown): void {
+    this.#endLastWait();
     this.#link = "down";
     this.#followReadModel(false);
     if (!(error instanceof RequestError)) throw error;
+    this.#wasUp &&= isOutage(error);
+    if (this.#isOpening || this.isDraining) return;
     const isRefused = error.code !== undefined && error.retry === "never" && !error.isTransient;
     if (isRefused && error.status !== 401 && error.status !== 403 && !this.#instance) throw error;
     const kind = error.code ?? String(error.status);
@@ -329,7 +251,49 @@ export class Member implements LeaseHost {
     this.#lastError = kind;
   }
 
-  #noteAnswer({ service, instance, now_ms, is_catching_up }: LeaseResponse): void {
+  /** Joins once the service can take events, or can show operators why a resource does not open. */
+  async #subscribe(opened: Promise<void>): Promise<void> {
+    const { supervisor } = this;
+    await endsWithin(POLL_MS, opened);
+    while (!this.isDraining && !this.#takesEvents && !supervisor.crashReason) await sleep(POLL_MS);
+    try {
+      if (!this.isDraining) await this.subscription.run();
+    } finally {
+      this.#requested.takesEvents = false;
+    }
+  }
+
+  get #takesEvents(): boolean {
+    return !this.#isOpening && !this.isDraining && !this.#awaitsReadModel;
+  }
+
+  get #awaitsReadModel(): boolean {
+    return !this.#declared.broadcast && this.shared.readModels.areBehind;
+  }
+
+  #renewIfOutdated(): void {
+    const { takesEvents, isOpening, crashReason } = this.#requested;
+    const isCurrent =
+      takesEvents === this.#takesEvents &&
+      isOpening === this.#isOpening &&
+      crashReason === this.supervisor.crashReason;
+    if (!isCurrent) this.subscription.renew();
+    if (this.#awaitsReadModel) this.wakeBy(monotonicMs() + POLL_MS);
+  }
+
+  #endLastWait(): void {
+    this.#onAnswer?.();
+    this.#onAnswer = undefined;
+  }
+
+  #followReadModel(isCurrent: boolean): void {
+    if (!this.#declared.broadcast) return;
+    const { readModels } = this.shared;
+    if (isCurrent) readModels.setCurrent(this.plan.name, monotonicMs() + CURRENT_FOR_MS);
+    else readModels.setBehind(this.plan.name);
+  }
+
+  #noteAnswer({ service, instance, now_ms, is_catching_up }: Grant): void {
     const wasReady = this.isReady;
     this.service = service;
     this.#clockOffsetMs = now_ms - monotonicMs();
@@ -339,6 +303,7 @@ export class Member implements LeaseHost {
     this.#instance = instance;
     this.#lastError = undefined;
     this.#link = is_catching_up ? "catching up" : "up";
+    this.#wasUp = !is_catching_up;
     if (!wasReady) this.shared.onReady();
   }
 
@@ -352,30 +317,11 @@ export class Member implements LeaseHost {
     this.shared.onReady();
   }
 
-  #open(response: LeaseResponse, requestedAt: number): void {
-    const { events } = response;
-    const hasResumed = events.some((event) => event.is_resumed);
-    for (const older of this.#leases) {
-      if ((hasResumed || older.isPromised) && events.some((event) => older.isReplacedBy(event)))
-        older.handOver();
-      // The event of a lost lease can come again before a heartbeat has told of the loss.
-      else older.giveUp(events);
-    }
-    const lease = new Lease(this, response, requestedAt);
-    this.#leases.add(lease);
-    lease.take(events);
-    this.wakeBy(monotonicMs() + PULSE_MS);
-    if (this.shared.draining.aborted || this.#awaitsReadModel) lease.drain();
-    else lease.start();
-  }
-
   #tick(now: number): void {
-    if (this.#isIdle) return;
+    if (this.#hasStopped) return;
     this.watchdog.pulse(now);
-    this.wakeBy(now + PULSE_MS);
-    for (const lease of this.#leases) lease.tick(now);
-    if (this.reservations.isEmpty) return;
-    this.reservations.tick(now);
-    if (this.#mustResume && !this.#isResuming) void this.#pollResumed();
+    this.attempts.tick(now);
+    this.#renewIfOutdated();
+    this.wakeBy(Math.max(now + PULSE_MS, this.hasAttempts ? now : this.subscription.reportBy));
   }
 }

@@ -8,6 +8,7 @@ import type { Limit, Policy, Retry, StatelessOptions, TaskOptions } from "./opti
 import type { Postgres } from "./postgres.js";
 import {
   ANSWERS_PREFIX,
+  type HandlerRules,
   type LeasedEvent,
   TIMER_TYPE,
   type TimerData,
@@ -42,12 +43,7 @@ export interface Handler {
   onDeadLetter?: ((data: unknown, givenUp: GivenUp, cx: Delivery) => unknown) | undefined;
 }
 
-/** A cron schedule, as the node takes it. */
-export interface Schedule {
-  name: string;
-  cron: string;
-  zone: string | undefined;
-}
+export type Schedule = NonNullable<HandlerRules["schedule"]>;
 
 export const tickType = ({ name }: Schedule) => `tidings.tick.${name}.v1`;
 
@@ -66,6 +62,7 @@ export interface Task extends TaskOptions {
 }
 
 export class Plan {
+  longestTimeoutMs = 0;
   readonly workers: number;
   readonly batchSize: number;
   readonly hooks: Hook[] = [];
@@ -209,7 +206,7 @@ export class Plan {
       limitPerKeyPrefix: tenants,
       batch,
     } = this.options;
-    const handlers: { topic?: string; type?: string; schedule?: Schedule | undefined }[] = [
+    const handlers: HandlerRules[] = [
       ...[...this.#typed].flatMap(([type, topics]) =>
         [...topics].map(([topic, handler]) => ({ topic, type, ...this.#rulesOf(handler) })),
       ),
@@ -231,9 +228,9 @@ export class Plan {
       workers: this.workers,
       handlers,
       from,
-      ignore,
+      ignore: ignore?.slice(),
       broadcast,
-      propagate,
+      propagate: propagate?.slice(),
       limit: limit && limitJson(limit),
       limit_per_key_prefix: tenants && { separator: tenants.separator, ...limitJson(tenants) },
       batch: batch && { size: batch.size, wait_ms: millis(batch.wait ?? 0) },
@@ -298,7 +295,7 @@ export class Plan {
   }
 
   /** For the node, all timers are one event type. */
-  #timerRules(): { type: string }[] {
+  #timerRules(): HandlerRules[] {
     const timers = [...this.#timers.values()];
     const on_dead_letter = timers.some((timer) => timer.onDeadLetter);
     const rules = timers.map((timer) => ({
@@ -314,7 +311,7 @@ export class Plan {
     return rules.slice(0, 1);
   }
 
-  #rulesOf({ type, role, policy, isBatch, onDeadLetter }: Handler) {
+  #rulesOf({ type, role, policy, isBatch, onDeadLetter }: Handler): HandlerRules {
     const workflow = role === "start" ? this.#workflows.get(type!.type) : undefined;
     const { retry, waitLimit, onMaxAttempts, priority, cancellable } = {
       ...this.options,
@@ -351,7 +348,9 @@ export class Plan {
   }
 
   #withTimeout(handler: NewHandler): Handler {
-    return { ...handler, timeoutMs: this.#timeoutMs(handler.policy) };
+    const timeoutMs = this.#timeoutMs(handler.policy);
+    this.longestTimeoutMs = Math.max(this.longestTimeoutMs, timeoutMs);
+    return { ...handler, timeoutMs };
   }
 
   #timeoutMs({ timeout }: Policy): number {

@@ -15,6 +15,10 @@ export class ReadModels {
     this.#currentUntil.set(service, until);
   }
 
+  isBehind(service: string): boolean {
+    return (this.#currentUntil.get(service) ?? Infinity) < monotonicMs();
+  }
+
   get areBehind(): boolean {
     if (this.#currentUntil.size === 0) return false;
     const now = monotonicMs();

@@ -1,7 +1,9 @@
 // A run: the events that one worker handles in order, with the state and the entries that pass between them.
 
+import { clearTimeout, setTimeout } from "#platform";
 import { Call, type CallHost, RELEASE, type Work } from "./call.js";
 import { logOf } from "./delivery.js";
+import { RequestError } from "./errors.js";
 import type { Journal } from "./journal.js";
 import type { Handler } from "./plan.js";
 import { InboxCall } from "./postgres/inbox.js";
@@ -9,73 +11,63 @@ import {
   type LeasedEvent,
   type OpenedSteps,
   type Outcome,
-  type Place,
   type RunningEvent,
   type StoredStep,
   TIMER_TYPE,
   type TimerData,
-  isAt,
 } from "./protocol.js";
 import type { Registry } from "./registry.js";
+import { type Finished, OVERDUE, OutcomeQueue, type Reporter } from "./reporter.js";
 import { Row } from "./row.js";
 import type { StepLog } from "./steps.js";
+import type { Subscription } from "./subscription.js";
 import { monotonicMs } from "./time.js";
+import type { Slot, Watchdog } from "./watchdog.js";
 
 /** After this time, a run gives its unstarted events back, so that a slow event holds up no other. */
 export const RUN_MS_MAX = 20;
-
-/** The outcome of an event whose handler was told to end. It is reported when that handler has ended. */
-export const INTERRUPTED: Outcome = { outcome: "release" };
+/** An interrupted handler that has not ended after this time gives up its worker. */
+const OVERDUE_AFTER_MS = 100;
+const INTERRUPTED: Outcome = { outcome: "release" };
 
 export interface RunHost extends CallHost {
+  readonly subscription: Subscription;
   readonly registry: Registry;
+  readonly reporter: Reporter;
+  readonly watchdog: Watchdog;
   readonly journal: Journal | undefined;
   readonly isRepeating: boolean;
-}
-
-export interface Finished {
-  event: LeasedEvent;
-  outcome: Outcome;
-  durationUs?: number;
-}
-
-/** The lease, as its runs see it. After a hand-over, the reservations take its place. */
-export interface RunOwner {
-  /** Announces a handler that may block the event loop until this deadline. */
-  holdUntil(deadline: number): void;
+  readonly onOutcome: ((service: string, outcome: Outcome) => void) | undefined;
   /** Asks for a `tick` at this time, or earlier. */
   wakeBy(time: number): void;
-  report(finished: Finished[]): void;
-  /** Expects no outcome for this many events, which the node has taken back. */
-  forget(nEvents: number): void;
-  /** Resolves when the node has the reported outcomes of these events. */
-  whenReported(events: readonly LeasedEvent[]): Promise<void>;
-  /** Sends a request about the steps of an event once. `route` follows the path of the lease. */
-  sendStep<T>(event: LeasedEvent, route: string, body: string): Promise<T>;
 }
 
 let nRuns = 0;
 
 export class Run implements StepLog {
+  startedAt = Infinity;
   readonly #worker = nRuns++;
-  #startedAt = Infinity;
+  readonly #slot: Slot;
   /** The index of the first unstarted event. */
   #next = 0;
   #call: Work | undefined;
-  #finished: Finished[] = [];
+  /** Outcomes that wait to share a report with the rest of the run. */
+  readonly #finished: Finished[] = [];
+  /** Events whose outcomes wait for an interrupted handler to end. */
+  #withheld: Set<LeasedEvent> | undefined;
+  readonly #queue = new OutcomeQueue(() => this.#review());
+  #onConfirmed: (() => void) | undefined;
   // The events of a key are adjacent, so only the latest key matters.
   #row: Row | undefined;
   #failedKey: string | undefined;
 
+  /** `onDone` is called once the run holds no token any more. */
   constructor(
     private readonly host: RunHost,
-    private owner: RunOwner,
-    private readonly events: readonly LeasedEvent[],
-  ) {}
-
-  /** The deadline of the running handler. */
-  get deadline(): number {
-    return this.#call?.deadline ?? 0;
+    readonly events: readonly LeasedEvent[],
+    private readonly onDone: (run: Run) => void,
+  ) {
+    this.#slot = host.watchdog.watch(host.plan.name, events[0]!.token);
   }
 
   /** The events of the running handler. */
@@ -83,14 +75,25 @@ export class Run implements StepLog {
     return this.#call?.events ?? [];
   }
 
-  /** Describes one of the {@link runningEvents} for a heartbeat. */
-  describe({ topic, offset }: Place, now: number): RunningEvent {
-    const { startedAt, activity } = this.#call!;
-    return { topic, offset, for_ms: Math.max(Math.floor(now - startedAt), 0), ...activity };
+  /** The events that are unstarted, running, or have an unconfirmed outcome. */
+  get heldEvents(): LeasedEvent[] {
+    const ended = [...this.#queue.items, ...this.#finished].map(({ event }) => event);
+    const started = new Set([...ended, ...(this.#withheld ?? []), ...this.runningEvents]);
+    return this.events.filter((event, index) => index >= this.#next || started.has(event));
   }
 
-  start(): void {
-    this.#startedAt = monotonicMs();
+  /** Lists its running and overdue events for a heartbeat. */
+  describe(now: number): RunningEvent[] {
+    const { startedAt = this.startedAt, activity } = this.#call ?? {};
+    const for_ms = Math.max(Math.floor(now - startedAt), 0);
+    return [
+      ...this.runningEvents.map(({ token }) => ({ token, for_ms, ...activity })),
+      ...Array.from(this.#withheld ?? [], ({ token }) => ({ token, for_ms })),
+    ];
+  }
+
+  start(now: number): void {
+    this.startedAt = now;
     this.#advance();
   }
 
@@ -99,7 +102,7 @@ export class Run implements StepLog {
     const call = this.#call;
     if (!call) return;
     if (now >= call.deadline) this.#end(call, call.timeOut());
-    if (!this.#call || now - this.#startedAt >= RUN_MS_MAX) this.releaseRest();
+    if (!this.#call || now - this.startedAt >= RUN_MS_MAX) this.releaseRest();
     this.#askForTick();
   }
 
@@ -111,96 +114,129 @@ export class Run implements StepLog {
     this.#reportFinished();
   }
 
-  /** Lets the running handler report to another owner. The run must have no other events left. */
-  moveTo(owner: RunOwner): void {
-    this.owner = owner;
+  /** Ends the work on a cancelled event, and on its key's later events. */
+  cancel(event: LeasedEvent): void {
+    if (this.#interrupt(event, "the event was cancelled"))
+      logOf(this.host, event).info("the event was cancelled, so its handler is told to end");
+    for (const later of this.#queue.items)
+      if (later.outcome !== OVERDUE && this.#buildsOn(later.event, event)) later.outcome = RELEASE;
   }
 
-  /** Ends the work on an event that was cancelled, if this run has it, and on the later events of its key. */
-  cancelEvent(place: Place): void {
-    const index = this.events.findIndex((event) => isAt(event, place));
-    const cancelled = this.events[index];
-    if (!cancelled) return;
-    const isAffected = (event: LeasedEvent) =>
-      event === cancelled ||
-      (event.key && event.key === cancelled.key && this.events.indexOf(event) > index);
-    if (this.runningEvents.some(isAffected)) {
-      logOf(this.host, cancelled).info("the event was cancelled, so its handler is told to end");
-      this.#interrupt("the event was cancelled");
-    }
-    this.releaseRest();
+  /** Ends the work on an event that another instance may get. */
+  fence(event: LeasedEvent, reason: string): void {
+    if (this.#withheld?.delete(event)) return this.#review();
+    // A token is also stale if its outcome has counted.
+    const isUnstarted = this.events.indexOf(event) >= this.#next;
+    const isUnreported =
+      this.runningEvents.includes(event) || this.#finished.some((it) => it.event === event);
+    if ((isUnstarted || isUnreported) && this.#interrupt(event, reason))
+      logOf(this.host, event).warn("the handler has lost its event, which will come again", {
+        reason,
+      });
   }
 
-  /** Ends the handler of an event that another instance may get. */
-  giveUp(event: LeasedEvent, reason: string): void {
-    logOf(this.host, event).warn("the handler has lost its event, which will come again", {
-      reason,
-    });
-    this.#interrupt(reason);
-    this.releaseRest();
-  }
-
+  /** Announces that the running handler may block the event loop until this deadline. */
   holdUntil(deadline: number): void {
-    this.owner.holdUntil(deadline);
+    if (this.#call) this.#slot.begin(this.#call.events[0]!.token, this.#call.startedAt, deadline);
   }
 
-  /** A handler with steps may take long, so it is the last of its run. */
+  /** A handler with steps may take long, so it is the last of its run. The node takes the later events back. */
   async openSteps(event: LeasedEvent, fromStep: number): Promise<OpenedSteps> {
-    if (fromStep > 0) {
-      const body = `{${placeFields(event)},"from_step":${fromStep}}`;
-      return this.owner.sendStep(event, "/steps/open", body);
-    }
-    const { owner } = this;
+    if (fromStep > 0) return this.#sendStep(event, "open_steps", `,"from_step":${fromStep}`);
     const later = this.events.slice(this.#next);
     this.#next = this.events.length;
     this.#reportFinished();
+    while (this.#queue.items.length > 0 && event !== this.events[0])
+      await new Promise<void>((resolve) => (this.#onConfirmed = resolve));
     try {
-      if (event !== this.events[0])
-        await owner.whenReported(this.events.slice(0, this.events.indexOf(event)));
-      const body = `{${placeFields(event)}}`;
-      const opened = await this.owner.sendStep<OpenedSteps>(event, "/steps/open", body);
-      if (later.length > 0) owner.forget(later.length);
-      return opened;
+      return await this.#sendStep(event, "open_steps", "");
     } catch (error) {
-      // The node may not have taken them back.
-      if (later.length > 0) owner.report(later.map((event) => ({ event, outcome: RELEASE })));
+      for (const event of later) this.#report({ event, outcome: RELEASE });
       throw error;
     }
   }
 
-  recordStep(event: LeasedEvent, step: string): Promise<{ step?: StoredStep }> {
-    return this.owner.sendStep(event, "/steps", `{${placeFields(event)},"step":${step}}`);
+  recordStep(event: LeasedEvent, step: string): Promise<{ step?: StoredStep | undefined }> {
+    return this.#sendStep(event, "record_step", `,"step":${step}`);
   }
 
-  /** Ends the run without any further report. */
-  cancel(reason: string): void {
-    this.#interrupt(reason);
-    this.#next = this.events.length;
-    this.#finished = [];
+  #sendStep<T>(event: LeasedEvent, op: "open_steps" | "record_step", fields: string): Promise<T> {
+    if (this.#queue.isVoid(event)) {
+      const detail = "the result of an earlier event of the key was not stored";
+      return Promise.reject(new RequestError({ detail, status: 410, retry: "never" }));
+    }
+    const body = `{"token":"${event.token}"${fields}}`;
+    return this.host.subscription.sendStep<T>(op, body).catch((error) => {
+      const isFenced = error instanceof RequestError && error.status === 410;
+      if (isFenced && this.runningEvents.includes(event)) this.fence(event, error.message);
+      throw error;
+    });
   }
 
-  #interrupt(reason: string): void {
-    const call = this.#call;
-    if (!call) return;
-    this.#end(
-      call,
-      call.events.map(() => INTERRUPTED),
+  #buildsOn(later: LeasedEvent, event: LeasedEvent): boolean {
+    const { events } = this;
+    return (
+      Boolean(event.key) && later.key === event.key && events.indexOf(later) > events.indexOf(event)
     );
-    call.cancel(new DOMException(reason, "AbortError"));
+  }
+
+  /** Releases the unstarted events, and interrupts the handler if it depends on this event. Returns whether it did. */
+  #interrupt(event: LeasedEvent, reason: string): boolean {
+    const call = this.#call;
+    const isAffected = this.runningEvents.some((it) => it === event || this.#buildsOn(it, event));
+    if (call && isAffected) {
+      this.#end(
+        call,
+        call.events.map(() => INTERRUPTED),
+      );
+      call.cancel(new DOMException(reason, "AbortError"));
+    }
+    this.releaseRest();
+    return isAffected;
   }
 
   #reportFinished(): void {
-    const finished = this.#finished;
-    if (finished.length === 0) return;
-    this.#finished = [];
-    this.owner.report(finished);
+    for (const finished of this.#finished) if (!this.#withhold(finished)) this.#report(finished);
+    this.#finished.length = 0;
+    this.#review();
+  }
+
+  #report(finished: Finished): void {
+    this.host.reporter.add(this.#queue, finished);
+  }
+
+  /** An interrupted handler's outcome waits until it has ended, so that no retry runs beside it. */
+  #withhold(finished: Finished): boolean {
+    const { event, outcome } = finished;
+    const mayRun =
+      outcome === INTERRUPTED || outcome.outcome === "timeout" || outcome.outcome === "unavailable";
+    const ending = mayRun && this.host.stragglers.endingOf(event);
+    if (!ending) return false;
+    (this.#withheld ??= new Set()).add(event);
+    const timer = setTimeout(() => this.#report({ event, outcome: OVERDUE }), OVERDUE_AFTER_MS);
+    void ending.then(() => {
+      clearTimeout(timer);
+      this.#withheld?.delete(event);
+      this.#report(finished);
+    });
+    return true;
+  }
+
+  #review(): void {
+    const queue = this.#queue;
+    queue.isComplete = this.#next === this.events.length && !this.#call && !this.#withheld?.size;
+    if (queue.items.length > 0) return;
+    this.#onConfirmed?.();
+    if (!queue.isComplete) return;
+    this.#slot.free();
+    this.onDone(this);
   }
 
   /** Handles events until a handler has to wait or the run ends. */
   #advance(): void {
     while (!this.#call) {
       const event = this.events[this.#next];
-      const isOverdue = this.#next > 0 && monotonicMs() - this.#startedAt >= RUN_MS_MAX;
+      const isOverdue = this.#next > 0 && monotonicMs() - this.startedAt >= RUN_MS_MAX;
       if (!event || isOverdue) return this.releaseRest();
       const handler = this.host.plan.handlerOf(event);
       if (!handler || this.#followsFailure(event)) {
@@ -235,7 +271,7 @@ export class Run implements StepLog {
       ? new InboxCall(this.host, handler, events, database, this)
       : new Call(this.host, handler, events, this);
     this.#call = call;
-    this.owner.holdUntil(call.deadline);
+    this.holdUntil(call.deadline);
     const result = call.start(this.#row);
     if (Array.isArray(result)) return this.#returned(call, result, isDiscarded);
     this.#askForTick();
@@ -248,9 +284,9 @@ export class Run implements StepLog {
   /** A handler that waits has a deadline, and may hold up the other events of its run only briefly. */
   #askForTick(): void {
     if (!this.#call) return;
-    this.owner.wakeBy(this.#call.deadline);
+    this.host.wakeBy(this.#call.deadline);
     if (this.#next < this.events.length || this.#finished.length > 0)
-      this.owner.wakeBy(this.#startedAt + RUN_MS_MAX);
+      this.host.wakeBy(this.startedAt + RUN_MS_MAX);
   }
 
   #returned(call: Work, outcomes: Outcome[], isDiscarded: boolean): void {
@@ -266,6 +302,7 @@ export class Run implements StepLog {
       const outcome = this.#record(event, outcomes[index]!, durationUs);
       if (outcome.outcome === "ack") this.#row?.apply(this.host.plan.state, outcome, handover);
       this.host.journal?.end(this.host.service, this.#worker, event, outcome);
+      this.host.onOutcome?.(this.host.plan.name, outcome);
     });
   }
 
@@ -291,8 +328,4 @@ export class Run implements StepLog {
     logOf(this.host, event).warn(error);
     return { outcome: "retry", error };
   }
-}
-
-function placeFields({ topic, offset }: Place): string {
-  return `"topic":${JSON.stringify(topic)},"offset":${offset}`;
 }

@@ -4,7 +4,7 @@ import { builtin, env, programName } from "#platform";
 import { type Logger, defaultLogger } from "./log.js";
 import { type Duration, millis, monotonicMs } from "./time.js";
 
-const VERSION = "0.1.0";
+export const VERSION = "0.1.0";
 /** A file with a secret or with authorities is read again after this time. */
 const REREAD_MS = 1_000;
 

@@ -12,6 +12,7 @@ import {
   StepFailed,
   Unstorable,
   describe,
+  isOutage,
   traceOf,
 } from "./errors.js";
 import { type Json, copy, parse } from "./json.js";
@@ -52,7 +53,7 @@ export interface StepLog {
   /** Reads one page of the journal. */
   openSteps(event: LeasedEvent, fromStep: number): Promise<OpenedSteps>;
   /** `step` is the JSON of a {@link NewStep}. The response has a step if another record of its name counts. */
-  recordStep(event: LeasedEvent, step: string): Promise<{ step?: StoredStep }>;
+  recordStep(event: LeasedEvent, step: string): Promise<{ step?: StoredStep | undefined }>;
 }
 
 /** Lets a test watch steps and inject failures. */
@@ -588,8 +589,8 @@ export class Steps {
     const refusal = result ? unrecordable(name) : `cannot record the step "${name}"`;
     const response = await this.#send(() => this.call.stepLog.recordStep(event, json), refusal);
     const record = response.step ?? {
-      state: "succeeded",
       ...own,
+      state: own.state ?? "succeeded",
       result: parse(result ?? "null") as Json,
       attempt: event.attempt,
     };
@@ -665,7 +666,7 @@ export class Steps {
           if (!(cause instanceof RequestError))
             throw this.#suspend({ outcome: "retry", error: cause });
           if (cause.status === 413) throw this.#refuse(refusal, cause);
-          if (!cause.isTransient || cause.status === 507) throw this.#suspend(suspensionOf(cause));
+          if (!isOutage(cause) || cause.status === 507) throw this.#suspend(suspensionOf(cause));
           if (++nFailures === 1) this.#nStalled += 1;
           await sleep(Math.max(cause.retryAfterMs, backoffMs(nFailures - 1, BACKOFF_MS_MAX)));
         }
@@ -725,7 +726,7 @@ export function failureOf({
 function suspensionOf(cause: RequestError): Suspension {
   const error = new Error("the cluster takes no step of this attempt", { cause });
   if (cause.status === 507) return { outcome: "no_capacity", error };
-  return { outcome: cause.status === 409 ? "release" : "unavailable", error };
+  return { outcome: cause.status === 410 ? "release" : "unavailable", error };
 }
 
 function ignore(): void {}

@@ -15,6 +15,7 @@ const STABLE_MS = 30_000;
 const STOP_MS_MIN = 500;
 
 export class Supervisor {
+  nRestarts = 0;
   readonly #stopping = new AbortController();
   readonly #closers: (() => Promise<void>)[] = [];
   readonly #cx: ServiceCx;
@@ -118,6 +119,7 @@ export class Supervisor {
       }
       if (restart === "temporary" || (restart === "transient" && result.status === "fulfilled"))
         return;
+      this.nRestarts++;
       await sleep(pauseMs, signal);
     }
   }

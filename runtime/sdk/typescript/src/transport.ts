@@ -15,17 +15,12 @@ const BODY_BYTES_MAX = 3 << 20;
 const UNIT_BYTES_MAX = 3;
 const WARNINGS_MAX = 1_000;
 
-/** The node that gets the next request. */
-export interface Cursor {
-  index: number;
-  /** When the cursor has turned to that node. */
-  since: number;
-}
-
 export class Transport {
   readonly #links: Link[];
   readonly #warnings = new Set<string>();
-  readonly #cursor: Cursor = { index: 0, since: 0 };
+  /** The link that gets the next request, and since when. */
+  #current = 0;
+  #since = 0;
 
   constructor(
     readonly settings: Settings,
@@ -58,35 +53,38 @@ export class Transport {
   }
 
   /** The pause after some failures in a row. Each node is first tried once without a pause. */
-  pauseMs(error: unknown, nFailures: number): number {
+  pauseMs(error: unknown, nFailures: number, maxMs = BACKOFF_MS_MAX): number {
     const nBeyond = nFailures - this.#links.length;
-    const pauseMs = backoffMs(nBeyond, BACKOFF_MS_MAX);
+    const pauseMs = backoffMs(nBeyond, maxMs);
     if (error instanceof RequestError && error.status === 429)
       return Math.max(error.retryAfterMs, pauseMs);
     return nBeyond > 0 ? pauseMs : 0;
   }
 
-  /** A cursor for requests whose failures must not move other requests to the next node. */
-  forkCursor(): Cursor {
-    return { index: this.#cursor.index, since: this.#cursor.since };
-  }
-
   /** Sends a request to the current node. If that node fails or will stop, later requests go to the next one. */
-  async sendOnce<T>(request: Request, timeoutMs: number, cursor = this.#cursor): Promise<T> {
-    checkSize(request.body);
-    request.signal?.throwIfAborted();
-    if ((this.#links[cursor.index]!.drainedAt ?? -Infinity) > cursor.since) this.#advance(cursor);
-    const { index } = cursor;
-    const access = this.settings.access();
+  sendOnce<T>(request: Request, timeoutMs: number, mayFailOver = true): Promise<T> {
     try {
-      return (await this.#links[index]!.exchange(request, access, timeoutMs)) as T;
+      checkSize(request.body);
+      request.signal?.throwIfAborted();
+      if ((this.#links[this.#current]!.drainedAt ?? -Infinity) > this.#since) this.#failOver();
+      const current = this.#current;
+      const access = this.settings.access();
+      return this.#links[this.#current]!.exchange(request, access, timeoutMs).catch((error) => {
+        const isUnauthorized = error instanceof RequestError && error.status === 401;
+        const isRotated = isUnauthorized && this.settings.access(0) !== access;
+        // A subscription's `holding` is out of date by now.
+        if (isRotated && !request.onPush) return this.sendOnce(request, timeoutMs, mayFailOver);
+        if (
+          mayFailOver &&
+          current === this.#current &&
+          isFaultOfNode(error) &&
+          !request.signal?.aborted
+        )
+          this.#failOver();
+        throw error;
+      }) as Promise<T>;
     } catch (error) {
-      const isUnauthorized = error instanceof RequestError && error.status === 401;
-      if (isUnauthorized && this.settings.access(0) !== access)
-        return this.sendOnce(request, timeoutMs, cursor);
-      if (index === cursor.index && isFaultOfNode(error) && !request.signal?.aborted)
-        this.#advance(cursor);
-      throw error;
+      return Promise.reject(error);
     }
   }
 
@@ -106,9 +104,11 @@ export class Transport {
     for (const link of this.#links) link.close();
   }
 
-  #advance(cursor: Cursor): void {
-    cursor.index = (cursor.index + 1) % this.#links.length;
-    cursor.since = monotonicMs();
+  /** Subscriptions move too, because their reports must use the same socket. */
+  #failOver(): void {
+    if (this.#links.length > 1) this.#links[this.#current]!.endSubscriptions?.();
+    this.#current = (this.#current + 1) % this.#links.length;
+    this.#since = monotonicMs();
   }
 }
 

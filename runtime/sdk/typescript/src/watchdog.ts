@@ -1,30 +1,29 @@
 // A thread that sends the heartbeats while a handler blocks the event loop, up to a minute beyond its timeout.
 //
-// The open leases are in shared memory, so a lease costs no message. The thread looks at them once a second, and
+// The tokens are in shared memory, so a job costs no message. The thread looks at them once a second, and
 // sleeps while the instance is idle. It opens a connection only while the loop is blocked.
 
 import type { Worker } from "node:worker_threads";
 import { builtin } from "#platform";
+import { type RunningEvent, route } from "./protocol.js";
 import type { Access, Settings } from "./settings.js";
 import { monotonicMs } from "./time.js";
 
-const PATH_BYTES_MAX = 512;
+const TOKEN_BYTES_MAX = 255;
 
-/** All times are from the monotonic clock of the event loop. From `confirmedAt` on, there is an entry for each slot. */
+/** All times use the event loop's monotonic clock. From `services` on, there is an entry for each slot. */
 interface Board {
-  /** When the event loop has last looked after its leases. */
+  /** When the event loop last ran. */
   pulse: Float64Array;
   /** 0 while the thread needs a message to look at the board again. */
   isAwake: Int32Array;
-  /** When the latest successful request for the lease was sent. */
-  confirmedAt: Float64Array;
-  /** The latest deadline of the handlers of the lease. */
+  services: Float64Array;
+  starts: Float64Array;
+  /** 0 until a handler has started. */
   deadlines: Float64Array;
-  /** 1 once the thread has learned that the node of the lease stops. */
-  promises: Uint8Array;
   /** 0 for a free slot. */
-  pathLengths: Float64Array;
-  paths: Uint8Array;
+  tokenLengths: Uint8Array;
+  tokens: Buffer;
 }
 
 function newBoard(nSlots: number): Board {
@@ -32,50 +31,44 @@ function newBoard(nSlots: number): Board {
   return {
     pulse: numbers(1),
     isAwake: new Int32Array(new SharedArrayBuffer(4)),
-    confirmedAt: numbers(nSlots),
+    services: numbers(nSlots),
+    starts: numbers(nSlots),
     deadlines: numbers(nSlots),
-    promises: new Uint8Array(new SharedArrayBuffer(nSlots)),
-    pathLengths: numbers(nSlots),
-    paths: new Uint8Array(new SharedArrayBuffer(PATH_BYTES_MAX * nSlots)),
+    tokenLengths: new Uint8Array(new SharedArrayBuffer(nSlots)),
+    tokens: Buffer.from(new SharedArrayBuffer(TOKEN_BYTES_MAX * nSlots)),
   };
 }
 
-/** The entry of one lease. */
+/** One run's entry, with its current token. Any open token extends all leases of the service. */
 export class Slot {
+  #token = "";
+
+  /** With the index -1, the thread does not see the run. */
   constructor(
     private readonly board: Board,
-    private readonly index: number,
-    path: string,
-    confirmedAt: number,
-  ) {
-    board.confirmedAt[index] = confirmedAt;
-    board.promises[index] = 0;
-    // A path is short and has only ASCII, so this loop is cheaper than a call of the encoder.
-    const length = Math.min(path.length, PATH_BYTES_MAX);
-    for (let at = 0; at < length; at++)
-      board.paths[index * PATH_BYTES_MAX + at] = path.charCodeAt(at);
-    board.pathLengths[index] = length;
-  }
+    private index: number,
+  ) {}
 
-  get confirmedAt(): number {
-    return this.board.confirmedAt[this.index]!;
-  }
-
-  get isPromised(): boolean {
-    return this.board.promises[this.index] === 1;
-  }
-
-  confirm(sentAt: number): void {
-    this.board.confirmedAt[this.index] = Math.max(this.confirmedAt, sentAt);
-  }
-
-  holdUntil(deadline: number): void {
-    this.board.deadlines[this.index] = Math.max(this.board.deadlines[this.index]!, deadline);
+  begin(token: string, startedAt: number, deadline: number): void {
+    const { board, index } = this;
+    if (index < 0) return;
+    board.starts[index] = startedAt;
+    board.deadlines[index] = deadline;
+    if (token === this.#token) return;
+    this.#token = token;
+    board.tokenLengths[index] = board.tokens.write(
+      token,
+      index * TOKEN_BYTES_MAX,
+      TOKEN_BYTES_MAX,
+      "latin1",
+    );
   }
 
   free(): void {
-    this.board.pathLengths[this.index] = 0;
+    if (this.index < 0) return;
+    this.board.tokenLengths[this.index] = 0;
     this.board.deadlines[this.index] = 0;
+    this.index = -1;
   }
 }
 
@@ -86,10 +79,11 @@ export class Watchdog {
 
   constructor(
     private readonly settings: Settings,
+    private readonly services: readonly string[],
     nWorkers: number,
   ) {
-    // A worker can have its next lease before the last report of its previous lease is answered.
-    this.#board = newBoard(2 * nWorkers + 64);
+    // A worker can get further runs before its last report is confirmed, or while its handler is overdue.
+    this.#board = newBoard(4 * nWorkers + 256);
   }
 
   /** With `ownsProcess`, a handler that blocks for a minute beyond its timeout ends the process. */
@@ -100,6 +94,7 @@ export class Watchdog {
     const workerData: ThreadData = {
       board: this.#board,
       urls,
+      paths: this.services.map((service) => route`/v1/services/${service}/report`),
       mayKill,
       epoch: Date.now() - monotonicMs(),
     };
@@ -122,12 +117,11 @@ export class Watchdog {
     }
   }
 
-  watch(path: string, confirmedAt: number): Slot {
-    const index = this.#board.pathLengths.indexOf(0);
-    this.pulse(monotonicMs());
-    // A lease that finds no capacity works all the same, but the thread does not see it.
-    if (index < 0) return new Slot(newBoard(1), 0, path, confirmedAt);
-    const slot = new Slot(this.#board, index, path, confirmedAt);
+  watch(service: string, token: string): Slot {
+    const index = this.#board.tokenLengths.indexOf(0);
+    const slot = new Slot(this.#board, index);
+    if (index >= 0) this.#board.services[index] = this.services.indexOf(service);
+    slot.begin(token, 0, 0);
     if (Atomics.exchange(this.#board.isAwake, 0, 1) === 0) this.#thread?.postMessage(this.#access);
     return slot;
   }
@@ -148,6 +142,8 @@ export class Watchdog {
 interface ThreadData {
   board: Board;
   urls: string[];
+  /** Each service's report route. */
+  paths: string[];
   mayKill: boolean;
   /** The date at which the monotonic clock was 0. In Bun and Deno, each thread has a clock of its own. */
   epoch: number;
@@ -162,9 +158,9 @@ function threadMain(): void {
   const OVERDUE_TICKS_MAX = 60;
   const IDLE_MS = 3_000;
   const { workerData, parentPort } = process.getBuiltinModule("node:worker_threads");
-  const { board, urls, mayKill, epoch } = workerData as ThreadData;
+  const { board, urls, paths, mayKill, epoch } = workerData as ThreadData;
   const clockOffsetMs = Date.now() - epoch - performance.now();
-  const slotBytes = board.paths.length / board.pathLengths.length;
+  const slotBytes = board.tokens.length / board.tokenLengths.length;
   let access = {};
   let current = 0;
   // Ticks are counted instead of time, because a suspended process has not hung.
@@ -176,14 +172,14 @@ function threadMain(): void {
     timer ??= setInterval(() => {
       const now = performance.now() + clockOffsetMs;
       if (now - board.pulse[0]! >= IDLE_MS) {
-        // In this order, a new lease is either seen here or followed by a message.
+        // In this order, a new run is either seen here or followed by a message.
         Atomics.store(board.isAwake, 0, 0);
-        if (board.pathLengths.every((length) => length === 0)) {
+        if (board.tokenLengths.every((length) => length === 0)) {
           clearInterval(timer);
           timer = undefined;
         }
       }
-      const deadline = Math.max(...board.deadlines);
+      const deadline = board.deadlines.reduce((a, b) => Math.max(a, b));
       const isBlocked = deadline > 0 && now - board.pulse[0]! >= INTERVAL_MS / 2;
       nOverdueTicks = isBlocked && deadline < now ? nOverdueTicks + 1 : 0;
       if (mayKill && nOverdueTicks === OVERDUE_TICKS_MAX) {
@@ -197,27 +193,22 @@ function threadMain(): void {
       const { request } = process.getBuiltinModule(
         url.startsWith("https") ? "node:https" : "node:http",
       );
-      board.pathLengths.forEach((length, index) => {
-        if (length === 0) return;
-        const path = Buffer.from(board.paths.buffer, index * slotBytes, length);
-        const sentPath = path.toString();
+      paths.forEach((path, service) => {
+        const running: RunningEvent[] = [];
+        board.tokenLengths.forEach((length, index) => {
+          if (length === 0 || board.services[index] !== service) return;
+          const token = Buffer.from(board.tokens.buffer, index * slotBytes, length).toString();
+          const for_ms = Math.max(Math.floor(now - board.starts[index]!), 0);
+          running.push(board.deadlines[index] ? { token, for_ms } : { token });
+        });
+        if (running.length === 0) return;
         const options = { ...access, method: "POST", signal: AbortSignal.timeout(3 * INTERVAL_MS) };
-        request(url + sentPath, options)
+        request(url + path, options)
           .on("error", () => (current = Math.max(current, turn + 1)))
           .on("response", (response) => {
-            const { statusCode = 0 } = response;
-            let body = "";
-            response
-              .on("data", (chunk) => (body += chunk))
-              .on("end", () => {
-                const isPromised = statusCode === 409 || body.includes('"is_draining":true');
-                if (isPromised && path.toString() === sentPath) board.promises[index] = 1;
-              });
-            if (statusCode >= 500) current = Math.max(current, turn + 1);
-            if (statusCode !== 200 || path.toString() !== sentPath) return;
-            board.confirmedAt[index] = Math.max(board.confirmedAt[index]!, now);
+            if (response.resume().statusCode! >= 500) current = Math.max(current, turn + 1);
           })
-          .end('{"outcomes":[]}');
+          .end(JSON.stringify({ running }));
       });
     }, INTERVAL_MS);
   });

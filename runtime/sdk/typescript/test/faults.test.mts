@@ -100,16 +100,15 @@ suite("faults", () => {
     assert.ok(Number(ages[3]) > Number(ages[2]));
   });
 
-  test("a request for a lease names the attempts without a response", async (t) => {
+  test("each lease request has a higher sequence, also after a lost response", async (t) => {
     const node = await ScriptedNode.listen(t);
-    const asked = () => node.requests.filter(({ path }) => path.endsWith("/lease"));
-    node.intercept = ({ path }) =>
-      path.endsWith("/lease") && [2, 3].includes(asked().length) && [504, ""];
-    node.start(idle());
-    await until(() => asked().length >= 5);
-    const sent = (name: string) => asked().map(({ headers }) => headers[name] ?? "-");
-    assert.deepEqual(sent("tidings-request-number").slice(0, 5), ["1", "2", "3", "4", "5"]);
-    assert.deepEqual(sent("tidings-unanswered-from").slice(0, 5), ["-", "-", "2", "2", "-"]);
+    node.intercept = ({ body }) => body.sequence === 2 && [504, ""];
+    node.start(idle(), { transport: "http" });
+    await until(() => node.subscriptions.length >= 4);
+    assert.deepEqual(
+      node.subscriptions.slice(0, 4).map(({ body }) => body.sequence),
+      [1, 2, 3, 4],
+    );
   });
 
   test("an outage or a refused secret makes an instance unready for a while", async (t) => {
@@ -141,17 +140,17 @@ suite("faults", () => {
     node.grant(add("a", 1), add("b", 1));
     node.start(waiting(reasons));
     await until(() => node.outcomes[1]?.outcome === "release");
-    node.intercept = ({ body }) => body.outcomes && problem(410, "ended");
+    node.stale.add(node.tokens[0]!);
     await until(() => reasons.length === 2);
     assert.deepEqual(reasons, ["started", "AbortError"]);
   });
 
-  test("a handler is cancelled when no node confirms its lease", async (t) => {
+  test("a handler is interrupted when its credential is revoked", async (t) => {
     const [node, reasons] = [await ScriptedNode.listen(t), [] as string[]];
-    node.leaseMs = 5_000;
-    node.intercept = ({ body }) => body.outcomes && "hang";
-    await node.start(waiting(reasons)).whenReady();
     node.grant(add("a", 1));
+    node.start(waiting(reasons));
+    await until(() => reasons.length > 0);
+    node.gap(problem(401, "revoked"));
     await until(() => reasons.includes("AbortError"));
   });
 
@@ -223,6 +222,8 @@ suite("faults", () => {
       )
       .task("poll", async ({ signal }) => {
         failOnce("task");
+        // An earlier push could be lost when the crash renews the subscription.
+        await until(() => node.subscriptions.at(-1)?.body.crash?.is_down === false);
         node.grant(add("a", 1));
         await once(signal, "abort");
         steps.push("task ends");
@@ -301,40 +302,25 @@ suite("faults", () => {
     assert.deepEqual([reasons, node.outcomes], [["started", "AbortError"], []]);
   });
 
-  test("a handler that blocks the event loop keeps its lease", async (t) => {
+  test("a blocked event loop keeps its event through a gap, and releases an expired push", async (t) => {
     const node = await ScriptedNode.listen(t);
-    node.leaseMs = 5_000;
     const child = startBlocking(t, node, { TIDINGS_CREDENTIAL: "secret" });
-    await until(() => node.requests.length > 1);
     node.grant(add("a", 1));
-    await until(() => node.requests.filter(({ body }) => body.outcomes).length > 5);
+    await until(() => node.heartbeats.length > 0);
+    node.intercept = ({ socket }) => !socket && [502, ""];
+    node.leaseMs = 3_000;
+    node.grant(add("b", 1));
+    await until(() => node.heartbeats.length > 2);
+    const [{ token, for_ms }] = node.heartbeats.at(-1)!.body.running;
+    assert.ok(token === node.tokens[0] && for_ms > 0);
     child.stdin.end();
-    assert.deepEqual(await node.settled(), ["ack"]);
+    assert.deepEqual(await node.settled(), ["ack", "release"]);
     assert.ok(node.requests.every(({ headers }) => headers.authorization === "Bearer secret"));
-  });
-
-  test("a handler that blocks the event loop outlasts the hand-over of its lease", async (t) => {
-    const node = await ScriptedNode.listen(t);
-    node.leaseMs = 4_000;
-    const child = startBlocking(t, node);
-    await until(() => node.requests.length > 1);
-    node.grant(add("a", 1));
-    const lease = () => `/v1/leases/${node.leaseOf[0]}`;
-    const requestsTo = (path: string) => node.requests.filter((it) => it.path === path);
-    await until(() => node.leaseOf[0]);
-    const old = lease();
-    // Only the thread of the watchdog learns of it, and the lease expires meanwhile.
-    node.intercept = ({ path }) => path === old && problem(409, "handed over", "T0319");
-    await until(() => requestsTo(old).length >= 5);
-    node.grantAgain(0, add("a", 1, { is_resumed: true }));
-    child.stdin.end();
-    assert.deepEqual(await node.settled(), ["ack"]);
-    assert.ok(node.outcomes[0].duration_us > 4e6);
   });
 
   test("the watchdog wakes again after an idle time", async (t) => {
     const node = await ScriptedNode.listen(t);
-    const heartbeats = () => node.requests.filter(({ body, socket }) => body.outcomes && !socket);
+    const heartbeats = () => node.heartbeats.filter(({ socket }) => !socket);
     const child = startBlocking(t, node);
     // An event of another topic has no handler, so its lease ends at once.
     node.grant(add("a", 1, { topic: "other" }));
@@ -351,9 +337,8 @@ suite("faults", () => {
   test("a handler that blocks beyond its timeout is not taken for a crash", async (t) => {
     const node = await ScriptedNode.listen(t);
     const child = startBlocking(t, node, { BLOCKING_TIMEOUT: "100ms" });
-    await until(() => node.requests.length > 1);
     node.grant(add("a", 1));
-    await until(() => node.requests.filter(({ body }) => body.outcomes).length >= 2);
+    await until(() => node.heartbeats.length >= 2);
     child.stdin.end();
     assert.deepEqual(await node.settled(), ["timeout"]);
   });

@@ -288,32 +288,33 @@ suite("long jobs", () => {
     assert.match(dead!.trace!, /attempt 2\n.*sendInvoice.*Caused by: RangeError: no such/s);
   });
 
-  test("a job and its steps outlast the graceful restart of their node", async (t) => {
-    const server = await restartable(t);
-    const [calls, resumed] = [[] as string[], Promise.withResolvers<void>()];
-    const options = { ...COUNT, timeout: "2m", retry: { attempts: 1 } } as const;
-    const jobs = service("jobs", options).on(Add, async ({ by }, cx) => {
-      calls.push("handler");
-      await cx.step("before", () => calls.push("before"));
-      await resumed.promise;
-      await cx.step("after", () => calls.push("after"));
-      return (cx.state += by);
+  for (const signal of ["SIGTERM", "SIGKILL"] as const)
+    test(`a job and its steps outlast their node's restart after ${signal}`, async (t) => {
+      const server = await restartable(t);
+      const [calls, resumed] = [[] as string[], Promise.withResolvers<void>()];
+      const options = { ...COUNT, timeout: "2m", retry: { attempts: 1 } } as const;
+      const jobs = service("jobs", options).on(Add, async ({ by }, cx) => {
+        calls.push("handler");
+        await cx.step("before", () => calls.push("before"));
+        await resumed.promise;
+        await cx.step("after", () => calls.push("after"));
+        return (cx.state += by);
+      });
+      const instance = start(jobs, { server: server.url, token: "", logger, timeout: "1m" });
+      try {
+        await instance.whenReady();
+        const job = await instance.client.publish(Add, { key: "a", by: 7 });
+        await until(() => calls.includes("before"));
+        await server.stop(signal);
+        resumed.resolve();
+        server.start();
+        assert.equal(await instance.client.state(jobs, "a", { after: job }), 7);
+        assert.deepEqual(calls, ["handler", "before", "after"]);
+      } finally {
+        await instance.stop();
+        await server.stop();
+      }
     });
-    const instance = start(jobs, { server: server.url, token: "", logger, timeout: "1m" });
-    try {
-      await instance.whenReady();
-      const job = await instance.client.publish(Add, { key: "a", by: 7 });
-      await until(() => calls.includes("before"));
-      await server.stop();
-      resumed.resolve();
-      server.start();
-      assert.equal(await instance.client.state(jobs, "a", { after: job }), 7);
-      assert.deepEqual(calls, ["handler", "before", "after"]);
-    } finally {
-      await instance.stop();
-      await server.stop();
-    }
-  });
 });
 
 /** A node that keeps its port and its data through restarts. */
@@ -323,12 +324,16 @@ async function restartable(t: TestContext) {
   const { port } = free.address() as AddressInfo;
   await once(free.close(), "close");
   const args = ["serve", "--port", String(port), "--data", folder(t)];
-  let stop: () => Promise<unknown>;
+  let stop: (signal: NodeJS.Signals) => Promise<unknown>;
   const start = () => {
     const child = spawn(process.env.TIDINGS_BIN || "tidings", args, { stdio: "ignore" });
     const ended = once(child, "exit");
-    stop = () => (child.kill("SIGTERM"), ended);
+    stop = (signal) => (child.kill(signal), ended);
   };
   start();
-  return { url: `http://127.0.0.1:${port}`, start, stop: () => stop() };
+  return {
+    url: `http://127.0.0.1:${port}`,
+    start,
+    stop: (signal: NodeJS.Signals = "SIGTERM") => stop(signal),
+  };
 }

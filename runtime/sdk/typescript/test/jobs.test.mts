@@ -1,38 +1,28 @@
-// Long jobs with a scripted node: progress, cancellation, the hand-over of leases, and traces.
+// Long jobs with a scripted node: progress, cancellation, gaps, fencing, and traces.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { type TestContext, suite, test } from "node:test";
-import { Client, type Cx, Fatal, type InstanceOptions, service } from "tidings";
+import { Client, type Cx, Fatal, type InstanceOptions, service, start } from "tidings";
 import { ScriptedNode, add, problem } from "./scripted-node.mts";
 import { Add, Noted, until } from "./support.mts";
-
-const HANDED_OVER = problem(409, "the lease was handed over", "T0319");
-const RESUMED = add("a", 1, { is_resumed: true });
 
 /** Starts the first of these events with a handler that ends when the test calls `finish`. */
 async function job(t: TestContext, events = [add("a", 1)], options: InstanceOptions = {}) {
   const node = await ScriptedNode.listen(t);
   const calls: { cx: Cx; finish(): void }[] = [];
-  const jobs = service("counter").on(
+  const jobs = service("counter", { timeout: "10m" }).on(
     Add.withoutReply(),
     (_, cx) => new Promise<void>((finish) => calls.push({ cx, finish })),
   );
   const instance = node.start(jobs, { drainTimeout: 0, ...options });
   node.grant(...events);
   await until(() => calls[0]);
-  const lease = node.leaseOf[0]!;
-  const refuse = (response = HANDED_OVER) => {
-    const refused = new Set([lease]);
-    node.intercept = ({ path }) => refused.has(path.split("/")[3]!) && response;
-    return refused;
-  };
-  const handedOver = (n = 1) =>
-    until(() => node.logger.text.match(/handed a lease over/g)?.length === n);
-  return { node, instance, calls, ...calls[0]!, lease, refuse, handedOver };
+  return { node, instance, calls, ...calls[0]!, token: node.tokens[0]! };
 }
 
-function reportsTo(node: ScriptedNode, lease: string | undefined) {
-  return node.requests.filter(({ path }) => path === `/v1/leases/${lease}`).map(({ body }) => body);
+function outcomesSent(node: ScriptedNode): string[] {
+  return node.requests.flatMap(({ body }) => body.outcomes ?? []).map(({ outcome }) => outcome);
 }
 
 suite("long jobs", () => {
@@ -58,17 +48,17 @@ suite("long jobs", () => {
   });
 
   test("a heartbeat has the latest progress and the running step", async (t) => {
-    const { node, cx, lease, finish } = await job(t);
+    const { node, cx, token, finish } = await job(t);
     const step = Promise.withResolvers<void>();
     cx.progress(1, 10);
     cx.progress(2, NaN, `${"x".repeat(255)}😀`);
     const rendered = cx.step("render", () => step.promise);
-    const latest = () => reportsTo(node, lease).at(-1)?.running?.[0];
+    const latest = () => node.heartbeats.at(-1)?.body.running[0];
     await until(() => latest()?.step);
+    await until(() => latest().for_ms > 0);
     const { for_ms, step_started_ms, ...running } = latest();
     const progress = { done: 2, message: `${"x".repeat(255)}\ufffd` };
-    assert.deepEqual(running, { topic: "counts", offset: 0, progress, step: "render" });
-    assert.ok(for_ms > 0);
+    assert.deepEqual(running, { token, progress, step: "render" });
     step.resolve();
     await rendered;
     assert.equal(step_started_ms, node.steps[0]![0].started_ms);
@@ -85,7 +75,7 @@ suite("long jobs", () => {
     });
     node.start(batches);
     node.grant(add("a", 1), add("a", 2));
-    const running = () => reportsTo(node, node.leaseOf[0]!).at(-1)?.running;
+    const running = () => node.heartbeats.at(-1)?.body.running;
     await until(running);
     const progress = { done: 1, total: 2 };
     assert.deepEqual([running()[0].progress, running()[1].progress], [progress, progress]);
@@ -95,11 +85,9 @@ suite("long jobs", () => {
 
   for (const way of ["notice", "response"]) {
     test(`a cancellation by a ${way} aborts the signal, and holds the key until the handler ends`, async (t) => {
-      const { node, calls, cx, lease, finish } = await job(t, [add("a", 1), add("a", 2)]);
-      const place = { topic: "counts", offset: 0 };
-      if (way === "notice") node.notify("cancel", { lease, ...place });
-      else
-        node.intercept = ({ body }) => body.outcomes?.length === 0 && [200, { cancelled: [place] }];
+      const { node, calls, cx, token, finish } = await job(t, [add("a", 1), add("a", 2)]);
+      if (way === "notice") node.notify("cancel", { service: "counter", token });
+      else node.intercept = ({ body }) => body.running && [200, { cancelled: [token] }];
       await until(() => node.overdue.includes(0));
       assert.equal(cx.signal.reason.message, "the event was cancelled");
       assert.equal(node.outcomes[0], undefined);
@@ -149,123 +137,6 @@ suite("long jobs", () => {
     );
   });
 
-  test("a handler and its steps go on through two hand-overs", async (t) => {
-    const { node, calls, cx, lease, finish, refuse, handedOver } = await job(t);
-    await cx.step("before", () => 1);
-    const refused = refuse();
-    node.notify("handed_over", { lease, hold_ms: 55_000 });
-    await handedOver();
-    const during = cx.step("during", () => 2);
-    node.grantAgain(0, RESUMED);
-    assert.equal(await during, 2);
-    await until(() => reportsTo(node, node.leaseOf[0]).at(-1)?.running?.length === 1);
-
-    refused.add(node.leaseOf[0]!);
-    const after = cx.step("after", () => 3);
-    await handedOver(2);
-    node.grantAgain(0, RESUMED);
-    assert.equal(await after, 3);
-    finish();
-    assert.deepEqual(await node.settled(), ["ack"]);
-    assert.deepEqual([calls.length, cx.signal.aborted], [1, false]);
-    assert.equal(node.requests.filter(({ path }) => path.endsWith("/open")).length, 1);
-  });
-
-  test("an outcome that met the hand-over goes to the new lease", async (t) => {
-    const { node, calls, finish, refuse, handedOver } = await job(t);
-    refuse();
-    finish();
-    await handedOver();
-    node.grantAgain(0, RESUMED);
-    assert.deepEqual([await node.settled(), calls.length], [["ack"], 1]);
-  });
-
-  test("a resumed event shows a hand-over that no message has told", async (t) => {
-    const { node, calls, finish, refuse, handedOver } = await job(t);
-    refuse(problem(503, "the node is down"));
-    node.grantAgain(0, RESUMED);
-    await handedOver();
-    finish();
-    assert.deepEqual([await node.settled(), calls.length], [["ack"], 1]);
-  });
-
-  for (const way of ["notice", "response"]) {
-    test(`after a ${way} that the node drains, a lost lease counts as handed over`, async (t) => {
-      const { node, cx, lease, refuse, handedOver } = await job(t);
-      if (way === "notice") node.notify("draining");
-      else node.intercept = ({ body }) => body.outcomes && [200, { is_draining: true }];
-      const nReports = reportsTo(node, lease).length;
-      await until(() => reportsTo(node, lease).length > nReports);
-      refuse(problem(410, "no such lease"));
-      await handedOver();
-      assert.equal(cx.signal.aborted, false);
-    });
-  }
-
-  test("the same event without is_resumed cancels the old call, and does not run beside it", async (t) => {
-    const { node, calls, cx, refuse, handedOver } = await job(t);
-    refuse();
-    await handedOver();
-    node.grantAgain(0, add("a", 1));
-    assert.deepEqual(await node.settled(), ["retry"]);
-    assert.deepEqual([calls.length, cx.signal.aborted], [1, true]);
-  });
-
-  test("an event that comes again before its lease is known to be lost cancels the old call", async (t) => {
-    const { node, calls, cx } = await job(t);
-    node.grantAgain(0, add("a", 1));
-    assert.deepEqual(await node.settled(), ["retry"]);
-    assert.deepEqual([calls.length, cx.signal.aborted], [1, true]);
-  });
-
-  test("a handler that no lease resumes is cancelled when its hold has passed", async (t) => {
-    const { node, cx, lease } = await job(t);
-    node.notify("handed_over", { lease, hold_ms: 100 });
-    await until(() => cx.signal.aborted);
-    assert.match(cx.signal.reason.message, /no node has resumed/);
-  });
-
-  test("a held event is cancelled, and released when its handler has ended", async (t) => {
-    const { node, cx, lease, finish } = await job(t);
-    const answer = { instance: "i1", service: "counter", now_ms: Date.now(), events: [] };
-    node.intercept = ({ body }) =>
-      body.held?.length > 0 && [200, { ...answer, cancelled: body.held }];
-    node.notify("handed_over", { lease, hold_ms: 55_000 });
-    await until(() => cx.signal.aborted);
-    assert.equal(cx.signal.reason.message, "the event was cancelled");
-    const released = () => node.requests.flatMap(({ body }) => body.released ?? []);
-    const nRequests = node.requests.length;
-    await until(() => node.requests.length > nRequests + 1);
-    assert.deepEqual(released(), []);
-    finish();
-    await until(() => released().length > 0);
-    assert.deepEqual(released(), [{ topic: "counts", offset: 0 }]);
-  });
-
-  test("a resumed event can be cancelled", async (t) => {
-    const { node, cx, lease, finish, refuse, handedOver } = await job(t);
-    refuse();
-    await handedOver();
-    node.grantAgain(0, RESUMED);
-    await until(() => node.leaseOf[0] !== lease);
-    node.notify("cancel", { lease: node.leaseOf[0], topic: "counts", offset: 0 });
-    await until(() => cx.signal.aborted);
-    finish();
-    assert.deepEqual(await node.settled(), ["release"]);
-  });
-
-  test("a stopping instance asks only for resumed events, and leaves after its last handler", async (t) => {
-    const { node, instance, finish, refuse } = await job(t, undefined, { drainTimeout: "1m" });
-    const stopped = instance.stop();
-    refuse();
-    await until(() => node.requests.some(({ body }) => body.only_resumed));
-    finish();
-    node.grantAgain(0, RESUMED);
-    await stopped;
-    assert.equal(node.outcomes[0].outcome, "ack");
-    assert.deepEqual(node.requests.at(-1)!.body, { state: "stopped" });
-  });
-
   test("only a failure that no retry follows has a trace, and reaches the error tracker", async (t) => {
     const node = await ScriptedNode.listen(t);
     const thrown = [
@@ -291,5 +162,146 @@ suite("long jobs", () => {
     assert.ok(Buffer.byteLength(long) <= 16 << 10);
     assert.deepEqual(tracked, ["e1", thrown[1], "e2", thrown[2]]);
     assert.deepEqual(logged, thrown.slice(1));
+  });
+});
+
+suite("gaps and fencing", { concurrency: true }, () => {
+  for (const [transport, status] of [
+    ["auto", 502],
+    ["http", 502],
+    ["auto", 404],
+  ] as const) {
+    test(`a handler, its step and its outcome outlast gaps with ${status}: ${transport}`, async (t) => {
+      const { node, calls, cx, token, finish } = await job(t, undefined, { transport });
+      await cx.step("before", () => 1);
+      let close = node.gap([status, "no backend"]);
+      const during = cx.step("during", () => 2);
+      const nHeartbeats = node.heartbeats.length;
+      await until(() => node.heartbeats.length > nHeartbeats);
+      await until(() => node.requests.some(({ body }) => body.step?.name === "during"));
+      close();
+      assert.equal(await during, 2);
+
+      close = node.gap([status, "no backend"]);
+      finish();
+      await until(() => outcomesSent(node).length > 1);
+      const nSubscriptions = node.subscriptions.length;
+      await until(() => node.subscriptions.length > nSubscriptions);
+      assert.deepEqual(node.subscriptions.at(-1)!.body.holding, [token]);
+      close();
+      assert.deepEqual(
+        [await node.settled(), calls.length, cx.signal.aborted],
+        [["ack"], 1, false],
+      );
+    });
+  }
+
+  for (const fault of ["drains", "dies", "hangs", "has no leader"]) {
+    test(`a job moves to the next node if its node ${fault}`, async (t) => {
+      const [next, node] = [await ScriptedNode.listen(t), await ScriptedNode.listen(t)];
+      const [started, finished] = [Promise.withResolvers<void>(), Promise.withResolvers<number>()];
+      const jobs = service("counter").on(Add, () => (started.resolve(), finished.promise));
+      next.start(jobs, { server: [node.url, next.url] });
+      node.grant(add("a", 1));
+      await started.promise;
+      if (fault === "drains") node.notify("draining");
+      else if (fault === "dies") node.gap([502, ""]);
+      else node.intercept = () => (fault === "hangs" ? "hang" : problem(503, "no leader"));
+      await until(() => next.subscriptions[0]);
+      const { holding, sequence } = next.subscriptions[0]!.body;
+      assert.deepEqual(holding, node.tokens);
+      assert.ok(sequence > node.subscriptions[0]!.body.sequence);
+      finished.resolve(1);
+      await until(() => next.outcomes[0]?.outcome === "ack");
+    });
+  }
+
+  for (const way of ["heartbeat", "step", "subscription"]) {
+    test(`a ${way} with a stale token interrupts only that handler`, async (t) => {
+      const { node, calls, cx, token, finish } = await job(t, [
+        add("a", 1),
+        add("b", 1, { run: 1 }),
+      ]);
+      await until(() => calls[1]);
+      node.intercept = ({ body }) => way !== "heartbeat" && body.running && [200, {}];
+      node.stale.add(token);
+      if (way === "step") void cx.step("late", () => assert.fail());
+      if (way === "subscription") node.sockets[0]!.terminate();
+      await once(cx.signal, "abort");
+      finish();
+      await until(() => outcomesSent(node).includes("release"));
+      calls[1]!.finish();
+      await until(() => node.outcomes[1]?.outcome === "ack");
+    });
+  }
+
+  test("a stale token's outcome is dropped, and does not delay a stop", async (t) => {
+    const { node, instance, token, finish } = await job(t, undefined, { drainTimeout: "1h" });
+    node.stale.add(token);
+    finish();
+    await instance.stop();
+    assert.deepEqual(outcomesSent(node), ["ack"]);
+  });
+
+  for (const subject of ["event", "key"]) {
+    test(`a redelivered ${subject} interrupts the old call, and does not run beside it`, async (t) => {
+      const { node, calls, cx } = await job(t);
+      if (subject === "event") {
+        node.grantAgain(0, add("a", 1));
+      } else {
+        node.instance = "i2";
+        node.grant(add("a", 2));
+      }
+      await until(() => node.outcomes.at(-1)?.outcome === "retry");
+      assert.deepEqual([calls.length, cx.signal.aborted], [1, true]);
+    });
+  }
+
+  test("a push for a replaced subscription is neither started nor held", async (t) => {
+    const { node, calls, token } = await job(t);
+    async function replace() {
+      const old = node.subscriptions.at(-1)!;
+      old.socket!.send(`{"id":${old.head.id},"status":200}\n{}`);
+      await until(() => node.subscriptions.at(-1) !== old);
+      return old;
+    }
+    node.push(await replace(), [add("b", 1, { token: "lost", offset: 9, attempt: 1 })]);
+    await replace();
+    assert.deepEqual([node.subscriptions.at(-1)!.body.holding, calls.length], [[token], 1]);
+  });
+
+  test("a stopping instance stays subscribed without events until its last handler ends", async (t) => {
+    const { node, instance, token, finish } = await job(t, undefined, { drainTimeout: "1m" });
+    const stopped = instance.stop();
+    await until(() => node.subscriptions.at(-1)!.body.max_events === 0);
+    node.sockets[0]!.terminate();
+    await until(() => node.subscriptions.at(-1)!.socket !== node.sockets[0]);
+    const { max_events, holding } = node.subscriptions.at(-1)!.body;
+    assert.deepEqual([max_events, holding], [0, [token]]);
+    finish();
+    await stopped;
+    assert.equal(node.outcomes[0].outcome, "ack");
+  });
+
+  test("a service takes no events while its read model catches up", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const prices = service("prices", { broadcast: true }).on(Noted, () => {});
+    const instance = start(
+      prices,
+      service("counter").on(Add, () => 1),
+      { server: node.url, logger: node.logger },
+    );
+    const latest = (name: string) =>
+      node.subscriptions.findLast(({ head }) => head.service === name)!;
+    try {
+      await instance.whenReady();
+      for (const isCatchingUp of [true, false]) {
+        node.isCatchingUp = isCatchingUp;
+        node.push(latest("prices"));
+        await until(() => (latest("counter").body.max_events === 0) === isCatchingUp);
+      }
+    } finally {
+      await instance.stop();
+    }
   });
 });

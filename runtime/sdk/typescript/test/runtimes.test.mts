@@ -127,15 +127,13 @@ suite("slow", { skip: Boolean(process.env.QUICK_TESTS), concurrency: true }, () 
 
     test(`a handler that blocks the event loop keeps its lease on ${command}`, async (t) => {
       const node = await ScriptedNode.listen(t);
-      node.leaseMs = 5_000;
       const child = spawn(command, [...args, `${import.meta.dirname}/blocking.cjs`], {
         env: variables(t, node.url),
         stdio: ["pipe", "ignore", "inherit"],
       });
       t.after(() => child.kill("SIGKILL"));
-      await until(() => node.requests.length > 1);
       node.grant(add("a", 1));
-      await until(() => node.requests.filter(({ body }) => body.outcomes).length > 5);
+      await until(() => node.heartbeats.length > 2);
       child.stdin.end();
       assert.deepEqual(await node.settled(), ["ack"]);
     });

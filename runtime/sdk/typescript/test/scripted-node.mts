@@ -1,4 +1,4 @@
-// A server with the socket and plain HTTP that grants chosen leases and fails in chosen ways, which a real node cannot be told to do.
+// A server with the socket and plain HTTP that grants chosen events and fails in chosen ways, which a real node cannot be told to do.
 
 import { once } from "node:events";
 import { type IncomingHttpHeaders, type IncomingMessage, createServer } from "node:http";
@@ -6,10 +6,10 @@ import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
 import { type AnyService, type InstanceOptions, start } from "tidings";
-import { type WebSocket, WebSocketServer } from "ws";
+import { WebSocket, WebSocketServer } from "ws";
 import { recordingLogger, until } from "./support.mts";
 
-/** A request on a socket also has the `socket` and the `head` of its message. */
+/** A request on a socket also has the `socket` and the `head` of its message, and a native frame has its route as `path`. */
 type Request = {
   path: string;
   headers: IncomingHttpHeaders;
@@ -18,6 +18,26 @@ type Request = {
   head?: any;
 };
 type Response = [status: number, body: unknown];
+
+const ROUTES: Record<string, string> = {
+  subscribe: "lease",
+  report: "report",
+  open_steps: "steps/open",
+  record_step: "steps",
+};
+
+const STALE = problem(410, "the lease has ended", "T0312");
+
+function pathOf({ op, path, service, topic, reply_from, wait_ms }: any): string {
+  if (!op) return path;
+  if (op !== "publish") return `/v1/services/${service}/${ROUTES[op]}`;
+  return `/v1/topics/${topic}/events${reply_from ? `?reply_from=${reply_from}&wait_ms=${wait_ms}` : ""}`;
+}
+
+/** The offset of a token's event. */
+export function offsetOf(token: string): number {
+  return Number.parseInt(token);
+}
 
 export function problem(status: number, detail: string, code = "T0000"): Response {
   return [status, { code, retry: status < 500 ? "never" : "same", detail }];
@@ -34,6 +54,8 @@ export class ScriptedNode {
   aheadMs = 0;
   isCancelling = false;
   leaseMs = 60_000;
+  instance = "i1";
+  isCatchingUp = false;
   readonly logger = recordingLogger();
   readonly requests: Request[] = [];
   /** The accepted outcomes, by offset. */
@@ -49,22 +71,23 @@ export class ScriptedNode {
   readonly cancelled: Request[] = [];
   /** The recorded steps, by offset. */
   readonly steps: any[][] = [];
-  /** The id of the latest lease of each event, by offset. */
-  readonly leaseOf: string[] = [];
-  readonly #leases: { offset: number; [field: string]: unknown }[][] = [];
+  /** The latest token of each event, by offset. */
+  readonly tokens: string[] = [];
+  readonly stale = new Set<string>();
+  readonly #grants: object[][] = [];
+  /** The open subscription or lease request of each service, by path. */
+  readonly #waiting = new Map<string, Request>();
   readonly #instances: { stop(): Promise<void> }[] = [];
   #nEvents = 0;
-  #isDraining = false;
+  #nTokens = 0;
 
   static async listen(t: TestContext, server = createServer()): Promise<ScriptedNode> {
     const node = new ScriptedNode();
     server.on("request", async (incoming, outgoing) => {
       const body = JSON.parse((await text(incoming).catch(() => "")) || "{}");
-      const response = await node.#respond({
-        path: incoming.url!,
-        headers: incoming.headers,
-        body,
-      });
+      const request = { path: incoming.url!, headers: incoming.headers, body };
+      outgoing.on("close", () => node.#endWait(request));
+      const response = await node.#respond(request);
       if (response !== "hang") outgoing.writeHead(response[0]).end(JSON.stringify(response[1]));
     });
     const sockets = new WebSocketServer({ noServer: true });
@@ -95,18 +118,38 @@ export class ScriptedNode {
     return instance;
   }
 
-  grant(...events: object[]): void {
-    const complete = (event: object) => {
-      const offset = this.#nEvents++;
-      return { offset, id: `e${offset}`, attempt: 1, fence: 1, run: 0, ...event };
-    };
-    this.#leases.push(events.map(complete));
+  /** The subscriptions and lease requests. */
+  get subscriptions(): Request[] {
+    return this.requests.filter(({ body }) => body.plan);
   }
 
-  /** Grants an earlier event again, and forgets its outcome. */
+  /** The reports that name running events. */
+  get heartbeats(): Request[] {
+    return this.requests.filter(({ body }) => body.running?.length > 0);
+  }
+
+  grant(...events: object[]): void {
+    this.#grants.push(events.map((event) => this.#leased(this.#nEvents++, event)));
+    this.#pushGrants();
+  }
+
+  /** Grants an earlier event with a new token, and forgets its outcome. */
   grantAgain(offset: number, event: object): void {
     delete this.outcomes[offset];
-    this.#leases.push([{ offset, id: `e${offset}`, attempt: 1, fence: 1, run: 0, ...event }]);
+    this.#grants.push([this.#leased(offset, event)]);
+    this.#pushGrants();
+  }
+
+  /** Pushes to a subscription, even if that has ended. */
+  push({ socket, head, body }: Request, events: object[] = []): void {
+    socket!.send(`{"push":${head.id}}\n${JSON.stringify(this.#lease(body, events))}`);
+  }
+
+  /** Cuts all sockets, and gives every request this response until the returned function is called. */
+  gap(response: Response): () => void {
+    this.intercept = this.interceptUpgrade = () => response;
+    for (const socket of this.sockets) socket.terminate();
+    return () => void (this.intercept = this.interceptUpgrade = () => false);
   }
 
   notify(notice: string, body: object = {}): void {
@@ -133,14 +176,16 @@ export class ScriptedNode {
         const [line, body] = message.toString().split("\n");
         const head = JSON.parse(line!);
         if ("cancel" in head) {
-          this.cancelled.push(
-            this.requests.find((it) => it.socket === socket && it.head.id === head.cancel)!,
-          );
+          const request = this.requests.find(
+            (it) => it.socket === socket && it.head.id === head.cancel,
+          )!;
+          this.cancelled.push(request);
+          this.#endWait(request);
           return;
         }
         const headers = { ...upgrade.headers, ...head.headers };
         const response = await this.#respond({
-          path: prefix + head.path,
+          path: prefix + pathOf(head),
           headers,
           body: JSON.parse(body || "{}"),
           socket,
@@ -153,7 +198,7 @@ export class ScriptedNode {
 
   async #respond(request: Request): Promise<Response | "hang"> {
     this.requests.push(request);
-    return this.intercept(request) || [200, await this.#answer(request)];
+    return this.intercept(request) || this.#answer(request);
   }
 
   /** Small pages make most replays read several. */
@@ -180,23 +225,76 @@ export class ScriptedNode {
     return {};
   }
 
-  async #answer({ path, body }: Request): Promise<object> {
-    for (const outcome of body.outcomes ?? []) {
-      if (outcome.outcome === "overdue") this.overdue.push(outcome.offset);
-      else this.outcomes[outcome.offset] = outcome;
-    }
-    this.#isDraining ||= body.state === "draining";
-    if (path.endsWith("/steps/open")) return this.#open(body.offset, body.from_step);
-    if (path.endsWith("/steps")) return this.#record(body.offset, body.step);
-    if (!path.endsWith("/lease")) return { offset: 0 };
-    const end = Date.now() + Math.min(body.wait_ms, 50);
-    await until(() => this.#leases.length > 0 || this.#isDraining || Date.now() >= end);
-    const events = this.#leases.shift() ?? [];
-    const lease = events.length > 0 && {
-      lease: `l${this.requests.length}`,
+  #leased(offset: number, event: object): object {
+    const token = (this.tokens[offset] = `${offset}-${this.#nTokens++}`);
+    return { token, offset, id: `e${offset}`, attempt: 1, fence: 1, run: 0, ...event };
+  }
+
+  #lease({ holding, plan }: Request["body"], events: object[]): object {
+    return {
+      instance: this.instance,
+      service: "counter",
+      now_ms: Date.now(),
       expires_in_ms: this.leaseMs,
+      is_catching_up: plan.broadcast && this.isCatchingUp,
+      fenced: holding.filter((token: string) => this.stale.has(token)),
+      events,
     };
-    if (lease) for (const { offset } of events) this.leaseOf[offset] = lease.lease;
-    return { instance: "i1", service: "counter", now_ms: Date.now(), events, ...lease };
+  }
+
+  #hasGrantFor(request: Request): boolean {
+    const isOpen = this.#waiting.get(request.path) === request;
+    return isOpen && request.body.max_events > 0 && this.#grants.length > 0;
+  }
+
+  #pushGrants(): void {
+    for (const request of this.#waiting.values()) {
+      while (request.socket?.readyState === WebSocket.OPEN && this.#hasGrantFor(request))
+        this.push(request, this.#grants.shift());
+    }
+  }
+
+  #endWait(request: Request): void {
+    if (this.#waiting.get(request.path) === request) this.#waiting.delete(request.path);
+  }
+
+  async #subscribe(request: Request): Promise<Response | "hang"> {
+    this.#waiting.set(request.path, request);
+    if (request.socket) {
+      if (request.head.op !== "subscribe") return problem(400, "use a subscribe frame");
+      this.push(request);
+      this.#pushGrants();
+      return "hang";
+    }
+    const end = Date.now() + Math.min(request.body.wait_ms, 50);
+    await until(() => this.#hasGrantFor(request) || Date.now() >= end);
+    return [
+      200,
+      this.#lease(request.body, this.#hasGrantFor(request) ? this.#grants.shift()! : []),
+    ];
+  }
+
+  #report({ outcomes = [], running = [] }: Request["body"]): Response {
+    const tokens: string[] = [...outcomes, ...running].map(({ token }) => token);
+    const fenced = tokens.filter((token) => this.stale.has(token));
+    if (fenced.length > 0 && fenced.length === tokens.length) return STALE;
+    for (const outcome of outcomes) {
+      const offset = offsetOf(outcome.token);
+      if (fenced.includes(outcome.token)) continue;
+      if (outcome.outcome === "overdue") this.overdue.push(offset);
+      else this.outcomes[offset] = outcome;
+    }
+    return [200, { now_ms: Date.now(), fenced }];
+  }
+
+  async #answer(request: Request): Promise<Response | "hang"> {
+    const { path, body } = request;
+    if (path.endsWith("/lease")) return this.#subscribe(request);
+    if (path.endsWith("/report")) return this.#report(body);
+    if (this.stale.has(body.token)) return STALE;
+    if (path.endsWith("/steps/open"))
+      return [200, this.#open(offsetOf(body.token), body.from_step)];
+    if (path.endsWith("/steps")) return [200, this.#record(offsetOf(body.token), body.step)];
+    return [200, { offset: 0 }];
   }
 }

@@ -128,30 +128,52 @@ suite("the socket", () => {
     assert.deepEqual([node.requests.length, node.nUpgrades], [1, 0]);
   });
 
-  test("a job takes one write: its lazy report with the next request for a lease", async (t) => {
-    const node = await ScriptedNode.listen(t);
-    const chunks: Buffer[] = [];
-    node.interceptUpgrade = ({ socket }) => {
-      setImmediate(() => socket.prependListener("data", (chunk) => chunks.push(chunk)));
-      return false;
-    };
-    const chunksOf = new Map<object, number>();
-    node.intercept = (request) => !chunksOf.set(request, chunks.length);
-    await node.start(service("counter").on(Add, async ({ by }) => by)).whenReady();
-    node.grant(add("a", 1));
-    await node.settled();
-    const report = node.requests.find(({ body }) => body.outcomes)!;
-    const together = node.requests.filter((it) => chunksOf.get(it) === chunksOf.get(report));
-    assert.equal(report.head.lazy, true);
-    assert.ok(together.some(({ body }) => body.plan));
+  test("publishes use native frames", async (t) => {
+    const { node, client } = await connected(t);
+    node.intercept = () => [200, { offset: 0, outcome: "replied", reply: 1 }];
+    await publish(client, "a");
+    await client.publishAll(Add, [{ key: "a", by: 1 }]);
+    await client.ask("counter", Add, { key: "a", by: 1 }, { timeout: "1m" });
+    assert.deepEqual(
+      node.requests.flatMap(({ head: { id, ...head } }) => (head.op ? [head] : [])),
+      [
+        { op: "publish", topic: "notes" },
+        { op: "publish", topic: "counts", batch: true },
+        { op: "publish", topic: "counts", reply_from: "counter", wait_ms: 2_000 },
+      ],
+    );
+  });
+
+  test("runs that end together share a lazy report, which delays no later one", async (t) => {
+    const [node, gate] = [await ScriptedNode.listen(t), Promise.withResolvers<number>()];
+    const reports = () => node.requests.filter(({ body }) => body.outcomes);
+    node.intercept = ({ body }) => body.outcomes && reports().length === 1 && "hang";
+    node.start(
+      service("counter").on(Add, ({ key }) => (key === "b" && gate.resolve(1), gate.promise)),
+    );
+    node.grantApart(add("a", 1), add("b", 1));
+    await until(() => reports().length === 1);
+    node.grant(add("c", 1));
+    await until(() => node.outcomes[2]);
+    answer(reports()[0]!);
+    assert.deepEqual(
+      reports().map(({ head, body }) => [head.op, head.lazy, body.outcomes.length]),
+      [
+        ["report", true, 2],
+        ["report", true, 1],
+      ],
+    );
+    assert.equal(node.subscriptions.length, 1);
   });
 
   test("heartbeats use the instance's socket, and are not lazy", async (t) => {
     const [node, slow] = [await ScriptedNode.listen(t), Promise.withResolvers<number>()];
     node.grant(add("a", 1));
     node.start(service("counter").on(Add, () => slow.promise));
-    await until(() => node.requests.filter(({ body }) => body.outcomes).length >= 2);
-    assert.ok(node.requests.every(({ socket, head }) => socket === node.sockets[0] && !head.lazy));
+    // If this machine stalls, the watchdog also sends some over plain HTTP.
+    const beats = () => node.heartbeats.filter(({ socket }) => socket);
+    await until(() => beats().length >= 2);
+    assert.ok(beats().every(({ socket, head }) => socket === node.sockets[0] && !head.lazy));
     slow.resolve(1);
   });
 

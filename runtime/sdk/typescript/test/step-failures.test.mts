@@ -168,9 +168,7 @@ suite("sagas", () => {
       cx.step("ship", () => hang(cx).finally(() => ending.promise), { timeout: 1, attempts: 1 }),
     );
     const outcome = attempt();
-    await until(
-      () => node.requests.some(({ body }) => body.running) && journal().includes("failed"),
-    );
+    await until(() => node.heartbeats.length > 0 && journal().includes("failed"));
     assert.equal(caught.length, 0);
     ending.resolve();
     assert.match((await outcome).error, /"ship" has exceeded its timeout of 1 ms/);
@@ -184,7 +182,7 @@ suite("sagas", () => {
     const first = attempt();
     await until(() => isShipping);
     assert.equal(node.requests.find(({ body }) => body.step)!.body.step.state, "running");
-    node.notify("cancel", { lease: node.leaseOf[0], topic: "counts", offset: 0 });
+    node.notify("cancel", { service: "counter", token: node.tokens[0] });
     assert.deepEqual([(await first).outcome, caught], ["release", []]);
     node.isCancelling = true;
     assert.equal((await attempt()).outcome, "dead_letter");

@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { type Cx, Fatal, type Policy, StepFailed, service } from "tidings";
 import { testCx } from "tidings/testing";
 import { z } from "zod";
-import { ScriptedNode, add, problem } from "./scripted-node.mts";
+import { ScriptedNode, add, offsetOf, problem } from "./scripted-node.mts";
 import { Add, until } from "./support.mts";
 
 const sha256 = (text: string) => createHash("sha256").update(text).digest("hex");
@@ -106,8 +106,9 @@ suite("steps", () => {
     let nReports = 0;
     const areConfirmed: boolean[] = [];
     node.intercept = ({ path, body }) => {
-      if (path.endsWith("/open")) areConfirmed.push(node.outcomes[body.offset - 1] !== undefined);
-      return body.outcomes && ++nReports % 3 !== 0 && problem(503, "no leader");
+      if (path.endsWith("/open"))
+        areConfirmed.push(node.outcomes[offsetOf(body.token) - 1] !== undefined);
+      return body.outcomes && ++nReports % 3 !== 0 && problem(429, "busy");
     };
     // On a slow machine, a run may give its second event back.
     for (let second = 1; stepped === undefined; second += 3) {
@@ -115,7 +116,7 @@ suite("steps", () => {
       await until(() => node.outcomes[second]);
     }
     assert.deepEqual([areConfirmed, node.outcomes[stepped + 1]], [[true], undefined]);
-    // Only the last report of a lease is lazy.
+    // Only the last report of a run is lazy.
     assert.equal(node.requests.findLast(({ body }) => body.outcomes)!.head.lazy, true);
   });
 
@@ -167,7 +168,7 @@ suite("steps", () => {
   });
 
   for (const [status, outcome] of [
-    [409, "release"],
+    [410, "release"],
     [507, "no_capacity"],
     [413, "unstorable"],
   ] as const) {
@@ -276,7 +277,7 @@ suite("steps", () => {
       assert.deepEqual(await node.settled(), [fits ? "ack" : "release"]);
       assert.deepEqual(trail, fits ? ["outer", "late", "inner"] : ["outer", "inner"]);
       assert.ok(node.steps[0].some(({ name }) => name === "outer"));
-      assert.doesNotMatch(node.logger.text, /failed|ended early/);
+      assert.doesNotMatch(node.logger.text, /failed|lost its event/);
     }
   });
 

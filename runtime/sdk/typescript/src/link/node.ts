@@ -63,13 +63,17 @@ class SocketLink implements Link, SocketOwner {
   }
 
   onNotUpgraded(status: number): void {
-    const mayBeOutage = status >= 500 && !this.#hasHttpWorked;
+    const mayBeOutage = (status >= 500 || status === 404) && !this.#hasHttpWorked;
     this.#hasHttpWorked = false;
     this.#httpUntil = monotonicMs() + (mayBeOutage ? OUTAGE_FALLBACK_MS : FALLBACK_MS);
     if (mayBeOutage) return;
     this.warn(
       `${this.url} does not pass WebSockets, so each request takes plain HTTP and more CPU time; let the proxy pass the headers Upgrade and Connection for /v1/socket, or set TIDINGS_CLIENT__TRANSPORT=http`,
     );
+  }
+
+  endSubscriptions(): void {
+    this.#current?.endSubscriptions();
   }
 
   close(): void {

@@ -17,7 +17,7 @@ import {
   noAnswer,
   resultOf,
 } from "../link.js";
-import type { LeaseResponse, Notice } from "../protocol.js";
+import type { FrameHead, Grant, Notice } from "../protocol.js";
 import type { Access } from "../settings.js";
 import { Alarm, monotonicMs } from "../time.js";
 import { readText } from "./http.js";
@@ -52,16 +52,7 @@ interface Exchange {
   reject(error: RequestError): void;
 }
 
-/** The first line of a message from the node. */
-interface Head {
-  id?: number;
-  status?: number;
-  notice?: string;
-}
-
 export class Socket {
-  /** Whether its node has said that it will stop. */
-  isDraining = false;
   readonly #ws: WebSocket;
   readonly #open = new Map<number, Exchange>();
   readonly #alarm = new Alarm((now) => this.#expire(now));
@@ -69,6 +60,8 @@ export class Socket {
   #connection: Connection | undefined;
   #nextId = 0;
   #heardAt = monotonicMs();
+  /** When the newest request that the node has answered was sent. */
+  #answeredSentAt = -Infinity;
   #isCorked = false;
   #isRetired = false;
 
@@ -130,7 +123,17 @@ export class Socket {
   /** Takes no further requests, and closes when the open ones have ended. */
   retire(): void {
     this.#isRetired = true;
+    this.endSubscriptions();
     if (this.#open.size === 0) this.#close();
+  }
+
+  /** With a cause they fail, and otherwise they resolve. */
+  endSubscriptions(cause?: Error): void {
+    for (const exchange of this.#open.values()) {
+      if (!exchange.request.onPush) continue;
+      if (!cause) exchange.resolve({});
+      this.#giveUp(exchange, cause);
+    }
   }
 
   /** Fails the open requests, and closes. */
@@ -163,7 +166,7 @@ export class Socket {
       resolve(this.owner.exchangeOverHttp(request, this.access, deadline - monotonicMs()));
   }
 
-  /** The messages leave after the promises of this turn, so a report goes with the next request for a lease. */
+  /** The messages leave after the promises of this turn, in one system call. */
   #write(message: string): void {
     if (!this.#isCorked) {
       this.#isCorked = true;
@@ -182,28 +185,33 @@ export class Socket {
   #receive(message: string): void {
     this.#heardAt = monotonicMs();
     const headEnd = message.indexOf("\n");
-    const head = parseJson<Head>(headEnd < 0 ? message : message.slice(0, headEnd));
+    const head = parseJson<FrameHead>(headEnd < 0 ? message : message.slice(0, headEnd));
     if (!head) return this.end(new Error("a message is not that of a tidings node"));
     const body = headEnd < 0 ? "" : message.slice(headEnd + 1);
     if (head.notice !== undefined) this.#readNotice(head.notice, body);
-    const exchange = this.#open.get(head.id!);
-    if (!exchange || head.status === undefined) return;
-    const result = resultOf(this.owner.url, head.status, body);
-    if ((result as LeaseResponse).lease) (result as LeaseResponse).origin = this;
-    // The node closes the socket of a credential that is no longer valid.
-    if (head.status === 401) this.#isRetired = true;
+    const exchange = this.#open.get(head.push ?? head.id!);
+    if (!exchange || (head.push ?? head.status) === undefined) return;
+    this.#answeredSentAt = Math.max(this.#answeredSentAt, exchange.startedAt);
+    const result = resultOf(this.owner.url, head.status ?? 200, body);
+    if (head.push !== undefined) {
+      if (result instanceof RequestError) return this.end(result);
+      exchange.deadline = Infinity;
+      return exchange.request.onPush?.(result as Grant, this.#answeredSentAt);
+    }
     this.#remove(exchange);
     if (result instanceof RequestError) exchange.reject(result);
     else exchange.resolve(result);
+    // The node closes the socket of a credential that is no longer valid.
+    if (head.status === 401) this.retire();
   }
 
   #readNotice(notice: string, body: string): void {
     if (notice === "draining") {
-      this.isDraining = true;
       this.owner.drainedAt = this.#heardAt;
       this.retire();
-    } else if (notice === "cancel" || notice === "handed_over") {
-      this.owner.onNotice({ ...parseJson<Notice>(body), notice } as Notice);
+    } else if (notice === "cancel") {
+      const cancelled = parseJson<Notice>(body);
+      if (cancelled) this.owner.onNotice(cancelled);
     }
   }
 
@@ -217,9 +225,12 @@ export class Socket {
         this.#alarm.ringBy(exchange.deadline);
         continue;
       }
+      const cause = noAnswer(exchange.timeoutMs);
+      this.#giveUp(exchange, cause);
+      if (this.#heardAt > exchange.startedAt) continue;
       // The node may be merely slow, so the other requests keep their own patience.
-      if (this.#heardAt <= exchange.startedAt) this.#isRetired = true;
-      this.#giveUp(exchange, noAnswer(exchange.timeoutMs));
+      this.endSubscriptions(cause);
+      this.retire();
     }
   }
 
@@ -257,12 +268,14 @@ export class Socket {
 }
 
 function messageOf({ id, request }: Exchange): string {
-  const { method, path, isLazy, body = "" } = request;
+  const { method, path, frame, isLazy, body = "" } = request;
+  // A retry's age needs a header, which only the generic request has.
+  if (frame && request.unknownSince === undefined)
+    return `{"id":${id},${frame}${isLazy ? ',"lazy":true' : ""}}\n${body}`;
   const headers = headersOf(request);
   let head = `{"id":${id},"path":"${path}"`;
   if (method !== "POST") head += `,"method":"${method}"`;
   if (headers) head += `,"headers":${JSON.stringify(headers)}`;
-  if (isLazy) head += `,"lazy":true`;
   return `${head}}\n${body}`;
 }
 

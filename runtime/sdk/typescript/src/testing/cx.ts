@@ -155,7 +155,7 @@ function dataOfType<E extends EventType>(
 ): DataOf<E>[] {
   return events
     .filter((event) => event.topic === topic && event.type === type)
-    .map((event) => dataOf({ data: null, ...event }, data) as DataOf<E>);
+    .map((event) => dataOf({ ...event, data: event.data ?? null }, data) as DataOf<E>);
 }
 
 /**
@@ -217,6 +217,7 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     time: now.toISOString(),
     data: null,
     run: 0,
+    token: "",
     ticket: testTicket(),
     asked_ms: now.getTime(),
   });

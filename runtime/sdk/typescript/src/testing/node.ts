@@ -98,7 +98,8 @@ export class TestNode extends Client implements AsyncDisposable {
 
   /** Starts services as a further instance, such as a new version, and waits until they are ready. */
   async start(...services: AnyService[]): Promise<Instance> {
-    const instance = new Instance(services, this.#options, {
+    const options = { ...this.#options, httpPort: null };
+    const instance = new Instance(services, options, {
       isRepeating: this.#isRepeating,
       probe: this.#probe,
     });

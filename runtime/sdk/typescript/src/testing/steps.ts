@@ -130,7 +130,8 @@ export class MemoryStepLog implements StepLog {
   }
 
   async recordStep({ attempt }: LeasedEvent, step: string): Promise<{}> {
-    const record: StoredStep = { state: "succeeded", ...(parse(step) as NewStep), attempt };
+    const { state = "succeeded", ...fields } = parse(step) as NewStep;
+    const record: StoredStep = { ...fields, state, attempt };
     if (isFinished(record)) this.#steps.push(record);
     return {};
   }

@@ -4,7 +4,7 @@ import type { CallOptions, Cancelled, PublishOptions, Published } from "../clien
 import { isInHandler } from "../context.js";
 import { AskedByHandler, DataError, RunError, type RunStatus } from "../errors.js";
 import { type EventType, type RequestType, encodeEvent } from "../event.js";
-import type { Json } from "../json.js";
+import type { RunResponse } from "../protocol.js";
 import type { Input, Output, Schema } from "../schema.js";
 import { decodeResult } from "../step-values.js";
 import { RUN_HEADER } from "./format.js";
@@ -13,12 +13,6 @@ import { RUN_HEADER } from "./format.js";
 export type ResultOf<Start extends EventType> = Start extends RequestType
   ? Output<Start["reply"]>
   : void;
-
-export interface RunResponse {
-  status: RunStatus;
-  result?: Json;
-  error?: string;
-}
 
 /** The client, as one handle sees it. */
 interface RunAccess {

@@ -1,0 +1,210 @@
+// Sends one service's outcomes and heartbeats, and repeats each outcome until a node confirms or fences it.
+
+import { setImmediate, setTimeout } from "#platform";
+import { RELEASE } from "./call.js";
+import { type Host, logOf } from "./delivery.js";
+import { RequestError, describe, isOutage } from "./errors.js";
+import {
+  type LeasedEvent,
+  type Outcome,
+  type ReportResponse,
+  type RunningEvent,
+  encodeOutcome,
+} from "./protocol.js";
+import type { Registry } from "./registry.js";
+import type { Subscription } from "./subscription.js";
+import { endsWithin } from "./time.js";
+
+/** An unavailable reaction is redelivered at once, so its outcome waits this long. */
+const REACTION_PAUSE_MS = 500;
+const SCHEMA_WAIT_MS = 1_000;
+/** At most 1.5 MB in UTF-8. */
+const REPORT_CHARS_MAX = 490_000;
+/** Over plain HTTP, each open report takes a connection. */
+const REPORTS_MAX = 32;
+
+/** Frees a handler's worker, but leaves its event open. */
+export const OVERDUE: Outcome = { outcome: "overdue" };
+
+export interface Finished {
+  readonly event: LeasedEvent;
+  outcome: Outcome;
+  readonly durationUs?: number;
+}
+
+interface ReporterHost extends Host {
+  readonly registry: Registry;
+  readonly subscription: Subscription;
+  readonly isDraining: boolean;
+}
+
+/** One run's unconfirmed outcomes. They build on each other, so only one report at a time carries them. */
+export class OutcomeQueue {
+  readonly items: Finished[] = [];
+  /** How many items are in an open report. */
+  nSent = 0;
+  /** Set once the run has ended, so that nothing waits for a confirmation. */
+  isComplete = false;
+  /** Set if it was part of a rejected report. Its outcomes then travel one by one. */
+  isSuspect = false;
+  /** Keys whose later events have built on a state that was not stored. */
+  voidKeys: Set<string> | undefined;
+
+  constructor(readonly onConfirmed: () => void) {}
+
+  isVoid({ key = "" }: LeasedEvent): boolean {
+    return this.voidKeys?.has(key) ?? false;
+  }
+}
+
+export class Reporter {
+  /** The queues with outcomes and without an open report. */
+  readonly #ready = new Set<OutcomeQueue>();
+  #nOpen = 0;
+  #nFailures = 0;
+  #isFlushDue = false;
+  #isBeating = false;
+  #isClosed = false;
+
+  constructor(
+    private readonly host: ReporterHost,
+    private readonly onResponse: (response: Partial<ReportResponse>) => void,
+  ) {}
+
+  /** All outcomes from this turn of the event loop share a report. */
+  add(queue: OutcomeQueue, finished: Finished): void {
+    queue.items.push(finished);
+    if (finished.event.given_up && finished.outcome.outcome === "unavailable")
+      setTimeout(() => this.#schedule(queue), REACTION_PAUSE_MS);
+    else this.#schedule(queue);
+  }
+
+  async sendHeartbeat(running: RunningEvent[]): Promise<void> {
+    if (this.#isBeating) return;
+    this.#isBeating = true;
+    const body = running.length > 0 ? JSON.stringify({ running }) : "{}";
+    try {
+      this.onResponse(await this.host.subscription.report(body, false));
+    } catch (error) {
+      // Only a node can end an attempt, and a proxy's errors have no code.
+      if (error instanceof RequestError && error.code && !error.isTransient)
+        this.onResponse({ fenced: running.map(({ token }) => token) });
+    }
+    this.#isBeating = false;
+  }
+
+  /** Drops all unsent outcomes, now and later. */
+  close(): void {
+    this.#isClosed = true;
+  }
+
+  #schedule(queue: OutcomeQueue, pauseMs = 0): void {
+    if (queue.nSent === 0 && queue.items.length > 0) this.#ready.add(queue);
+    if (this.#isFlushDue || this.#ready.size === 0) return;
+    this.#isFlushDue = true;
+    if (pauseMs > 0) setTimeout(this.#flushAfterSchemas, pauseMs);
+    else setImmediate(this.#flushAfterSchemas);
+  }
+
+  /** An emitted type's previous schema might reject the event. */
+  readonly #flushAfterSchemas = (): void => {
+    const { pending } = this.host.registry;
+    if (pending.size === 0) this.#flush();
+    else void endsWithin(SCHEMA_WAIT_MS, Promise.all(pending)).then(() => this.#flush());
+  };
+
+  #flush(): void {
+    this.#isFlushDue = false;
+    while (this.#ready.size > 0 && this.#nOpen < REPORTS_MAX && !this.#isClosed) this.#sendReport();
+  }
+
+  #sendReport(): void {
+    const queues: OutcomeQueue[] = [];
+    let outcomes = "";
+    let isLazy = !this.host.isDraining && this.#nOpen < REPORTS_MAX / 2;
+    for (const queue of this.#ready) {
+      if (queue.isSuspect && queues.length > 0) break;
+      outcomes = appendOutcomes(outcomes, queue);
+      if (queue.nSent === 0) break;
+      this.#ready.delete(queue);
+      queues.push(queue);
+      isLazy &&= queue.isComplete && queue.nSent === queue.items.length;
+      if (queue.isSuspect) break;
+    }
+    this.#nOpen += 1;
+    this.host.subscription.report(`{"outcomes":[${outcomes}]}`, isLazy).then(
+      (response) => this.#confirm(queues, response),
+      (error) => this.#fail(queues, error),
+    );
+  }
+
+  #confirm(queues: OutcomeQueue[], response: Partial<ReportResponse>): void {
+    this.#nFailures = 0;
+    // The queues must still show which outcomes follow a cancelled event.
+    this.onResponse(response);
+    for (const queue of queues) {
+      for (const { event, outcome } of queue.items.splice(0, queue.nSent)) {
+        const refusal = response.refused?.find(({ token }) => token === event.token);
+        if (refusal) this.#logRefusal(event, refusal.detail);
+        if (
+          event.key &&
+          (refusal || outcome.outcome === "retry" || outcome.outcome === "unstorable")
+        )
+          (queue.voidKeys ??= new Set()).add(event.key);
+      }
+      queue.onConfirmed();
+    }
+    this.#endReport(queues, 0);
+  }
+
+  /** Repeats a report, and narrows a rejection down to one outcome, which becomes a failed attempt. */
+  #fail(queues: OutcomeQueue[], error: unknown): void {
+    if (!(error instanceof RequestError) || isOutage(error))
+      return this.#endReport(queues, this.host.subscription.pauseMs(error, ++this.#nFailures));
+    const sent = queues.flatMap(({ items, nSent }) => items.slice(0, nSent));
+    const fenced = sent.map(({ event }) => event.token);
+    if (error.status === 410 || error.status === 401) return this.#confirm(queues, { fenced });
+    if (sent.length > 1) {
+      for (const queue of queues) queue.isSuspect = true;
+      return this.#endReport(queues, 0);
+    }
+    const rejected = sent[0]!;
+    this.#logRefusal(rejected.event, error.message);
+    if (rejected.outcome.outcome !== "ack" && rejected.outcome.delay_ms === undefined) {
+      this.#confirm(queues, { fenced });
+      // The node releases the event once it is missing from `holding`.
+      return this.host.subscription.renew();
+    }
+    // A proxy's limit may be raised before the next attempt.
+    const outcome = error.status === 413 && error.code ? "unstorable" : "retry";
+    rejected.outcome = { outcome, error: describe(error) };
+    this.#endReport(queues, 0);
+  }
+
+  #endReport(queues: OutcomeQueue[], pauseMs: number): void {
+    this.#nOpen -= 1;
+    for (const queue of queues) {
+      queue.nSent = 0;
+      this.#schedule(queue, pauseMs);
+    }
+  }
+
+  #logRefusal(event: LeasedEvent, error: string): void {
+    logOf(this.host, event).warn("the node has refused the result of the handler", { error });
+  }
+}
+
+/** Appends as many of a queue's outcomes as fit into the report, and counts them in `nSent`. */
+function appendOutcomes(outcomes: string, queue: OutcomeQueue): string {
+  for (const { event, outcome, durationUs } of queue.items) {
+    const isVoid = outcome !== OVERDUE && queue.isVoid(event);
+    const json = encodeOutcome(event.token, isVoid ? RELEASE : outcome, durationUs);
+    if (outcomes && outcomes.length + json.length > REPORT_CHARS_MAX) break;
+    outcomes += outcomes ? `,${json}` : json;
+    queue.nSent += 1;
+    // A report has at most one outcome per token.
+    if (queue.isSuspect || (outcome === OVERDUE && queue.items[queue.nSent]?.outcome !== OVERDUE))
+      break;
+  }
+  return outcomes;
+}
