@@ -132,7 +132,7 @@ class FakeKey:
         offset = next(self._offsets)
         time = datetime.fromtimestamp(self.now_ms / 1000, UTC).isoformat()
         event = {"id": f"e{offset}", "offset": offset, "time": time, "ticket": f"t{offset}"}
-        event |= {"attempt": 1, "fence": 1, "run": 0, "asked_ms": self.now_ms}
+        event |= {"token": str(offset), "attempt": 1, "fence": 1, "asked_ms": self.now_ms}
         event |= {} if "topic" in fields else {"topic": TIMERS, "key": "a"}
         self._pending.append(msgspec.json.decode(json.dumps(event | fields), type=Delivery))
         self._ids[f"t{offset}"] = self._pending[-1].id

@@ -18,7 +18,8 @@ Reply = tuple[int, Any]
 
 
 def problem(status: int, retry: str = "never") -> Reply:
-    return status, {"code": f"T0{status}", "detail": f"status {status}", "retry": retry}
+    code = "T0312" if status == 410 else f"T0{status}"
+    return status, {"code": code, "detail": f"status {status}", "retry": retry}
 
 
 class Leases:
@@ -31,12 +32,11 @@ class Leases:
         self.outcomes: list[Any] = []
         # By the offset of the event, and the name.
         self.steps: dict[int, dict[str, Any]] = defaultdict(dict)
-        # The replies that replace the usual ones, by the start of a path after `/v1/leases/`.
+        # The replies that replace the usual ones, by the start of a route such as `report`.
         self.faults: dict[str, Reply] = {}
         # Further fields of each response to a report.
         self.receipt: dict[str, object] = {}
-        # The held events that are cancelled.
-        self.cancelled: list[object] = []
+        self.stale: set[str] = set()
         # What the opening of steps reports.
         self.now_ms = 10**12
         self.is_cancelling = False
@@ -45,18 +45,18 @@ class Leases:
         self._n_leases = 0
 
     def grant(self, *events: tidings.Event, offset: int = 0, **fields: object) -> str:
-        """Leases one run, and returns the name of its lease."""
+        """Leases one run, and returns its name. A token such as `L1.0` adds the offset."""
         self._n_leases += 1
+        lease = f"L{self._n_leases}"
         common = {"time": "", "attempt": 1, "fence": 1, "run": 0} | fields
         self._attempt = common["attempt"]
         leased = [
             json.loads(msgspec.json.encode(encode(event, f"id-{n}", None)))
-            | {"offset": n, "has_steps": bool(self.steps[n])}
+            | {"token": f"{lease}.{n}", "offset": n, "has_steps": bool(self.steps[n])}
             | common
             for n, event in enumerate(events, offset)
         ]
-        lease = f"L{self._n_leases}"
-        self._grants.put_nowait({"lease": lease, "expires_in_ms": 10_000, "events": leased})
+        self._grants.put_nowait({"expires_in_ms": 10_000, "events": leased})
         return lease
 
     async def handle(self, event: tidings.Event, **fields: Any) -> Any:
@@ -86,26 +86,52 @@ class Leases:
         steps[step["name"]] = step | {"attempt": self._attempt}
         return {}
 
+    async def _lease(self, call: Call, body: Any) -> Reply:
+        self.requests.append(body)
+        empty: dict[str, object] = {
+            "instance": "i",
+            "service": "worker",
+            "now_ms": 10**12,
+            "events": [],
+        }
+        first = empty | {"fenced": list(self.stale.intersection(body["holding"]))}
+        if call.socket:
+            await call.push(first)
+            while True:
+                await call.push(empty | await self._grants.get())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(body["wait_ms"] / 1000, 0.2)):
+                first |= await self._grants.get()
+        return 200, first
+
+    def _report(self, body: Any) -> Reply:
+        self.reports.append(body)
+        for outcome in body.get("outcomes", ()):
+            lease, offset = outcome["token"].split(".")
+            # A report can be repeated.
+            if (applied := outcome | {"lease": lease, "offset": int(offset)}) not in self.outcomes:
+                self.outcomes.append(applied)
+        tokens = {it["token"] for listed in body.values() for it in listed}
+        if tokens and tokens <= self.stale:
+            return problem(410)
+        return 200, {"now_ms": self.now_ms, "fenced": list(tokens & self.stale)} | self.receipt
+
     async def answer(self, call: Call) -> Reply:
-        body = json.loads(call.body or b"{}")
-        if call.path.endswith("/lease"):
-            self.requests.append(body)
-            cancelled = [it for it in body.get("held", ()) if it in self.cancelled]
-            grant: dict[str, object] = {"events": [], "cancelled": cancelled}
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(body["wait_ms"] / 1000, 0.2)):
-                    grant = await self._grants.get()
-            return 200, {"instance": "i", "service": "worker", "now_ms": 10**12} | grant
-        if call.path.endswith("/cancellations"):
-            return 200, {"outcome": "too_late", "cancelled": 0, "was_running": False, "refused": 0}
-        if not call.path.startswith("/v1/leases/"):
-            return 200, {}
-        path = call.path.removeprefix("/v1/leases/")
+        body, route = json.loads(call.body or b"{}"), call.path.split("/", 4)[-1]
         for start, reply in self.faults.items():
-            if path.startswith(start):
+            if route.startswith(start):
                 return reply
-        if path.endswith("/steps/open"):
-            steps = list(self.steps[body["offset"]].values())
+        if route == "lease":
+            return await self._lease(call, body)
+        if route == "report":
+            return self._report(body)
+        if route == "cancellations":
+            return 200, {"outcome": "too_late", "cancelled": 0, "was_running": False, "refused": 0}
+        if not route.startswith("steps"):
+            return 200, {}
+        offset = int(body["token"].split(".")[1])
+        if route == "steps/open":
+            steps = list(self.steps[offset].values())
             # Small pages make most replays read several.
             start = body.get("from_step", 0)
             end = start + max(2, len(steps) // 3)
@@ -113,12 +139,8 @@ class Leases:
             opened["steps"] = steps[start:end]
             if end < len(steps):
                 opened["next_step"] = end
-            return 200, {"key_prefix": f"prefix-{body['offset']}"} | opened
-        if path.endswith("/steps"):
-            return 200, self._record(self.steps[body["offset"]], body["step"])
-        self.reports.append(body)
-        self.outcomes += [outcome | {"lease": path} for outcome in body["outcomes"]]
-        return 200, {"expires_in_ms": 10_000} | self.receipt
+            return 200, {"key_prefix": f"prefix-{offset}"} | opened
+        return 200, self._record(self.steps[offset], body["step"])
 
 
 @asynccontextmanager

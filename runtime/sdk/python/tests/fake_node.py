@@ -7,11 +7,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
+from urllib.parse import urlencode
 
 import aiohttp
 from aiohttp import test_utils, web
 
 STORED = 200, {"offset": 7}
+
+_ROUTES = {
+    "subscribe": "lease",
+    "report": "report",
+    "open_steps": "steps/open",
+    "record_step": "steps",
+}
 
 
 @dataclass
@@ -21,9 +29,15 @@ class Call:
     path: str
     headers: dict[str, str]
     body: bytes
-    is_lazy: bool = False
+    # The head of its frame, which is empty for plain HTTP.
+    head: dict[str, Any] = field(default_factory=dict)
     socket: web.WebSocketResponse | None = None
     is_cancelled: bool = False
+
+    async def push(self, grant: object) -> None:
+        assert self.socket
+        head = json.dumps({"push": self.head["id"]})
+        await self.socket.send_bytes(f"{head}\n{json.dumps(grant)}".encode())
 
 
 Answer = Callable[[Call], Awaitable[tuple[int, Any]]]
@@ -70,7 +84,9 @@ class FakeNode:
                     tasks[head["cancel"]].cancel()
                     continue
                 method, all_headers = head.get("method", "POST"), headers | head.get("headers", {})
-                call = Call(method, head["path"], all_headers, body, "lazy" in head, socket)
+                if head.get("batch"):
+                    all_headers["content-type"] = "application/x-ndjson"
+                call = Call(method, _path_of(head), all_headers, body, head, socket)
                 self.calls.append(call)
                 tasks[head["id"]] = asyncio.create_task(self._respond(socket, head["id"], call))
         finally:
@@ -84,8 +100,21 @@ class FakeNode:
             call.is_cancelled = True
             raise
         with suppress(ConnectionError):
+            if call.head.get("op") == "subscribe" and status == 200 and body:
+                await call.push(body)
+                body = {}
             head = json.dumps({"id": id, "status": status, "unknown": True})
             await socket.send_bytes(f"{head}\n{json.dumps(body)}".encode())
+
+
+def _path_of(head: dict[str, Any]) -> str:
+    """A native frame is answered like its HTTP route."""
+    if "op" not in head:
+        return str(head["path"])
+    if head["op"] != "publish":
+        return f"/v1/services/{head['service']}/{_ROUTES[head['op']]}"
+    query = urlencode([it for it in head.items() if it[0] in ("reply_from", "wait_ms")])
+    return f"/v1/topics/{head['topic']}/events?{query}".removesuffix("?")
 
 
 @asynccontextmanager

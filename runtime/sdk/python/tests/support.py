@@ -56,7 +56,7 @@ class Rehearsal:
     async def handle(self, event: tidings.Event) -> Any:
         """Returns the outcome as a node would get it."""
         fields = msgspec.json.decode(msgspec.json.encode(encode(event, "7", None)))
-        fields |= {"offset": 0, "time": "", "attempt": 1, "fence": 1, "run": 0} | self.fields
+        fields |= {"token": "t", "offset": 0, "time": "", "attempt": 1, "fence": 1} | self.fields
         delivery = msgspec.json.decode(msgspec.json.encode(fields), type=Delivery)
         handler = self._caller.handler_of(delivery)
         assert handler

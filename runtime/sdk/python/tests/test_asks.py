@@ -10,7 +10,8 @@ from support import ONCE, Done, Job, Rehearsal
 
 import tidings
 from tidings import Answer, AnswerPages, Answers, Cx, PlanError, Service
-from tidings._wire import AnswersPage, EndedAsk
+from tidings._protocol import EndedAsk
+from tidings._wire import AnswersPage
 from tidings.testing import RecordedAsk, StartNode, TestCx
 
 

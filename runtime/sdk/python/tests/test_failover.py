@@ -31,7 +31,7 @@ async def bad_urls(node: TestNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     """A closed port, a server that hangs, and a proxy that loses each answer of the node."""
     monkeypatch.setattr("random.choice", lambda urls: urls[0])
     monkeypatch.setattr("tidings._transport.PATIENCE", 0.3)
-    monkeypatch.setattr("tidings._consumer._WAIT_MS", 200)
+    monkeypatch.setattr("tidings._subscription._WAIT_MS", 200)
 
     async def lose(call: Call) -> tuple[int, Any]:
         await forward_to(node.url)(call)

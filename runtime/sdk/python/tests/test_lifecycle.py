@@ -47,7 +47,7 @@ async def test_a_blocked_loop_keeps_its_event_until_it_runs_again(
     tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The handler blocks for longer than a lease lasts, until the node knows it to be overdue."""
-    monkeypatch.setattr("tidings._consumer._LEASE_MS", 2500)
+    monkeypatch.setattr("tidings._subscription._LEASE_MS", 2500)
     monkeypatch.setattr("tidings._run._EXPIRY_MARGIN", 0)
     service, errors = Service("blocked", timeout=2, retry=ONCE), list[str]()
     returned = asyncio.Event()
@@ -70,20 +70,20 @@ async def test_a_blocked_loop_keeps_its_event_until_it_runs_again(
     assert "timeout of 2 s; the event loop is blocked" in dead.error
 
 
-async def test_native_code_may_hold_the_gil_until_its_timeout(
+async def test_native_code_may_hold_the_gil_for_its_max_silence(
     tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No thread can send a heartbeat, not even for the event of the other service."""
-    monkeypatch.setattr("tidings._consumer._LEASE_MS", 2000)
+    monkeypatch.setattr("tidings._subscription._LEASE_MS", 2000)
     monkeypatch.setattr("tidings._run._EXPIRY_MARGIN", 0)
     native, other, steps = Service("native"), Service("other"), list[str]()
 
-    @other.on
+    @other.on(max_silence=1)
     async def wait(add: Add) -> None:
         steps.append("other")
         await until(lambda: "returned" in steps)
 
-    @native.on
+    @native.on(max_silence=60)
     def compute(job: Job) -> None:
         if "native" not in steps:
             steps.append("native")
@@ -233,8 +233,7 @@ async def test_a_refused_plan_and_a_crashing_task_end_the_program(tidings_node: 
 async def test_operators_see_a_crashing_resource_and_task(
     tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tidings._consumer._DOWN_INTERVAL", 0.05)
-    monkeypatch.setattr("tidings._consumer._WAIT_MS", 50)
+    monkeypatch.setattr("tidings._attempts.HEARTBEAT", 0.05)
     service, broken = Service("worker"), {"pool", "poll"}
 
     @service.resource

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import socket
 import time
 from collections.abc import AsyncIterator
@@ -18,14 +19,14 @@ from tidings.testing import StartNode
 
 
 @asynccontextmanager
-async def serving(data: Path, port: int) -> AsyncIterator[None]:
+async def serving(data: Path, port: int, stop: int) -> AsyncIterator[None]:
     binary = os.getenv("TIDINGS_BIN") or "tidings"
     options = ["--data", str(data), "--port", str(port)]
     node = await asyncio.create_subprocess_exec(binary, "serve", *options)
     try:
         yield
     finally:
-        node.terminate()
+        node.send_signal(stop)
         await node.wait()
 
 
@@ -178,7 +179,8 @@ async def test_the_last_attempt_is_an_error_and_leaves_its_trace(
     assert "worker reports the last failed attempt for jobs@0" in caplog.text
 
 
-async def test_a_job_outlasts_a_graceful_restart_of_its_node(tmp_path: Path) -> None:
+@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
+async def test_a_job_outlasts_a_restart_of_its_node(tmp_path: Path, stop: int) -> None:
     service, trail, may_go_on = Service("worker", timeout=120), list[str](), asyncio.Event()
 
     @service.on
@@ -195,11 +197,11 @@ async def test_a_job_outlasts_a_graceful_restart_of_its_node(tmp_path: Path) -> 
         tidings.Instance(service, server=url, drain_timeout=0) as instance,
         tidings.AsyncClient(server=url, timeout=60) as client,
     ):
-        async with serving(tmp_path, port):
+        async with serving(tmp_path, port, stop):
             await instance.wait_until_ready(60)
             asking = asyncio.create_task(client.ask(service, Add()))
             await until(lambda: trail)
         may_go_on.set()
-        async with serving(tmp_path, port):
+        async with serving(tmp_path, port, stop):
             assert await asking == 3
     assert trail == ["attempt 1"]

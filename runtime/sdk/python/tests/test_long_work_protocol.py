@@ -1,4 +1,4 @@
-"""Steps, progress, cancellations, traces and hand-overs, as a fake node sees them."""
+"""Steps, progress, cancellations, traces, gaps and fencing, as a fake node sees them."""
 
 import asyncio
 import json
@@ -11,8 +11,8 @@ from hashlib import sha256
 from typing import Any
 
 import pytest
-from fake_leases import Leases, fake_leases, leasing_to, problem
-from fake_node import Call, fake_node
+from fake_leases import Leases, Reply, fake_leases, leasing_to, problem
+from fake_node import Call, fake_node, hang
 from support import Add, Job, python, until
 
 import tidings
@@ -59,8 +59,13 @@ print("".join(runs), [events.step_calls(name) for name in "xyz"])
 
 @pytest.fixture(autouse=True)
 def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("_lease.HEARTBEAT_AFTER", "_heartbeats.HEARTBEAT_AFTER", "_heartbeats._TICK"):
-        monkeypatch.setattr(f"tidings.{name}", 0.05)
+    monkeypatch.setattr("tidings._attempts.HEARTBEAT", 0.05)
+
+
+@pytest.fixture
+def patient_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, a run would otherwise release its later events."""
+    monkeypatch.setattr("tidings._run._SLOW_AFTER", 60)
 
 
 class LongJob:
@@ -88,11 +93,6 @@ class LongJob:
         leases.grant(*jobs or [Job()])
         await until(lambda: self.trail)
 
-    async def until_handed_over(self) -> None:
-        consumer = self.service._consumer
-        assert consumer
-        await until(lambda: any(lease.is_handed_over for lease in consumer.leases))
-
 
 def test_keys_and_hashes_are_those_of_the_other_languages() -> None:
     assert step_key("prefix", "charge") == "4ca0304f5f9bfb308209069eafc58a7b"
@@ -103,6 +103,7 @@ def test_keys_and_hashes_are_those_of_the_other_languages() -> None:
     assert input_hash({"tags": set("abcdefgh")}) == input_hash({"tags": list("abcdefgh")})
 
 
+@pytest.mark.usefixtures("patient_runs")
 async def test_the_earlier_and_later_events_of_a_run_are_reported_before_the_opening() -> None:
     service = Service("worker")
 
@@ -114,12 +115,13 @@ async def test_the_earlier_and_later_events_of_a_run_are_reported_before_the_ope
     async with leasing_to(service) as leases:
         leases.grant(Add(by=0), Add(by=1), Add(by=2))
         await until(lambda: leases.steps[1])
-    calls = [call for call in leases.node.calls if "/leases/" in call.path]
-    first = [(it["offset"], it["outcome"]) for it in json.loads(calls[0].body)["outcomes"]]
-    assert first == [(0, "ack"), (2, "release")]
+    first = next(it for it in leases.node.calls if b"outcomes" in it.body or "/steps" in it.path)
+    outcomes = [(it["token"], it["outcome"]) for it in json.loads(first.body)["outcomes"]]
+    assert outcomes == [("L1.0", "ack"), ("L1.2", "release")]
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.usefixtures("patient_runs")
 async def test_a_handler_cancels_its_own_key_after_the_earlier_events(is_blocking: bool) -> None:
     service = Service("worker")
 
@@ -136,13 +138,14 @@ async def test_a_handler_cancels_its_own_key_after_the_earlier_events(is_blockin
         leases.grant(Add(by=0), Add(by=1))
         assert await leases.kinds(2) == [("L1", 0, "ack"), ("L1", 1, "ack")]
     ends = [call.path.rpartition("/")[2] for call in leases.node.calls]
-    assert ends.index("L1") < ends.index("open") < ends.index("cancellations")
+    ack = next(n for n, call in enumerate(leases.node.calls) if b"outcomes" in call.body)
+    assert ack < ends.index("open") < ends.index("cancellations")
 
 
 @pytest.mark.parametrize(
     ("status", "retry", "kind"),
     [
-        (409, "never", "release"),
+        (410, "never", "release"),
         (507, "same", "no_capacity"),
         (503, "same", "unavailable"),
         (413, "never", "unstorable"),
@@ -158,7 +161,7 @@ async def test_a_refused_step_decides_the_outcome(status: int, retry: str, kind:
                 cx.step(name, calls.append)
 
     async with leasing_to(service) as leases:
-        leases.faults["L1/steps"] = problem(status, retry)
+        leases.faults["steps"] = problem(status, retry)
         assert ((await leases.handle(Job()))["outcome"], calls) == (kind, [])
 
 
@@ -193,28 +196,6 @@ async def test_a_batch_has_no_steps() -> None:
         assert "batches" in (await leases.handle(Job()))["error"]
 
 
-async def test_a_request_for_a_lease_names_the_attempts_without_a_response() -> None:
-    service = Service("worker")
-    sent: list[tuple[str, str | None]] = []
-
-    @service.on
-    async def work(job: Job) -> None: ...
-
-    async def answer(call: Call) -> tuple[int, Any]:
-        if not call.path.endswith("/lease"):
-            return 200, {}
-        headers = call.headers
-        sent.append((headers["tidings-request-number"], headers.get("tidings-unanswered-from")))
-        if len(sent) in (2, 3):
-            return problem(504, "unknown")
-        await asyncio.sleep(0.01)
-        return 200, {"instance": "i", "service": "worker", "now_ms": 10**12, "events": []}
-
-    async with fake_node(answer) as node, Instance(service, server=node.url):
-        await until(lambda: len(sent) >= 5)
-    assert sent[:5] == [("1", None), ("2", None), ("3", "2"), ("4", "2"), ("5", None)]
-
-
 async def test_heartbeats_have_the_progress_and_the_step() -> None:
     service = Service("worker")
 
@@ -231,7 +212,6 @@ async def test_heartbeats_have_the_progress_and_the_step() -> None:
     [running] = next(filter(step_of, leases.reports))["running"]
     assert running["progress"] == {"done": 3, "total": 10, "message": "é" * 128}
     assert running["step"] == "copy" and running["for_ms"] > 0
-    assert "running" not in leases.reports[-1]
 
 
 async def test_a_step_that_outlasts_a_parallel_step_reports_its_own_start() -> None:
@@ -260,9 +240,9 @@ async def test_a_cancellation_interrupts_the_handler(way: str) -> None:
     async with leasing_to(job.service) as leases:
         await job.start(leases)
         if way == "notice":
-            await leases.notify("cancel", lease="L1", topic="jobs", offset=0)
+            await leases.notify("cancel", service="worker", token="L1.0")
         else:
-            leases.receipt["cancelled"] = [{"topic": "jobs", "offset": 0}]
+            leases.receipt["cancelled"] = ["L1.0"]
         assert await leases.kinds(1) == [("L1", 0, "release")]
         assert job.trail == ["waits", "cancelled"]
 
@@ -283,7 +263,7 @@ async def test_a_cancelled_thread_keeps_its_key_until_it_notices() -> None:
     async with leasing_to(service) as leases:
         leases.grant(Job())
         await until(lambda: trail)
-        await leases.notify("cancel", lease="L1", topic="jobs", offset=0)
+        await leases.notify("cancel", service="worker", token="L1.0")
         assert await leases.kinds(1) == [("L1", 0, "overdue")]
         may_look.set()
         assert (await leases.kinds(2))[1] == ("L1", 0, "release")
@@ -354,125 +334,182 @@ async def test_the_trace_of_a_timeout_shows_where_the_thread_of_a_handler_is() -
     assert trace.index(", in work\n") < trace.index(", in call_the_bank\n")
 
 
-@pytest.mark.parametrize("sign", ["notice", "error", "draining", "is_draining", "grant"])
-async def test_a_call_goes_on_in_the_lease_that_resumes_it(sign: str) -> None:
-    job = LongJob()
-    async with leasing_to(job.service) as leases:
-        await job.start(leases)
-        if sign == "notice":
-            await leases.notify("handed_over", lease="L1", hold_ms=55_000)
-        elif sign == "error":
-            leases.faults["L1"] = problem(409)
-        elif sign == "draining":
-            leases.faults["L1"] = problem(503, "same")
-            await leases.notify("draining")
-            await until(lambda: len(leases.node.sockets) > 1)
-            leases.faults["L1"] = problem(410)
-        elif sign == "is_draining":
-            leases.receipt["is_draining"], n_reports = True, len(leases.reports)
-            await until(lambda: len(leases.reports) > n_reports)
-            leases.faults["L1"] = problem(410)
-        if sign != "grant":
-            await job.until_handed_over()
-        leases.faults["L1"] = problem(409)
-        job.may_go_on.set()
-        leases.grant(Job(), is_resumed=True)
-        assert await leases.kinds(1) == [("L2", 0, "ack")]
-    assert job.trail == ["waits", "ends"]
-    paths = [call.path for call in leases.node.calls]
-    assert "/v1/leases/L2/steps" in paths and "/v1/leases/L2/steps/open" not in paths
+async def cut_off(leases: Leases, reply: Reply) -> None:
+    """Fails all requests, and waits until the service has tried twice to come back."""
+    leases.faults[""], n_calls = reply, len(leases.node.calls)
+    for socket in leases.node.sockets.copy():
+        await socket.close()
+    await until(lambda: sum(it.path.endswith("/lease") for it in leases.node.calls[n_calls:]) > 1)
 
 
-async def test_an_outcome_waits_for_its_next_lease_however_often_it_is_handed_over() -> None:
+@pytest.mark.parametrize("transport", ["auto", "http"])
+@pytest.mark.parametrize("reply", [problem(503, "same"), (502, "Bad Gateway"), (404, "No Route")])
+async def test_a_call_and_its_outcome_survive_gaps(
+    transport: str, reply: Reply, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TIDINGS_CLIENT__TRANSPORT", transport)
     job = LongJob()
     async with leasing_to(job.service) as leases:
         await job.start(leases, Job(action="no more steps"))
-        leases.faults = {"L1": problem(409), "L2": problem(409)}
-        job.may_go_on.set()
-        await job.until_handed_over()
-        leases.grant(Job(), is_resumed=True)
-        await until(lambda: any(call.path.endswith("L2") for call in leases.node.calls))
-        leases.grant(Job(), is_resumed=True)
-        assert await leases.kinds(1) == [("L3", 0, "ack")]
+        for has_ended in (False, True):
+            await cut_off(leases, reply)
+            if has_ended:
+                job.may_go_on.set()
+                await until(lambda: "ends" in job.trail)
+            sequence = leases.requests[-1]["sequence"]
+            leases.requests, leases.faults = [], {"report": reply}
+            await until(lambda: leases.requests)
+            assert leases.requests[0]["holding"] == ["L1.0"]
+            assert leases.requests[0]["sequence"] > sequence
+        leases.faults.clear()
+        assert await leases.kinds(1) == [("L1", 0, "ack")]
     assert job.trail == ["waits", "ends"]
 
 
-async def test_the_events_of_a_batch_are_resumed_by_different_leases() -> None:
-    service, sizes, may_end = Service("worker"), list[int](), asyncio.Event()
+@pytest.mark.parametrize("fault", ["draining", "hung", "failing reports"])
+async def test_a_call_continues_at_the_next_node(
+    fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("random.choice", lambda urls: urls[0])
+    job = LongJob()
+    async with (
+        fake_leases() as first,
+        fake_leases() as second,
+        Instance(job.service, server=[first.node.url, second.node.url]),
+    ):
+        await job.start(first)
+        with monkeypatch.context() as patch:
+            patch.setattr("tidings._transport.PATIENCE", 0.5)
+            if fault == "draining":
+                await first.notify("draining")
+            elif fault == "hung":
+                first.node.answer = hang
+            first.faults["report"] = first.faults["steps"] = problem(503, "same")
+            await until(lambda: second.requests)
+        assert second.requests[0]["holding"] == ["L1.0"]
+        job.may_go_on.set()
+        assert await second.kinds(1) == [("L1", 0, "ack")]
+    assert job.trail == ["waits", "ends"] and list(second.steps[0]) == ["second"]
+
+
+@pytest.mark.parametrize("sign", ["status", "list", "holding", "same event", "same key", "revoked"])
+async def test_a_stale_token_interrupts_its_handler(sign: str) -> None:
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        await job.start(leases)
+        await until(lambda: job.service._consumer and job.service._consumer.attempts.slow_runs)
+        if sign == "list":
+            leases.receipt["fenced"] = ["L1.0"]
+        elif sign.startswith("same"):
+            leases.grant(Job(), offset=0 if sign == "same event" else 1)
+        elif sign == "revoked":
+            leases.faults["report"] = problem(401)
+        else:
+            leases.stale.add("L1.0")
+        if sign == "holding":
+            leases.faults["report"] = problem(503, "same")
+            await leases.node.sockets[0].close()
+        await until(lambda: "cancelled" in job.trail)
+        leases.faults.clear()
+        if sign != "revoked":
+            assert await leases.kinds(1) == [("L1", 0, "release")]
+        if sign.startswith("same"):
+            await until(lambda: job.trail == ["waits", "cancelled", "waits"])
+
+
+@pytest.mark.usefixtures("patient_runs")
+async def test_a_stale_token_with_an_outcome_interrupts_nothing() -> None:
+    """A repeated report gets this response."""
+    service = Service("worker")
 
     @service.on
-    async def work(batch: Batch[Job]) -> None:
-        sizes.append(len(batch))
-        await may_end.wait()
+    async def work(add: Add, cx: Cx) -> None:
+        if add.by:
+            await cx.step("pay", lambda key: asyncio.sleep(0.01))
 
     async with leasing_to(service) as leases:
-        leases.grant(Job(key="a"), Job(key="b"))
-        await until(lambda: sizes)
-        leases.faults["L1"] = problem(409)
-        leases.grant(Job(key="a"), is_resumed=True)
-        leases.grant(Job(key="b"), offset=1, is_resumed=True)
-        await until(lambda: any(call.path.endswith("L3") for call in leases.node.calls))
-        may_end.set()
-        assert sorted(await leases.kinds(2)) == [("L2", 0, "ack"), ("L3", 1, "ack")]
-    assert sizes == [2]
+        leases.stale.add("L1.0")
+        leases.grant(Add(by=0), Add(by=1))
+        assert await leases.kinds(2) == [("L1", 0, "ack"), ("L1", 1, "ack")]
 
 
-@pytest.mark.parametrize("reason", ["not resumed", "too late", "lost"])
-async def test_a_call_that_is_not_resumed_is_cancelled(reason: str) -> None:
-    job = LongJob()
-    async with leasing_to(job.service) as leases:
-        await job.start(leases)
-        if reason == "lost":
-            leases.faults["L1"] = problem(410)
-        else:
-            hold_ms = 50 if reason == "too late" else 55_000
-            await leases.notify("handed_over", lease="L1", hold_ms=hold_ms)
-        if reason == "not resumed":
-            await job.until_handed_over()
-        else:
-            await until(lambda: "cancelled" in job.trail)
-        leases.grant(Job(), is_resumed=reason != "not resumed")
-        await until(lambda: len(job.trail) == 3)
-        assert job.trail == ["waits", "cancelled", "waits"]
-
-
-async def test_an_event_that_comes_again_ends_its_earlier_call() -> None:
-    """After a restart of the service or the crash of a node, it can outrun the next heartbeat."""
-    job = LongJob()
-    async with leasing_to(job.service) as leases:
-        await job.start(leases)
-        await until(lambda: leases.reports)
-        leases.grant(Job())
-        await until(lambda: job.trail.count("waits") == 2)
-        assert job.trail == ["waits", "cancelled", "waits"]
-        job.may_go_on.set()
-        assert sorted(await leases.kinds(2)) == [("L1", 0, "release"), ("L2", 0, "ack")]
-
-
-async def test_a_held_call_is_cancelled_and_released_when_it_has_ended() -> None:
+async def test_one_stale_token_releases_its_batch_after_the_cleanup() -> None:
     service, trail, may_end = Service("worker"), list[str](), asyncio.Event()
 
     @service.on
-    async def work(job: Job) -> None:
-        trail.append("waits")
+    async def work(batch: Batch[Job]) -> None:
         try:
             await asyncio.sleep(60)
         finally:
             trail.append("cleans up")
             await may_end.wait()
 
-    place = {"topic": "jobs", "offset": 0}
     async with leasing_to(service) as leases:
-        leases.grant(Job())
-        await until(lambda: trail)
-        leases.cancelled = [place]
-        await leases.notify("handed_over", lease="L1", hold_ms=55_000)
-        await until(lambda: "cleans up" in trail)
-        n_requests = len(leases.requests)
-        await until(lambda: len(leases.requests) > n_requests)
-        assert not any("released" in request for request in leases.requests)
+        leases.stale.add("L1.0")
+        leases.grant(Job(key="a"), Job(key="b"))
+        assert await leases.kinds(2) == [("L1", 0, "release"), ("L1", 1, "overdue")]
         may_end.set()
-        await until(lambda: any(it.get("released") == [place] for it in leases.requests))
+        assert (await leases.kinds(3))[2] == ("L1", 1, "release") and trail == ["cleans up"]
+
+
+async def test_a_push_that_may_have_expired_is_released(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing has confirmed the socket for a whole lease time, as after a frozen process."""
+    monkeypatch.setattr("tidings._subscription.monotonic", lambda: time.monotonic() - 10)
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        assert (await leases.handle(Job()))["outcome"] == "release" and not job.trail
+
+
+async def test_runs_share_a_report_but_not_its_rejection() -> None:
+    service, started, may_end = Service("worker"), list[str](), asyncio.Event()
+    sizes: list[int] = []
+
+    @service.on
+    async def work(job: Job) -> None:
+        started.append(job.key)
+        await may_end.wait()
+
+    async def answer(call: Call) -> Reply:
+        if b'"L2.0","outcome":"ack"' not in call.body:
+            return await leases.answer(call)
+        sizes.append(len(json.loads(call.body)["outcomes"]))
+        return problem(413)
+
+    async with leasing_to(service) as leases:
+        leases.node.answer = answer
+        for key in "abcd":
+            leases.grant(Job(key=key))
+        await until(lambda: len(started) == 4)
+        may_end.set()
+        kinds = [kind for _, _, kind in sorted(await leases.kinds(4))]
+    assert kinds == ["ack", "unstorable", "ack", "ack"] and sizes == [4, 2, 1]
+
+
+async def test_a_service_takes_no_events_while_a_read_model_is_behind() -> None:
+    job, cache = LongJob(), Service("cache", broadcast=True)
+    catching_up: asyncio.Queue[bool] = asyncio.Queue()
+
+    @cache.on
+    async def remember(job: Job) -> None: ...
+
+    async def answer(call: Call) -> Reply:
+        grant = {"instance": "c", "service": "cache.1", "now_ms": 0, "events": []}
+        while call.path.endswith("cache/lease"):
+            await call.push(grant | {"is_catching_up": await catching_up.get()})
+        return await leases.answer(call)
+
+    async with fake_leases() as leases:
+        leases.node.answer = answer
+        async with Instance(job.service, cache, server=leases.node.url, drain_timeout=0):
+            catching_up.put_nowait(False)
+            await job.start(leases)
+            catching_up.put_nowait(True)
+            await until(lambda: leases.requests[-1]["max_events"] == 0)
+            assert leases.requests[-1]["holding"] == ["L1.0"]
+            assert (await leases.handle(Job(key="b"), offset=1))["outcome"] == "release"
+            catching_up.put_nowait(False)
+            await until(lambda: leases.requests[-1]["max_events"] > 0)
+            assert job.trail == ["waits"]
 
 
 @pytest.mark.parametrize("kind", ["async", "def", "parallel"])
@@ -596,7 +633,7 @@ async def test_a_stopping_instance_finishes_a_job_whose_steps_fit_into_the_drain
         assert await leases.kinds(1) == [("L1", 0, "ack")]
 
 
-async def test_a_stopping_instance_asks_only_for_its_own_events(
+async def test_a_stopping_instance_stays_subscribed_without_taking_events(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("TIDINGS_NODE__DRAIN_TIMEOUT", "1m 30s")
@@ -605,20 +642,30 @@ async def test_a_stopping_instance_asks_only_for_its_own_events(
         instance = await Instance(job.service, server=leases.node.url).__aenter__()
         await job.start(leases)
         stop = asyncio.create_task(instance.__aexit__())
-        await leases.notify("handed_over", lease="L1", hold_ms=55_000)
-        await until(lambda: leases.requests[-1].get("only_resumed"))
-        leases.grant(Job(), offset=9, is_resumed=True)
+        await until(lambda: leases.requests[-1]["max_events"] == 0)
+        assert leases.requests[-1]["holding"] == ["L1.0"]
+        leases.grant(Job(key="b"), offset=9)
         assert await leases.kinds(1) == [("L2", 9, "release")]
-        leases.grant(Job(), is_resumed=True)
         job.may_go_on.set()
         began = time.monotonic()
         await stop
-        assert (await leases.kinds(2))[1] == ("L3", 0, "ack") and time.monotonic() < began + 30
+        assert (await leases.kinds(2))[1] == ("L1", 0, "ack") and time.monotonic() < began + 30
     assert leases.requests[0]["client"]["drain_timeout_ms"] == 90_000
     assert Instance(job.service, drain_timeout=2)._drain_timeout == 2
     monkeypatch.setenv("TIDINGS_NODE__DRAIN_TIMEOUT", "soon")
     with pytest.raises(ValueError, match="TIDINGS_NODE__DRAIN_TIMEOUT"):
         Instance(job.service)
+
+
+@pytest.mark.parametrize(
+    ("options", "silence_ms"),
+    [({"timeout": 5}, 5000), ({"timeout": 3600}, 30_000), ({"max_silence": 600}, 600_000)],
+)
+def test_only_max_silence_allows_a_long_silence(options: Any, silence_ms: int) -> None:
+    service = Service("worker")
+    service.on(**options)(LongJob().work)
+    plan: Any = service._plan.to_json()
+    assert plan["handlers"][0]["max_silence_ms"] == silence_ms
 
 
 def test_the_plan_has_priorities_and_rates() -> None:

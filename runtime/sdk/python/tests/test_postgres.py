@@ -12,11 +12,13 @@ from pathlib import Path
 from runpy import run_path
 from subprocess import check_output
 from typing import Any, assert_type
+from uuid import UUID
 
 import psycopg
 import pytest
 from databases import (
     ROOT,
+    Body,
     Server,
     Sources,
     entering,
@@ -133,6 +135,97 @@ async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_sh
     }
 
 
+async def test_sql_derives_headers_and_id_times_as_the_node_does(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    async def emit(job: Job, cx: tidings.Cx) -> None:
+        def event(name: str, key: str | None = None) -> tidings.RawEvent:
+            return tidings.RawEvent("results", "raw.v1", f"{job.action} {name}", key)
+
+        cx.emit(event("same key", "a"))
+        cx.emit(event("other key", "b"), headers={"TENANT": "own", "text": 'é\0"\\'})
+        cx.emit(event("own encoding", "a"), headers={"kafka-key": "00"})
+        cx.emit(event("soon"), delay=0.049)
+        cx.emit(event("later"), delay=0.05)
+        cx.emit(tidings.RawEvent("results", "raw.v1", b"\xff" + job.action.encode()))
+
+    services = node_and_sql(sources, emit)
+    node = await tidings_node(*services, outbox=server.url)
+    chained, v7 = {"causationid": "6"}, "01a2b4e4-b6f9-7581-917b-16545c0c6905"
+    causes = {
+        "plain": {},
+        v7: {"tenant": "é\0\\u0000", "CorrelationId": "c", "other": "\0"},
+        v7.upper(): {"kafka-key-encoding": "hex", "Kafka-Key": "not inherited"},
+        v7.replace("-", ""): {"causationid": ""},
+        "invalid": chained | {"causationrounds": "0000000a:2,invalid,0000000b:3"},
+        "long": chained | {"causationrounds": ",".join(f"{n:08x}:7" for n in range(40))},
+    }
+    for id, headers in causes.items():
+        await node.publish(Job(action=id), id=id, headers=headers)
+    await node.advance(seconds=1, timeout=120)
+    events = (await operate(node, "GET", "/v1/topics/results/events?from=0&limit=100"))["events"]
+    assert len({event["id"] for event in events}) == len(services) * len(causes) * 6
+
+    # The node's hash function differs, so the hashed parts of IDs and steps are left out.
+    emitted: dict[str, dict[str, object]] = {"node": {}, "psql": {}}
+    own_steps = {}
+    for it in events:
+        headers, uuid = dict(it["headers"]), UUID(it["id"])
+        source = headers.pop("source")
+        if rounds := headers.get("causationrounds"):
+            own_steps[source], headers["causationrounds"] = rounds.split(":", 1)
+        time = uuid.hex[:12] if uuid.version == 7 else None
+        name = it.get("data") or it["data_base64"]
+        emitted[source][name] = (it.get("key"), headers, uuid.version, time)
+    assert emitted["psql"] == emitted["node"]
+
+    node_step, sql_step = own_steps["node"], own_steps["psql"]
+    await node.publish(Job(), headers=chained | {"causationrounds": f"{node_step}:2,{sql_step}:2"})
+    await node.advance(seconds=1, timeout=120)
+    page = await operate(node, "GET", f"/v1/topics/results/events?from={len(events)}")
+    assert {dict(it["headers"]).get("causationrounds") for it in page["events"]} == {
+        f"{node_step}:3,{sql_step}:2",
+        f"{sql_step}:3,{node_step}:2",
+        None,
+    }
+    await node.stop_services()
+
+
+async def test_sql_rejects_the_emitted_events_that_the_node_rejects(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    # With the derived headers, these fill the 16 KiB exactly.
+    padding = 'é\0"'.ljust(16 * 1024 - 3 * 4 - len("causationid1sourcenodep") - 1)
+    cases: dict[str, dict[str, Any]] = {
+        "1": {"headers": {"p": padding}},
+        "2": {"headers": {"p": padding + " "}},
+        "3": {"headers": {"Source": "forged"}},
+        "4": {"delay": 1e12},
+    }
+
+    async def emit(job: Job, cx: tidings.Cx) -> None:
+        if cx.service == "psql":
+            await note(cx, job.action)
+        cx.emit(Done(text=job.action))
+        cx.emit(Done(text=job.action), **cases[job.action])
+
+    services = node_and_sql(sources, emit)
+    node = await tidings_node(*services, outbox=server.url)
+    for id in cases:
+        await node.publish(Job(action=id), id=id)
+    await node.wait_until_settled()
+    assert [len(await node.dead_letters(service)) for service in services] == [3, 3]
+    assert (await emitters(node), server.effects()) == ({"1": 4}, {"psql": ["1"]})
+    await node.stop_services()
+
+
+def node_and_sql(sources: Sources, handler: Body) -> list[tidings.Service]:
+    """Two services with the same handler: `node` emits with its ack, and `psql` through SQL."""
+    direct = tidings.Service("node", retry=ONCE, propagate=["Tenant"])
+    direct.on(handler)
+    return [direct, *services_of({"psql": sources["async-pool"]}, handler, propagate=["Tenant"])]
+
+
 async def test_a_repeat_replays_a_deferral_and_the_replies_to_tickets(
     server: Server, sources: Sources, tidings_node: StartNode
 ) -> None:
@@ -159,6 +252,7 @@ async def test_a_repeat_replays_a_deferral_and_the_replies_to_tickets(
 
 def test_a_reply_that_looks_like_a_deferral_stays_a_reply() -> None:
     request = Delivery(
+        token="t",
         topic="jobs",
         offset=0,
         id="7",
@@ -170,7 +264,7 @@ def test_a_reply_that_looks_like_a_deferral_stays_a_reply() -> None:
         wants_reply=True,
     )
     for reply in (b"null", b'{"$tidings":{"reply_later":{"within_ms":1}}}'):
-        ack = Outcome("jobs", 0, "ack", reply=Raw(reply))
+        ack = Outcome("t", "ack", reply=Raw(reply))
         assert replies.replay(replies.to_column(ack), request) == ack
 
 

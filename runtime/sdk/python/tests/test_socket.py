@@ -2,10 +2,8 @@
 
 import asyncio
 import gc
-import json
 import signal
 import socket
-import threading
 import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -13,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_node import STORED, Call, fake_node, forward_to, hang, store
+from fake_leases import leasing_to
+from fake_node import STORED, Call, fake_node, hang, store
 from support import Add, Job, python, until
 
 import tidings
 from tidings import RawEvent, Service
-from tidings._socket import SocketProtocol
 from tidings.testing import StartNode
 
 RAW = RawEvent("jobs", "job.v1", {})
@@ -270,48 +268,27 @@ async def test_all_parts_work_behind_nginx(
     assert ("gets plain HTTP" in caplog.text) == (prefix == "plain")
 
 
-async def test_a_job_takes_one_write_and_only_a_blocked_loop_needs_a_second_socket(
-    tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    service, writes = Service("worker"), list[bytes]()
-    take_output = SocketProtocol.take_output
+async def test_publishes_are_native_frames(connect: Connect) -> None:
+    async with fake_node(store) as node:
+        await connect(node.url)(RAW)
+    assert node.calls[0].head == {"id": 1, "op": "publish", "topic": "jobs"}
 
-    def record(protocol: Any) -> bytes:
-        if (output := take_output(protocol)) and protocol.uri.port == int(proxy.url.split(":")[2]):
-            writes.append(output)
-        return output
 
-    def reports() -> list[Call]:
-        return [call for call in proxy.calls if call.path.startswith("/v1/leases/")]
+async def test_a_job_takes_one_lazy_frame(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tidings._attempts.HEARTBEAT", 600)
+    service = Service("worker")
 
     @service.on
     async def work(job: Job) -> None:
         if job.action == "wait":
-            await until(lambda: len(reports()) == 2)
-        elif job.action == "block":
-            time.sleep(1.5)
+            await asyncio.sleep(0.05)
 
-    node = await tidings_node()
-    async with (
-        fake_node(forward_to(node.url)) as proxy,
-        tidings.Instance(service, server=proxy.url) as instance,
-    ):
-        await instance.wait_until_ready()
-        await until(lambda: b'"wait_ms":3000' in proxy.calls[-1].body)
-        monkeypatch.setattr("tidings._socket.SocketProtocol.take_output", record)
-        await node.publish(Job())
-        await until(reports)
-        assert len(writes) == 1
-        assert [call.path.split("/")[2] for call in proxy.calls[-2:]] == ["services", "leases"]
-
-        await node.publish(Job(action="wait"))
-        await until(lambda: len(reports()) == 3)
-        shapes = [(len(json.loads(call.body)["outcomes"]), call.is_lazy) for call in reports()]
-        assert shapes == [(1, True), (0, False), (1, True)]
-        assert proxy.n_upgrades == 1
-
-        await node.publish(Job(action="block"))
-        await until(lambda: proxy.n_upgrades == 2 and proxy.sockets[1].closed)
+    async with leasing_to(service) as leases:
+        leases.node.calls.clear()
+        for action in ("", "wait"):
+            await leases.handle(Job(action=action))
+        heads = [(call.head["op"], call.head["lazy"]) for call in leases.node.calls]
+        assert heads == [("report", True)] * 2 and leases.node.n_upgrades == 1
 
 
 async def test_a_quick_def_handler_that_turns_slow_does_not_hold_up_the_loop(
@@ -328,27 +305,6 @@ async def test_a_quick_def_handler_that_turns_slow_does_not_hold_up_the_loop(
 
     node = await tidings_node(service)
     assert [await node.ask(service, Add(by=by)) for by in (1, 1, 2, 1)] == [1, 1, 2, 1]
-
-
-async def test_the_thread_of_the_heartbeats_sleeps_until_there_is_a_lease(
-    tidings_node: StartNode,
-) -> None:
-    service, may_return = Service("worker"), threading.Event()
-
-    @service.on
-    def work(job: Job) -> None:
-        may_return.wait(60)
-
-    node = await tidings_node(service)
-    consumer = service._consumer
-    assert consumer
-    await until(lambda: consumer._heartbeats._is_asleep)
-    await node.publish(Job())
-    await until(lambda: consumer.leases)
-    [lease] = consumer.leases
-    granted_at = lease.reported_at
-    await until(lambda: lease.reported_at > granted_at)
-    may_return.set()
 
 
 async def test_each_event_loop_closes_its_socket_without_a_warning() -> None:

@@ -168,7 +168,7 @@ async def test_an_outer_step_records_no_fallback_for_a_refusal() -> None:
     @service.on
     async def handle(job: Job, cx: Cx) -> None:
         async def outer(key: str) -> str:
-            leases.faults["L1/steps"] = problem(507)
+            leases.faults["steps"] = problem(507)
             with suppress(Exception):
                 await cx.step("inner", lambda key: "real")
             leases.faults.clear()

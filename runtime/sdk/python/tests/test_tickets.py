@@ -81,7 +81,7 @@ async def test_a_test_context_makes_tickets_and_records_their_first_replies() ->
 
 @pytest.mark.parametrize("reply", ['{"$tidings":{}}', '{"$tidings":1,"other":2}'])
 def test_the_inbox_wraps_a_reply_that_any_library_might_take_for_its_wrapper(reply: str) -> None:
-    column = to_column(Outcome("carts", 0, "ack", reply=Raw(reply)))
+    column = to_column(Outcome("t", "ack", reply=Raw(reply)))
     assert column == f'{{"$tidings":{{"reply":{reply}}}}}'
 
 

@@ -660,7 +660,7 @@ async def test_large_values_are_stored_in_checkpoints_and_deleted_in_slices(
     monkeypatch.setattr(store, "_DELETIONS_MAX", 20)
     key = FakeKey(body)
     await key.start(text="i" * 900_000)
-    assert key.outcomes[0].keys() == {"topic", "offset", "outcome", "maps"}
+    assert key.outcomes[0].keys() == {"token", "outcome", "maps"}
     await key.advance(1)
     assert key.replies == {"r1": True} and set(key.inputs) == {"i" * 900_000}
     assert (len(key.calls), len(key.acked("emit"))) == (len(texts), 1)
@@ -736,8 +736,9 @@ def test_shared_handlers_get_the_most_generous_options() -> None:
     async def flow(event: Other, wf: Workflow) -> None: ...
 
     service = FakeKey(script(""), timeout=90).service
-    service.workflow(receives=[Job], priority="high")(flow)
+    service.workflow(receives=[Job], priority="high", max_silence=70)(flow)
     plan: Any = service._plan.to_json()
-    options = [(it["stall_ms"], it["priority"]) for it in plan["handlers"]]
-    assert options == [(90_000, "normal"), (30_000, "high"), *[(90_000, "high")] * 4]
+    options = [(it["max_silence_ms"], it["priority"]) for it in plan["handlers"]]
+    assert options == [(30_000, "normal"), *[(70_000, "high")] * 5]
+    assert {it.timeout for it in service._plan.internal.values()} == {90}
     assert {it["on_max_attempts"] for it in plan["handlers"]} == {"pause_key"}

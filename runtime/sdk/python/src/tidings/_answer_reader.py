@@ -6,7 +6,8 @@ from typing import Any, get_args
 
 import msgspec
 
-from ._wire import AnswerItem, AnswersPage, EndedAsk
+from ._protocol import EndedAsk
+from ._wire import AnswerItem, AnswersPage
 from .answers import Answer, AnswerOutcome, AnswerPages, Answers, Page
 from .cx import Cx
 from .event import Request, declaration_of, decode_reply

@@ -43,7 +43,11 @@ class AsyncTransport(Transport):
     async def _over_http(
         self, node: str, access: Access, request: RawRequest, limit: float
     ) -> RawResponse:
-        return await self._pools.get().http().exchange(node, access, request, limit)
+        response = await self._pools.get().http().exchange(node, access, request, limit)
+        if request.on_push and response.status < 300:
+            request.on_push(response.content)
+            response.content = b"{}"
+        return response
 
 
 class _PerLoop(threading.local, Generic[_Value]):

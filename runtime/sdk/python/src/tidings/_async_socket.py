@@ -22,6 +22,7 @@ class _Open(msgspec.Struct):
     response: asyncio.Future[RawResponse]
     began: float
     due: float
+    on_push: Callable[[bytes | bytearray], None] | None
     has_had_grace: bool = False
 
 
@@ -61,12 +62,12 @@ class AsyncSocket(asyncio.BufferedProtocol):
         id, message = self._protocol.encode(request)
         now = monotonic()
         response: asyncio.Future[RawResponse] = asyncio.Future(loop=self._loop)
-        self._open[id] = _Open(response, now, now + limit)
+        self._open[id] = _Open(response, now, now + limit, request.on_push)
         self._unsent[id] = message
         if now + limit < self._timer_due:
             self._set_timer(now + limit)
-        if request.wait or len(self._open) > 1:
-            # Others may join it. So a request for a lease travels with the report of the last one.
+        # Other requests may join this write, but a report has collected its outcomes already.
+        if len(self._open) > 1 and not (request.head and request.head.op == "report"):
             self._write_soon()
         else:
             self._write()
@@ -77,7 +78,12 @@ class AsyncSocket(asyncio.BufferedProtocol):
             raise
 
     def retire(self) -> None:
+        """Ends the subscriptions, because their reports would now use another socket."""
         self.is_retired = True
+        for id, request in list(self._open.items()):
+            if request.on_push and not request.response.done():
+                request.response.set_result(RawResponse(200, b"{}"))
+                self._give_up(id)
         if not self._open:
             self._end(ConnectionError("the socket is no longer needed"))
 
@@ -120,7 +126,10 @@ class AsyncSocket(asyncio.BufferedProtocol):
         if protocol.error:
             return
         self._heard_at = monotonic()
-        for id, response in protocol.receive(data).items():
+        responses = protocol.receive(data)
+        while protocol.pushes:
+            self._pass_push(*protocol.pushes.popleft())
+        for id, response in responses.items():
             if (request := self._open.pop(id, None)) and not request.response.done():
                 request.response.set_result(response)
         while protocol.notices:
@@ -136,6 +145,16 @@ class AsyncSocket(asyncio.BufferedProtocol):
             self.is_retired = True
         if self.is_retired:
             self.retire()
+
+    def _pass_push(self, id: int, body: bytearray) -> None:
+        request = self._open.get(id)
+        if request and request.on_push and not request.response.done():
+            request.due = math.inf
+            try:
+                request.on_push(body)
+            except Exception as error:
+                request.response.set_exception(error)
+                self._give_up(id)
 
     def _write_soon(self) -> None:
         if not self._will_write:

@@ -18,12 +18,13 @@ from msgspec.structs import replace
 from . import _django, _tracing
 from ._answer_reader import AnswerReader, AnswersType
 from ._isolation import isolate
+from ._protocol import TIMER_TYPE, EndedAsk, is_tombstone, payload_of
 from ._row import Row
 from ._steps import Host, Steps
 from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._transport import warn_once
-from ._wire import TIMER_TYPE, Delivery, EndedAsk, Outcome, OutcomeKind, Place
+from ._wire import Delivery, Outcome, OutcomeKind
 from ._workflow.router import Router
 from ._workflow.runner import Start
 from .cx import Batch, Cx, Item, Scope
@@ -32,6 +33,7 @@ from .event import Timer
 from .failure import (
     Fatal,
     Fenced,
+    FinalError,
     NoCapacity,
     RetryIn,
     Skip,
@@ -68,10 +70,8 @@ class Caller:
         self.plan = plan
         self.threads = HandlerThreads(plan.name, plan.workers)
         self.stragglers = Stragglers()
-        # The events whose calls have been running for a while, each with the number of its run.
-        self.slow_events: dict[Place, int] = {}
         self.is_traced = False
-        # The latest lease had only one event, so no backlog waits for the event loop.
+        # The latest push had only one event, so no backlog waits for the event loop.
         self.is_calm = False
         self._was_thread_quick = False
         self._pid = os.getpid()
@@ -82,7 +82,7 @@ class Caller:
         if handler is None and delivery.type == TIMER_TYPE:
             handler = self.plan.timers.get(None)
             with suppress(ValueError):
-                name = Timer.model_validate_json(delivery.payload()).name
+                name = Timer.model_validate_json(payload_of(delivery)).name
                 handler = self.plan.timers.get(name, handler)
         return handler
 
@@ -121,7 +121,8 @@ class Caller:
                 event = await AnswerReader(handler.model, event, cx).read()
             if delivery.given_up:
                 reaction = self.plan.reactions[handler.model]
-                await self._isolate(self._start, reaction, (event, delivery.given_up, cx))
+                final = FinalError(delivery.given_up.reason, delivery.given_up.error)
+                await self._isolate(self._start, reaction, (event, final, cx))
                 return _outcome_of_failed_read(cx) or cx._ack
             if state_type := self.plan.state_type:
                 before = _load_state(state_type, row, cx)
@@ -203,7 +204,7 @@ class Caller:
             if (own := item._failed_read or item._failure) is not None:
                 return outcome_of(own, item._delivery, scope)
             if failure:
-                return replace(failure, topic=item.topic, offset=item.offset)
+                return replace(failure, token=item._delivery.token)
             if item._is_ticket_forgotten():
                 error = Unstorable(f"{_FORGOTTEN_TICKET}; give it to `item.reply`")
                 return outcome_of(error, item._delivery, scope)
@@ -306,7 +307,7 @@ def _contexts(offered: tuple[object, ...]) -> list[Cx]:
 
 
 def released(delivery: Delivery) -> Outcome:
-    return Outcome(delivery.topic, delivery.offset, "release")
+    return Outcome(delivery.token, "release")
 
 
 def failed(
@@ -324,7 +325,7 @@ def failed(
     what = "the last failed attempt" if is_last and kind in _COUNTED else kind
     log.log(level, "%s reports %s for %s: %s", scope.service, what, place, reason, exc_info=crash)
     trace = trace_of(crash) if crash is not None and is_last else None
-    return Outcome(delivery.topic, delivery.offset, kind, reason, trace=trace)
+    return Outcome(delivery.token, kind, reason, trace=trace)
 
 
 def timed_out(
@@ -361,7 +362,7 @@ def outcome_of(
             # The node settles this outcome as cancelled, so error trackers must not see it.
             topic, offset = delivery.topic, delivery.offset
             log.info("%s has ended the cancelled job %s@%d", scope.service, topic, offset)
-            return Outcome(topic, offset, "dead_letter", describe(error))
+            return Outcome(delivery.token, "dead_letter", describe(error))
         case Fatal() if is_final:
             return failed(delivery, scope, "dead_letter", describe(error), error)
         case Skip() if is_final:
@@ -381,7 +382,7 @@ def outcome_of(
 
 
 def _undecodable(delivery: Delivery, scope: Scope, error: Exception) -> Outcome:
-    if delivery.is_tombstone():
+    if is_tombstone(delivery):
         reason = "the event is a tombstone, and its handler takes none"
         return failed(delivery, scope, "skip", reason)
     return failed(
@@ -410,7 +411,7 @@ def _decode_batch(
             decoded.append(Item(handler.decode(delivery), delivery, scope, host))
         except Exception as error:
             decoded.append(_undecodable(delivery, scope, error))
-            if not delivery.is_tombstone():
+            if not is_tombstone(delivery):
                 failed_keys.add(delivery.key)
     return decoded
 

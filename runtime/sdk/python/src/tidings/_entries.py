@@ -12,7 +12,8 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from ._wire import PAGE_ITEMS_MAX, Entry, EntryPage, EntryQuery
+from ._protocol import PAGE_ITEMS_MAX
+from ._wire import Entry, EntryPage, EntryQuery
 
 Fetch: TypeAlias = Callable[[EntryQuery], Awaitable[EntryPage]]
 # The new entry of each name. `None` removes the entry.

@@ -2,26 +2,32 @@
 
 import asyncio
 import itertools
+import logging
 import sys
 import threading
 from collections import deque
+from collections.abc import Callable, Collection
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import Protocol, TypeAlias
 
 from . import _tracing
-from ._call import failed, released, timed_out
-from ._postgres.inbox import InboxCall
+from ._call import Caller, failed, released, timed_out
+from ._postgres.inbox import Inbox, InboxCall
+from ._process import Process
+from ._protocol import TIMER_TYPE, StartedStep, flag_nulls, payload_of
 from ._row import Row
 from ._step_log import LeasedStepLog
 from ._steps import StepLog
 from ._stragglers import CLEAN_UP
-from ._wire import TIMER_TYPE, Delivery, Outcome, Place, Progress, Running, StartedStep
+from ._wire import Delivery, Outcome, Progress, Running
 from .cx import Scope
 from .plan import Handler
 
-if TYPE_CHECKING:
-    from ._lease import Lease
+log = logging.getLogger("tidings")
+
+# A topic with a key, or with the offset of an event without one. A slot has one attempt at a time.
+Slot: TypeAlias = tuple[str, str | int]
 
 # After so many seconds, the other events of a run no longer wait for a slow handler.
 _SLOW_AFTER = 0.02
@@ -35,131 +41,173 @@ _INBOX_MARGIN = 3 * CLEAN_UP
 _numbers = itertools.count()
 
 
+def slot_of(event: Delivery) -> Slot:
+    return event.topic, event.key or event.offset
+
+
+class Owner(Protocol):
+    """What a run needs from its service."""
+
+    caller: Caller
+    inbox: Inbox | None
+    process: Process
+    slow_runs: dict[Slot, "Run"]
+
+    def report_soon(self, run: "Run") -> None: ...
+
+    async def wait_until(self, condition: Callable[[], bool], deadline: float) -> bool: ...
+
+
 class Run:
-    """Gives each event exactly one outcome.
+    """Gives each event exactly one outcome, and keeps it until a node has confirmed it.
 
-    Under the lock, an event moves from `_unstarted` through `_running` to the outcomes of the
-    lease. The thread of the heartbeats does that too, if the event loop does not.
-
-    After a hand-over, the running call goes on, and each of its events belongs to the lease that
-    has resumed it.
+    Under the lock, an event moves from `_unstarted` through `running` to `_outcomes`. The watchdog
+    does that too while the event loop is blocked.
     """
 
     # Few runs need these, so the others do not pay for setting them.
-    _resumed_by: "dict[Place, Lease] | None" = None
+    _is_interrupted = False
     _is_cancelled = False
-    _slow_events: tuple[Place, ...] = ()
+    _fenced: frozenset[str] = frozenset()
+    _slots: tuple[Slot, ...] = ()
+    _timer: asyncio.TimerHandle | None = None
 
-    def __init__(self, deliveries: list[Delivery], lease: "Lease") -> None:
-        self.has_several_events = len(deliveries) > 1
+    def __init__(
+        self, deliveries: list[Delivery], scope: Scope, expires_at: float, owner: Owner
+    ) -> None:
+        self.deliveries = deliveries
+        self.granted_at = monotonic()
+        self.running: list[Delivery] = []
         self.progress: Progress | None = None
         self.step: StartedStep | None = None
-        self._lease = lease
-        self._journal = lease.process.journal
+        self._scope = scope
+        self._owner = owner
+        self._caller = owner.caller
+        self._journal = owner.process.journal
         self._number = next(_numbers)
         self._lock = threading.Lock()
         self._unstarted = deque(deliveries)
-        self._running: list[Delivery] = []
+        self._outcomes: dict[str, Outcome] = {}
         self._row: Row | None = None
-        self._call_began = 0.0
-        self._timeout = 0.0
-        self._deadline = 0.0
-        self._is_interrupted = False
-        self._slow_at = 0.0
-        self._timer: asyncio.TimerHandle | None = None
-        self.task = asyncio.create_task(self._work(), name=f"tidings {lease.scope.service}")
+        self._call_began = self._timeout = self._deadline = 0.0
+        self._slow_at = self.granted_at + _SLOW_AFTER
+        work = self._work(expires_at - _EXPIRY_MARGIN)
+        self.task = asyncio.create_task(work, name=f"tidings {scope.service}")
 
     @property
-    def is_within_timeout(self) -> bool:
-        """Whether a call is running that has not been given up."""
-        return bool(self._running)
+    def has_outcomes(self) -> bool:
+        """Outcomes wait for the last start, because a rejected ack invalidates later events."""
+        return bool(self._outcomes) and not self._unstarted
+
+    @property
+    def is_settled(self) -> bool:
+        with self._lock:
+            return not (self._unstarted or self.running or self._outcomes)
 
     @property
     def last_request_at(self) -> float:
         """A request of the running call that has no response by then leaves it time to end."""
-        deadline = self._deadline - (_INBOX_MARGIN if self._lease.inbox else 0)
+        deadline = self._deadline - (_INBOX_MARGIN if self._owner.inbox else 0)
         return deadline - min(self._timeout / 10, CLEAN_UP)
 
     def step_log(self, delivery: Delivery) -> StepLog:
-        return LeasedStepLog(self, delivery)
+        return LeasedStepLog(self, delivery.token, self._caller, self._owner.process)
 
-    def lease_of(self, event: Delivery) -> "Lease":
-        if self._resumed_by is None:
-            return self._lease
-        return self._resumed_by.get((event.topic, event.offset), self._lease)
+    def tokens(self) -> list[str]:
+        with self._lock:
+            return [*self._outcomes, *(it.token for it in (*self.running, *self._unstarted))]
 
-    def running_for(self, lease: "Lease") -> list[Running]:
-        """The events of the running call that belong to a lease."""
+    def heartbeat(self) -> list[Running]:
         for_ms = int((monotonic() - self._call_began) * 1000)
-        # The thread of a handler may end the step meanwhile.
+        # The handler's thread may end the step meanwhile.
         step = self.step
         name, started_ms = (step.name, step.started_ms) if step else (None, None)
-        return [
-            Running(event.topic, event.offset, for_ms, self.progress, name, started_ms)
-            for event in self._running
-            if self.lease_of(event) is lease
-        ]
+        return [Running(it.token, for_ms, self.progress, name, started_ms) for it in self.running]
 
-    def has_left(self, lease: "Lease") -> bool:
-        """Whether other leases have resumed all that the run has done for this one."""
-        return self._resumed_by is not None and not self.running_for(lease)
-
-    def is_running(self, place: Place) -> bool:
-        return any((event.topic, event.offset) == place for event in self._running)
-
-    def move(self, place: Place, lease: "Lease") -> bool:
-        """Binds an event to the lease that resumes it. Returns `False` if it is not running."""
+    def outcomes(self) -> list[Outcome]:
+        """An interrupted handler that still runs is `overdue`, so that its key waits for it."""
         with self._lock:
-            if is_running := self.is_running(place):
-                self._resumed_by = {**(self._resumed_by or {}), place: lease}
-            return is_running
+            outcomes = list(self._outcomes.values())
+        if self._caller.stragglers.holds:
+            return [Outcome(it.token, "overdue") if self._is_overdue(it) else it for it in outcomes]
+        return outcomes
 
-    def cancel_event(self, place: Place) -> list[Place]:
-        """Keeps an event from starting, or interrupts its call. Returns the events of that call."""
+    def confirm(self, outcomes: list[Outcome]) -> None:
         with self._lock:
-            is_unstarted = any((it.topic, it.offset) == place for it in self._unstarted)
-        if is_unstarted:
-            self.release_unstarted()
-        if not self.is_running(place):
-            return []
+            for outcome in outcomes:
+                if outcome.outcome != "overdue":
+                    self._outcomes.pop(outcome.token, None)
+
+    def abandon(self) -> None:
+        """Lets the events expire, which the node counts as a crash."""
+        with self._lock:
+            self._outcomes.clear()
+
+    async def flush(self, deadline: float) -> bool:
+        """Waits until only the running call is open, and returns whether that was in time."""
         self.release_unstarted()
-        if not self._is_interrupted:
-            self._deadline = monotonic()
-            self._interrupt()
-        self._is_interrupted = self._is_cancelled = True
-        return [(event.topic, event.offset) for event in self._running]
+        if not self._outcomes:
+            return True
+        self._owner.report_soon(self)
+        return await self._owner.wait_until(lambda: not self._outcomes, deadline)
+
+    def interrupt(self, tokens: Collection[str]) -> bool:
+        """Ends the run if one of the tokens is unfinished. Returns whether that stopped a call."""
+        with self._lock:
+            is_running = any(it.token in tokens for it in self.running)
+            is_unstarted = any(it.token in tokens for it in self._unstarted)
+        if is_running or is_unstarted:
+            self.release_unstarted()
+        self._is_cancelled |= is_running
+        if not is_running or self._is_interrupted:
+            return False
+        self._is_interrupted, self._deadline = True, monotonic()
+        self._cancel_task()
+        return True
+
+    def fence(self, tokens: frozenset[str]) -> None:
+        self._fenced |= tokens.intersection(self.tokens())
+        if self.interrupt(tokens):
+            log.warning("%s interrupts a handler whose token is stale", self._scope.service)
 
     def watch(self) -> None:
-        """Sets the timer after the first step of the task. Most runs have ended by then."""
-        if not self.task.done() and self._timer is None:
-            self._timer = self.task.get_loop().call_later(
-                self._slow_at - monotonic(), self._on_slow
-            )
+        """Sets the timer after the task's first step. Most runs have ended by then."""
+        if self._timer is None:
+            time_left = self._slow_at - monotonic()
+            self._timer = self.task.get_loop().call_later(time_left, self._on_slow)
 
     def release_unstarted(self) -> None:
-        with self._lock:
-            self._lease.outcomes.extend(map(released, self._unstarted))
-            self._unstarted.clear()
+        if self._unstarted:
+            with self._lock:
+                self._outcomes |= {it.token: released(it) for it in self._unstarted}
+                self._unstarted.clear()
 
     def time_out_if_stuck(self) -> None:
-        """Fails a call that its timeout could not cancel. No event may be unstarted."""
-        if self._running and monotonic() > self._deadline + CLEAN_UP:
-            self._lease.caller.stragglers.add(self._running, self.task)
+        """Fails a call that its timeout could not cancel."""
+        if self.running and monotonic() > self._deadline + CLEAN_UP:
+            self.release_unstarted()
+            self._caller.stragglers.add(self.running, self.task)
             self._end_interrupted(
                 "; the event loop is blocked, or the handler ignores its cancellation"
             )
 
-    def cancel(self) -> None:
-        """Cancels the handler, and gives all open events back."""
+    def stop(self) -> None:
+        """Cancels the handler, and releases all open events without waiting for it."""
         self.release_unstarted()
-        self._interrupt()
-        self._finish([released(delivery) for delivery in self._running])
+        self._cancel_task()
+        self._finish([released(delivery) for delivery in self.running])
 
-    async def _work(self) -> None:
-        lease, caller, scope = self._lease, self._lease.caller, self._lease.scope
-        calls = range(2 if lease.process.repeats_every_event else 1)
+    def _is_overdue(self, outcome: Outcome) -> bool:
+        return (
+            (self._is_cancelled or outcome.outcome == "timeout")
+            and outcome.token not in self._fenced
+            and self._caller.stragglers.is_handling(outcome.token)
+        )
+
+    async def _work(self, last_start: float) -> None:
+        owner, caller, scope = self._owner, self._caller, self._scope
+        calls = range(2 if owner.process.repeats_every_event else 1)
         try:
-            last_start = lease.valid_until - _EXPIRY_MARGIN
             call = self._start_next(last_start)
             self._slow_at = self._call_began + _SLOW_AFTER
             # The timer cannot fire between handlers that never wait.
@@ -171,7 +219,7 @@ class Run:
                 for _ in calls:
                     if handler is None:
                         outcomes = [_without_handler(first, scope)]
-                    elif inbox := lease.inbox:
+                    elif inbox := owner.inbox:
                         handle = partial(caller.call, handler, host=self)
                         outcomes = await InboxCall(
                             inbox, handle, deliveries, scope, handler.timeout, self._follow_inbox
@@ -187,19 +235,16 @@ class Run:
         finally:
             if self._timer:
                 self._timer.cancel()
-                for place in self._slow_events:
-                    if caller.slow_events.get(place) == self._number:
-                        del caller.slow_events[place]
+                for slot in self._slots:
+                    if owner.slow_runs.get(slot) is self:
+                        del owner.slow_runs[slot]
             self.release_unstarted()
             if self._is_interrupted:
                 self._end_interrupted(cancellation=sys.exception())
-            elif self._running:
+            elif self.running:
                 reason = "the task of the handler was cancelled or has crashed"
-                self._finish([failed(event, scope, "retry", reason) for event in self._running])
-            lease.report_soon()
-            if self._resumed_by:
-                for other in self._resumed_by.values():
-                    other.report_soon()
+                self._finish([failed(event, scope, "retry", reason) for event in self.running])
+            owner.report_soon(self)
 
     def _start_next(self, last_start: float) -> tuple[Handler | None, list[Delivery]] | None:
         with self._lock:
@@ -209,27 +254,27 @@ class Run:
                 return None
             deliveries = [unstarted.popleft()]
             self._choose_row(deliveries[0])
-            handler = self._lease.caller.handler_of(deliveries[0])
+            handler = self._caller.handler_of(deliveries[0])
             if handler and handler.is_batch and self._fits_batch(deliveries[0], handler):
                 while unstarted and self._fits_batch(unstarted[0], handler):
                     deliveries.append(unstarted.popleft())
             self._timeout = handler.timeout if handler else 0
             self._call_began, self._deadline = now, now + self._timeout
-            self._running = deliveries
+            self.running = deliveries
             self.progress = self.step = None
             if self._journal:
                 for delivery in deliveries:
-                    self._journal.start(self._lease.scope.service, self._number, delivery)
+                    self._journal.start(self._scope.service, self._number, delivery)
             return handler, deliveries
 
     def _fits_batch(self, delivery: Delivery, handler: Handler) -> bool:
         is_first_attempt = delivery.attempt == 1 and not delivery.given_up
-        return is_first_attempt and self._lease.caller.handler_of(delivery) is handler
+        return is_first_attempt and self._caller.handler_of(delivery) is handler
 
     def _finish(self, outcomes: list[Outcome]) -> None:
         """Records the outcomes of the running call, unless that call has ended otherwise."""
         with self._lock:
-            deliveries, self._running = self._running, []
+            deliveries, self.running = self.running, []
             if not deliveries:
                 return
             duration_us = int((monotonic() - self._call_began) * 1e6 / len(deliveries))
@@ -240,14 +285,16 @@ class Run:
                 if outcome.outcome not in ("ack", "skip") and delivery.key:
                     failed_key = delivery.key
                 if self._journal:
-                    self._journal.end(
-                        self._lease.scope.service, self._number, delivery, outcome.outcome
-                    )
-                lease = self.lease_of(delivery) if self._resumed_by else self._lease
-                lease.outcomes.append(outcome)
+                    self._journal.end(self._scope.service, self._number, delivery, outcome.outcome)
+                if on_outcome := self._owner.process.on_outcome:
+                    on_outcome(self._caller.plan.name, delivery, outcome)
+                if outcome.reply or outcome.state:
+                    flag_nulls(outcome)
+                self._outcomes[delivery.token] = outcome
             while failed_key and self._unstarted and self._unstarted[0].key == failed_key:
-                self._lease.outcomes.append(released(self._unstarted.popleft()))
-            if self._row and (version := self._lease.caller.plan.state_version) is not None:
+                skipped = self._unstarted.popleft()
+                self._outcomes[skipped.token] = released(skipped)
+            if self._row and (version := self._caller.plan.state_version) is not None:
                 self._row.apply(outcome, version)
 
     def _choose_row(self, delivery: Delivery) -> None:
@@ -264,9 +311,10 @@ class Run:
 
     def _on_slow(self) -> None:
         self.release_unstarted()
-        self._slow_events = tuple((event.topic, event.offset) for event in self._running)
-        self._lease.caller.slow_events.update(dict.fromkeys(self._slow_events, self._number))
-        self._lease.report_soon()
+        self._slots = tuple(slot_of(it) for it in self.running if not it.given_up)
+        self._owner.slow_runs |= dict.fromkeys(self._slots, self)
+        if self._outcomes:
+            self._owner.report_soon(self)
         self._set_timeout()
 
     def _set_timeout(self) -> None:
@@ -278,23 +326,23 @@ class Run:
             return self._set_timeout()
         if not self._is_interrupted:
             self._is_interrupted = True
-            self._interrupt()
+            self._cancel_task()
 
-    def _interrupt(self) -> None:
-        self._lease.caller.stragglers.add(self._running, self.task)
+    def _cancel_task(self) -> None:
+        self._caller.stragglers.add(self.running, self.task)
         self.task.cancel()
 
     def _end_interrupted(self, detail: str = "", cancellation: BaseException | None = None) -> None:
         if self._is_cancelled:
-            return self._finish([released(event) for event in self._running])
-        scope, timeout = self._lease.scope, self._timeout
-        self._finish([timed_out(it, scope, timeout, detail, cancellation) for it in self._running])
+            return self._finish([released(event) for event in self.running])
+        scope, timeout = self._scope, self._timeout
+        self._finish([timed_out(it, scope, timeout, detail, cancellation) for it in self.running])
 
 
 def _without_handler(delivery: Delivery, scope: Scope) -> Outcome:
     """Another version of the service may have set this timer, and a retry can reach it."""
     name = (
-        f"the timer {delivery.payload().decode(errors='replace')}"
+        f"the timer {payload_of(delivery).decode(errors='replace')}"
         if delivery.type == TIMER_TYPE
         else delivery.type
     )

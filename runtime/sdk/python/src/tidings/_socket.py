@@ -1,12 +1,12 @@
 """The protocol of a node's socket, without any I/O. Both transports move its bytes.
 
-A socket is a WebSocket that carries requests to the routes of the HTTP API. Each message is a line
+A socket is a WebSocket that carries requests, responses and pushed events. Each message is a line
 of JSON, which is its head, and then the body.
 """
 
 import logging
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable
 from itertools import count
 from typing import cast
 
@@ -18,7 +18,8 @@ from websockets.protocol import OPEN
 from websockets.typing import Subprotocol
 from websockets.uri import parse_uri
 
-from ._wire import Problem, check_size
+from ._protocol import check_size
+from ._wire import ClientHead, NodeHead, Problem
 from .errors import Refused
 
 _SUBPROTOCOL = Subprotocol("tidings.v1")
@@ -33,16 +34,16 @@ _DATA = (BINARY, TEXT, CONT)
 _frames_log = logging.Logger("tidings.socket", logging.WARNING)
 
 
-class RawRequest(msgspec.Struct, gc=False):
+class RawRequest(msgspec.Struct):
     method: str
     # It lacks the prefix of a proxy.
     path: str
-    headers: Mapping[str, str] | None
     body: bytes | None
-    # The seconds for which a healthy node may wait for something to happen.
-    wait: float
-    # The node may hold back a successful response until it has something else to say.
-    is_lazy: bool
+    # On a socket, this native frame replaces the method, the path and the headers.
+    head: ClientHead | None = None
+    headers: dict[str, str] | None = None
+    # Makes the request a subscription, whose time limit ends with its first push.
+    on_push: Callable[[bytes | bytearray], None] | None = None
 
 
 class RawResponse(msgspec.Struct, gc=False):
@@ -70,34 +71,22 @@ class NoSocket(Exception):
         self.may_be_outage = may_be_outage
 
 
-class _RequestHead(msgspec.Struct, omit_defaults=True, gc=False):
-    id: int
-    path: str
-    method: str = "POST"
-    headers: Mapping[str, str] | None = None
-    lazy: bool = False
-
-
-class _ResponseHead(msgspec.Struct, gc=False):
-    id: int = 0
-    status: int = 0
-    notice: str | None = None
-
-
 _encode = msgspec.json.Encoder().encode
-_decode_head = msgspec.json.Decoder(_ResponseHead).decode
+_decode_head = msgspec.json.Decoder(NodeHead).decode
 
 
 class SocketProtocol:
     """One connection, whose first output is the upgrade. Requests may follow once it `is_open`."""
 
-    def __init__(self, node: str, headers: Mapping[str, str]) -> None:
+    def __init__(self, node: str, headers: dict[str, str]) -> None:
         self.uri = parse_uri(f"ws{node.removeprefix('http')}/v1/socket")
         self.is_open = False
         # The node will stop, and wants no further requests.
         self.is_draining = False
         # The names and bodies of the notices, which the transport takes.
         self.notices: deque[tuple[str, bytes]] = deque(maxlen=_NOTICES_MAX)
+        # The subscription IDs and bodies of the pushes, likewise.
+        self.pushes: deque[tuple[int, bytearray]] = deque()
         # The output has the answer to a ping.
         self.is_pinged = False
         # The reason why nothing more will arrive.
@@ -116,9 +105,11 @@ class SocketProtocol:
     def encode(self, request: RawRequest) -> tuple[int, bytes]:
         """Returns a new id and the message. Raises `Refused` if that would end the socket."""
         id, body = next(self._ids), request.body or b""
-        head = _encode(
-            _RequestHead(id, request.path, request.method, request.headers, request.is_lazy)
+        fields = request.head or ClientHead(
+            method=request.method, path=request.path, headers=request.headers
         )
+        fields.id = id
+        head = _encode(fields)
         if len(head) >= _HEAD_BYTES_MAX:
             sizes = f"{len(head)} bytes, but may take {_HEAD_BYTES_MAX}"
             raise Refused(f"the path and the headers of the request have {sizes}", 431)
@@ -182,7 +173,9 @@ class SocketProtocol:
             head = _decode_head(line)
         except ValueError as error:
             return self._end(ConnectionError(f"a message has no valid head: {error}"))
-        if head.notice is None:
+        if head.push is not None:
+            self.pushes.append((head.push, body))
+        elif head.notice is None:
             responses[head.id] = RawResponse(head.status, body)
         else:
             self.is_draining |= head.notice == "draining"

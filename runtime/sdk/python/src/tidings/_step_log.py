@@ -1,101 +1,104 @@
-"""Opens and records the steps of a leased event, at whichever lease has that event now."""
+"""Opens and records a leased event's steps, at any node."""
 
 import asyncio
 import math
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
+from ._call import Caller
+from ._process import Process
+from ._protocol import STALE_TOKEN
 from ._steps import unrecordable
 from ._transport import Body
-from ._wire import Delivery, OpenSteps, RecordedStep, Step
+from ._wire import (
+    ClientHead,
+    FrameOp,
+    OpenSteps,
+    OpenStepsRequest,
+    RecordedStep,
+    RecordStepRequest,
+    Step,
+)
 from .errors import Refused, Unavailable
 from .failure import Fenced, NoCapacity, Unstorable
 
-if TYPE_CHECKING:
-    from ._run import Run
-
-# A healthy node may wait so many seconds for its leader.
+# A healthy node may wait this many seconds for its leader.
 _WAIT = 3.0
-# The seconds between two looks at an event that waits for its next lease.
-_HAND_OVER_PAUSE = 0.02
 _NO_CAPACITY = 507
 
 _encode = msgspec.json.Encoder().encode
 
 
+class StepRun(Protocol):
+    task: asyncio.Task[None]
+
+    @property
+    def last_request_at(self) -> float: ...
+
+    async def flush(self, deadline: float) -> bool: ...
+
+
 class LeasedStepLog:
-    def __init__(self, run: "Run", delivery: Delivery) -> None:
+    def __init__(self, run: StepRun, token: str, caller: Caller, process: Process) -> None:
         self._run = run
-        self._delivery = delivery
+        self._token = token
+        self._caller = caller
+        self._process = process
         self.loop = run.task.get_loop()
-        self.probe = run.lease_of(delivery).process.step_probe
+        self.probe = process.step_probe
 
     @property
     def drain_deadline(self) -> float | None:
-        return self._run.lease_of(self._delivery).process.drain_deadline
+        return self._process.drain_deadline
 
     def is_interrupted(self) -> bool:
-        event = self._delivery
-        return self._run.lease_of(event).caller.stragglers.is_handling(event.topic, event.offset)
+        return self._caller.stragglers.is_handling(self._token)
 
     async def open(self) -> OpenSteps:
-        """A step may rest on the earlier events of its run, so their outcomes go first."""
-        if self._run.has_several_events:
-            self._run.release_unstarted()
-            await self._run.lease_of(self._delivery).flush()
-        page = await self._request("steps/open", {}, OpenSteps)
-        steps = page.steps
-        while page.next_step is not None:
-            page = await self._request("steps/open", {"from_step": page.next_step}, OpenSteps)
+        """A step may depend on its run's earlier events, so their outcomes go first."""
+        if not await self._run.flush(self._deadline()):
+            raise Unavailable("no node has confirmed the outcomes of the earlier events")
+        request, steps = OpenStepsRequest(self._token), []
+        while True:
+            page = await self._request("open_steps", "steps/open", request, OpenSteps)
             steps += page.steps
-        # The last page has the current time.
-        return msgspec.structs.replace(page, steps=steps)
+            if page.next_step is None:
+                # The last page has the current time.
+                return msgspec.structs.replace(page, steps=steps)
+            request.from_step = page.next_step
 
     async def record(self, step: Step) -> Step | None:
+        request = RecordStepRequest(self._token, step)
         try:
-            return (await self._request("steps", {"step": step}, RecordedStep)).step
+            return (await self._request("record_step", "steps", request, RecordedStep)).step
         except Unstorable as error:
             if step.state != "succeeded":
                 raise
             raise unrecordable(step.name) from error
 
-    async def _request(self, route: str, fields: dict[str, object], expected: type[Body]) -> Body:
-        run, event = self._run, self._delivery
-        body = _encode({"topic": event.topic, "offset": event.offset, **fields})
-        # An outage ends the call before its timeout does, so that it uses no attempt.
-        deadline = run.last_request_at if monotonic() < run.last_request_at else math.inf
-        lease = run.lease_of(event)
+    def _deadline(self) -> float:
+        """An outage ends the call before its timeout does, so that it uses no attempt."""
+        return self._run.last_request_at if monotonic() < self._run.last_request_at else math.inf
 
-        def path() -> str:
-            nonlocal lease
-            lease = run.lease_of(event)
-            return f"{lease.path}/{route}"
-
-        while True:
-            while run.lease_of(event).is_handed_over:
-                if monotonic() > deadline:
-                    raise Unavailable("a node has stopped, and no other has resumed the event")
-                await asyncio.sleep(_HAND_OVER_PAUSE)
-            try:
-                return await lease.process.transport.request(
-                    "POST",
-                    path,
-                    body,
-                    expected,
-                    deadline=deadline,
-                    wait=_WAIT,
-                    refusal=_NO_CAPACITY,
-                )
-            except Refused as refused:
-                if refused.status == 413 and refused.code:
-                    raise Unstorable(str(refused)) from None
-                if refused.status == _NO_CAPACITY:
-                    raise NoCapacity(f"a step was refused: {refused}", False) from None
-                if refused.status not in (409, 410):
-                    raise Unavailable(f"a step was refused: {refused}", False) from None
-                # The response to a report says what has become of the lease and of the event.
-                await lease.flush(is_forced=True)
-                if not lease.is_handed_over:
-                    raise Fenced(str(refused), False) from None
+    async def _request(self, op: FrameOp, route: str, body: object, expected: type[Body]) -> Body:
+        service = self._caller.plan.name
+        try:
+            return await self._process.transport.request(
+                "POST",
+                f"/v1/services/{service}/{route}",
+                _encode(body),
+                expected,
+                deadline=self._deadline(),
+                wait=_WAIT,
+                head=ClientHead(op, service=service),
+                refusal=_NO_CAPACITY,
+            )
+        except Refused as refused:
+            if refused.code == STALE_TOKEN:
+                raise Fenced(str(refused), False) from None
+            if refused.status == 413 and refused.code:
+                raise Unstorable(str(refused)) from None
+            error = NoCapacity if refused.status == _NO_CAPACITY else Unavailable
+            raise error(f"a step was refused: {refused}", False) from None

@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 from time import time
 from typing import Self
 
-from ._wire import Delivery, OpenSteps, Progress, StartedStep, Step
+from ._protocol import StartedStep, is_finished
+from ._wire import Delivery, OpenSteps, Progress, Step
 from .duration import Duration, millis
 
 
@@ -84,7 +85,7 @@ class MemoryHost:
         return OpenSteps(self.key_prefix, now_ms, steps, self.is_cancelling)
 
     async def record(self, step: Step) -> Step | None:
-        if (earlier := self.records.get(step.name)) and earlier.is_finished:
+        if (earlier := self.records.get(step.name)) and is_finished(earlier):
             return earlier
         self.records[step.name] = step
         return None

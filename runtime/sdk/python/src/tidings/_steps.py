@@ -23,6 +23,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ._blocking_io import complete
+from ._protocol import StartedStep, is_finished
 from ._step_attempt import Attempt, Frame, running_loop, yield_to_siblings
 from ._step_guard import Guard, waits_for_thread
 from ._step_policy import StepPolicy, cancelled, remaining_backoff, suspended
@@ -36,7 +37,7 @@ from ._step_values import (
     result_type,
     step_key,
 )
-from ._wire import Delivery, OpenSteps, Progress, StartedStep, Step
+from ._wire import Delivery, OpenSteps, Progress, Step
 from .errors import ServiceError, Unavailable
 from .failure import (
     Fenced,
@@ -211,7 +212,7 @@ class Steps:
 
     def unreached(self) -> list[str]:
         """The finished steps that the call has not reached, unless a replayed step has them."""
-        earlier = [it for it in self._opened.steps if it.is_finished] if self._opened else []
+        earlier = [it for it in self._opened.steps if is_finished(it)] if self._opened else []
         others = [it for it in earlier if it.name not in self._names]
         replayed = [it for it in earlier if it.name in self._names]
         return [it.name for it in others if not any(_ran_inside(it, outer) for outer in replayed)]
@@ -276,14 +277,14 @@ class Steps:
             return replayed
         opened = self._opened or await self._open()
         earlier = self._records.get(spec.name)
-        if earlier and earlier.is_finished:
+        if earlier and is_finished(earlier):
             return earlier
         await self._admit(frame)
         record = spec.policy.before_call(spec.name, earlier, self._attempt_number, self._now_ms())
         record.input_hash = spec.input_hash
         if self._is_cancelled(spec.name, opened):
             record = cancelled(record, earlier)
-        if record.is_finished:
+        if is_finished(record):
             return await self._record(record)
         if earlier and (backoff := remaining_backoff(earlier, self._now_ms())):
             await yield_to_siblings()
@@ -347,11 +348,11 @@ class Steps:
         must_show_work = not self._records and (self._is_cancellable or self._attempt_number > 1)
         if not (spec.policy.is_bounded or after_failure or must_show_work):
             return None
-        finished = [it for it in self._records.copy().values() if after_failure and it.is_finished]
+        finished = [it for it in self._records.copy().values() if after_failure and is_finished(it)]
         counting = await self._record(replace(running, after_failure=after_failure))
         for record in finished:
             record.handled = record.state != "succeeded"
-        if counting.is_finished:
+        if is_finished(counting):
             return counting
         self._started[frame] = running
         return None
@@ -446,7 +447,7 @@ class Steps:
             record.outcome_unknown |= self._attempt_number > 1 or bool(self._opened.steps)
         if spec.policy.must_record(record, self._records.get(spec.name)):
             counting = await self._record(record)
-            if counting.is_finished:
+            if is_finished(counting):
                 self._errors[spec.name] = error
                 return counting
         # A step that always fails immediately must not starve the steps beside it.
@@ -459,7 +460,7 @@ class Steps:
         with self._lock:
             self._records[record.name] = counting
             self._longest_ms = max(self._longest_ms, record.duration_ms)
-        if record.is_finished:
+        if is_finished(record):
             self.has_recorded = True
             if self._log.probe and self._log.probe.must_crash:
                 raise Fenced(f"the test crashes the handler after the step {record.name!r}")

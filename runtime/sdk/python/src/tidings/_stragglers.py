@@ -1,7 +1,7 @@
 """A straggler is a handler that runs on after its cancellation, and holds up its key meanwhile.
 
-After a timeout, its lease keeps the event open, so that no process gets the key. After the loss of
-a lease, only this process can postpone the key.
+After a timeout, its event stays open, so that no process gets the key. Once its token is stale,
+only this process can postpone the key.
 """
 
 import threading
@@ -29,8 +29,7 @@ class Work(Protocol):
 class _Hold:
     work: Work
     keys: frozenset[str]
-    # The topic and the offset of each event.
-    events: frozenset[tuple[str, int]]
+    tokens: frozenset[str]
     until: float
 
     @property
@@ -39,36 +38,34 @@ class _Hold:
 
 
 class Stragglers:
-    """The stragglers of one service. The thread of the heartbeats uses them too."""
+    """The stragglers of one service. The watchdog uses them too."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         # The list is replaced and never changed, so readers need no lock.
-        self._holds: list[_Hold] = []
+        self.holds: list[_Hold] = []
 
     def add(self, deliveries: Iterable[Delivery], work: Work) -> None:
         deliveries = list(deliveries)
         keys = frozenset(_key_of(delivery) for delivery in deliveries)
-        events = frozenset((delivery.topic, delivery.offset) for delivery in deliveries)
+        tokens = frozenset(delivery.token for delivery in deliveries)
         with self._lock:
-            active = [hold for hold in self._holds if hold.is_active]
-            self._holds = [*active, _Hold(work, keys, events, monotonic() + _HOLD_MAX)]
+            active = [hold for hold in self.holds if hold.is_active]
+            self.holds = [*active, _Hold(work, keys, tokens, monotonic() + _HOLD_MAX)]
 
-    def is_handling(self, topic: str, offset: int) -> bool:
-        if not self._holds:
-            return False
-        return any((topic, offset) in hold.events and hold.is_active for hold in self._holds)
+    def is_handling(self, token: str) -> bool:
+        return any(token in hold.tokens and hold.is_active for hold in self.holds)
 
     def postpone(self, delivery: Delivery) -> Outcome | None:
         """The outcome of an event that must wait. A reaction to a dead letter has only one try."""
-        if not self._holds or delivery.given_up:
+        if not self.holds or delivery.given_up:
             return None
         with self._lock:
-            self._holds = [hold for hold in self._holds if hold.is_active]
-        if not any(_key_of(delivery) in hold.keys for hold in self._holds):
+            self.holds = [hold for hold in self.holds if hold.is_active]
+        if not any(_key_of(delivery) in hold.keys for hold in self.holds):
             return None
         reason = "a cancelled handler of this key is still running"
-        return Outcome(delivery.topic, delivery.offset, "retry", reason, delay_ms=_RETRY_DELAY_MS)
+        return Outcome(delivery.token, "retry", reason, delay_ms=_RETRY_DELAY_MS)
 
 
 def _key_of(delivery: Delivery) -> str:

@@ -29,7 +29,7 @@ def require_real_threads() -> None:
 
 
 def background_loop() -> asyncio.AbstractEventLoop:
-    """The event loop of the heartbeats. A forked process gets its own."""
+    """The watchdog's event loop. A forked process gets its own."""
     return _loop_of(os.getpid())
 
 

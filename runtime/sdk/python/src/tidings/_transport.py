@@ -4,7 +4,7 @@ import logging
 import math
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from functools import lru_cache
 from time import monotonic
@@ -13,7 +13,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from ._socket import NoSocket, NotSent, RawRequest, RawResponse, UpgradeRefused, is_problem
-from ._wire import Problem, Response
+from ._wire import ClientHead, Problem, Response
 from .duration import millis
 from .errors import Refused, TooManyRequests, Unavailable
 from .failure import describe
@@ -85,15 +85,14 @@ class Transport(ABC):
         *,
         deadline: float,
         wait: float = 0,
-        headers: Mapping[str, str] | Callable[[], Mapping[str, str]] | None = None,
-        is_lazy: bool = False,
+        headers: dict[str, str] | None = None,
+        head: ClientHead | Callable[[], ClientHead] | None = None,
         refusal: int | None = None,
     ) -> Body:
         """Raises `Refused` or `Unavailable`. A healthy node may take `wait` seconds to answer.
 
-        The success of a lazy request arrives with the next other response, or after 100 ms. The
-        status `refusal` ends the request although a repeat might succeed. A function for `path` or
-        `headers` is called for each attempt.
+        The status `refusal` ends the request although a repeat might succeed. A function for `path`
+        or `head` is called for each attempt.
         """
         n_failures, n_nodes = 0, len(self.nodes.urls)
         reason = "too many other requests were waiting"
@@ -103,20 +102,18 @@ class Transport(ABC):
         while (sent_at := monotonic()) < deadline:
             node, access, n_rounds = self.nodes.current, self.nodes.access(), n_failures // n_nodes
             limit = min(deadline - sent_at, wait + PATIENCE * (1 + n_rounds))
-            sent_headers = headers() if callable(headers) else headers
-            if unknown_since is not None:
-                age = str(millis(sent_at - unknown_since))
-                sent_headers = {**(sent_headers or {}), _RETRY_AGE: age}
             route = path if isinstance(path, str) else path()
-            request = RawRequest(method, route, sent_headers or None, body, wait, is_lazy)
+            request = RawRequest(method, route, body, head() if callable(head) else head, headers)
+            if unknown_since is not None:
+                # Only a generic request can carry this header.
+                age = str(millis(sent_at - unknown_since))
+                request.head, request.headers = None, {**(headers or {}), _RETRY_AGE: age}
             status, answer = await self._attempt(node, access, request, expected, limit)
             if not isinstance(answer, Problem):
-                for warning in answer.warnings:
-                    warn_once(warning)
                 return answer
             if status == 401 and self.nodes.access(max_age=0) is not access:
                 continue
-            if status == refusal or (status < 500 and answer.retry in ("never", "after_refresh")):
+            if status == refusal or _is_final(status, answer):
                 refused = _refusal(status, answer)
                 refused.follows_unknown_outcome = unknown_since is not None
                 raise refused
@@ -136,6 +133,19 @@ class Transport(ABC):
         error = TooManyRequests if status == 429 else Unavailable
         raise error(f"the request has timed out, and {effect}: {reason}", is_outcome_unknown)
 
+    async def request_once(
+        self, node: str, request: RawRequest, expected: type[Body], limit: float
+    ) -> Body:
+        """Like `request`, but leaves retries and failover to the caller."""
+        access = self.nodes.access()
+        status, answer = await self._attempt(node, access, request, expected, limit)
+        if not isinstance(answer, Problem):
+            return answer
+        has_new_secret = status == 401 and self.nodes.access(max_age=0) is not access
+        if _is_final(status, answer) and not has_new_secret:
+            raise _refusal(status, answer)
+        raise (TooManyRequests if status == 429 else Unavailable)(f"{node}: {answer.detail}")
+
     async def _attempt(
         self, node: str, access: Access, request: RawRequest, expected: type[Body], limit: float
     ) -> tuple[int, Body | Problem]:
@@ -152,9 +162,12 @@ class Transport(ABC):
                 status = response.status
                 if status < 300 or (status < 500 and is_problem(response.content)):
                     self._fall_back(node, reason)
-            if response.status < 300:
-                return response.status, msgspec.json.decode(response.content, type=expected)
-            return response.status, _problem(response.status, response.content)
+            if response.status >= 300:
+                return response.status, _problem(response.status, response.content)
+            answer = msgspec.json.decode(response.content, type=expected)
+            for warning in answer.warnings:
+                warn_once(warning)
+            return response.status, answer
         except NotSent as error:
             return 0, Problem("", str(error), "same")
         except TimeoutError:
@@ -188,6 +201,10 @@ def no_slot() -> Unavailable:
 @lru_cache(maxsize=256)
 def warn_once(warning: str) -> None:
     log.warning("%s", warning)
+
+
+def _is_final(status: int, problem: Problem) -> bool:
+    return status < 500 and problem.retry in ("never", "after_refresh")
 
 
 def _pause(n_rounds: int, problem: Problem) -> float:

@@ -47,7 +47,7 @@ def dump_as(annotation: Any, value: object, path: str) -> bytes:
 
 def dump_any(value: object, path: str) -> bytes:
     """The JSON of a value whose reader names its type later. A model must read itself back."""
-    return dump_as(Any if _fields_of(value) is None else type(value), value, path)
+    return dump_as(Any if fields_of(value) is None else type(value), value, path)
 
 
 def dump_typed(
@@ -80,10 +80,10 @@ def dump_untyped(value: object, path: str) -> bytes:
 
 def check_same(written: Any, read: Any, path: str) -> None:
     """Compares a value with the copy that its type has read from its JSON."""
-    fields = _fields_of(written)
+    fields = fields_of(written)
     if fields is not None and _class_of(written) is _class_of(read):
         # `==` would also compare private attributes, and a class may redefine it.
-        return check_same(fields, _fields_of(read), path)
+        return check_same(fields, fields_of(read), path)
     if written == read:
         return
     if isinstance(written, Mapping) and isinstance(read, Mapping):
@@ -132,7 +132,7 @@ def _class_of(value: object) -> type:
     return type(value)
 
 
-def _fields_of(value: object) -> Mapping[str, object] | None:
+def fields_of(value: object) -> Mapping[str, object] | None:
     """The fields of a model or a dataclass."""
     if isinstance(value, BaseModel):
         fields, names = value.__dict__, value.__pydantic_fields__
@@ -149,7 +149,7 @@ def _check_writable(value: object, path: str, depth: int = 0) -> None:
     if depth > _DEPTH_MAX:
         raise ValueError(f"{path}: the value has a cycle, or more than {_DEPTH_MAX} levels")
     children: Iterable[tuple[object, object]]
-    if (fields := _fields_of(value)) is not None:
+    if (fields := fields_of(value)) is not None:
         children = fields.items()
     elif isinstance(value, dict):
         children = value.items()

@@ -1,49 +1,49 @@
-"""The JSON bodies of the HTTP API, in which payloads and states stay unparsed."""
+"""The HTTP API's JSON bodies. Do not edit: `generate_wire.py` generates this file."""
 
-from base64 import b64decode
+from __future__ import annotations
+
 from typing import Literal, TypeAlias
 
 from msgspec import Raw, Struct, field
 
-from .errors import Refused
-from .failure import FinalError
-
-TIMER_TYPE = "tidings.timer.v1"
-ANSWERS_TYPE_PREFIX = "tidings.answers."
-TIMER_TOPIC_PREFIX = "tidings.timers."
-TICK_TOPIC_PREFIX = "tidings.schedules."
-
 ABSENT = Raw()
-_NULL = Raw(b"null")
 
-# The topic and the offset of an event.
-Place: TypeAlias = tuple[str, int]
+CancellationOutcome: TypeAlias = Literal[
+    "cancelled",
+    "cancelling",
+    "too_late",
+    "outbox_behind",
+]
 
-# The most bytes of one event, of a batch, and of the events that one handler call emits.
-EVENTS_BYTES_MAX = 1024 * 1024
-# A node reads no larger body. The rest is capacity for the encoding of its events.
-_BODY_BYTES_MAX = 3 * EVENTS_BYTES_MAX
+FailureOutcome: TypeAlias = Literal[
+    "failed",
+    "cancelled",
+]
 
-REPLY_BYTES_MAX = 64 * 1024
-# The most entries, keys or answers of one page.
-PAGE_ITEMS_MAX = 1000
+FrameOp: TypeAlias = Literal[
+    "publish",
+    "subscribe",
+    "report",
+    "open_steps",
+    "record_step",
+]
 
 OutcomeKind: TypeAlias = Literal[
     "ack",
-    "skip",
     "retry",
-    "step_retry",
-    "step_failed",
-    "no_capacity",
-    "unavailable",
-    "timeout",
     "dead_letter",
+    "skip",
+    "timeout",
     "undecodable",
     "unstorable",
     "unreadable_state",
+    "unavailable",
+    "step_retry",
+    "step_failed",
+    "no_capacity",
+    "checkpoint",
     "release",
     "overdue",
-    "checkpoint",
 ]
 
 RunStatus: TypeAlias = Literal[
@@ -58,103 +58,78 @@ RunStatus: TypeAlias = Literal[
     "cancelled",
 ]
 
+StepState: TypeAlias = Literal[
+    "succeeded",
+    "failed",
+    "cancelled",
+    "running",
+    "retrying",
+]
 
-class Response(Struct, kw_only=True):
+
+class Response(Struct, kw_only=True, gc=False):
     warnings: tuple[str, ...] = ()
 
 
-class WrongField(Struct):
-    pointer: str
+class WrongField(Struct, omit_defaults=True, gc=False):
     detail: str
+    pointer: str
 
 
-class Problem(Struct):
+class Problem(Struct, omit_defaults=True, gc=False):
     code: str
     detail: str
     retry: str
-    help: str | None = None
+    help: str = ""
     retry_after_ms: int | None = None
     line: int | None = None
     errors: tuple[WrongField, ...] = ()
 
 
-class NewEvent(Struct, omit_defaults=True):
+class ClientHead(Struct, omit_defaults=True, gc=False):
+    op: FrameOp | None = None
+    batch: bool = False
+    cancel: int | None = None
+    headers: dict[str, str] | None = None
+    id: int | None = None
+    lazy: bool = False
+    method: str | None = None
+    path: str | None = None
+    reply_from: str | None = None
+    service: str | None = None
+    topic: str | None = None
+    traceparent: str | None = None
+    tracestate: str | None = None
+    wait_ms: int | None = None
+
+
+class NodeHead(Struct, omit_defaults=True, gc=False):
+    id: int = 0
+    notice: str | None = None
+    push: int | None = None
+    status: int = 0
+
+
+class CancelNotice(Struct, omit_defaults=True, gc=False):
+    service: str
+    token: str
+
+
+class NewEvent(Struct, omit_defaults=True, gc=False):
     topic: str
     type: str
     key: str | None = None
     id: str | None = None
     data: Raw = ABSENT
     data_base64: bytes | None = None
-    headers: list[tuple[str, str]] | None = None
     deliver_at: str | None = None
+    headers: list[tuple[str, str]] | None = None
+    time: str | None = None
 
 
-class AskedRequest(NewEvent, kw_only=True):
-    service: str
-
-
-class NewAsk(Struct, omit_defaults=True):
-    timeout_ms: int
-    n_emitted_before: int
-    requests: list[Raw]
-    # Chooses the answers' handler. The default is the first request's type.
-    type: str | None = None
-    context: Raw | None = None
-
-
-class EndedAsk(Struct):
-    class Late(Struct):
-        start: int
-        end: int
-
-    ask: int
-    late: Late | None = None
-
-
-class AnswerItem(Struct, gc=False):
-    index: int
-    outcome: str
-    service: str = ""
-    type: str = ""
-    data: Raw = ABSENT
-    reply: Raw = ABSENT
-    error: str | None = None
-
-
-class AnswersPage(Response):
-    items: list[AnswerItem]
-    context: Raw = ABSENT
-    next: int | None = None
-
-
-class ReplyLater(Struct):
-    within_ms: int
-    services: list[str] = []
-
-
-class ReplyFailure(Struct):
-    outcome: Literal["failed", "cancelled"]
-    error: str
-
-
-class TicketReply(Struct, omit_defaults=True):
-    ticket: str
-    reply: Raw = ABSENT
-    failure: ReplyFailure | None = None
-
-
-class AckedDeadLetter(Struct, omit_defaults=True):
-    id: str
-    type: str
-    data: Raw
-    error: str
-    headers: dict[str, str] | None = None
-
-
-class RunResult(Response):
-    status: RunStatus
-    result: Raw = ABSENT
-    error: str | None = None
+class EventResult(Struct, omit_defaults=True, gc=False):
+    offset: int
+    duplicate: bool = False
 
 
 class Position(Response):
@@ -164,7 +139,7 @@ class Position(Response):
 
 class Positions(Response):
     first_offset: int
-    events: tuple[Position, ...] = ()
+    events: tuple[EventResult, ...] = ()
 
 
 class Schedule(Response):
@@ -179,52 +154,75 @@ class Answer(Response):
     error: str | None = None
 
 
+class RunResult(Response):
+    status: RunStatus
+    error: str | None = None
+    result: Raw = ABSENT
+
+
+class TopicOffset(Struct, omit_defaults=True, gc=False):
+    topic: str
+    offset: int
+
+
+class Cancellation(Struct, omit_defaults=True, gc=False):
+    topic: str | None = None
+    spared: TopicOffset | None = field(name="except", default=None)
+    force: bool = False
+    id: str | None = None
+    key: str | None = None
+    offset: int | None = None
+    parent: str | None = None
+    run: str | None = None
+
+
+class CancellationResult(Response):
+    cancelled: int
+    outcome: CancellationOutcome
+    in_other_cells: int = 0
+    is_outbox_behind: bool = False
+    may_continue: int = 0
+    refused: int = 0
+    was_running: bool = False
+
+
 class KeyState(Response):
-    version: int | None = None
-    state: Raw = ABSENT
-
-
-class ListedKey(Struct):
-    key: str
+    key: str = ""
     version: int | None = None
     state: Raw = ABSENT
 
 
 class KeyPage(Response):
-    keys: list[ListedKey]
+    keys: list[KeyState]
     cursor: str | None = None
 
 
-class StoredState(Struct, gc=False):
+class StoredState(Struct, omit_defaults=True, gc=False):
     version: int
     value: Raw = ABSENT
     revision: str | None = None
-    # The number of entries in each map that has any.
-    maps: dict[str, int] | None = None
-    # The pending timers that cancel workflow runs.
     cancellations: tuple[str, ...] = ()
-    # The key's open run, if the node has read it.
+    maps: dict[str, int] | None = None
     open_run: Raw = ABSENT
 
 
-class Entry(Struct, gc=False):
+class Entry(Struct, omit_defaults=True, gc=False):
     name: str
     version: int
-    # It is absent if the stored bytes are not JSON.
     value: Raw = ABSENT
 
 
-class EntryQuery(Struct, omit_defaults=True):
+class EntryQuery(Struct, omit_defaults=True, gc=False):
+    changes: int | None = None
+    start: str | None = field(name="from", default=None)
     key: str | None = None
+    limit: int | None = None
     map: str | None = None
     names: list[str] | None = None
-    start: str | None = field(name="from", default=None)
-    to: str | None = None
     prefix: str | None = None
     reverse: bool = False
-    limit: int | None = None
     revision: str | None = None
-    changes: int | None = None
+    to: str | None = None
     with_state: bool = False
 
 
@@ -236,88 +234,165 @@ class EntryPage(Response):
     state: StoredState | None = None
 
 
-class MapWrites(Struct, omit_defaults=True):
+class Identity(Struct, omit_defaults=True, gc=False):
+    id: str
+    drain_timeout_ms: int | None = None
+    host: str | None = None
+    pid: int | None = None
+    program: str | None = None
+    services: list[str] | None = None
+    version: str | None = None
+
+
+class Crash(Struct, omit_defaults=True, gc=False):
+    reason: str
+    is_down: bool = False
+
+
+class LeaseRequest(Struct, omit_defaults=True, gc=False):
+    plan: Raw
+    client: Identity | None = None
+    crash: Crash | None = None
+    holding: list[str] | None = None
+    lease_ms: int | None = None
+    max_events: int | None = None
+    sequence: int | None = None
+    topics: list[str] | None = None
+    types: list[str] | None = None
+    wait_ms: int | None = None
+
+
+class GivenUp(Struct, omit_defaults=True, gc=False):
+    error: str
+    reason: str
+
+
+class AnswerItem(Struct, omit_defaults=True, gc=False):
+    index: int
+    outcome: str
+    data: Raw = ABSENT
+    data_base64: str | None = None
+    error: str | None = None
+    key: str | None = None
+    reply: Raw = ABSENT
+    service: str = ""
+    type: str = ""
+
+
+class AnswersPage(Response):
+    items: list[AnswerItem]
+    context: Raw = ABSENT
+    next: int | None = None
+
+
+class Delivery(Struct, omit_defaults=True, gc=False):
+    attempt: int
+    fence: int
+    id: str
+    offset: int
+    time: str
+    token: str
+    topic: str
+    type: str
+    answers: AnswersPage | None = None
+    asked_ms: int = 0
+    data: Raw = ABSENT
+    data_base64: str | None = None
+    given_up: GivenUp | None = None
+    has_steps: bool = False
+    headers: tuple[tuple[str, str], ...] = ()
+    is_last_attempt: bool = False
+    key: str = ""
+    partition: int | None = None
+    run: int | None = None
+    state: StoredState | None = None
+    ticket: str | None = None
+    wants_reply: bool = False
+
+
+class Grant(Response):
+    events: list[Delivery]
+    instance: str
+    now_ms: int
+    service: str
+    expires_in_ms: int = 0
+    fenced: tuple[str, ...] = ()
+    is_catching_up: bool = False
+
+
+class AskedRequest(Struct, omit_defaults=True, gc=False):
+    service: str
+    topic: str
+    type: str
+    key: str | None = None
+    data: Raw = ABSENT
+    headers: list[tuple[str, str]] | None = None
+
+
+class NewAsk(Struct, omit_defaults=True, gc=False):
+    timeout_ms: int
+    n_emitted_before: int
+    requests: list[Raw]
+    type: str | None = None
+    context: Raw | None = None
+
+
+class ReplyLater(Struct, gc=False):
+    within_ms: int
+    services: list[str] = []
+
+
+class ReplyFailure(Struct, omit_defaults=True, gc=False):
+    outcome: FailureOutcome
+    error: str
+
+
+class TicketReply(Struct, omit_defaults=True, gc=False):
+    ticket: str
+    reply: Raw = ABSENT
+    failure: ReplyFailure | None = None
+
+
+class AckedDeadLetter(Struct, omit_defaults=True, gc=False):
+    id: str
+    type: str
+    data: Raw
+    error: str
+    headers: dict[str, str] | None = None
+
+
+class MapWrites(Struct, omit_defaults=True, gc=False):
     version: int
     clear: bool = False
     set: dict[str, Raw] = {}
     remove: list[str] = []
 
 
-class StoredEvent(Struct, kw_only=True, gc=False):
-    offset: int
-    id: str
-    type: str
-    time: str
-    key: str = ""
-    headers: tuple[tuple[str, str], ...] = ()
-    data: Raw = ABSENT
-    data_base64: str | None = None
-
-    def payload(self) -> bytes:
-        return bytes(self.data) if self.data_base64 is None else b64decode(self.data_base64)
-
-    def is_tombstone(self) -> bool:
-        return self.data_base64 == "" and any(name == "kafka-tombstone" for name, _ in self.headers)
-
-
-class Delivery(StoredEvent, kw_only=True, gc=False):
-    topic: str
-    attempt: int
-    fence: int
-    run: int
-    state: StoredState | None = None
-    given_up: FinalError | None = None
-    wants_reply: bool = False
-    ticket: str | None = None
-    asked_ms: int = 0
-    answers: AnswersPage | None = None
-    has_steps: bool = False
-    is_last_attempt: bool = False
-    is_resumed: bool = False
-
-
-class Grant(Response):
-    instance: str
-    service: str
-    now_ms: int
-    events: list[Delivery]
-    lease: str | None = None
-    expires_in_ms: int | None = None
-    is_catching_up: bool = False
-    cancelled: "tuple[TopicOffset, ...]" = ()
-
-
 class Outcome(Struct, omit_defaults=True, gc=False):
-    topic: str
-    offset: int
+    token: str
     outcome: OutcomeKind
     error: str | None = None
-    duration_us: int | None = None
-    delay_ms: int | None = None
-    emit: list[Raw] | None = None
-    reply: Raw | None = None
-    reply_later: ReplyLater | None = None
-    ticket_replies: list[TicketReply] | None = None
     asks: list[NewAsk] | None = None
-    maps: dict[str, MapWrites] | None = None
-    state: Raw | None = None
-    delete_state: bool = False
-    timers: dict[str, int] | None = None
-    cancel_timers: list[str] | None = None
-    expire_in_ms: int | None = None
     cancel_expiry: bool = False
+    cancel_timers: list[str] | None = None
+    dead_letters: list[AckedDeadLetter] | None = None
+    delay_ms: int | None = None
+    delete_state: bool = False
+    duration_us: int | None = None
+    emit: list[Raw] | None = None
+    expire_in_ms: int | None = None
+    maps: dict[str, MapWrites] | None = None
+    reply: Raw | None = None
+    reply_failure: ReplyFailure | None = None
+    reply_is_null: bool = False
+    reply_later: ReplyLater | None = None
+    state: Raw | None = None
+    state_is_null: bool = False
+    steps_unopened: bool = False
+    ticket_replies: list[TicketReply] | None = None
+    timers: dict[str, int] | None = None
     trace: str | None = None
     unreached_steps: list[str] | None = None
-    steps_unopened: bool = False
-    reply_is_null: bool = False
-    state_is_null: bool = False
-    reply_failure: ReplyFailure | None = None
-    dead_letters: list[AckedDeadLetter] | None = None
-
-    def flag_nulls(self) -> None:
-        """Marks the values that are `null`, which a node would otherwise treat as absent."""
-        self.reply_is_null = self.reply == _NULL
-        self.state_is_null = self.state == _NULL
 
 
 class Progress(Struct, omit_defaults=True, gc=False):
@@ -326,23 +401,28 @@ class Progress(Struct, omit_defaults=True, gc=False):
     message: str | None = None
 
 
-class StartedStep(Struct, gc=False):
-    name: str
-    started_ms: int
-
-
 class Running(Struct, omit_defaults=True, gc=False):
-    topic: str
-    offset: int
-    for_ms: int
+    token: str
+    for_ms: int | None = None
     progress: Progress | None = None
     step: str | None = None
     step_started_ms: int | None = None
 
 
 class Report(Struct, omit_defaults=True, gc=False):
-    outcomes: list[Outcome]
-    running: list[Running] | None = None
+    outcomes: list[Outcome] = []
+    running: list[Running] = []
+
+
+class RefusedAck(Struct, omit_defaults=True, gc=False):
+    detail: str
+    token: str
+
+
+class Receipt(Response):
+    refused: tuple[RefusedAck, ...] = ()
+    cancelled: tuple[str, ...] = ()
+    fenced: tuple[str, ...] = ()
 
 
 class Step(Struct, omit_defaults=True, gc=False):
@@ -350,92 +430,91 @@ class Step(Struct, omit_defaults=True, gc=False):
     started_ms: int
     duration_ms: int
     input_hash: str | None = None
-    result: Raw = ABSENT
-    error: str | None = None
-    state: Literal["succeeded", "failed", "cancelled", "running", "retrying"] = "succeeded"
-    calls: int = 1
-    failures: int = 0
-    outcome_unknown: bool = False
-    retry_at_ms: int | None = None
-    failing_since_ms: int | None = None
-    # Asks the node to mark all recorded failures as handled.
     after_failure: bool = False
-    # These two are never sent to the node.
     attempt: int = 0
+    calls: int = 1
+    error: str | None = None
+    failing_since_ms: int | None = None
+    failures: int = 0
     handled: bool = False
+    omitted_bytes: int | None = None
+    outcome_unknown: bool = False
+    result: Raw = ABSENT
+    retry_at_ms: int | None = None
+    state: StepState = "succeeded"
 
-    @property
-    def is_finished(self) -> bool:
-        return self.state not in ("running", "retrying")
+
+class OpenStepsRequest(Struct, omit_defaults=True, gc=False):
+    token: str
+    from_step: int | None = None
 
 
 class OpenSteps(Response):
     key_prefix: str
     now_ms: int
-    steps: list[Step] = []
+    steps: list[Step]
     cancelling: bool = False
-    # The next page's `from_step`. The last page has none.
     next_step: int | None = None
+
+
+class RecordStepRequest(Struct, omit_defaults=True, gc=False):
+    token: str
+    step: Step
 
 
 class RecordedStep(Response):
     step: Step | None = None
 
 
-class TopicOffset(Struct, frozen=True):
-    topic: str
+class StoredEvent(Struct, omit_defaults=True, gc=False):
+    id: str
     offset: int
+    time: str
+    type: str
+    data: Raw = ABSENT
+    data_base64: str | None = None
+    headers: tuple[tuple[str, str], ...] = ()
+    key: str = ""
+    partition: int | None = None
 
 
-class Cancellation(Struct, omit_defaults=True):
-    topic: str | None = None
-    offset: int | None = None
-    id: str | None = None
-    key: str | None = None
-    spared: TopicOffset | None = field(name="except", default=None)
-    force: bool = False
-    run: str | None = None
-    parent: str | None = None
+class EventPage(Response):
+    events: list[StoredEvent]
+    next: int | None = None
 
 
-class CancellationResult(Response):
-    outcome: Literal["cancelled", "cancelling", "too_late", "outbox_behind"]
-    cancelled: int = 0
-    was_running: bool = False
-    refused: int = 0
-    is_outbox_behind: bool = False
-    in_other_cells: int = 0
-    may_continue: int = 0
-
-
-class LeaseNotice(Struct):
-    """The body of the notices `cancel` and `handed_over`."""
-
-    lease: str
-    topic: str = ""
-    offset: int = 0
-    hold_ms: int | None = None
-
-
-class RefusedAck(Struct):
+class StoredDeadLetter(Struct, omit_defaults=True, gc=False):
     topic: str
-    offset: int
-    detail: str
+    reason: str
+    message: str
+    attempts: int
+    event: StoredEvent
+    trace: str | None = None
 
 
-class Receipt(Response):
-    expires_in_ms: int
-    refused: tuple[RefusedAck, ...] = ()
-    cancelled: tuple[TopicOffset, ...] = ()
-    is_draining: bool = False
+class DeadLetterPage(Response):
+    dead_letters: list[StoredDeadLetter]
+    next: str | None = None
 
 
-def check_size(body: bytes) -> None:
-    """A node would close the connection in the middle of the body, which looks like an outage."""
-    if len(body) > _BODY_BYTES_MAX:
-        raise Refused(
-            f"the request has {len(body)} bytes; "
-            f"the events of one call may take {EVENTS_BYTES_MAX} bytes",
-            413,
-            "T0205",
-        )
+class StatusProblem(Struct, omit_defaults=True, gc=False):
+    title: str
+    error: str | None = None
+
+
+class Status(Response):
+    problems: list[StatusProblem]
+
+
+class RunWait(Struct, omit_defaults=True, gc=False):
+    kind: str
+    name: str
+
+
+class RunInfo(Struct, omit_defaults=True, gc=False):
+    wait: RunWait | None = None
+    error: str | None = None
+
+
+class RunDetail(Response):
+    run: RunInfo

@@ -61,7 +61,7 @@ class Ask:
     def _encode(self, service: str, request: Request[Any], headers: dict[str, str]) -> msgspec.Raw:
         try:
             new = encode(request, None, headers)
-            asked = AskedRequest(*msgspec.structs.astuple(new), service=service)
+            asked = AskedRequest(service, new.topic, new.type, new.key, new.data, new.headers)
             encoded = msgspec.Raw(msgspec.json.encode(asked))
         except ValueError as error:
             raise Unstorable(f"the request {type(request).__name__} cannot be encoded") from error

@@ -12,10 +12,12 @@ from typing import Any, Protocol, Self, Unpack, overload
 from urllib.parse import quote, urlencode
 
 import msgspec
+from msgspec.structs import replace
 
 from . import _tracing, _wire, cancellation
 from ._async_io import AsyncTransport
 from ._postgres.outbox import Publication
+from ._protocol import PAGE_ITEMS_MAX, EndedAsk, check_size
 from ._schemas import AsyncSchemas, Schemas
 from ._transport import Body, Slots, Transport
 from .cancellation import Cancelled, EventRef
@@ -204,7 +206,7 @@ class AsyncClient:
         with await self._admit(events, self._requests, deadline):
             stored = await self._post(new, _wire.Positions, deadline)
         positions = stored.events or [
-            _wire.Position(stored.first_offset + n) for n in range(len(new))
+            _wire.EventResult(stored.first_offset + n) for n in range(len(new))
         ]
         return [
             Published(id, topic, position.offset, position.duplicate)
@@ -402,8 +404,7 @@ class AsyncClient:
         limit = self._timeout if timeout is None else seconds(timeout)
         end = time.monotonic() + limit
         with await self._admit([request], self._asks, end + _WAIT_MARGIN):
-            query = partial(_wait_query, {"reply_from": name}, end)
-            answer = await self._post(new, _wire.Answer, end + _WAIT_MARGIN, query)
+            answer = await self._post(new, _wire.Answer, end + _WAIT_MARGIN, reply_from=name)
             stored = _StoredRequest(name, new.topic, answer.offset, id)
             if answer.outcome == "pending" and time.monotonic() < end:
                 answer = await self._wait(stored, end)
@@ -631,8 +632,8 @@ class AsyncClient:
         The entries are one page, which ends after 1,000 entries or about 256 KiB.
         """
         query = map._query(selection)
-        limit = _wire.PAGE_ITEMS_MAX if query.limit is None else query.limit
-        query.with_state, query.limit = True, max(1, min(limit, _wire.PAGE_ITEMS_MAX))
+        limit = PAGE_ITEMS_MAX if query.limit is None else query.limit
+        query.with_state, query.limit = True, max(1, min(limit, PAGE_ITEMS_MAX))
         page = await self._read_entries(name_of_service(service), text_of_key(key), map.name, query)
         return StateWithEntries(
             _decode_state(service, page.state.version, page.state.value) if page.state else None,
@@ -670,12 +671,12 @@ class AsyncClient:
         query: _wire.EntryQuery,
         timeout: float | None = None,
     ) -> _wire.EntryPage:
-        body = _encoder.encode(msgspec.structs.replace(query, key=key, map=map))
+        body = _encoder.encode(replace(query, key=key, map=map))
         path = f"{_path_of(service)}/state/entries"
         return await self._read("POST", path, body, _wire.EntryPage, timeout)
 
     async def _read_answers(
-        self, service: str, ended: _wire.EndedAsk, start: int, timeout: float
+        self, service: str, ended: EndedAsk, start: int, timeout: float
     ) -> _wire.AnswersPage:
         """Raises `Unstorable` if the ask is gone, since no later attempt could read its answers."""
         late = {"late_from": ended.late.start, "late_to": ended.late.end} if ended.late else {}
@@ -716,7 +717,7 @@ class AsyncClient:
         new: _wire.NewEvent | list[_wire.NewEvent],
         expected: type[Body],
         deadline: float,
-        query: Callable[[], str] | None = None,
+        reply_from: str | None = None,
     ) -> Body:
         headers = _tracing.headers_of_request()
         if isinstance(new, list):
@@ -724,20 +725,31 @@ class AsyncClient:
             headers["content-type"] = "application/x-ndjson"
         else:
             topic, body = new.topic, _encoder.encode(new)
-        _wire.check_size(body)
-        route = _path_of_events(topic)
-        path = (lambda: route + query()) if query else route
+        check_size(body)
+        route, end = _path_of_events(topic), deadline - _WAIT_MARGIN
+        head = _wire.ClientHead(
+            "publish",
+            topic=topic,
+            batch=isinstance(new, list),
+            traceparent=headers.get("traceparent"),
+            tracestate=headers.get("tracestate"),
+            reply_from=reply_from,
+        )
+        path = (
+            (lambda: route + _wait_query({"reply_from": reply_from}, end)) if reply_from else route
+        )
+        frame = (lambda: replace(head, wait_ms=_wait_ms(end))) if reply_from else head
         post = partial(
-            self._transport.request, "POST", deadline=deadline, wait=_WAIT_MAX if query else 0
+            self._transport.request, "POST", deadline=deadline, wait=_WAIT_MAX if reply_from else 0
         )
         try:
             try:
-                return await post(path, body, expected, headers=headers)
+                return await post(path, body, expected, headers=headers, head=frame)
             except Refused as refused:
                 if refused.code != _NO_TOPIC:
                     raise
             await post("/v1/topics", _encoder.encode({"name": topic}), _wire.Response)
-            return await post(path, body, expected, headers=headers)
+            return await post(path, body, expected, headers=headers, head=frame)
         except Unavailable as error:
             error.event_ids = [it.id for it in (new if isinstance(new, list) else [new]) if it.id]
             raise
@@ -759,7 +771,7 @@ class _Listing:
         """Returns `None` at the end. An earlier page can be empty."""
         if self._cursor is None or self._n_left <= 0:
             return None
-        limit = min(self._n_left, _wire.PAGE_ITEMS_MAX)
+        limit = min(self._n_left, PAGE_ITEMS_MAX)
         query = urlencode({"prefix": self._prefix, "cursor": self._cursor, "limit": limit})
         path = f"{_path_of(name_of_service(self._service))}/state/keys?{query}"
         page = await self._client._read("GET", path, None, _wire.KeyPage)
@@ -794,8 +806,11 @@ def _refuse_in_handler(service: str) -> None:
 
 def _wait_query(fields: Mapping[str, str], end: float) -> str:
     """The query of the next part of a wait."""
-    wait = min(_WAIT_MAX, end - time.monotonic())
-    return "?" + urlencode({**fields, "wait_ms": millis(wait)})
+    return "?" + urlencode({**fields, "wait_ms": _wait_ms(end)})
+
+
+def _wait_ms(end: float) -> int:
+    return millis(min(_WAIT_MAX, end - time.monotonic()))
 
 
 def _reply_of(

@@ -18,13 +18,13 @@ from typing_extensions import TypeVar
 from . import _tracing, cancellation
 from ._blocking_io import complete
 from ._entries import Entries, Fetch
+from ._protocol import REPLY_BYTES_MAX
 from ._row import MapDraft, Row
 from ._step_guard import CHANGES_STATE, USES_TRANSACTION, Guard, Snapshot, reject, snapshot_of
 from ._step_testing import MemoryHost
 from ._steps import Host, Steps
 from ._values import dump_as
 from ._wire import (
-    REPLY_BYTES_MAX,
     Cancellation,
     Delivery,
     EntryPage,
@@ -163,7 +163,7 @@ class Cx(Generic[State, Db]):
         self._steps: Steps | None = None
         self._delivery = delivery
         self._scope = scope
-        self._ack = Outcome(delivery.topic, delivery.offset, "ack")
+        self._ack = Outcome(delivery.token, "ack")
         self._has_ended = False
         self._handler_timeout = 0.0
         self._is_cancellable = False

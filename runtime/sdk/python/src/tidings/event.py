@@ -13,7 +13,8 @@ from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
 from msgspec import Raw
 from pydantic import BaseModel, ConfigDict
 
-from ._values import adapter_of, check_same, dump_typed, dump_untyped
+from ._decimals import parser_of
+from ._values import check_same, dump_typed, dump_untyped
 from ._wire import NewEvent
 from .errors import PlanError
 from .key import KEY_FIELDS_MAX, join_key, text_of_field
@@ -193,7 +194,7 @@ def encode(event: Event | RawEvent, id: str | None, headers: Mapping[str, str] |
 
 def decode_reply(request: type, encoded: bytes) -> Any:
     """The reply to a type of events. Raises `ValueError` if it does not fit."""
-    return adapter_of(reply_type_of(request)).validate_json(encoded)
+    return parser_of(reply_type_of(request))(encoded)
 
 
 def key_of(event: Event) -> str | None:

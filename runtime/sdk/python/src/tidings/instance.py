@@ -21,21 +21,21 @@ from typing import Protocol, Self, Unpack
 import msgspec
 
 from ._consumer import Consumer
-from ._heartbeats import Heartbeats
 from ._isolation import is_exiting_abruptly
 from ._journal import Journal
 from ._process import Process
 from ._step_testing import StepProbe
 from ._stop import on_stop, register_hooks
 from ._threads import require_real_threads
-from ._wire import LeaseNotice, Response
+from ._watchdog import watching
+from ._wire import CancelNotice, Identity, Response
 from .blocking import Client
 from .client import AsyncClient
 from .cx import add_event_fields
 from .duration import Duration, millis, seconds
 from .errors import PlanError, Refused, ServiceError, Unavailable
 from .plan import Plan
-from .settings import Settings, drain_timeout_of_environment, program_name
+from .settings import Settings, drain_timeout_of_environment, http_port_or_default, program_name
 
 log = logging.getLogger("tidings")
 
@@ -57,10 +57,16 @@ class InstanceSettings(Settings, total=False):
             `TIDINGS_PROGRAM_VERSION`.
         drain_timeout: How long a stop waits for running handlers. The default is
             `TIDINGS_NODE__DRAIN_TIMEOUT`, or else 10 s.
+        http_port: Serves `/livez`, `/readyz` and `/metrics` on this port; 0 picks a free one. The
+            default is `TIDINGS_HTTP__PORT`, or else no port. A taken port raises `ServiceError`.
+        http_address: The IP address for `http_port`. The default is `TIDINGS_HTTP__ADDRESS`, or
+            else `127.0.0.1`.
     """
 
     version: str
     drain_timeout: Duration
+    http_port: int
+    http_address: str
 
 
 class Runnable(Protocol):
@@ -90,6 +96,8 @@ class Instance:
         *services: Runnable,
         version: str = "",
         drain_timeout: Duration | None = None,
+        http_port: int | None = None,
+        http_address: str = "",
         **settings: Unpack[Settings],
     ) -> None:
         self._names = [service._plan.name for service in services]
@@ -100,6 +108,8 @@ class Instance:
         if drain_timeout is None:
             drain_timeout = drain_timeout_of_environment()
         self._drain_timeout = seconds(drain_timeout)
+        self._http_port = http_port_or_default(http_port)
+        self._http_address = http_address or os.getenv("TIDINGS_HTTP__ADDRESS") or "127.0.0.1"
         self._settings = settings
         self._consumers: list[Consumer] = []
 
@@ -111,11 +121,16 @@ class Instance:
                 raise ServiceError(f"{service._plan.name} is running already in this process")
         async with AsyncExitStack() as stack:
             self._process = process = await self._open_process(stack)
-            heartbeats = Heartbeats(process.transport.nodes, self._owns_process)
-            self._consumers = [
-                Consumer(service._plan, process, heartbeats) for service in self._services
-            ]
-            stack.enter_context(heartbeats.running())
+            self._consumers = [Consumer(service._plan, process) for service in self._services]
+            if self._http_port is not None:
+                # Most programs never need an HTTP server, so they do not pay for its import.
+                from ._probes import Probes
+
+                probes = Probes(process, self._consumers)
+                process.on_outcome = probes.count
+                await stack.enter_async_context(probes.serving(self._http_address, self._http_port))
+            attempts = [consumer.attempts for consumer in self._consumers]
+            stack.enter_context(watching(attempts, process.transport.nodes, self._owns_process))
             self._loop = asyncio.get_running_loop()
             process.transport.nodes.on_notice = self._pass_notice
             for service, consumer in zip(self._services, self._consumers, strict=True):
@@ -165,15 +180,15 @@ class Instance:
             stack.callback(journal.close)
             for service in self._services:
                 journal.declare(service._plan)
-        identity: dict[str, object] = {
-            "id": secrets.token_hex(16),
-            "program": self._settings.get("program") or program_name(),
-            "version": self._version,
-            "host": socket.gethostname(),
-            "pid": os.getpid(),
-            "services": self._names,
-            "drain_timeout_ms": millis(min(self._drain_timeout, _TOLD_DRAIN_MAX)),
-        }
+        identity = Identity(
+            id=secrets.token_hex(16),
+            program=self._settings.get("program") or program_name(),
+            version=self._version,
+            host=socket.gethostname(),
+            pid=os.getpid(),
+            services=self._names,
+            drain_timeout_ms=millis(min(self._drain_timeout, _TOLD_DRAIN_MAX)),
+        )
         client = await stack.enter_async_context(AsyncClient(**self._settings))
         blocking_client = stack.enter_context(Client(**self._settings))
         process = Process(identity, client, blocking_client, journal, self._repeats_every_event)
@@ -181,21 +196,14 @@ class Instance:
         return process
 
     def _pass_notice(self, name: str, body: bytes) -> None:
-        """Runs in any thread. A grant that came before the notice becomes a lease first."""
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._follow_notice, name, body)
-
-    def _follow_notice(self, name: str, body: bytes) -> None:
-        if name == "draining":
-            self._process.drain_seen_at = monotonic()
-        elif name in ("cancel", "handed_over"):
-            notice = msgspec.json.decode(body, type=LeaseNotice)
-            leases = (it for consumer in self._consumers for it in consumer.leases)
-            if lease := next((it for it in leases if it.id == notice.lease), None):
-                if name == "cancel":
-                    lease.cancel_event((notice.topic, notice.offset))
-                else:
-                    lease.follow_hand_over(notice.hold_ms)
+        """Runs in any thread."""
+        if name != "cancel":
+            return
+        notice = msgspec.json.decode(body, type=CancelNotice)
+        for consumer in self._consumers:
+            if consumer.plan.name == notice.service:
+                with suppress(RuntimeError):
+                    self._loop.call_soon_threadsafe(consumer.attempts.cancel, [notice.token])
 
     async def _drain(self) -> None:
         if await is_exiting_abruptly():
@@ -211,7 +219,7 @@ class Instance:
         await self._announce("stopped")
 
     async def _announce(self, state: str) -> None:
-        path = f"/v1/clients/{self._process.identity['id']}"
+        path = f"/v1/clients/{self._process.identity.id}"
         body, deadline = msgspec.json.encode({"state": state}), monotonic() + _ANNOUNCE_TIMEOUT
         with suppress(Refused, Unavailable):
             await self._process.transport.request("POST", path, body, Response, deadline=deadline)

@@ -5,7 +5,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeAlias, TypedDict
 
 from ._answer_reader import AnswersType
-from ._wire import TIMER_TOPIC_PREFIX, Delivery
+from ._decimals import parser_of
+from ._protocol import TIMER_TOPIC_PREFIX, is_tombstone, payload_of
+from ._wire import Delivery
 from ._workflow.format import (
     RESERVED_PREFIX,
     WORKFLOW_ANSWERS_TYPE,
@@ -13,7 +15,7 @@ from ._workflow.format import (
     is_reserved,
 )
 from .cx import Cx
-from .duration import Duration, millis
+from .duration import Duration, millis, seconds
 from .errors import PlanError
 from .event import Event, declaration_of
 from .postgres import Postgres
@@ -29,8 +31,9 @@ Model: TypeAlias = type | AnswersType
 WorkflowRole: TypeAlias = Literal["start", "signal", "timer", "answers"]
 
 _PRIORITIES = ("low", "normal", "high")
-# The longest stall that a node accepts, in seconds.
-_STALL_MAX = 24 * 3600
+# The default and the limit of `max_silence`, in seconds.
+_SILENCE_DEFAULT = 30
+_SILENCE_MAX = 24 * 3600
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +88,9 @@ class HandlerOptions(TypedDict, total=False):
 
     Attributes:
         timeout: After this time, a call is cancelled and its attempt has failed.
+        max_silence: How long the process may send no heartbeats during a call, as when native code
+            holds the GIL. After that, its events move to other instances, which counts as a crash.
+            The default is the timeout, but at most 30 s. The limit is 24 hours.
         retry: The attempts of an event, and the delays between them.
         wait_limit: How long `RetryIn` may keep an event waiting. The default is 24 hours.
         on_max_attempts: The fate of an event after its last attempt or its wait limit, and
@@ -97,6 +103,7 @@ class HandlerOptions(TypedDict, total=False):
     """
 
     timeout: Duration
+    max_silence: Duration
     retry: Retry
     wait_limit: Duration
     on_max_attempts: Literal["dead_letter", "pause_key"]
@@ -110,12 +117,14 @@ class WorkflowOptions(TypedDict, total=False):
     Attributes:
         timeout: Limits the work between two waits. Waiting does not count. After its first wait, a
             run gets the longest timeout and the highest priority of its service's workflows.
+        max_silence: As in `HandlerOptions`. After a wait, the service's longest one applies.
         retry: As in `HandlerOptions`. All workflows of a service need the same policy.
         priority: As in `HandlerOptions`.
         cancellable: Lets those who may start a run cancel it. The default is `True`.
     """
 
     timeout: Duration
+    max_silence: Duration
     retry: Retry
     priority: Literal["low", "normal", "high"]
     cancellable: bool
@@ -155,11 +164,17 @@ class Handler:
     # These events go to the workflow router, which decides whose function runs.
     workflow_role: WorkflowRole | None = None
 
+    @property
+    def max_silence(self) -> float:
+        """The option `max_silence` in seconds."""
+        default = min(self.timeout, _SILENCE_DEFAULT)
+        return min(seconds(self.options.get("max_silence", default)), _SILENCE_MAX)
+
     def decode(self, delivery: Delivery) -> object:
         """The argument of the function. Raises an exception if the payload does not fit."""
-        if self.takes_tombstones and delivery.is_tombstone():
+        if self.takes_tombstones and is_tombstone(delivery):
             return None
-        return self.parse(delivery.payload())
+        return self.parse(payload_of(delivery))
 
     def reads(self, topic: str) -> bool:
         """Whether the topic or the pattern of the handler matches."""
@@ -264,11 +279,12 @@ class Plan:
         priorities = [it.options.get("priority", "normal") for it in starts]
         options = start.options | {"cancellable": False}
         options["priority"] = max(priorities, key=_PRIORITIES.index)
+        options["max_silence"] = max(it.max_silence for it in starts)
         shared = replace(start, timeout=max(it.timeout for it in starts), options=options)
         self.handlers = [it for it in self.handlers if it.workflow_role != "signal"]
         signals = (model for it in self.workflows.values() for model in it.receives.values())
         for model in dict.fromkeys(signals):
-            declared, parse = declaration_of(model), model.model_validate_json
+            declared, parse = declaration_of(model), parser_of(model)
             signal = replace(shared, model=model, parse=parse, workflow_role="signal")
             self.add_handler(replace(signal, topic=declared.topic, event_type=declared.type))
         shared = replace(shared, topic=TIMER_TOPIC_PREFIX + self.name, model=bytes, parse=bytes)
@@ -289,6 +305,11 @@ class Plan:
         if any(other.policy() != handler.policy() for other in self.timers.values()):
             raise PlanError(f"the timers of {self.name} can differ only in their timeouts")
         self.timers[name] = handler
+
+    def longest_timeout(self) -> float:
+        """The longest timeout of any handler, in seconds."""
+        handlers = (*self.handlers, *self.timers.values(), *self.internal.values())
+        return max(handler.timeout for handler in handlers)
 
     def add_answers(self, handlers: dict[str, Handler]) -> None:
         """Adds one function, with its handler for each type of requests. Raises `PlanError`."""
@@ -337,7 +358,7 @@ class Plan:
                     **handler.events(),
                     "batch": handler.is_batch,
                     "on_dead_letter": handler.model in self.reactions,
-                    "stall_ms": self._stall_ms(handler),
+                    "max_silence_ms": self._max_silence_ms(handler),
                     **handler.policy(),
                     **self._workflow_fields(handler),
                 }
@@ -351,11 +372,9 @@ class Plan:
         signals = map(declaration_of, self.workflows[handler.event_type].receives.values())
         return {"workflow": {"receives": [{"topic": it.topic, "type": it.type} for it in signals]}}
 
-    def _stall_ms(self, handler: Handler) -> int:
-        """Until its timeout, a handler may hold the GIL, which stops the heartbeats too."""
+    def _max_silence_ms(self, handler: Handler) -> int:
         timers = list(self.timers.values())
-        timeout = max(it.timeout for it in (timers if handler in timers else [handler]))
-        return millis(min(timeout, _STALL_MAX))
+        return millis(max(it.max_silence for it in (timers if handler in timers else [handler])))
 
 
 def name_of_model(model: Model) -> str:

@@ -11,8 +11,9 @@ from pydantic import TypeAdapter
 
 from ._answer_reader import AnswersType, parse_ended_ask
 from ._consumer import Consumer
+from ._decimals import parser_of
+from ._protocol import ANSWERS_TYPE_PREFIX, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TIMER_TYPE
 from ._signature import bind, event_of, name_of
-from ._wire import ANSWERS_TYPE_PREFIX, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TIMER_TYPE
 from .cancellation import EventRef
 from .client import AsyncClient, Published
 from .cx import SERVICE_NAME
@@ -238,7 +239,7 @@ class Service(Generic[State]):
         Args:
             receives: The signal types for `Workflow.receive`. They have the run's key.
             if_running: What happens to a start with another ID while the key has an open run.
-            options: `timeout`, `retry`, `priority` and `cancellable`; see `WorkflowOptions`.
+            options: `timeout`, `retry` and the other `WorkflowOptions`.
         """
 
         def add(function: _Function) -> _Function:
@@ -294,7 +295,7 @@ class Service(Generic[State]):
         """Adds the handler of a timer, which takes `(cx)` or `(timer, cx)`.
 
         Without a name, it gets the timers that have no handler of their own. All timers of a
-        service have the same options, except for `timeout`.
+        service have the same options, except for `timeout` and `max_silence`.
         """
 
         def add(function: _Function) -> _Function:
@@ -543,7 +544,7 @@ class Service(Generic[State]):
 def _parser_of(model: Any) -> Callable[[bytes], object]:
     if isinstance(model, AnswersType):
         return parse_ended_ask
-    return AnyEvent if model is AnyEvent else model.__pydantic_validator__.validate_json
+    return AnyEvent if model is AnyEvent else parser_of(model)
 
 
 def _names(names: Iterable[str]) -> list[str]:

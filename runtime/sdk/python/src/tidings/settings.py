@@ -166,6 +166,14 @@ def drain_timeout_of_environment() -> float:
     return sum(float(n) * _SECONDS_OF_UNITS[unit] for n, unit in re.findall(_DURATION_PART, text))
 
 
+def http_port_or_default(port: int | None) -> int | None:
+    """The port for probes and metrics, if there is one. Raises `ValueError` for an invalid port."""
+    text = os.getenv("TIDINGS_HTTP__PORT", "") if port is None else str(port)
+    if text and not (text.isdecimal() and int(text) <= 65_535):
+        raise ValueError(f"http_port or TIDINGS_HTTP__PORT is {text!r}, but must be 0 to 65535")
+    return int(text) if text else None
+
+
 def _parse_urls(server: str | Sequence[str]) -> list[str]:
     listed = server.split(",") if isinstance(server, str) else server
     urls = list(dict.fromkeys(url.strip().rstrip("/") for url in listed))

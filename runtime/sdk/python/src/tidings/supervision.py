@@ -54,6 +54,7 @@ class Supervisor:
 
     def __init__(self, service: str, escalate_after: float) -> None:
         self.is_stopping = False
+        self.n_restarts = 0
         self._service = service
         self._escalate_after = escalate_after
         # For each name, the last error and the time from which it counts as overcome.
@@ -103,6 +104,7 @@ class Supervisor:
             if restart == "temporary" or (restart == "transient" and crash is None):
                 return
             await asyncio.sleep(back_off)
+            self.n_restarts += 1
             back_off = min(2 * back_off, _BACK_OFF_MAX)
 
 

@@ -18,6 +18,7 @@ from uuid import uuid4
 import aiohttp
 import msgspec
 
+from ._protocol import is_finished, is_tombstone, payload_of
 from ._row import Row
 from ._step_testing import MemoryHost, StepProbe
 from ._step_values import decode_result
@@ -25,8 +26,19 @@ from ._steps import failure_of
 from ._threads import background_loop
 from ._transport import Body
 from ._values import dump_untyped
-from ._wire import Cancellation, Delivery, Response, RunResult, Step, StoredEvent, StoredState
-from ._workflow.format import Wait
+from ._wire import (
+    Cancellation,
+    DeadLetterPage,
+    Delivery,
+    EventPage,
+    Response,
+    RunDetail,
+    RunResult,
+    Status,
+    Step,
+    StoredEvent,
+    StoredState,
+)
 from .ask import Ask
 from .cancellation import Cancelled
 from .client import AsyncClient, ServiceRef, name_of_service
@@ -72,43 +84,6 @@ class DeadLetter:
     error: str
     attempts: int
     trace: str | None = None
-
-
-class _EventPage(Response):
-    events: list[StoredEvent]
-    next: int
-
-
-class _StoredDeadLetter(msgspec.Struct):
-    topic: str
-    reason: str
-    message: str
-    attempts: int
-    event: StoredEvent
-    trace: str | None = None
-
-
-class _DeadLetterPage(Response):
-    dead_letters: list[_StoredDeadLetter]
-    next: str | None = None
-
-
-class _Problem(msgspec.Struct):
-    title: str
-    error: str | None = None
-
-
-class _Status(Response):
-    problems: list[_Problem]
-
-
-class _RunInfo(msgspec.Struct):
-    wait: Wait | None = None
-    error: str | None = None
-
-
-class _RunDetail(Response):
-    run: _RunInfo
 
 
 class TestNode(AsyncClient):
@@ -167,6 +142,7 @@ class TestNode(AsyncClient):
     async def start_services(self, *services: Runnable) -> None:
         """Starts a further instance with these services, and waits until it is ready."""
         instance = Instance(*services, server=self.url, token="", ca_file="", drain_timeout=1)
+        instance._http_port = None
         instance._repeats_every_event = self._repeats_every_event
         instance._step_probe = self._step_probe
         await self._instances.enter_async_context(instance)
@@ -240,7 +216,7 @@ class TestNode(AsyncClient):
         declared = declaration_of(model)
         path = f"/v1/topics/{declared.topic}/events?limit=10000"
         try:
-            page = await self._get(path, _EventPage)
+            page = await self._get(path, EventPage)
         except Refused as refused:
             if refused.status == 404:
                 return []
@@ -248,16 +224,16 @@ class TestNode(AsyncClient):
         events: list[StoredEvent] = []
         while page.events:
             events += [event for event in page.events if event.type == declared.type]
-            page = await self._get(f"{path}&from={page.next}", _EventPage)
-        events = [event for event in events if not event.is_tombstone()]
-        return [model.model_validate_json(event.payload()) for event in events]
+            page = await self._get(f"{path}&from={page.next}", EventPage)
+        events = [event for event in events if not is_tombstone(event)]
+        return [model.model_validate_json(payload_of(event)) for event in events]
 
     async def dead_letters(self, service: str | ServiceRef) -> list[DeadLetter]:
         """All dead letters of a service."""
         path = f"/v1/services/{name_of_service(service)}/dead"
-        pages = [await self._get(path, _DeadLetterPage)]
+        pages = [await self._get(path, DeadLetterPage)]
         while after := pages[-1].next:
-            pages.append(await self._get(f"{path}?after={after}", _DeadLetterPage))
+            pages.append(await self._get(f"{path}?after={after}", DeadLetterPage))
         return [
             DeadLetter(
                 topic=dead.topic,
@@ -265,7 +241,7 @@ class TestNode(AsyncClient):
                 event_id=dead.event.id,
                 event_type=dead.event.type,
                 key=dead.event.key,
-                event=AnyEvent(dead.event.payload()),
+                event=AnyEvent(payload_of(dead.event)),
                 reason=dead.reason,
                 error=dead.message,
                 attempts=dead.attempts,
@@ -306,7 +282,7 @@ class TestNode(AsyncClient):
         if found.status != "completed" and not found.error:
             query = urlencode({"key": run.key, "id": run.id})
             with suppress(TidingsError):
-                info = (await self._get(f"/v1/services/{run.service}/run?{query}", _RunDetail)).run
+                info = (await self._get(f"/v1/services/{run.service}/run?{query}", RunDetail)).run
                 place = f"at the {info.wait.kind} {info.wait.name!r}" if info.wait else None
                 found.error = info.error or place
         return found
@@ -329,7 +305,7 @@ class TestNode(AsyncClient):
     async def _describe_problems(self) -> str:
         """A line for each problem of `tidings status`, which a test has no other way to show."""
         try:
-            status = await self._get("/v1/status", _Status)
+            status = await self._get("/v1/status", Status)
         except TidingsError:
             return ""
         return "".join(
@@ -432,6 +408,7 @@ class TestCx(Cx[State, Db]):
     ) -> None:
         self._now = now or datetime.now(UTC)
         delivery = Delivery(
+            token="",
             topic=topic,
             offset=0,
             id=event_id or str(uuid4()),
@@ -530,8 +507,8 @@ class TestCx(Cx[State, Db]):
     def steps(self) -> dict[str, Any]:
         """Each finished step's result as plain JSON, or its `StepFailed`."""
         records = self._memory.records.values()
-        results = _StepResults({it.name: _result_of(it) for it in records if it.is_finished})
-        results.unfinished = {it.name: it for it in records if not it.is_finished}
+        results = _StepResults({it.name: _result_of(it) for it in records if is_finished(it)})
+        results.unfinished = {it.name: it for it in records if not is_finished(it)}
         return results
 
     def fail_step(self, name: str, *, error: Exception | None = None) -> None:

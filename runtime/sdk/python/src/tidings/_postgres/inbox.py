@@ -14,7 +14,7 @@ from ..cx import Scope
 from ..errors import Unavailable
 from ..failure import causes
 from ..postgres import Postgres
-from . import outbox, replies, sqlstate
+from . import replies, sqlstate
 from .connection import Connection
 from .emitted import Emitter, InboxKey
 from .transaction import Transaction
@@ -184,18 +184,21 @@ class InboxCall:
             return repeats
         scope = replace(self._scope, db=connection.lend(), on_error=self._note, emitted_types=set())
         outcomes = dict(zip(new, await self._call_handler(list(new.values()), scope), strict=True))
-        rows = []
+        emitted = {}
         for key, outcome in outcomes.items():
             try:
-                rows += self._take_emitted(outcome, new[key])
-            except (ValueError, OverflowError) as error:
-                reason = f"a node would refuse the result of the handler: {error}"
-                outcomes[key] = failed(new[key], scope, "unstorable", reason)
+                replies.check_size(outcome, new[key])
+                if outcome.emit:
+                    emitted[key] = self._inbox.emitter.argument(outcome.emit, new[key], scope.now())
+                    outcome.emit = None
+            except ValueError as error:
+                outcomes[key] = self._rejected(new[key], str(error))
         if failures := {key: it for key, it in outcomes.items() if it.outcome != "ack"}:
             return repeats | failures
         await transaction.end_handler()
         self._begin_turn(of_handler=False)
-        await transaction.emit(rows)
+        if reasons := await transaction.emit(emitted):
+            return repeats | {key: self._rejected(new[key], it) for key, it in reasons.items()}
         await transaction.reply(
             {key: column for key, it in outcomes.items() if (column := replies.to_column(it))}
         )
@@ -241,10 +244,9 @@ class InboxCall:
         if sqlstate.has(error, sqlstate.CONFLICT + sqlstate.OUTAGE):
             raise error
 
-    def _take_emitted(self, outcome: Outcome, cause: Delivery) -> list[outbox.Row]:
-        replies.check_size(outcome, cause)
-        emitted, outcome.emit = outcome.emit or [], None
-        return outbox.to_rows(self._inbox.emitter.complete(emitted, cause, self._scope.now()))
+    def _rejected(self, event: Delivery, reason: str) -> Outcome:
+        error = f"a node would refuse the result of the handler: {reason}"
+        return failed(event, self._scope, "unstorable", error)
 
 
 class _Lost(Unavailable):

@@ -9,7 +9,8 @@ from typing import Any, TypeAlias
 import msgspec
 
 from .. import _tracing
-from .._wire import EVENTS_BYTES_MAX, NewEvent
+from .._protocol import EVENTS_BYTES_MAX
+from .._wire import NewEvent
 from ..duration import Duration, due_time
 from ..errors import TransactionError
 from ..event import Event, RawEvent, encode, new_id
@@ -19,11 +20,11 @@ from .connection import driver_of, packages_of
 Row: TypeAlias = dict[str, object]
 
 # JSON travels as text, because each driver converts a parameter of the type json in its own way.
-INSERT = """
+_INSERT = """
 insert into tidings.outbox (id, topic, type, key, data, binary_data, headers, deliver_at)
-select id, topic, type, key, data::json, decode(binary_data, 'base64'), headers::json, deliver_at
+select id, topic, type, key, data::json, decode(data_base64, 'base64'), headers::json, deliver_at
 from json_to_recordset(cast($1 as text)::json) as event (
-    id text, topic text, type text, key text, data text, binary_data text, headers text,
+    id text, topic text, type text, key text, data text, data_base64 text, headers text,
     deliver_at timestamptz)"""
 # The insert takes this lock anyway. But unlike the insert, this fails outside a transaction.
 _REQUIRE_TRANSACTION = "lock table tidings.outbox in row exclusive mode"
@@ -68,7 +69,7 @@ class Publication:
             from . import with_django
 
             write = with_django.write_async if is_async else with_django.write
-            yield write(within, INSERT, self._rows)
+            yield write(within, _INSERT, self._rows)
             return
         driver = driver_of(within)
         if driver is None or not driver.is_transaction(within):
@@ -80,20 +81,20 @@ class Publication:
             client = "tidings.Client" if is_async else "tidings.AsyncClient"
             raise TransactionError(f"publish within a {type(within)} with a {client}")
         yield driver.execute(within, _REQUIRE_TRANSACTION, None)
-        yield driver.execute(within, INSERT, self._rows)
+        yield driver.execute(within, _INSERT, self._rows)
 
 
 def to_rows(events: list[NewEvent]) -> list[Row]:
-    """The rows for `INSERT`. Raises `ValueError` for events that a node would refuse."""
+    """The rows for `_INSERT`. Raises `ValueError` for events that a node would refuse."""
     check_size("the events", sum(map(_check, events)), EVENTS_BYTES_MAX)
     return [
         {
-            "id": event.id,
+            "id": event.id or None,
             "topic": event.topic,
             "type": event.type,
             "key": event.key,
             "data": bytes(event.data).decode() or None,
-            "binary_data": event.data_base64,
+            "data_base64": event.data_base64,
             "headers": to_json(dict(event.headers)) if event.headers else None,
             "deliver_at": event.deliver_at,
         }
@@ -115,7 +116,8 @@ def _check(event: NewEvent) -> int:
     id, key = event.id or "", event.key or ""
     if not re.fullmatch(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*", event.topic):
         raise ValueError(f"the topic {event.topic!r} may have only a-z, 0-9, _, - and single dots")
-    for name, word in (("id", id), ("type", event.type)):
+    words = {"id": id, "type": event.type} if id else {"type": event.type}
+    for name, word in words.items():
         if not re.fullmatch(r"[!-~]{1,255}", word):
             raise ValueError(f"the {name} {word!r} must have 1 to 255 visible ASCII characters")
     if re.search(r"[\x00-\x1f\x7f]", key):

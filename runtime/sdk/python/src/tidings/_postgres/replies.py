@@ -7,7 +7,8 @@ The column has the plain reply. If the handler has used tickets, it has an objec
 import msgspec
 from msgspec import Raw, Struct
 
-from .._wire import ABSENT, EVENTS_BYTES_MAX, Delivery, Outcome, ReplyLater, TicketReply
+from .._protocol import EVENTS_BYTES_MAX
+from .._wire import ABSENT, Delivery, Outcome, ReplyLater, TicketReply
 from . import outbox
 
 # The bytes that the reply to a ticket takes in a transaction besides its JSON and its key, at most.
@@ -43,7 +44,7 @@ def to_column(ack: Outcome) -> str | None:
 
 def replay(column: str | None, event: Delivery) -> Outcome:
     """The ack of an event that has been handled before."""
-    ack = Outcome(event.topic, event.offset, "ack")
+    ack = Outcome(event.token, "ack")
     if column:
         stored = _unwrap(column) or _Replies(Raw(column))
         ack.ticket_replies = stored.ticket_replies

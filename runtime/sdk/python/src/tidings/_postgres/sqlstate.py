@@ -10,8 +10,8 @@ ABORTED = ("25P02",)
 CONFLICT = ("40001", "40P01")
 # A broken connection, a full disk, too many connections, and a shutdown.
 OUTAGE = ("080", "53100", "53300", "57P")
-# A missing table, primary key, schema or privilege.
-NOT_SET_UP = ("42P01", "42P10", "3F000", "42501")
+# A missing table, function, primary key, schema or privilege.
+NOT_SET_UP = ("42P01", "42883", "42P10", "3F000", "42501")
 # The classes of invalid values and exceeded limits.
 BAD_VALUE = ("22", "54")
 

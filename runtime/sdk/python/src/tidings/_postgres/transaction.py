@@ -36,7 +36,9 @@ _REPLY = f"""
 update tidings.inbox set reply = (given.reply #>> '{{}}')::json from {_GIVEN}
 where (inbox.consumer_group, inbox.topic, inbox.source, inbox.id)
     = (given.consumer_group, given.topic, given.source, given.id)"""
-_EMIT = f"with emitted as ({outbox.INSERT}) select name from tidings.relay"
+_EMIT = """
+select tidings.emit(argument), (select name from tidings.relay)
+from json_array_elements(cast($1 as text)::json) as argument"""
 
 _TIMEOUT_MS_MAX = 2**31 - 1
 
@@ -83,12 +85,17 @@ class Transaction:
                 ) from None
             raise
 
-    async def emit(self, rows: list[outbox.Row]) -> None:
-        if rows and not await self._query(_EMIT, outbox.to_json(rows)):
+    async def emit(self, arguments: Mapping[InboxKey, outbox.Row]) -> dict[InboxKey, str]:
+        """Inserts each call's events. Returns the rejections, after which nothing may commit."""
+        if not arguments:
+            return {}
+        rows = await self._query(_EMIT, outbox.to_json(list(arguments.values())))
+        if any(relay is None for _, relay in rows):
             raise Unavailable(
                 "no relay would publish the emitted events; add [outbox.NAME] for this database "
                 "to the settings of the nodes, or give a test node the argument `outbox`"
             )
+        return {key: reason for key, (reason, _) in zip(arguments, rows, strict=True) if reason}
 
     async def reply(self, replies: Mapping[InboxKey, str]) -> None:
         if rows := [key._asdict() | {"reply": reply} for key, reply in replies.items()]:

@@ -13,6 +13,7 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
+from .._decimals import parser_of
 from .._step_attempt import running_loop, yield_to_siblings
 from .._step_values import RenamedField, decode_result, encode_result, result_type
 from .._steps import check_name
@@ -342,7 +343,7 @@ class Activation:
                 return False
             if signal.type not in models or (signal.run and signal.run != self.run.token):
                 return False
-            parse = models[signal.type].model_validate_json
+            parse = parser_of(models[signal.type])
             return where is None or bool(where(_decode(name, parse, signal.json.encode())))
 
         async def resolve(wait: Wait, is_new: bool) -> Record:
@@ -366,7 +367,7 @@ class Activation:
             return None
         if record.type not in models:
             raise _misfit(name, f"it is {record.type or 'a timeout'}")
-        event = _decode(name, models[record.type].model_validate_json, self._json_of(record))
+        event: Event = _decode(name, parser_of(models[record.type]), self._json_of(record))
         self._received[id(event)] = (event, record)
         return event
 

@@ -124,7 +124,7 @@ class Draft:
         ack = self.cx._ack
         maps = {name: draft.to_wire() for name, draft in self._maps.items() if draft.writes}
         if self.is_checkpoint:
-            return Outcome(ack.topic, ack.offset, "checkpoint", maps=maps)
+            return Outcome(ack.token, "checkpoint", maps=maps)
         maps |= ack.maps or {}
         ack.maps = maps or None
         for name, delay_ms in self.timers.items():
@@ -140,7 +140,7 @@ class Draft:
         chunks = self._first_chunks(capacity, overhead)
         if len(chunks) < len(self.chunks):
             writes = MapWrites(_VERSION, set=self._first_chunks(SLICE_BYTES_MAX, overhead))
-            return Outcome(ack.topic, ack.offset, "checkpoint", maps={JOURNAL_MAP: writes})
+            return Outcome(ack.token, "checkpoint", maps={JOURNAL_MAP: writes})
         maps.setdefault(JOURNAL_MAP, MapWrites(_VERSION)).set.update(chunks)
         return ack
 

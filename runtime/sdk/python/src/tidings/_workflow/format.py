@@ -5,7 +5,8 @@ from typing import Literal, TypeAlias
 
 from msgspec import Raw, Struct
 
-from .._wire import ABSENT, ANSWERS_TYPE_PREFIX
+from .._protocol import ANSWERS_TYPE_PREFIX
+from .._wire import ABSENT
 
 RESERVED_PREFIX = "tidings."
 

@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from .._protocol import is_finished
 from .._step_attempt import Frame, yield_to_siblings
 from .._step_guard import Guard
 from .._step_policy import cancelled
@@ -114,16 +115,16 @@ class WorkflowSteps(Steps):
     def finished(self, name: str) -> Step | None:
         """A finished step of the waking event."""
         step = self._records.get(name)
-        return step if step and step.is_finished else None
+        return step if step and is_finished(step) else None
 
     def new_records(self) -> dict[str, Record]:
         known = self._replay.journal.records
-        steps = [it for it in self._records.copy().values() if it.is_finished]
+        steps = [it for it in self._records.copy().values() if is_finished(it)]
         return {it.name: _record_of(it) for it in steps if it.name not in known}
 
     def terminated_records(self, now_ms: int) -> list[Record]:
         """The open wait and all of the event's steps, which show where a terminated run stopped."""
-        steps = [it if it.is_finished else cancelled(it, it) for it in self._records.values()]
+        steps = [it if is_finished(it) else cancelled(it, it) for it in self._records.values()]
         records = list(map(_record_of, steps))
         if wait := self._replay.run.wait:
             duration_ms = max(0, now_ms - wait.started_ms)

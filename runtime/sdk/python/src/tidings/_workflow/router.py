@@ -4,6 +4,7 @@ from asyncio import CancelledError
 from datetime import UTC, datetime, timedelta
 
 from .._answer_reader import parse_ended_ask
+from .._protocol import is_tombstone, payload_of
 from .._row import Row
 from .._wire import ABSENT, Outcome, ReplyFailure
 from ..cx import Cx
@@ -42,7 +43,7 @@ class Router:
     """Handles one event. `Fatal` and `Skip` settle only that event, and leave all runs alone."""
 
     def __init__(self, plan: Plan, handler: Handler, cx: Cx, row: Row | None, start: Start) -> None:
-        if cx._delivery.is_tombstone():
+        if is_tombstone(cx._delivery):
             raise Skip("the event is a tombstone, which workflows ignore")
         if not cx.key:
             raise Fatal(f"{cx.event_type} belongs to a workflow, so the event needs a key")
@@ -102,7 +103,7 @@ class Router:
             case "answers":
                 await self._on_answers()
             case _:
-                await self._on_timer(Timer.model_validate_json(self._cx._delivery.payload()))
+                await self._on_timer(Timer.model_validate_json(payload_of(self._cx._delivery)))
 
     async def _on_start(self) -> None:
         cx, store = self._cx, self._store
@@ -165,7 +166,7 @@ class Router:
 
     async def _on_answers(self) -> None:
         cx, run = self._cx, self._store.open
-        ended = parse_ended_ask(cx._delivery.payload())
+        ended = parse_ended_ask(payload_of(cx._delivery))
         if ended.late or run is None or run.wait is None or run.wait.token is None:
             return
         if self._is_terminated(run):
@@ -229,7 +230,7 @@ class Router:
         try:
             if not event.has_steps:
                 self._handler.decode(event)
-            return event.payload().decode()
+            return payload_of(event).decode()
         except Exception as error:
             raise Fatal(f"cannot decode {event.type}") from error
 

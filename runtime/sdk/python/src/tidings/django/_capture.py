@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from time import monotonic, time
 from typing import Any, NoReturn, TypeVar, cast, overload
 
+import msgspec
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.test import TestCase
@@ -18,7 +19,6 @@ from django.test import TestCase
 from .. import _django, cancellation
 from .._call import Caller
 from .._postgres import with_django
-from .._postgres.emitted import Emitter
 from .._postgres.outbox import to_rows
 from .._row import Row
 from .._step_testing import MemoryHost, StepProbe
@@ -224,9 +224,8 @@ class CapturedEvents:
                 db.set_rollback(True)
             elif db:
                 db.validate_no_broken_transaction()
-            emitter = Emitter(service.name, service._plan.propagate)
-            for emitted in emitter.complete(outcome.emit or [], delivery, datetime.now(UTC)):
-                self._add(emitted)
+            for emitted in outcome.emit or ():
+                self._add(_emitted_event(emitted, delivery, service))
         record.handled_by.add(service.name)
         return outcome
 
@@ -452,9 +451,26 @@ def _is_meant(record: _Record, request: Cancellation) -> bool:
     return event.key == request.key
 
 
+def _emitted_event(encoded: msgspec.Raw, cause: Delivery, service: Service[Any]) -> NewEvent:
+    """Stands in for the node, with a random ID and the headers that handlers read."""
+    event = msgspec.json.decode(encoded, type=NewEvent)
+    own = {name.lower() for name, _ in event.headers or ()}
+    if reserved := own & {"causationid", "source", "causationrounds"}:
+        raise ValueError(f"the header {min(reserved)} is set by tidings")
+    propagated = ("traceparent", "tracestate", "correlationid", *service._plan.propagate)
+    inherited = {name.lower() for name in propagated} - own
+    event.id = event.id or new_id()
+    event.headers = [("causationid", cause.id), ("source", service.name), *(event.headers or ())]
+    event.headers += [header for header in cause.headers if header[0].lower() in inherited]
+    if event.deliver_at:
+        event.deliver_at = due_time(int(event.deliver_at.removesuffix("ms")) / 1000).isoformat()
+    return event
+
+
 def _delivery_of(record: _Record, has_steps: bool) -> Delivery:
     event = record.event
     return Delivery(
+        token=f"{event.topic}@{record.offset}",
         topic=event.topic,
         offset=record.offset,
         id=event.id or "",

@@ -1,0 +1,213 @@
+"""Keeps a service connected to one node, which pushes its events and takes its reports.
+
+Over plain HTTP, a lease request acts as a subscription that ends after its first push.
+"""
+
+import asyncio
+import logging
+import math
+import random
+from itertools import count
+from time import monotonic
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from . import _transport
+from ._socket import RawRequest
+from ._transport import Transport
+from ._wire import ClientHead, Crash, Grant, Identity, LeaseRequest, Receipt, Response
+from .errors import PlanError, Refused, TooManyRequests, Unavailable
+from .plan import Plan
+
+log = logging.getLogger("tidings")
+
+_LEASE_MS = 10_000
+# A short wait reveals a hung node, and keeps a grant's age well below its lease time.
+_WAIT_MS = 3_000
+# Without any wait, a read model would poll as fast as it can until it has caught up.
+_CATCH_UP_WAIT_MS = 100
+# After this many seconds without an answer, a service is not ready and a read model is behind.
+_SILENCE_MAX = 5.0
+# The pauses between requests, in seconds. Attempts may move elsewhere, so they retry sooner.
+_SHORT_PAUSE = 0.05
+_PAUSE_MAX_WITH_ATTEMPTS = 0.2
+_PAUSE_MAX = 1.0
+# A large report gets extra time for its upload.
+_BYTES_PER_SECOND_MIN = 100_000
+
+_decode_grant = msgspec.json.Decoder(Grant).decode
+
+
+class Demand(NamedTuple):
+    max_events: int
+    crash: Crash | None
+
+
+class Subscriber(Protocol):
+    def demand(self) -> Demand | None:
+        """What to subscribe with, or `None` while the service must not join."""
+
+    def holding(self) -> list[str]: ...
+
+    def accept(self, grant: Grant, expires_at: float) -> None: ...
+
+
+class Subscription:
+    def __init__(
+        self, plan: Plan, identity: Identity, transport: Transport, subscriber: Subscriber
+    ) -> None:
+        self.name = plan.name
+        self.is_read_model = bool(plan.options["broadcast"])
+        self.is_catching_up = False
+        # After this time, a read model may have missed events.
+        self.current_until = 0.0
+        # Whether the open request has been answered with a push, and may get more.
+        self.is_streaming = False
+        # Why the service gets no events.
+        self.error: str | None = "no node has answered"
+        # Whether that error is a node's rejection, as opposed to an outage.
+        self.is_rejected = False
+        self._plan = msgspec.Raw(msgspec.json.encode(plan.to_json()))
+        self._identity = identity
+        self._transport = transport
+        self._subscriber = subscriber
+        self._node = transport.nodes.current
+        self._sequence = count(1)
+        self._demand: Demand | None = None
+        self._has_joined = False
+        # Expiring it cancels the open request.
+        self._scope: asyncio.Timeout | None = None
+        # When the latest answered frame was sent. No later push is older than that.
+        self._confirmed_at = 0.0
+        self._n_failures = 0
+        self._failing_since = math.inf
+        self._reports_failing_since = math.inf
+
+    async def run(self) -> None:
+        """Resubscribes until it is cancelled. Raises `PlanError` if the plan is rejected."""
+        while True:
+            self._demand = demand = self._subscriber.demand()
+            try:
+                if demand is None or not await self._subscribe(demand):
+                    await asyncio.sleep(_SHORT_PAUSE)
+            except Unavailable as error:
+                await self._fail_over(error)
+            except Refused as error:
+                if error.code and error.status in (400, 422) and not self._has_joined:
+                    raise PlanError(f"the plan of {self.name} is refused: {error}") from None
+                self._note(error)
+                if error.code and error.status != 409:
+                    await asyncio.sleep(_PAUSE_MAX * random.uniform(0.5, 1.5))
+                else:
+                    # This URL leads to no node, or to a node that runs a Rust service of this name.
+                    await self._fail_over(error)
+
+    def refresh(self) -> None:
+        """Resubscribes if the demand has changed."""
+        if self._subscriber.demand() not in (None, self._demand):
+            self._renew()
+
+    async def report(self, body: bytes, is_lazy: bool = False) -> Receipt:
+        """Tries once at the subscribed node, and leaves that node if reports keep failing."""
+        node, sent_at = self._node, monotonic()
+        try:
+            receipt = await post_report(self._transport, node, self.name, body, is_lazy)
+        except Unavailable as error:
+            is_latest = self.is_streaming and sent_at > self._confirmed_at
+            if is_latest and not isinstance(error, TooManyRequests):
+                self._reports_failing_since = min(self._reports_failing_since, sent_at)
+                if monotonic() >= self._reports_failing_since + _transport.PATIENCE:
+                    self._transport.nodes.leave(node)
+                    self._renew()
+            raise
+        self._reports_failing_since = math.inf
+        if self.is_streaming and sent_at > self._confirmed_at:
+            self._confirm(sent_at)
+        return receipt
+
+    def _confirm(self, sent_at: float) -> None:
+        if self.is_read_model and not self.is_catching_up:
+            if monotonic() > self.current_until:
+                # Only a new subscription's first push says whether events were missed.
+                return self._renew()
+            self.current_until = max(self.current_until, sent_at + _SILENCE_MAX)
+        self._confirmed_at = sent_at
+
+    def _renew(self) -> None:
+        if self._scope and not self._scope.expired():
+            self._scope.reschedule(0)
+
+    async def _subscribe(self, demand: Demand) -> bool:
+        """Returns when the subscription has ended, and says whether to resubscribe at once."""
+        body = LeaseRequest(
+            client=self._identity,
+            plan=self._plan,
+            sequence=next(self._sequence),
+            holding=self._subscriber.holding(),
+            max_events=demand.max_events,
+            crash=demand.crash,
+            lease_ms=_LEASE_MS,
+            wait_ms=self._wait_ms(),
+        )
+        path, head = f"/v1/services/{self.name}/lease", ClientHead("subscribe", service=self.name)
+        request = RawRequest("POST", path, msgspec.json.encode(body), head, on_push=self._on_push)
+        self._node, self._confirmed_at = self._transport.nodes.current, monotonic()
+        try:
+            async with asyncio.timeout(None) as self._scope:
+                limit = _WAIT_MS / 1000 + _transport.PATIENCE
+                await self._transport.request_once(self._node, request, Response, limit)
+            return self.is_streaming and demand.max_events > 0
+        except TimeoutError:
+            return True
+        finally:
+            self._scope, self.is_streaming = None, False
+
+    def _wait_ms(self) -> int:
+        """A short wait tells the service sooner that it is ready, or which tokens are fenced."""
+        if self.error or self._n_failures:
+            return 0
+        return _CATCH_UP_WAIT_MS if monotonic() > self.current_until else _WAIT_MS
+
+    def _on_push(self, content: bytes | bytearray) -> None:
+        grant, now = _decode_grant(content), monotonic()
+        if not self.is_streaming:
+            self.is_streaming = self._has_joined = True
+            self.error, self._n_failures = None, 0
+            self._failing_since = self._reports_failing_since = math.inf
+        self.is_catching_up = grant.is_catching_up
+        # A push may have lain unread while this process was suspended or blocked.
+        is_late = now > self._confirmed_at + _SILENCE_MAX
+        self.current_until = 0 if is_late or grant.is_catching_up else now + _SILENCE_MAX
+        self._subscriber.accept(grant, self._confirmed_at + grant.expires_in_ms / 1000)
+
+    async def _fail_over(self, error: Exception) -> None:
+        nodes = self._transport.nodes
+        self._failing_since = min(self._failing_since, self._confirmed_at)
+        if monotonic() > self._failing_since + _SILENCE_MAX:
+            self._failing_since = math.inf
+            self._note(error)
+        if isinstance(error, TooManyRequests):
+            return await asyncio.sleep(_PAUSE_MAX)
+        nodes.leave(self._node)
+        self._n_failures += 1
+        n_rounds, n_tried = divmod(self._n_failures, len(nodes.urls))
+        if n_tried == 0:
+            limit = _PAUSE_MAX_WITH_ATTEMPTS if self._subscriber.holding() else _PAUSE_MAX
+            await asyncio.sleep(min(_SHORT_PAUSE * n_rounds, limit) * random.uniform(0.5, 1))
+
+    def _note(self, error: Exception) -> None:
+        if self.error != str(error):
+            log.warning("%s gets no events, and keeps trying: %s", self.name, error)
+        self.error, self.current_until = str(error), 0
+        self.is_rejected = isinstance(error, Refused) and bool(error.code)
+
+
+async def post_report(
+    transport: Transport, node: str, service: str, body: bytes, is_lazy: bool = False
+) -> Receipt:
+    """A lazy report's response arrives with the socket's next frame, or after 100 ms."""
+    head = ClientHead("report", service=service, lazy=is_lazy)
+    request = RawRequest("POST", f"/v1/services/{service}/report", body, head)
+    limit = _transport.PATIENCE + len(body) / _BYTES_PER_SECOND_MIN
+    return await transport.request_once(node, request, Receipt, limit)
