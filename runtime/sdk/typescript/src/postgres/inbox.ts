@@ -8,8 +8,7 @@ import type { Activity, LeasedEvent, Outcome } from "../protocol.js";
 import type { Registry } from "../registry.js";
 import type { StepLog } from "../steps.js";
 import { monotonicMs } from "../time.js";
-import { type InboxKey, complete, identity, inboxKey } from "./emitted.js";
-import { type Row, toRows } from "./outbox.js";
+import { type InboxKey, emitArgument, identity, inboxKey } from "./emitted.js";
 import { checkReplies, fromColumn, toColumn } from "./replies.js";
 import * as sqlstate from "./sqlstate.js";
 import { type InboxRow, Lost, Transaction } from "./transaction.js";
@@ -154,9 +153,14 @@ export class InboxCall implements Work {
     if (failures.length > 0 || this.#isAbandoned) return new Map(failures);
     await transaction.endHandler();
     this.#beginTurn(undefined);
-    await transaction.emit(emitted);
+    const reasons = await transaction.emit([...emitted.values()]);
+    for (const [index, event] of [...emitted.keys()].entries()) {
+      const reason = reasons[index];
+      if (reason) failures.push([event, this.#rejected(event, reason)]);
+    }
+    if (failures.length > 0) return new Map(failures);
     await transaction.reply(replies);
-    if (emitted.length > 0) await this.host.registry.waitBriefly();
+    if (emitted.size > 0) await this.host.registry.waitBriefly();
     transaction.commitOnReturn();
     return outcomes;
   }
@@ -201,23 +205,27 @@ export class InboxCall implements Work {
   }
 
   /** Moves the emitted events out of the outcomes, and fails each event whose effects a node would refuse. */
-  #takeEffects(outcomes: Outcomes): { emitted: Row[]; replies: InboxRow[] } {
+  #takeEffects(outcomes: Outcomes): { emitted: Map<LeasedEvent, object>; replies: InboxRow[] } {
     const { host } = this;
-    const emitted: Row[][] = [];
+    const emitted = new Map<LeasedEvent, object>();
     const replies: InboxRow[] = [];
     for (const [event, { emit = [], ...outcome }] of outcomes) {
       try {
         checkReplies(outcome, event.key);
-        emitted.push(toRows(complete(emit, event, host.plan, host.now())));
+        if (emit.length > 0) emitted.set(event, emitArgument(emit, event, host.plan, host.now()));
         const reply = toColumn(outcome);
         if (reply !== undefined) replies.push({ ...this.#keyOf(event), reply });
         outcomes.set(event, outcome);
       } catch (error) {
-        const reason = `a node would refuse the result of the handler: ${describe(error)}`;
-        outcomes.set(event, failed(host, event, "unstorable", reason));
+        outcomes.set(event, this.#rejected(event, describe(error)));
       }
     }
-    return { emitted: emitted.flat(), replies };
+    return { emitted, replies };
+  }
+
+  #rejected(event: LeasedEvent, reason: string): Outcome {
+    const error = `a node would refuse the result of the handler: ${reason}`;
+    return failed(this.host, event, "unstorable", error);
   }
 }
 

@@ -12,7 +12,7 @@ import * as prisma from "./adapters/prisma.js";
 import * as sqlstate from "./sqlstate.js";
 
 /** JSON travels as text, because each driver converts a parameter of the type json in its own way. */
-export const INSERT = `
+const INSERT = `
   insert into tidings.outbox (id, topic, type, key, data, binary_data, headers, deliver_at)
   select id, topic, type, key, data::json, decode(data_base64, 'base64'), headers::json, deliver_at
   from json_to_recordset($1::text::json) as event (
@@ -30,9 +30,9 @@ const ENDED_CODE = /^(UNSAFE_TRANSACTION|TRANSACTION_ROLLED_BACK|P2028)$/;
 const ENDED_MESSAGE = /^Transaction is already /;
 
 export const EVENTS_BYTES_MAX = 1024 * 1024;
-const HEADERS_BYTES_MAX = 16 * 1024;
-const KEY_BYTES_MAX = 1024;
-const NAME_BYTES_MAX = 128;
+export const HEADERS_BYTES_MAX = 16 * 1024;
+export const KEY_BYTES_MAX = 1024;
+export const NAME_BYTES_MAX = 128;
 const EVENT_FIXED_BYTES = 28;
 const HEADER_FIXED_BYTES = 4;
 
@@ -105,10 +105,10 @@ export function checkName(kind: "topic" | "service", name: string): void {
 }
 
 /** Returns the size of the event in the log, without its data. */
-function checkEnvelope({ topic, type, id = "", key = "", headers = [] }: NewEvent): number {
+function checkEnvelope({ topic, type, id, key = "", headers = [] }: NewEvent): number {
   checkName("topic", topic);
   for (const [name, word] of Object.entries({ id, type })) {
-    if (!/^[!-~]{1,255}$/.test(word))
+    if (word !== undefined && !/^[!-~]{1,255}$/.test(word))
       throw new DataError(`the ${name} "${word}" must have 1 to 255 visible ASCII characters`);
   }
   if (/[\x00-\x1f\x7f]/.test(key))
@@ -119,5 +119,5 @@ function checkEnvelope({ topic, type, id = "", key = "", headers = [] }: NewEven
   const nHeaderBytes = headers.length * HEADER_FIXED_BYTES + utf8Length(texts.join(""));
   checkSize("the key", utf8Length(key), KEY_BYTES_MAX);
   checkSize("the headers", nHeaderBytes, HEADERS_BYTES_MAX);
-  return EVENT_FIXED_BYTES + utf8Length(id + type + key) + nHeaderBytes;
+  return EVENT_FIXED_BYTES + utf8Length((id ?? "") + type + key) + nHeaderBytes;
 }

@@ -5,7 +5,7 @@ import { type Json, isRecord, parse, stringify } from "../json.js";
 import type { Effects } from "../protocol.js";
 import { EVENTS_BYTES_MAX, checkSize } from "./outbox.js";
 
-const REPLY_BYTES_MAX = 64 * 1024;
+export const REPLY_BYTES_MAX = 64 * 1024;
 /** The most bytes that a reply takes in a transaction, besides its JSON and its key. */
 const REPLY_FIXED_BYTES = 256;
 /** The only field of a value that has more than a plain reply. All libraries write it alike. */

@@ -9,8 +9,8 @@ export const ABORTED = /^25P02/;
 export const CONFLICT = /^(40001|40P01)/;
 /** A broken connection, a full disk, too many connections, and a shutdown. */
 export const OUTAGE = /^(080|53100|53300|57P)/;
-/** A missing table, primary key, schema or privilege. */
-export const NOT_SET_UP = /^(42P01|42P10|3F000|42501)/;
+/** A missing table, function, primary key, schema or privilege. */
+export const NOT_SET_UP = /^(42P01|42883|42P10|3F000|42501)/;
 /** The classes of invalid values and exceeded limits. */
 export const BAD_VALUE = /^(22|54)/;
 /** The cursor does not exist. */

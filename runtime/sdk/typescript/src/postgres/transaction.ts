@@ -4,7 +4,7 @@ import { TransactionError, Unavailable, describe } from "../errors.js";
 import type { Adapter, Session } from "./adapter.js";
 import { type InboxKey, identity } from "./emitted.js";
 import { ENDED, HandlerLoan } from "./loan.js";
-import { INSERT, type Row, columnsOf, textRows } from "./outbox.js";
+import { columnsOf, textRows } from "./outbox.js";
 import * as sqlstate from "./sqlstate.js";
 
 /**
@@ -43,7 +43,9 @@ const REPLY = `
   update tidings.inbox set reply = (given.reply #>> '{}')::json from ${GIVEN}
   where (inbox.consumer_group, inbox.topic, inbox.source, inbox.id)
     = (given.consumer_group, given.topic, given.source, given.id)`;
-const EMIT = `with emitted as (${INSERT}) select name from tidings.relay`;
+const EMIT = `
+  select tidings.emit(argument), (select name from tidings.relay)
+  from json_array_elements($1::text::json) as argument`;
 
 const TIMEOUT_MS_MAX = 2 ** 31 - 1;
 
@@ -145,12 +147,15 @@ export class Transaction {
     }
   }
 
-  async emit(rows: Row[]): Promise<void> {
-    if (rows.length > 0 && (await this.#query(EMIT, rows)).length === 0) {
+  /** Inserts each call's events, and returns its rejection or `null`. After a rejection, nothing may commit. */
+  async emit(calls: object[]): Promise<(string | null)[]> {
+    const rows = calls.length > 0 ? await this.#query(EMIT, calls) : [];
+    if (rows.some(([, relay]) => !relay)) {
       throw new Unavailable(
         "no relay would publish the emitted events; add [outbox.NAME] for this database to the settings of the nodes, or give a test node the option `outbox`",
       );
     }
+    return rows.map(([reason]) => reason ?? null);
   }
 
   async reply(rows: InboxRow[]): Promise<void> {

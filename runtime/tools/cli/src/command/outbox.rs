@@ -15,9 +15,10 @@ pub(crate) struct Roles {
     relay_role: Option<String>,
 }
 
-const SERVICE_RIGHTS: [&str; 4] = [
+const SERVICE_RIGHTS: [&str; 5] = [
     "usage on schema tidings",
     "insert on tidings.outbox",
+    "execute on function tidings.emit",
     "select, insert, update on tidings.inbox",
     "select on tidings.relay",
 ];
