@@ -43,8 +43,8 @@ import { injectTrace } from "./tracing.js";
 import type { UnknownField } from "./unknown-fields.js";
 import { Writes } from "./writes.js";
 
-const TIMER_NAME_BYTES_MAX = 128;
-const TICKET_SERVICES_MAX = 8;
+export const TIMER_NAME_BYTES_MAX = 128;
+export const TICKET_SERVICES_MAX = 8;
 /** The node cuts a message at this many bytes, so it needs no more characters. */
 const PROGRESS_CHARS_MAX = 256;
 

@@ -7,7 +7,7 @@ import { isReserved } from "./protocol.js";
 import type { Output, Schema } from "./schema.js";
 import { Codec } from "./state.js";
 
-const MAP_NAME_BYTES_MAX = 64;
+export const MAP_NAME_BYTES_MAX = 64;
 /** An integer in a name has this many digits, so that numbers sort as their texts do. */
 const INTEGER_DIGITS = 20;
 const INTEGER_END = 2n ** 64n;

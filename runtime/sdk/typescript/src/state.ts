@@ -13,7 +13,7 @@ import {
   hasSameFields,
 } from "./unknown-fields.js";
 
-const VALUE_BYTES_MAX = 256 * 1024;
+export const VALUE_BYTES_MAX = 256 * 1024;
 
 /**
  * Always `never`. TypeScript checks `() => ({ status: "new" })` before it knows the schema, and would widen

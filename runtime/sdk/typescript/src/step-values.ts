@@ -7,7 +7,7 @@ import { compareUtf8 } from "./key.js";
 import { type Schema, decode, encodeOutput } from "./schema.js";
 import { rejectRename } from "./unknown-fields.js";
 
-const RESULT_BYTES_MAX = 1 << 20;
+export const RESULT_BYTES_MAX = 1 << 20;
 
 export function idempotencyKey(prefix: string, name: string): string {
   return sha256(`${prefix}\n${name}`).slice(0, 32);

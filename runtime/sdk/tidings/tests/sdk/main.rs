@@ -21,4 +21,5 @@ mod steps;
 mod tickets;
 mod traces;
 mod values;
+mod vectors;
 mod workflows;
