@@ -10,6 +10,8 @@ replicas: 2
 protocol: instance
 # The path of a readiness probe on port 8080. A program in Rust has /readyz by default.
 ready: ""
+# With `protocol: http`: let the Python or TypeScript library serve probes and metrics on port 8081.
+libraryProbes: false
 
 # The release of the chart `tidings`. By default, it is in the namespace of this release.
 nodes:

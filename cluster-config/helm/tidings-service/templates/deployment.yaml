@@ -1,4 +1,5 @@
 # A service that runs as instances: pods without a volume, an id or a vote.
+{{- $hasLibraryProbes := and .Values.libraryProbes (eq .Values.protocol "http") }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -50,6 +51,10 @@ spec:
             {{- if eq .Values.protocol "http" }}
             - {name: TIDINGS_CLIENT__SERVER, value: "{{ include "nodes.url" . }}"}
             - {name: PORT, value: "8080"}
+            {{- if $hasLibraryProbes }}
+            - {name: TIDINGS_HTTP__ADDRESS, value: 0.0.0.0}
+            - {name: TIDINGS_HTTP__PORT, value: "8081"}
+            {{- end }}
             {{- else }}
             # The headless service has the address of each node.
             - {name: TIDINGS_CONNECT, value: "{{ .Values.nodes.release }}.{{ include "nodes.namespace" . }}:7272"}
@@ -66,6 +71,9 @@ spec:
             {{- end }}
           ports:
             - {name: http, containerPort: 8080}
+            {{- if $hasLibraryProbes }}
+            - {name: probes, containerPort: 8081}
+            {{- end }}
           {{- if eq .Values.protocol "instance" }}
           # HTTP answers once a node has admitted the instance. Without a node, the program exits after 30 s.
           startupProbe:
@@ -80,6 +88,12 @@ spec:
           {{- if or .Values.ready (eq .Values.protocol "instance") }}
           readinessProbe:
             httpGet: {path: {{ .Values.ready | default "/readyz" | quote }}, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          {{- else if $hasLibraryProbes }}
+          # There is no liveness probe, because it would kill a Python handler that holds the GIL for long.
+          readinessProbe:
+            httpGet: {path: /readyz, port: probes}
             periodSeconds: 2
             timeoutSeconds: 2
           {{- end }}
