@@ -59,8 +59,8 @@ open_enum! {
         ReadingLimit = "reading_limit",
         /// An outcome or a change of the key is not committed yet. Only for single events.
         Commit = "commit",
-        /// A handler of the key goes on in an instance whose node has stopped. Only for single events.
-        HandOver = "hand_over",
+        /// A handler of the key is still running in an instance that is reconnecting. Only for single events.
+        Claim = "claim",
         /// All workers that can handle the event are busy. A backlog also has this reason while its service is paused.
         FreeWorker = "free_worker",
         /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
@@ -186,7 +186,7 @@ impl WaitInfo {
                 "earlier events of the service, which is at its reading limit"
             }
             WaitReason::Commit => "a commit of the log",
-            WaitReason::HandOver => {
+            WaitReason::Claim => {
                 "the instance that has kept its handler running while a node restarts"
             }
             WaitReason::FreeWorker => "a free worker",

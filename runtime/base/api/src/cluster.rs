@@ -272,6 +272,7 @@ open_enum! {
         Blocked = "blocked",
         Blocking = "blocking",
         InstanceLost = "instance_lost",
+        InstanceSilent = "instance_silent",
         Restarting = "restarting",
         CannotStart = "cannot_start",
         Stopped = "stopped",

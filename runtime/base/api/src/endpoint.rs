@@ -15,8 +15,6 @@ pub enum Permission {
     KeyReader,
     /// A credential that names the `{service}`, and may read all topics of that service.
     Consumer,
-    /// A [`Consumer`](Self::Consumer) of the service of the `{lease}`.
-    LeaseHolder,
     /// Every role but `service`.
     Metrics,
     /// The roles `viewer`, `reader` and `team`. The data that the caller may not read are redacted.

@@ -158,10 +158,7 @@ codes! {
         "the event may exist: ask for its position with `tidings event show TOPIC@OFFSET`, or search \
          one topic with GET /v1/topics/TOPIC/events?text=ID";
     LEASE_ENDED = "T0312" 410 Never "lease has ended"
-        "ask for a new lease; the events without an outcome are delivered again";
-    LEASE_HANDED_OVER = "T0319" 409 Never "lease was handed over"
-        "keep its handlers running, and ask for a new lease, which has their events with is_resumed; \
-         nothing was changed";
+        "stop the handler, because its token is stale; an event without an outcome is delivered again";
     BAD_STATE = "T0313" 422 Never "invalid state"
         "correct the state as the detail says; nothing was changed";
     BAD_SCHEMA = "T0314" 422 Never "invalid schema"
@@ -189,8 +186,6 @@ codes! {
         "send the request to another node; nothing was done";
     NOT_SETTLED = "T0340" 409 Never "events of a test did not settle"
         "look at the handler that the detail names, or advance in smaller steps; the clock stays where it is";
-    STEP_FENCED = "T0350" 409 Never "attempt no longer counts"
-        "end the handler, and report the outcome `release`; no step was recorded";
     NO_CAPACITY_FOR_STEPS = "T0351" 507 Never "no capacity for steps"
         "end the handler, and report the outcome `unavailable`; the event comes again, and uses no attempt";
     STEPS_TOO_LARGE = "T0352" 413 Never "steps are too large"

@@ -15,7 +15,7 @@ use crate::backlog::WaitInfo;
 use crate::cancellations::CancellationOutcome;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
-use crate::payload::{TOMBSTONE, json_text};
+use crate::payload::{TOMBSTONE, json_value};
 use crate::progress::ProgressInfo;
 use crate::runs::RunStatus;
 use crate::steps::StepInfo;
@@ -53,8 +53,7 @@ impl EventInfo {
     pub fn new(position: impl Into<EventPosition>, event: &Event) -> Self {
         let payload = event.payload();
         let headers = headers::parse(event.headers()).unwrap_or_default();
-        let text = json_text(payload, &headers);
-        let data = text.and_then(|text| RawValue::from_string(text.to_owned()).ok());
+        let data = json_value(payload, &headers).map(RawValue::to_owned);
         let is_exact = data.as_ref().is_some_and(|data| data.get().len() == payload.len())
             && !payload.contains(&b'\n')
             && !payload.contains(&b'\r');

@@ -34,6 +34,9 @@ pub struct InstanceInfo {
     /// Where its connection comes from: `host:port`, or `HTTP via n1` for a client that this node hosts.
     pub address: String,
     pub state: InstanceState,
+    /// How long a client has sent nothing, once that exceeds its `lease_ms` although its connection was not closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_ms: Option<u64>,
     /// When the instance started, RFC 3339.
     pub started_at: Option<String>,
     /// The services that it has joined.

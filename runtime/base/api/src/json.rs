@@ -4,10 +4,14 @@ use std::fmt;
 
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
 use thiserror::Error;
 
 /// Levels of arrays and objects that consumers can decode: the limit of `serde_json`.
 pub const DEPTH_MAX: usize = 127;
+
+/// A number with this many digits and a two-digit exponent still fits into an `f64`.
+const SAFE_DIGITS_MAX: usize = 200;
 
 /// Why consumers cannot decode a text, with the line and the column in it.
 #[derive(Debug, Error)]
@@ -24,6 +28,38 @@ pub struct Undecodable(serde_json::Error);
 /// or half of a surrogate pair. The grammar of JSON allows the last three.
 pub fn check(json: &str) -> Result<(), Undecodable> {
     serde_json::from_str(json).map(|AnyValue| ()).map_err(Undecodable)
+}
+
+/// Like [`check`], for JSON whose syntax is known to be valid. It parses the text again only if it may exceed a limit.
+///
+/// # Errors
+/// As for [`check`].
+pub fn check_limits(json: &RawValue) -> Result<(), Undecodable> {
+    if may_exceed_limits(json.get().as_bytes()) { check(json.get()) } else { Ok(()) }
+}
+
+/// Looks for many brackets or digits, a surrogate escape, or a long exponent. A match inside a string is harmless.
+#[allow(clippy::needless_bitwise_bool, reason = "only loops without branches are vectorized")]
+fn may_exceed_limits(json: &[u8]) -> bool {
+    let from = |start| json.get(start..).unwrap_or_default();
+    let mut is_suspect = false;
+    for (((a, b), c), d) in json.iter().zip(from(1)).zip(from(2)).zip(from(3)) {
+        let is_exponent = matches!(a, b'e' | b'E') & (b.is_ascii_digit() | (*b == b'+'));
+        is_suspect |= is_exponent & c.is_ascii_digit() & d.is_ascii_digit();
+        is_suspect |= (*a == b'\\') & (*b == b'u') & matches!(c, b'd' | b'D');
+    }
+    // A longer number fills at least one of these chunks.
+    let mut chunks = json.chunks_exact(SAFE_DIGITS_MAX / 2);
+    is_suspect
+        || chunks.any(|chunk| chunk.iter().all(u8::is_ascii_digit))
+        || (json.len() > 2 * DEPTH_MAX && count_opening_brackets(json) > DEPTH_MAX)
+}
+
+fn count_opening_brackets(json: &[u8]) -> usize {
+    // Sums of single bytes fit the most lanes into a vector.
+    let count =
+        |chunk: &[u8]| chunk.iter().map(|it| u8::from(matches!(it, b'[' | b'{'))).sum::<u8>();
+    json.chunks(128).map(|chunk| usize::from(count(chunk))).sum()
 }
 
 /// Reads every string and number. `IgnoredAny` would only skip them.
@@ -74,5 +110,37 @@ impl<'de> Visitor<'de> for AnyValue {
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self, A::Error> {
         while entries.next_entry::<Self, Self>()?.is_some() {}
         Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_check_agrees_with_a_full_parse() {
+        let mut texts = Vec::from(
+            [
+                "1e308",
+                "1e309",
+                "-1E+309",
+                "1e0309",
+                "1e-999",
+                r#""\ud800""#,
+                r#""\uDC00""#,
+                r#""\ud83d\ude00""#,
+            ]
+            .map(str::to_owned),
+        );
+        for n in 1..400 {
+            texts.push("[".repeat(n) + &"]".repeat(n));
+            texts.push("9".repeat(n));
+            texts.push(format!("[{}e99]", "9".repeat(n)));
+        }
+        for text in texts {
+            let json = serde_json::from_str(&text).unwrap();
+            assert_eq!(check_limits(json).is_ok(), check(&text).is_ok(), "{text}");
+        }
+        assert!(!may_exceed_limits(br#"{"name":"Zo\u00eb","sizes":[1.5e10,2]}"#));
     }
 }

@@ -5,10 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
 
 use crate::asks::{AnswerPage, AskRequest, ReplyFailure, ReplyLaterRequest, TicketReplyRequest};
-use crate::cancellations::EventPlace;
 use crate::dead_letters::DeadLetterReason;
 use crate::entries::MapChangeRequest;
 use crate::events::EventInfo;
@@ -32,8 +30,8 @@ pub struct LeaseRequest {
     pub plan: Option<PlanRequest>,
     /// The part of the service that keeps crashing, if there is one. Operators see it until a request comes without it.
     pub crash: Option<CrashRequest>,
-    /// The most events in the lease. The default is 1.
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 256))]
+    /// The most events in the lease. The default is 1. With 0, the request only keeps the client connected.
+    #[cfg_attr(feature = "openapi", schema(maximum = 256))]
     pub max_events: Option<u64>,
     /// How long the request waits for an event. The default is 20000.
     #[cfg_attr(feature = "openapi", schema(maximum = 30000))]
@@ -41,15 +39,14 @@ pub struct LeaseRequest {
     /// How long the lease lasts without a report. The default is 30000.
     #[cfg_attr(feature = "openapi", schema(minimum = 1000, maximum = 3600000))]
     pub lease_ms: Option<u64>,
-    /// Whether the lease may have only events that were handed over to this client. It needs `plan.workers`.
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub only_resumed: bool,
-    /// The events of handed-over leases for which the client waits. The response names those that will not come.
+    /// All of this service's tokens that the client holds: unstarted, running, or with an unconfirmed outcome. The node
+    /// reclaims their events, and releases the client's other events. It needs `plan.workers` and `sequence`.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
-    pub held: Vec<EventPlace>,
-    /// The events that a response has named as `cancelled`, and whose handlers have ended. Their keys go on.
-    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
-    pub released: Vec<EventPlace>,
+    pub holding: Vec<String>,
+    /// A number that grows with each of the client's requests for this service. A request replaces those with lower
+    /// numbers, and its `holding` counts even if it is empty. It needs `plan.workers`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
 }
 
 /// The process that asks. Operators see it as an instance.
@@ -119,35 +116,32 @@ pub struct LeaseInfo<E = Box<RawValue>> {
     /// away. Meanwhile the client should not ask for the events of its other services.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_catching_up: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lease: Option<String>,
+    /// How long the lease lasts without a report. Absent if there are no events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
     // A node writes `LeasedEventInfo`. A client keeps the text, because serde cannot read a flattened `RawValue`.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<LeasedEventInfo>))]
     pub events: Vec<E>,
-    /// The `held` events of the request that were cancelled, sought past or erased. Absent if there are none.
+    /// The stale tokens in `holding`. Interrupt their handlers. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub cancelled: Vec<EventPlace>,
+    pub fenced: Vec<String>,
 }
 
 /// An event of a lease.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeasedEventInfo<'a> {
+    /// Identifies this attempt in reports and steps, at any node. It is opaque and URL-safe.
+    pub token: String,
     pub topic: &'a str,
     /// The number of the attempt, counted from 1.
     pub attempt: u32,
-    /// The fencing token, which grows whenever the event may have moved to another process.
+    /// A fencing number for external systems, which grows whenever the event may have moved to another process.
     pub fence: u64,
     /// The run to which the event belongs, only with `plan.workers`. The events of a run are adjacent, and must be
     /// handled one after the other.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<u32>,
-    /// Whether the event was handed over from an earlier lease of this client, whose handler may go on. Absent if it is
-    /// false.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_resumed: bool,
     /// The state of the key. In a stateful service, the first event of each key has it. Later events see the state of the
     /// last ack.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -214,18 +208,15 @@ pub struct GivenUpInfo {
     pub error: String,
 }
 
-/// The outcomes of some or all events of a lease.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// Outcomes and heartbeats. A report extends the lease of each token that it names, and of the events granted with it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Report))]
 #[serde(deny_unknown_fields)]
 pub struct ReportRequest {
-    /// Whether the grant has not reached its handlers. The lease then ends, and its events return as they were.
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub give_back: bool,
-    /// The outcomes, one for each reported event. An empty list is a heartbeat.
+    /// The finished attempts. A token's first outcome counts, so a report can be repeated.
     #[serde(default, deserialize_with = "null_as_default")]
     pub outcomes: Vec<ReportedOutcome>,
-    /// The events of the lease whose handlers run now, for operators. Events that are not open in it are ignored.
+    /// The unfinished attempts. A report with only these is a heartbeat.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub running: Vec<ReportedRunning>,
 }
@@ -235,10 +226,8 @@ pub struct ReportRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Outcome))]
 #[serde(deny_unknown_fields)]
 pub struct ReportedOutcome {
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub topic: TopicName,
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
-    pub offset: Offset,
+    /// The `token` of the leased event.
+    pub token: String,
     pub outcome: OutcomeKind,
     /// The reason that operators see.
     pub error: Option<String>,
@@ -315,10 +304,9 @@ pub struct ReportedOutcome {
 
 impl ReportedOutcome {
     /// An outcome without further fields.
-    pub const fn new(topic: TopicName, offset: Offset, outcome: OutcomeKind) -> Self {
+    pub const fn new(token: String, outcome: OutcomeKind) -> Self {
         Self {
-            topic,
-            offset,
+            token,
             outcome,
             error: None,
             trace: None,
@@ -439,33 +427,31 @@ pub struct NewDeadLetter {
     pub error: String,
 }
 
-/// A lease after a report.
+/// The response to a report.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct LeaseStateInfo {
-    /// The number of events without an outcome. With 0, the lease has ended.
-    pub open: usize,
-    pub expires_in_ms: u64,
-    /// Whether the node drains. With `plan.workers`, it will hand the lease over. Absent if it is false.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_draining: bool,
+pub struct ReportResultInfo {
+    /// The cluster's wall time, in milliseconds since 1970.
+    pub now_ms: u64,
     /// The emitted types that no service handles, and the dropped replies to tickets. Absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub warnings: BTreeSet<String>,
     /// With `plan.workers`: the acks that have become failed attempts. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<RefusedAckInfo>,
-    /// The cancelled events without an outcome. Interrupt their handlers, and report `release` when these have ended.
+    /// The tokens of cancelled events. Interrupt their handlers, and report `release` when these have ended.
     /// Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub cancelled: Vec<EventPlace>,
+    pub cancelled: Vec<String>,
+    /// The report's stale tokens. Their outcomes were ignored; interrupt their handlers. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fenced: Vec<String>,
 }
 
 /// An ack that the node could not store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RefusedAckInfo {
-    pub topic: String,
-    pub offset: u64,
+    pub token: String,
     pub detail: String,
 }

@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
 use crate::cluster::OverviewInfo;
+use crate::frames::{CancelNotice, ClientFrameHead, NodeFrameHead};
 use crate::problem::Problem;
 use crate::request::{BINARY, JSON};
 
@@ -112,7 +113,14 @@ impl Document {
         let overview = self.component::<OverviewInfo>();
         self.require_written_fields::<Problem>(&problem);
         self.require_written_fields::<OverviewInfo>(&overview);
+        self.component::<ClientFrameHead>();
+        self.component::<CancelNotice>();
+        let node_head = self.component::<NodeFrameHead>();
+        self.require_written_fields::<NodeFrameHead>(&node_head);
         self.describe_untyped_parts();
+        for schema in self.schemas.as_object_mut().into_iter().flat_map(Map::values_mut) {
+            mark_raw_json(schema);
+        }
         let about = "The HTTP API of a tidings node. Every node of a cluster answers every request. \
                      docs/reference/http.md explains the details.";
         let token = "The token of the node, or the secret of a credential. A node without a token needs neither.";
@@ -136,8 +144,8 @@ impl Document {
     /// Describes the parts of bodies that Rust ignores or keeps as text.
     fn describe_untyped_parts(&mut self) {
         let schemas = &mut self.schemas;
-        // ogen rejects a list of two types.
-        schemas["JsonSchema"] = json!({"description": "A JSON Schema: an object or a boolean."});
+        // A node also accepts the schemas `true` and `false`, but ogen rejects a list of two types.
+        schemas["JsonSchema"] = json!({"type": "object", "additionalProperties": true});
         let event = schemas["EventInput"].clone();
         merge(&mut schemas["EmittedEvent"], &event);
         schemas["EmittedEvent"]["additionalProperties"] = false.into();
@@ -289,13 +297,27 @@ fn schema_name(rust_name: &str) -> String {
     }
 }
 
+/// Tells oapi-codegen to keep arbitrary JSON as text. Its default, `any`, rounds numbers to 53 bits.
+fn mark_raw_json(schema: &mut Value) {
+    let Some(keywords) = schema.as_object_mut() else { return };
+    if keywords.keys().all(|keyword| keyword == "description") {
+        keywords.insert("x-go-type".to_owned(), "json.RawMessage".into());
+    }
+    for (keyword, value) in keywords {
+        match (keyword.as_str(), value) {
+            ("properties", Value::Object(fields)) => fields.values_mut().for_each(mark_raw_json),
+            ("items" | "additionalProperties", part) => mark_raw_json(part),
+            _ => {}
+        }
+    }
+}
+
 fn path_parameter(name: &str) -> Value {
     let description = match name {
         "ask" => "The `ask` in the data of an event with answers.",
         "code" => "An error code, such as `T0122`.",
         "service" => "The name of a service.",
         "id" => "The id of an event.",
-        "lease" => "The id of a lease.",
         "client" => "The `id` with which the client asks for leases.",
         "name" => "The name of a credential.",
         "node" => "The name of a node, such as `n2`.",

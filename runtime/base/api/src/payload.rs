@@ -1,5 +1,6 @@
 //! What the headers of an event say about its payload: whether it is JSON, and whether it is a tombstone.
 
+use serde_json::value::RawValue;
 use tidings_types::layout::headers;
 
 use crate::json;
@@ -18,11 +19,22 @@ pub fn is_tombstone(payload: &[u8], encoded_headers: &[u8]) -> bool {
 
 /// The text of a payload that is JSON which consumers can decode. If the headers have a content type, it decides.
 pub fn json_text<'a>(payload: &'a [u8], headers: &[(&str, &str)]) -> Option<&'a str> {
+    json_value(payload, headers)?;
+    str::from_utf8(payload).ok()
+}
+
+/// Like [`json_text`], but without surrounding white space, and ready to embed in a response.
+pub fn json_value<'a>(payload: &'a [u8], headers: &[(&str, &str)]) -> Option<&'a RawValue> {
     let is_meant_as_json = match content_type(headers) {
         Some(content_type) => content_type.to_ascii_lowercase().contains("json"),
         None => !is_json_by_chance(payload),
     };
-    str::from_utf8(payload).ok().filter(|text| is_meant_as_json && json::check(text).is_ok())
+    if !is_meant_as_json {
+        return None;
+    }
+    serde_json::from_slice(payload)
+        .ok()
+        .filter(|value: &&RawValue| json::check_limits(value).is_ok())
 }
 
 /// Whether a payload without a content type is probably binary, even if it can be parsed. The tag and the length of

@@ -66,10 +66,10 @@ pub struct HandlerRequest {
     /// Whether the handler takes several events in one call. It needs `workers`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub batch: bool,
-    /// How long the handler may keep its client from sending heartbeats, as native code does that holds Python's GIL.
-    /// For this time from the grant of its event, no lease of a silent client expires. It needs `workers`.
+    /// How long the connected client may send no heartbeats while this handler has an event, for example because native
+    /// code holds Python's GIL. It counts from the client's last request, and needs `workers`.
     #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
-    pub stall_ms: Option<u64>,
+    pub max_silence_ms: Option<u64>,
     /// How urgent the events of the handler are, `normal` by default.
     pub priority: Option<HandlerPriority>,
     /// Whether a credential that may publish its events may also cancel them. Operators always may.

@@ -62,17 +62,16 @@ routes! {
         CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for Credential, query CancelQuery => 200, json CancelInfo;
     }
     "consumers" {
-        /// Wait for events of a service, which is created if it does not exist. With the headers `tidings-request-number`
-        /// and `tidings-unanswered-from`, a client ends the leases whose responses it has lost.
+        /// Wait for events of a service, which is created if it does not exist.
         Lease(service) = POST "/v1/services/{service}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
-        /// Report outcomes, and extend the lease.
-        Report(lease) = POST "/v1/leases/{lease}" for LeaseHolder, body ReportRequest => 200, json LeaseStateInfo;
+        /// Report outcomes, and extend the leases of running events. The status is 410 if all of the tokens are stale.
+        Report(service) = POST "/v1/services/{service}/report" for Consumer, body ReportRequest => 200, json ReportResultInfo;
         /// Read the recorded steps of a leased event before its first step, and extend the lease. The later events of its
         /// run count as released.
-        OpenSteps(lease) = POST "/v1/leases/{lease}/steps/open" for LeaseHolder,
+        OpenSteps(service) = POST "/v1/services/{service}/steps/open" for Consumer,
             body OpenStepsRequest => 200, json OpenStepsInfo;
         /// Commit the result of a step of a leased event, and extend the lease.
-        RecordStep(lease) = POST "/v1/leases/{lease}/steps" for LeaseHolder,
+        RecordStep(service) = POST "/v1/services/{service}/steps" for Consumer,
             body RecordStepRequest => 200, json RecordedStepInfo;
         /// Read a page of the answers for which an event of the type `tidings.answers.TYPE` stands. 404 if the ask has not
         /// ended, or is gone.
@@ -82,7 +81,7 @@ routes! {
         StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json Empty;
     }
     "socket" {
-        /// Open a WebSocket with the subprotocol `tidings.v1`, which carries concurrent requests to the other routes.
+        /// Open a WebSocket with the subprotocol `tidings.v1`, which carries concurrent requests and pushed events.
         /// docs/reference/http.md describes its messages. A request that is no such upgrade gets the status 426.
         OpenSocket() = GET "/v1/socket" for Credential => 101;
     }

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
 use tidings_types::step::{Step, StepResult};
 
 use crate::fields::{is_false, null_as_default, present};
@@ -119,10 +117,8 @@ impl From<&Step> for StepInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct OpenStepsRequest {
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub topic: TopicName,
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
-    pub offset: Offset,
+    /// The `token` of the leased event.
+    pub token: String,
     /// The `next_step` of the previous page. The default is the first page.
     #[serde(default, deserialize_with = "null_as_default")]
     pub from_step: u16,
@@ -152,10 +148,8 @@ pub struct OpenStepsInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RecordStepRequest {
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub topic: TopicName,
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
-    pub offset: Offset,
+    /// The `token` of the leased event.
+    pub token: String,
     pub step: NewStep,
 }
 

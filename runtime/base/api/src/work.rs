@@ -1,8 +1,6 @@
 //! The work of a service: the events that run, wait, have failed or are done.
 
 use serde::{Deserialize, Serialize};
-use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
 
 use crate::backlog::WaitInfo;
 use crate::events::{DeliveryState, SettledAs, is_zero};
@@ -126,17 +124,15 @@ open_enum! {
     }
 }
 
-/// An event of a lease whose handler runs now.
+/// An unfinished attempt.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = RunningEvent))]
 #[serde(deny_unknown_fields)]
 pub struct ReportedRunning {
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub topic: TopicName,
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
-    pub offset: Offset,
-    /// For how long its handler has run.
-    pub for_ms: u64,
+    /// The `token` of the leased event.
+    pub token: String,
+    /// How long its handler has run. Omit it if the handler has not started.
+    pub for_ms: Option<u64>,
     pub progress: Option<ProgressInfo>,
     /// The name of the newest step that runs.
     pub step: Option<String>,
