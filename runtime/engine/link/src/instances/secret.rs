@@ -19,6 +19,8 @@ pub(super) type Key = [u8; 32];
 pub struct Secret {
     name: CredentialName,
     bytes: Key,
+    /// Derived once, because a node checks a socket's secret for every frame.
+    stored_key: Key,
 }
 
 /// The text is not a secret. The error does not quote it, because it may be a corrupted secret.
@@ -40,7 +42,11 @@ impl Secret {
     pub fn generate(name: CredentialName) -> Self {
         let mut bytes = Key::default();
         rand::fill(&mut bytes).expect("the system has random numbers");
-        Self { name, bytes }
+        Self::new(name, bytes)
+    }
+
+    fn new(name: CredentialName, bytes: Key) -> Self {
+        Self { name, bytes, stored_key: hash(&client_key(&bytes)) }
     }
 
     pub const fn name(&self) -> &CredentialName {
@@ -57,28 +63,25 @@ impl Secret {
 
     /// The keys that the nodes keep.
     pub fn verifier(&self) -> Verifier {
-        Verifier {
-            stored_key: hash(&self.client_key()),
-            server_key: sign(&self.bytes, b"Server Key"),
-        }
+        Verifier { stored_key: self.stored_key, server_key: sign(&self.bytes, b"Server Key") }
     }
 
     /// Whether this is the secret of a verifier. It takes the same time for every secret.
     pub fn matches(&self, verifier: &Verifier) -> bool {
-        is_equal(&hash(&self.client_key()), &verifier.stored_key)
+        is_equal(&self.stored_key, &verifier.stored_key)
     }
 
     pub(super) fn client_proof(&self, binding: &Key) -> Key {
-        xor(self.client_key(), &sign(&self.verifier().stored_key, binding))
+        xor(client_key(&self.bytes), &sign(&self.stored_key, binding))
     }
 
     pub(super) fn is_server_proof(&self, binding: &Key, proof: &Key) -> bool {
         is_equal(&server_proof(&self.verifier(), binding), proof)
     }
+}
 
-    fn client_key(&self) -> Key {
-        sign(&self.bytes, b"Client Key")
-    }
+fn client_key(secret: &Key) -> Key {
+    sign(secret, b"Client Key")
 }
 
 pub(super) fn is_client_proof(verifier: &Verifier, binding: &Key, proof: &Key) -> bool {
@@ -102,7 +105,7 @@ impl FromStr for Secret {
         let (pairs, []) = digits.as_chunks() else { return Err(BadSecret) };
         let bytes: Vec<_> = pairs.iter().map(|[high, low]| (high << 4 | low) as u8).collect();
         let name = CredentialName::new(name).map_err(|_| BadSecret)?;
-        Ok(Self { name, bytes: bytes.try_into().map_err(|_| BadSecret)? })
+        Ok(Self::new(name, bytes.try_into().map_err(|_| BadSecret)?))
     }
 }
 
