@@ -104,6 +104,20 @@ fn the_typescript_example_survives_a_kill() {
     survives_one_kill(TYPESCRIPT);
 }
 
+#[test]
+#[ignore = "acceptance"]
+fn the_books_curl_commands_handle_an_event() {
+    let node = Node::started(tidings("serve"));
+    let page = text_of(in_repository("docs/start/consumers.md"));
+    let script: String = page.split("```").filter_map(|block| block.strip_prefix("sh\n")).collect();
+    let script = script
+        .replace("tidings ", &format!("'{}' --server localhost:7270 ", binary().display()))
+        .replace("localhost:7270", &node.url());
+    let output = isolated("sh").args(["-ec", &script]).current_dir(node.folder.path()).text();
+    assert!(output.contains("ada@example.org"), "{output}");
+    node.wait_until_settled();
+}
+
 mod slow {
     use super::*;
 

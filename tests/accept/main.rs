@@ -46,6 +46,7 @@ mod disk_faults;
 mod disk_space;
 mod duplicates;
 mod erase;
+mod go_java;
 mod handlers;
 mod history;
 mod inbox;

@@ -1,0 +1,19 @@
+package payments;
+
+import com.fasterxml.jackson.annotation.JsonProperty;
+import java.util.List;
+
+/** Ends an attempt. An ack commits its state and its emitted events atomically. */
+record Outcome(@JsonProperty("outcome") String kind, String error, Object state, List<Emit> emit) {
+  record Emit(String topic, String type, String key, Object data) {}
+
+  static final Outcome RELEASE = new Outcome("release", null, null, null);
+
+  static Outcome ack(Object state, List<Emit> emit) {
+    return new Outcome("ack", null, state, emit);
+  }
+
+  static Outcome failure(String kind, String error) {
+    return new Outcome(kind, error, null, null);
+  }
+}

@@ -1,0 +1,233 @@
+//! Everything in `docs/start/go-java.md`: the example services, and the generated clients.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::harness::*;
+
+const PAGE: &str = "docs/start/go-java.md";
+
+/// Classes that generated Java code uses without their package.
+const JAVA_CLASSES: &str = "ApiClient ApiException ApiResponse Arrays Boolean Class Configuration \
+    Consumer Duration Exception File Integer List Locale Long Map Object Objects Pair Set String Type";
+
+/// Types that the Go generators declare next to the schemas.
+const GO_TYPES: &str =
+    "Bearer Client Configuration Handler Invoker Middleware Option OperationName Route Server";
+
+/// Catches the known kinds of name collision without Go or Java. The slow tests compile the clients.
+#[test]
+fn schema_names_do_not_collide_with_generated_code() {
+    let text = text_of(in_repository("runtime/operate/gateway/openapi.json"));
+    let document: Value = serde_json::from_str(&text).unwrap();
+    let schemas = document["components"]["schemas"].as_object().unwrap();
+
+    let fixed = JAVA_CLASSES.split_whitespace().chain(GO_TYPES.split_whitespace());
+    let mut taken: BTreeSet<_> = fixed.map(str::to_owned).collect();
+    for name in schemas.keys() {
+        taken.extend(["New", "Nullable", "Nil", "Opt"].map(|prefix| format!("{prefix}{name}")));
+    }
+    for path in document["paths"].as_object().unwrap().values() {
+        for operation in path.as_object().unwrap().values() {
+            let (first, rest) = operation["operationId"].as_str().unwrap().split_at(1);
+            let name = first.to_uppercase() + rest;
+            taken.extend(["Operation", "Params", "Response"].map(|end| format!("{name}{end}")));
+        }
+    }
+    let collisions: Vec<_> = schemas.keys().filter(|name| taken.contains(*name)).collect();
+    assert!(collisions.is_empty(), "rename {collisions:?} in runtime/base/api/src/openapi.rs");
+}
+
+#[test]
+fn the_page_shows_only_tested_code() {
+    let unindented = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    let programs = [
+        "services/payments/go/main.go",
+        "services/payments/java/src/main/java/payments/Payments.java",
+        "tests/accept/go_java/GsonClient.java",
+        "tests/accept/go_java/NativeClient.java",
+    ];
+    let programs = programs.map(|path| unindented(&text_of(in_repository(path)))).concat();
+    for code in ["go", "java"].into_iter().flat_map(code_blocks) {
+        assert!(programs.contains(&unindented(&code)), "no program contains:\n{code}");
+    }
+}
+
+fn code_blocks(language: &str) -> Vec<String> {
+    let page = text_of(in_repository(PAGE));
+    let fence = format!("{language}\n");
+    let blocks = page.split("```").filter_map(|block| block.strip_prefix(&fence));
+    let blocks: Vec<_> = blocks.map(str::to_owned).collect();
+    assert!(!blocks.is_empty(), "{PAGE} has no {language} block");
+    blocks
+}
+
+mod slow {
+    use std::process::Command;
+
+    use rustix::process::Signal;
+    use serde_json::json;
+
+    use super::*;
+    use crate::verify::{n_faults, verify_in};
+
+    /// The smallest integer that a 64-bit float cannot hold.
+    const LARGE: u64 = (1 << 53) + 1;
+
+    fn shell(folder: &Folder, script: &str) -> Command {
+        let mut command = isolated("sh");
+        command.args(["-ec", script]).current_dir(folder.path());
+        command
+    }
+
+    fn copy_into(folder: &Folder, source: &str) {
+        isolated("cp").arg("-R").arg(in_repository(source).join(".")).arg(folder.path()).text();
+    }
+
+    /// Generates a client with the page's command that contains `marker`. Then `program` must copy an
+    /// order to its key's state and to an invoice, without changing a digit.
+    fn assert_client_is_exact(marker: &str, program: &str) {
+        let node = Node::started(relaxed(tidings("serve --quiet")));
+        let folder = Folder::new();
+        copy_into(&folder, "tests/accept/go_java");
+        folder.write("openapi.json", node.text("/v1/openapi.json"));
+        let blocks = code_blocks("sh");
+        let command_with = |part: &str| blocks.iter().find(|it| it.contains(part)).unwrap();
+        if command_with(marker).contains("openapi-generator") {
+            shell(&folder, command_with("-Dartifact")).text();
+        }
+        shell(&folder, command_with(marker)).text();
+
+        let data =
+            format!(r#"{{"cents":950,"id":{LARGE},"note":null,"rate":1.123456789012345678}}"#);
+        let order = format!(r#"{{"type":"order.placed.v1","key":"ada","data":{data}}}"#);
+        node.run("topic create orders");
+        node.post_events("orders", [order]).unwrap();
+        shell(&folder, &format!("{program} {}", node.url())).text();
+
+        node.wait_until_settled();
+        for path in ["/v1/topics/invoices/events", "/v1/services/billing/state?key=ada"] {
+            let stored = node.text(path);
+            assert!(stored.contains(&data), "{stored}");
+        }
+    }
+
+    fn assert_go_client_is_exact(marker: &str, package: &str) {
+        assert_client_is_exact(marker, &format!("go run -mod=mod ./{package}"));
+    }
+
+    fn assert_java_client_is_exact(marker: &str, file: &str) {
+        let program = format!(
+            "mvn --quiet --file tidings compile dependency:copy-dependencies
+            java -cp 'tidings/target/classes:tidings/target/dependency/*' {file}"
+        );
+        assert_client_is_exact(marker, &program);
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_oapi_codegen_client_is_exact() {
+        assert_go_client_is_exact("cmd/oapi-codegen", "oapi-codegen");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_ogen_client_is_exact() {
+        assert_go_client_is_exact("cmd/ogen", "ogen");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_openapi_generator_go_client_is_exact() {
+        assert_go_client_is_exact("-g go", "openapi-generator");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_java_gson_client_is_exact() {
+        assert_java_client_is_exact("--library okhttp-gson", "GsonClient.java");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_java_native_client_is_exact() {
+        assert_java_client_is_exact("--library native", "NativeClient.java");
+    }
+
+    fn assert_example_passes_verify(language: &str) {
+        let folder = Folder::new();
+        copy_into(&folder, "services/payments");
+        let faults = "--for 60s --fault kill:12s --fault partition:20s --fault pause:20s";
+        let flags = format!("project {language}.project.toml -o json {faults}");
+        let report = verify_in(&folder, &flags).json();
+        println!("{report}");
+        assert!(n_faults(&report, &["kill"]) > 0);
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_go_example_passes_verify() {
+        assert_example_passes_verify("go");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_java_example_passes_verify() {
+        assert_example_passes_verify("java");
+    }
+
+    /// An operator fences the first charge. The second outlasts its lease, its node and a SIGTERM.
+    fn assert_only_fencing_interrupts_a_charge(build: &str, program: &str) {
+        let folder = Folder::new();
+        copy_into(&folder, "services/payments");
+        shell(&folder, build).text();
+        let cluster = Cluster::started(&[RELAXED]);
+        let mut command = shell(&folder, &format!("exec {program}"));
+        command.env("TIDINGS_CLIENT__SERVER", cluster.at(&NODES).0.join(","));
+        command.env("CHARGE_MS", "15000");
+        let log = folder.join("payments.log");
+        let idempotency_keys = || -> Vec<String> {
+            let text = text_of(&log);
+            let keys = text.lines().filter_map(|line| line.split("idempotency_key=").nth(1));
+            keys.map(str::to_owned).collect()
+        };
+
+        cluster.run("topic create orders");
+        let data = json!({"order_id": LARGE, "cents": LARGE});
+        let order = json!({"type": "order.placed.v1", "key": "ada", "data": data});
+        cluster.publish_all("orders", [order]).unwrap();
+        let mut service = Process::start(command, log.clone());
+        service.wait_until(secs(60), || !idempotency_keys().is_empty());
+
+        cluster.run("service restart payments");
+        service.wait_until(secs(60), || text_of(&log).contains("handler interrupted"));
+        service.wait_until(secs(60), || idempotency_keys().len() >= 2);
+
+        signal(cluster.pid("n1"), Signal::KILL);
+        service.terminate();
+
+        let payment = eventually(secs(60), || {
+            cluster.try_events("payments")?.pop().ok_or_else(|| service.log())
+        });
+        assert_eq!(payment["data"]["order_id"], LARGE);
+        assert_eq!(payment["data"]["total_cents"], LARGE);
+        let keys = idempotency_keys();
+        assert!(keys.len() == 2 && keys[0] == keys[1], "{}", service.log());
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn only_fencing_interrupts_the_go_example() {
+        assert_only_fencing_interrupts_a_charge("go vet -C go; go build -C go", "go/payments");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn only_fencing_interrupts_the_java_example() {
+        assert_only_fencing_interrupts_a_charge(
+            "mvn --quiet --file java compile dependency:copy-dependencies",
+            "java -cp 'java/target/classes:java/target/dependency/*' payments.Payments",
+        );
+    }
+}
