@@ -15,7 +15,7 @@ use tidings_types::limits::{
 use tidings_types::name::CredentialName;
 use tidings_types::version::ClusterVersion;
 
-use crate::mapping::{Location, MessageFormat, ProtobufIndexes};
+use crate::mapping::{KeyFormat, Location, MessageFormat, ProtobufIndexes};
 use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
 
@@ -470,6 +470,9 @@ pub struct BridgeConfig {
     /// Replicas of the streams or topics that it creates; 0: three in a cluster of NATS, and the default of Kafka.
     #[serde(with = "value")]
     pub replicas: u16,
+    /// Subjects of the NATS stream that a reading bridge creates; empty: `READ.>`.
+    #[serde(with = "value")]
+    pub subjects: Vec<String>,
     /// Whether NATS stores a batch of events completely or not at all.
     #[serde(with = "value")]
     pub atomic: bool,
@@ -487,6 +490,15 @@ pub struct BridgeConfig {
     /// The same for the payload.
     #[serde(with = "value")]
     pub payload_from: Option<Location>,
+    /// An extra header in which a writing bridge sends the event type, without a final `.v1`.
+    #[serde(with = "value")]
+    pub type_to: Option<Location>,
+    /// An extra header in which a writing bridge sends the event ID.
+    #[serde(with = "value")]
+    pub id_to: Option<Location>,
+    /// How the Kafka topic's keys are serialized, for reading and for writing.
+    #[serde(with = "value")]
+    pub key_format: KeyFormat,
     pub registry: RegistryConfig,
 }
 

@@ -562,6 +562,47 @@ mod tests {
         }
     }
 
+    #[test]
+    fn framework_settings_are_checked() {
+        let (_dir, options) = with_file(
+            r#"
+            [bridge.in]
+            url = "nats://a"
+            read = "shop"
+            topic = "orders"
+            create = true
+            subjects = ["shop.placed", "shop.*.paid", "billing.>"]
+            [bridge.out]
+            url = "kafka://a"
+            write = "orders"
+            topic = "orders"
+            type_to = "header:name"
+            id_to = "header:uuid"
+            key_format = "int64"
+            "#,
+        );
+        let loaded = load_from(&options, &[]).unwrap();
+        let (_written, again) = with_file(&file_of(&loaded.config));
+        assert_eq!(load_from(&again, &[]).unwrap().config, loaded.config);
+
+        for (name, value, expected) in [
+            ("IN__CREATE", "false", "in.subjects: applies only to a stream"),
+            ("IN__URL", "kafka://a", "in.subjects: applies only to a bridge that reads from NATS"),
+            ("IN__SUBJECTS", "shop.>.paid", "is not a subject"),
+            ("IN__SUBJECTS", "shop.", "is not a subject"),
+            ("IN__KEY_FORMAT", "int32", "in.key_format: applies only to Kafka"),
+            ("IN__TYPE_TO", "header:name", "in.type_to: applies only to a bridge that writes"),
+            ("OUT__KEY_FORMAT", "long", "is not one of text, int32, int64"),
+            ("OUT__TYPE_TO", "/type", "out.type_to: must be header:NAME"),
+            ("OUT__TYPE_TO", "header:a b", "is not a valid header name"),
+            ("OUT__TYPE_TO", "header:Tidings-Topic", "is reserved"),
+            ("OUT__ID_TO", "header:Name", "out.id_to: names the same header"),
+        ] {
+            let text = complaint(&options, &[(&format!("TIDINGS_BRIDGE__{name}"), value)]);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
     const OUTBOX_AND_WEBHOOK: &str = r#"
         [outbox.catalog]
         url = "postgres://relay:sesame@db/catalog"

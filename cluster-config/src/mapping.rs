@@ -36,6 +36,18 @@ pub enum MessageFormat {
     DebeziumOutbox,
 }
 
+/// How a Kafka topic's keys are serialized.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeyFormat {
+    /// UTF-8. Any other key is read as hexadecimal text.
+    #[default]
+    Text,
+    /// Four bytes, signed and big-endian, as Kafka's `IntegerSerializer` writes them.
+    Int32,
+    /// Eight bytes, signed and big-endian, as Kafka's `LongSerializer` writes them.
+    Int64,
+}
+
 /// Whether the producers of Protobuf records count the hidden message of a map field among the nested messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ProtobufIndexes {
@@ -135,6 +147,31 @@ impl SettingValue for MessageFormat {
             Self::Debezium => "debezium",
             Self::DebeziumOutbox => "debezium-outbox",
         }
+    }
+}
+
+impl fmt::Display for KeyFormat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Text => "text",
+            Self::Int32 => "int32",
+            Self::Int64 => "int64",
+        })
+    }
+}
+
+impl SettingValue for KeyFormat {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "text" => Ok(Self::Text),
+            "int32" => Ok(Self::Int32),
+            "int64" => Ok(Self::Int64),
+            _ => Err(format!("{text:?} is not one of text, int32, int64")),
+        }
+    }
+
+    fn show(&self) -> impl Serialize {
+        self.to_string()
     }
 }
 

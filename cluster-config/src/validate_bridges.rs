@@ -11,7 +11,7 @@ use tidings_types::limits::ID_BYTES_MAX;
 use tidings_types::name::TopicName;
 
 use crate::config::{BridgeConfig, Config, OutboxConfig, RegistryConfig, Secret, WebhookConfig};
-use crate::mapping::{Location, MessageFormat};
+use crate::mapping::{KeyFormat, Location, MessageFormat};
 use crate::quantity::show_duration;
 use crate::url::{check_no_secret, quoted_url};
 
@@ -27,6 +27,9 @@ const WEBHOOK_TIMEOUTS: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(300);
 /// The most requests that a webhook may have open at a time. Each open request takes a worker and a socket.
 const CONCURRENCY_MAX: u16 = 256;
+/// Lowercase prefixes of the headers that tidings, CloudEvents or a broker interprets.
+const RESERVED_HEADER_PREFIXES: [&str; 8] =
+    ["tidings-", "ce-", "ce_", "cloudevents", "content-type", "nats-", "kafka-", "amqp-"];
 
 /// Takes a key of one table, whether its rule holds, and the reason if it does not.
 pub(crate) type Check<'a> = &'a mut dyn FnMut(&str, bool, String);
@@ -181,8 +184,62 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
         error => error.map(|it| it.to_string()).unwrap_or_default(),
     };
     check("topic", reason.is_empty(), reason);
+    let reason = "applies only to Kafka, because other brokers' keys are always text";
+    check(
+        "key_format",
+        scheme == "kafka" || bridge.key_format == KeyFormat::Text,
+        reason.to_owned(),
+    );
+    validate_subjects(bridge, check);
+    validate_extra_headers(bridge, check);
     validate_mapping(bridge, check);
     validate_registry(&bridge.registry, check);
+}
+
+fn validate_subjects(bridge: &BridgeConfig, check: Check<'_>) {
+    if bridge.subjects.is_empty() {
+        return;
+    }
+    let reads_nats =
+        ["nats", "tls"].contains(&bridge.connection.scheme()) && bridge.write.is_empty();
+    check("subjects", reads_nats, "applies only to a bridge that reads from NATS".to_owned());
+    let reason = "applies only to a stream that the bridge creates; set create = true";
+    check("subjects", bridge.create, reason.to_owned());
+    let is_token = |token: &str| {
+        let is_special = |it: char| it.is_whitespace() || it == '*' || it == '>';
+        token == "*" || !(token.is_empty() || token.contains(is_special))
+    };
+    for subject in &bridge.subjects {
+        let is_valid = subject.strip_suffix(".>").unwrap_or(subject).split('.').all(is_token);
+        let reason =
+            format!("{subject:?} is not a subject such as shop.placed, shop.*.paid or shop.>");
+        check("subjects", is_valid, reason);
+    }
+}
+
+fn validate_extra_headers(bridge: &BridgeConfig, check: Check<'_>) {
+    let mut taken = None;
+    for (key, location) in [("type_to", &bridge.type_to), ("id_to", &bridge.id_to)] {
+        let Some(location) = location else { continue };
+        check(key, bridge.read.is_empty(), "applies only to a bridge that writes".to_owned());
+        let Location::Header(name) = location else {
+            let reason = "must be header:NAME, because a bridge never changes the payload";
+            check(key, false, reason.to_owned());
+            continue;
+        };
+        let is_valid = name.len() <= REMOTE_NAME_BYTES_MAX
+            && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
+        check(key, is_valid, format!("{name:?} is not a valid header name"));
+        let lowercase = name.to_ascii_lowercase();
+        let is_reserved = RESERVED_HEADER_PREFIXES.iter().any(|it| lowercase.starts_with(it));
+        check(key, !is_reserved, format!("the header {name:?} is reserved; choose another name"));
+        check(
+            key,
+            taken.as_ref() != Some(&lowercase),
+            "names the same header as type_to".to_owned(),
+        );
+        taken = Some(lowercase);
+    }
 }
 
 fn validate_mapping(bridge: &BridgeConfig, check: Check<'_>) {

@@ -50,6 +50,12 @@ mod turns;
 mod marks;
 
 #[cfg(feature = "_client")]
+mod key_format;
+
+#[cfg(feature = "_client")]
+mod extra_headers;
+
+#[cfg(feature = "_client")]
 mod mapping;
 
 #[cfg(feature = "_client")]

@@ -10,6 +10,8 @@ use tidings_cloudevents::Header;
 
 /// For each header that is not only text, the types of its values as JSON: `{"count":["base64"]}`.
 pub(crate) const HEADER_TYPES: &str = "kafka-header-types";
+/// The type of each RabbitMQ header that is not text, as a JSON object.
+pub(crate) const AMQP_HEADER_TYPES: &str = "amqp-header-types";
 pub(crate) const BASE64: &str = "base64";
 pub(crate) const NULL: &str = "null";
 

@@ -106,6 +106,8 @@ pub(crate) enum Receipt {
 pub(crate) struct NatsReader {
     connection: Connection,
     stream: stream::Stream,
+    /// The bridge's setting `subjects`.
+    wanted_subjects: Vec<String>,
     consumer: PullConsumer,
     /// The next messages, if the client cannot read them.
     unreadable: Vec<(Message, u64)>,
@@ -216,6 +218,9 @@ impl NatsReader {
         let warning = settings::inactivity_warning(&source.stream, threshold, wanted);
         bridge.status.set_warning("inactive_threshold", warning.filter(|_| !has_source_offsets));
         bridge.status.set_warning("replicas", settings::replicas_warning(stream.cached_info()));
+        let warning =
+            settings::subjects_warning(&stream.cached_info().config, &bridge.config.subjects);
+        bridge.status.set_warning("subjects", warning);
         let unreadable = if has_failed {
             unreadable::read_unreadable(context, &source, floor).await?
         } else {
@@ -230,6 +235,7 @@ impl NatsReader {
         Ok(Self {
             connection,
             stream,
+            wanted_subjects: bridge.config.subjects.clone(),
             consumer,
             unreadable,
             n_interruptions,
@@ -327,6 +333,10 @@ impl NatsReader {
             return Err(unreachable("the stream has changed"));
         }
         self.status.set_warning("replicas", settings::replicas_warning(info));
+        self.status.set_warning(
+            "subjects",
+            settings::subjects_warning(&info.config, &self.wanted_subjects),
+        );
         let extent = extent_of(info);
         // A server that has restarted may have lost messages. The next connection checks that.
         self.check_connection()?;

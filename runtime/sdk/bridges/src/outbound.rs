@@ -28,6 +28,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer};
+use crate::extra_headers::add_extra_headers;
 use crate::message::Message;
 
 /// The timeout for one batch: longer than connecting, waiting for all confirmations, and the
@@ -263,10 +264,12 @@ impl<W: Writer> Sender<W> {
 
     /// Returns a result for each event.
     pub(crate) async fn send(&mut self, batch: &[Event]) -> Vec<Result<Stored, BrokerError>> {
-        let topic = &self.bridge.config.topic;
-        let message_of = |event: &Event| Message {
-            content_hash: content_hash(event),
-            ..Message::of(&event.as_new(), topic, &W::BINDING)
+        let config = &self.bridge.config;
+        let message_of = |event: &Event| {
+            let mut message = Message::of(&event.as_new(), &config.topic, &W::BINDING);
+            message.content_hash = content_hash(event);
+            add_extra_headers(&mut message, config);
+            message
         };
         let messages = batch.iter().map(message_of).collect();
         self.send_messages(messages).await

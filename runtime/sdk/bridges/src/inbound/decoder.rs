@@ -11,7 +11,6 @@ use tidings_registry::{
     Decoded, Error, Framed, KEY_SCHEMA_HEADER, MessageIndexes, NotFramed, Options, Unavailable,
     VALUE_SCHEMA_HEADER, connect,
 };
-use tidings_types::layout::headers::{HEX, KEY_ENCODING};
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tokio::time::timeout;
 
@@ -19,9 +18,10 @@ use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, Reader};
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::registry::{self, Registry};
+use crate::key_format::{self, key_bytes};
 use crate::mapping::Mapping;
 use crate::mapping::content::{Body, Content, advice_to_decode, is_tombstone};
-use crate::marks::{from_hex, header_bytes};
+use crate::marks::header_bytes;
 use crate::message::{Message, Received};
 
 /// The most JSON that one record may become. A change has two rows, each of which may fill an event.
@@ -105,7 +105,12 @@ impl<'a> Decoder<'a> {
             return Ok(Vec::new());
         }
         let value = Body::raw(message.payload.clone());
-        let mut content = Content { message, key: Body::default(), value };
+        let content = Content { message, key: Body::default(), value };
+        let message = match key_format::decode(self.bridge.config.key_format, message) {
+            Ok(message) => message,
+            Err(reason) => return Ok(vec![self.mapping.refused(&content, reason)]),
+        };
+        let mut content = Content { message: &message, ..content };
         match self.decode(&mut content).await {
             Ok(()) => {
                 self.advise(&content);
@@ -134,7 +139,7 @@ impl<'a> Decoder<'a> {
     async fn decode(&self, content: &mut Content<'_>) -> Result<(), NotDecoded> {
         let message = content.message;
         if self.mapping.reads_key() {
-            let key = key_bytes(message);
+            let key = Bytes::from(key_bytes(message));
             let decoded = self.decode_body(message, &key, KEY_SCHEMA_HEADER).await;
             content.key = match decoded {
                 Ok(decoded) => decoded.unwrap_or(Body::raw(key)),
@@ -245,11 +250,4 @@ const fn options_of(config: &BridgeConfig) -> Options {
 
 fn body_of(decoded: Decoded) -> Body {
     Body { bytes: decoded.json.into(), is_decoded: true, name: decoded.name }
-}
-
-/// The key as its producer has written it.
-fn key_bytes(message: &Message) -> Bytes {
-    let is_hex = message.header(KEY_ENCODING) == Some(HEX);
-    let binary = is_hex.then(|| from_hex(&message.key)).flatten();
-    binary.unwrap_or_else(|| message.key.clone().into_bytes()).into()
 }

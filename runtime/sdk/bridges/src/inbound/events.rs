@@ -1,5 +1,7 @@
 //! Checks the events of a bridge, and keeps the payloads of those that are refused.
 
+use serde_json::Value;
+use tidings_api::FieldError;
 use tidings_cloudevents::Fields;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
@@ -48,7 +50,10 @@ pub(super) async fn check_schemas(
         let is_exempt = received.fields.payload.is_empty()
             || (refusal.is_about_key() && received.has_key_of_broker);
         if !is_exempt {
-            let reason = with_advice(refusal.to_string(), &received.fields);
+            let mut reason = with_advice(refusal.to_string(), &received.fields);
+            if let Some(advice) = advice_for_null(&refusal.errors, &received.fields.payload) {
+                reason = format!("{reason}. {advice}");
+            }
             received.refuse(reason);
             give_key_to_report(received);
         }
@@ -74,6 +79,20 @@ fn with_advice(reason: String, fields: &Fields) -> String {
     }
 }
 
+/// Names the remedy if a rejected field is null, which Go and Java write for values that were never set.
+fn advice_for_null(errors: &[FieldError], payload: &[u8]) -> Option<String> {
+    let payload: Value = serde_json::from_slice(payload).ok()?;
+    let error = errors.iter().find(|error| {
+        let pointer = error.pointer.strip_prefix("#/data").filter(|it| !it.is_empty());
+        pointer.and_then(|it| payload.pointer(it)).is_some_and(Value::is_null)
+    })?;
+    Some(format!(
+        "{} is null: make the field nullable, or give it a default and let the sender omit it \
+         (in Go, tag a nil slice or map with omitempty)",
+        error.pointer
+    ))
+}
+
 /// The event that keeps a payload which is too long for its report, if it fits. The broker may have no other copy.
 /// It follows its report, and has the same key.
 pub(super) fn kept_payload<'a>(
@@ -85,4 +104,19 @@ pub(super) fn kept_payload<'a>(
     let payload = &received.fields.payload;
     let event = NewEvent { id, kind: REFUSED_PAYLOAD_KIND, key, time_ms, headers: b"", payload };
     (payload.len() > REFUSED_BYTES_MAX && event.check().is_ok()).then_some(event)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_rejected_null_gets_advice() {
+        let errors = [FieldError { pointer: "#/data/tags".to_owned(), detail: String::new() }];
+        let advice = advice_for_null(&errors, br#"{"tags":null}"#).unwrap();
+        assert!(advice.starts_with("#/data/tags is null"), "{advice}");
+        for payload in [r#"{"tags":1,"note":null}"#, "{}", "<a/>"] {
+            assert_eq!(advice_for_null(&errors, payload.as_bytes()), None);
+        }
+    }
 }

@@ -10,8 +10,10 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use tidings_api::payload::TOMBSTONE;
 use tidings_cloudevents::{Binding, Header};
+use tidings_config::mapping::KeyFormat;
 use tidings_types::layout::headers::{HEX, KEY_ENCODING};
 
+use crate::key_format;
 use crate::lineage::Wire;
 use crate::marks::{BASE64, HEADER_TYPES, HeaderTypes, NULL, from_hex, types_header, types_of};
 use crate::message::Message;
@@ -68,10 +70,16 @@ impl Record {
     }
 
     /// The record for a message. A mark that does not fit its value has no effect.
-    pub(super) fn of(message: &Message) -> Self {
+    /// Fails if a text key does not fit `format`. A key that arrived as bytes leaves as the same bytes.
+    pub(super) fn of(message: &Message, format: KeyFormat) -> Result<Self, String> {
         let key_header = Binding::KAFKA.key_header;
         let key = key_header.and_then(|name| message.header(name)).unwrap_or(&message.key);
         let binary_key = (message.header(KEY_ENCODING) == Some(HEX)).then(|| from_hex(key));
+        let key = match binary_key.flatten() {
+            Some(bytes) => Some(bytes),
+            None if key.is_empty() => None,
+            None => Some(key_format::encode(format, key)?),
+        };
         let is_tombstone = message.payload.is_empty() && message.header(TOMBSTONE).is_some();
         let mut types = types_of(&message.headers);
         let is_mark = |name: &str| {
@@ -86,12 +94,12 @@ impl Record {
             };
             (name.clone(), value)
         };
-        Self {
-            key: binary_key.flatten().or_else(|| (!key.is_empty()).then(|| key.into())),
+        Ok(Self {
+            key,
             payload: (!is_tombstone).then(|| message.payload.clone()),
             time_ms: message.header(TIMESTAMP).and_then(|ms| ms.parse().ok()).filter(|ms| *ms > 0),
             headers: message.headers.iter().filter(|it| !is_mark(&it.0)).map(restore).collect(),
-        }
+        })
     }
 }
 
@@ -142,6 +150,10 @@ mod tests {
     use super::*;
     use crate::message::pass;
 
+    fn record_of(message: &Message) -> Record {
+        Record::of(message, KeyFormat::Text).unwrap()
+    }
+
     fn marked(name: &str, value: &str) -> Message {
         Message { headers: vec![(name.to_owned(), value.to_owned())], ..Message::default() }
     }
@@ -150,7 +162,7 @@ mod tests {
     #[test]
     fn keys_that_are_not_text_come_back_as_they_were() {
         let key_of =
-            |key: &str, message| Record::of(&Message { key: key.to_owned(), ..message }).key;
+            |key: &str, message| record_of(&Message { key: key.to_owned(), ..message }).key;
         assert_eq!(key_of("ff00", marked(KEY_ENCODING, HEX)), Some(vec![0xff, 0]));
         for key in ["ff0", "fü", "mail"] {
             assert_eq!(key_of(key, marked(KEY_ENCODING, HEX)), Some(key.into()));
@@ -162,9 +174,9 @@ mod tests {
     #[test]
     fn a_deletion_is_not_an_empty_payload() {
         let deletion = marked(TOMBSTONE, "true");
-        assert_eq!(Record::of(&Message::default()).payload, Some(Bytes::new()));
-        assert_eq!(Record::of(&deletion).payload, None);
-        assert!(Record::of(&Message { payload: vec![1].into(), ..deletion }).payload.is_some());
+        assert_eq!(record_of(&Message::default()).payload, Some(Bytes::new()));
+        assert_eq!(record_of(&deletion).payload, None);
+        assert!(record_of(&Message { payload: vec![1].into(), ..deletion }).payload.is_some());
     }
 
     fn bytes() -> impl Strategy<Value = Option<Vec<u8>>> {
@@ -190,7 +202,7 @@ mod tests {
                 let mut came = Record { key, payload, time_ms, headers: headers.collect() };
                 let message = with_timestamp(came.clone().into_message());
                 let message = Message { position: "p".to_owned(), ..message };
-                let mut left = Record::of(&pass(&message, &Binding::KAFKA));
+                let mut left = record_of(&pass(&message, &Binding::KAFKA));
                 left.headers.retain(|(name, _)| came.headers.iter().any(|(own, _)| own == name));
                 for record in [&mut left, &mut came] {
                     record.headers.sort_by(|(left, _), (right, _)| left.cmp(right));

@@ -13,6 +13,7 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::future_producer::{Delivery, DeliveryFuture};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer, PurgeConfig};
 use tidings_cloudevents::Binding;
+use tidings_config::mapping::KeyFormat;
 use tidings_types::offset::{EventPosition, Offset};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -47,6 +48,7 @@ pub(crate) struct KafkaWriter {
     needs_small_batches: Arc<AtomicBool>,
     reports: Reports,
     topic: String,
+    key_format: KeyFormat,
     /// The topic's `min.insync.replicas`, if it is known.
     in_sync_min: Option<usize>,
     /// Why messages wait for their confirmation, as far as that was found out.
@@ -79,7 +81,8 @@ impl Writer for KafkaWriter {
                 }
             };
         }
-        let mut writer = Self::new(config, reports, topic, needs_small_batches)?;
+        let mut writer =
+            Self::new(config, reports, topic, bridge.config.key_format, needs_small_batches)?;
         writer.in_sync_min = settings.in_sync_min();
         Ok(writer)
     }
@@ -115,6 +118,7 @@ impl KafkaWriter {
         config: ClientConfig,
         reports: Reports,
         topic: String,
+        key_format: KeyFormat,
         needs_small_batches: Arc<AtomicBool>,
     ) -> Result<Self, BrokerError> {
         let producer = Some(config.create_with_context(reports.clone()).map_err(unreachable)?);
@@ -125,6 +129,7 @@ impl KafkaWriter {
             needs_small_batches,
             reports,
             topic,
+            key_format,
             in_sync_min: None,
             delay: Mutex::default(),
             reporter: Mutex::default(),
@@ -171,11 +176,16 @@ impl KafkaWriter {
         for (name, value) in ALONE {
             config.set(name, value);
         }
-        let alone =
-            match Self::new(config, self.reports.clone(), self.topic.clone(), Arc::default()) {
-                Ok(alone) => alone,
-                Err(error) => return vec![Err(error); messages.len()],
-            };
+        let alone = match Self::new(
+            config,
+            self.reports.clone(),
+            self.topic.clone(),
+            self.key_format,
+            Arc::default(),
+        ) {
+            Ok(alone) => alone,
+            Err(error) => return vec![Err(error); messages.len()],
+        };
         let alone = &alone;
         let send = |message| async move { alone.delivered(alone.enqueue(message)?).await };
         send_by_key(messages, InFlight::One, |round| join_all(round.into_iter().map(send))).await
@@ -206,7 +216,7 @@ impl KafkaWriter {
         if self.has_failed.load(Ordering::Relaxed) {
             return Err(BrokerError::NotSent);
         }
-        let record = Record::of(message);
+        let record = Record::of(message, self.key_format).map_err(BrokerError::Permanent)?;
         let checksum = message.checksum(record.wire(&self.topic), "");
         let Record { key, payload, time_ms, mut headers } = record;
         headers.push((CHECKSUM.to_owned(), Some(checksum.into_bytes())));

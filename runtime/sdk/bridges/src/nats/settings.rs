@@ -3,6 +3,7 @@
 //! A bridge never changes a stream. It refuses a setting with which it would do harm itself, and
 //! warns of other risky settings.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_nats::jetstream::stream::{Config, Info, PersistenceMode, RetentionPolicy, StorageType};
@@ -59,6 +60,20 @@ pub(super) fn replicas_warning(Info { config, cluster, .. }: &Info) -> Option<St
     })
 }
 
+/// A warning if the setting `subjects` has had no effect, because the stream already existed with other subjects.
+pub(super) fn subjects_warning(stream: &Config, wanted: &[String]) -> Option<String> {
+    let Config { name, subjects, .. } = stream;
+    if wanted.is_empty() || BTreeSet::from_iter(subjects) == BTreeSet::from_iter(wanted) {
+        return None;
+    }
+    let found = subjects.join(",");
+    let wanted = wanted.join(",");
+    Some(format!(
+        "The stream {name} captures {found} instead of {wanted}, and a bridge never changes an existing \
+         stream. Run `nats stream edit {name} --subjects '{wanted}'`."
+    ))
+}
+
 /// Fails if no event could ever be confirmed.
 pub(super) fn check_target(stream: &Config) -> Result<(), BrokerError> {
     if stream.no_ack {
@@ -91,4 +106,18 @@ pub(super) fn target_warnings(Info { config, state, .. }: &Info) -> impl Iterato
         "confirms events that are only in the memory of one server. See its storage and persist_mode.",
     );
     [repeats, unread, volatile].into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_existing_stream_with_other_subjects_causes_a_warning() {
+        let stream = Config { subjects: vec!["a".to_owned(), "b".to_owned()], ..Config::default() };
+        assert_eq!(subjects_warning(&stream, &[]), None);
+        assert_eq!(subjects_warning(&stream, &["b".to_owned(), "a".to_owned()]), None);
+        let warning = subjects_warning(&stream, &["a".to_owned()]).unwrap();
+        assert!(warning.contains("captures a,b instead of a,"), "{warning}");
+    }
 }

@@ -53,7 +53,8 @@ pub(super) async fn create_stream(
     bridge: &Bridge,
 ) -> Result<Stream, BrokerError> {
     let subjects = match bridge.n_partitions {
-        0 => vec![format!("{topic}.>")],
+        0 if bridge.config.subjects.is_empty() => vec![format!("{topic}.>")],
+        0 => bridge.config.subjects.clone(),
         n => (0..n).map(|partition| subjects_of(topic, partition)).collect(),
     };
     create_stream_for(context, topic, subjects, bridge).await

@@ -15,6 +15,7 @@ use tidings_config::quantity::TIME_MS_MAX;
 use super::values;
 use crate::backoff::wall_ms;
 use crate::lineage::{CHECKSUM, Lineage, Wire};
+use crate::marks::AMQP_HEADER_TYPES;
 use crate::message::Message;
 
 const BINDING: Binding = Binding::RABBITMQ;
@@ -45,8 +46,6 @@ const TIMESTAMP: &str = "amqp-timestamp";
 /// The header for the property `user_id`. It stays a header on the way out, because the broker refuses any user but the
 /// bridge's own.
 const USER_ID: &str = "amqp-user-id";
-/// The type of each header that is not text, as a JSON object.
-const HEADER_TYPES: &str = "amqp-header-types";
 /// The `type` with which the broker says that the body is encoded as in AMQP 1.0. It is no event type.
 const AMQP_1_BODY: &str = "amqp-1.0";
 /// The headers that the broker adds to one delivery. They are no part of the message.
@@ -119,7 +118,7 @@ fn text_headers(table: &FieldTable) -> Vec<Header> {
         headers.push((name, text));
     }
     if !types.is_empty() {
-        headers.push((HEADER_TYPES.to_owned(), Value::Object(types).to_string()));
+        headers.push((AMQP_HEADER_TYPES.to_owned(), Value::Object(types).to_string()));
     }
     headers
 }
@@ -147,9 +146,9 @@ pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicPr
         n_bytes += id.len();
         properties = properties.with_message_id(id);
     }
-    let types = message.header(HEADER_TYPES).and_then(|json| serde_json::from_str(json).ok());
+    let types = message.header(AMQP_HEADER_TYPES).and_then(|json| serde_json::from_str(json).ok());
     let types: Map<String, Value> = types.unwrap_or_default();
-    let marks = [Some(HEADER_TYPES), BINDING.key_header, BINDING.id_header];
+    let marks = [Some(AMQP_HEADER_TYPES), BINDING.key_header, BINDING.id_header];
     let mut table = FieldTable::default();
     for (name, value) in message.headers.iter().filter(|it| !marks.contains(&Some(&it.0))) {
         let text_property = TEXT_PROPERTIES.iter().find(|(header, ..)| header == name);

@@ -104,7 +104,7 @@ impl Copies {
             events.extend((0..old.n_crashes).map(crash));
         }
         // The copies are stored already, so the error must not say that they were refused.
-        node.run(Command::ReportCrash { events, may_be_late: true })
+        node.run(Command::ReportCrash { events, may_be_late: true, client: None })
             .await
             .map_err(|_| PublishError::Unknown)?;
         Ok(stored)
