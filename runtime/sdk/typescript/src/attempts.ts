@@ -9,7 +9,7 @@ import { monotonicMs } from "./time.js";
 const HEARTBEAT_MS = 900;
 /** Shorter jobs need no heartbeat. */
 const FIRST_HEARTBEAT_MS = 500;
-/** Larger heartbeats name one token per run. Any open token extends all leases of the service. */
+/** Larger heartbeats name one token per run, which extends the others too. */
 const HEARTBEAT_TOKENS_MAX = 1_024;
 /** An event starts only with enough of its lease left for two heartbeats. */
 const LEASE_MARGIN_MS = 2_000;
@@ -72,6 +72,10 @@ export class Attempts {
     void this.host.reporter.sendHeartbeat(
       running.length > HEARTBEAT_TOKENS_MAX ? byRun.flatMap((all) => all.slice(0, 1)) : running,
     );
+  }
+
+  repeatOverdue(): void {
+    for (const run of this.#all) run.repeatOverdue();
   }
 
   releaseUnstarted(): void {

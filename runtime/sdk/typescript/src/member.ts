@@ -297,8 +297,10 @@ export class Member implements RunHost, Subscriber {
     const wasReady = this.isReady;
     this.service = service;
     this.#clockOffsetMs = now_ms - monotonicMs();
-    if (this.#link === "down" || instance !== this.#instance)
+    if (this.#link === "down" || instance !== this.#instance) {
       this.logger.info({ service, instance }, "the service has joined");
+      this.attempts.repeatOverdue();
+    }
     if (!this.#instance) void this.#registerSchemas();
     this.#instance = instance;
     this.#lastError = undefined;

@@ -125,14 +125,21 @@ export class Run implements StepLog {
   /** Ends the work on an event that another instance may get. */
   fence(event: LeasedEvent, reason: string): void {
     if (this.#withheld?.delete(event)) return this.#review();
+    // A node reclaims only each key's first event, which keeps the others from moving. So a batch can continue.
+    const running = this.runningEvents;
+    if (event.key && running[running.indexOf(event) - 1]?.key === event.key) return;
     // A token is also stale if its outcome has counted.
     const isUnstarted = this.events.indexOf(event) >= this.#next;
-    const isUnreported =
-      this.runningEvents.includes(event) || this.#finished.some((it) => it.event === event);
+    const isUnreported = running.includes(event) || this.#finished.some((it) => it.event === event);
     if ((isUnstarted || isUnreported) && this.#interrupt(event, reason))
       logOf(this.host, event).warn("the handler has lost its event, which will come again", {
         reason,
       });
+  }
+
+  /** Frees the workers of overdue handlers, which a new node counts as busy. */
+  repeatOverdue(): void {
+    for (const event of this.#withheld ?? []) this.#reportOverdue(event);
   }
 
   /** Announces that the running handler may block the event loop until this deadline. */
@@ -205,6 +212,11 @@ export class Run implements StepLog {
     this.host.reporter.add(this.#queue, finished);
   }
 
+  #reportOverdue(event: LeasedEvent): void {
+    if (!this.#queue.items.some((it) => it.event === event))
+      this.#report({ event, outcome: OVERDUE });
+  }
+
   /** An interrupted handler's outcome waits until it has ended, so that no retry runs beside it. */
   #withhold(finished: Finished): boolean {
     const { event, outcome } = finished;
@@ -213,7 +225,7 @@ export class Run implements StepLog {
     const ending = mayRun && this.host.stragglers.endingOf(event);
     if (!ending) return false;
     (this.#withheld ??= new Set()).add(event);
-    const timer = setTimeout(() => this.#report({ event, outcome: OVERDUE }), OVERDUE_AFTER_MS);
+    const timer = setTimeout(() => this.#reportOverdue(event), OVERDUE_AFTER_MS);
     void ending.then(() => {
       clearTimeout(timer);
       this.#withheld?.delete(event);

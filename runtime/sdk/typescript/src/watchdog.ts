@@ -39,7 +39,7 @@ function newBoard(nSlots: number): Board {
   };
 }
 
-/** One run's entry, with its current token. Any open token extends all leases of the service. */
+/** One run's entry. A heartbeat for its current token extends the whole run. */
 export class Slot {
   #token = "";
 

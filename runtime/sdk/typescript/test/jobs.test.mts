@@ -235,6 +235,26 @@ suite("gaps and fencing", { concurrency: true }, () => {
     });
   }
 
+  test("a batch continues if only a key's later event is fenced", async (t) => {
+    const [node, gate] = [await ScriptedNode.listen(t), Promise.withResolvers<void>()];
+    node.start(service("counter").onBatch(Add.withoutReply(), () => gate.promise));
+    node.grant(add("a", 1), add("a", 2));
+    node.stale.add(node.tokens[1]!);
+    await until(() => node.heartbeats.filter(({ socket }) => socket).length >= 2);
+    gate.resolve();
+    await until(() => node.outcomes[0]);
+    assert.equal(node.outcomes[0].outcome, "ack");
+  });
+
+  test("an overdue handler frees its worker again after a reconnect", async (t) => {
+    const { node, token, finish } = await job(t);
+    node.notify("cancel", { service: "counter", token });
+    await until(() => node.overdue.length === 1);
+    node.sockets[0]!.terminate();
+    await until(() => node.overdue.length >= 2);
+    finish();
+  });
+
   test("a stale token's outcome is dropped, and does not delay a stop", async (t) => {
     const { node, instance, token, finish } = await job(t, undefined, { drainTimeout: "1h" });
     node.stale.add(token);
