@@ -104,7 +104,7 @@ fn lost_checkpoints_a_lost_store_and_a_bad_segment_heal_despite_corrupted_small_
     bytes[n_used.midpoint(SEGMENT_HEADER_BYTES as usize)] ^= 1;
     fs::write(first, bytes).unwrap();
     for node in NODES {
-        flip_bit(&cluster, node, "data/IDENTITY", "G7");
+        flip_bit(&cluster, node, "data/IDENTITY", "G8");
         for hint in ["WIPED", "COMPACTED", "SCRUBBED", "UNREADABLE", "running", "BALLAST"] {
             fs::write(cluster.file(node, "data").join(hint), "not what it was").unwrap();
         }

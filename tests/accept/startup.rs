@@ -111,7 +111,7 @@ fn refusal_of_hello(cluster: &Cluster, oldest: u16, newest: u16) -> Option<Strin
         &1_u64.to_le_bytes(),  // token
         &1_u64.to_le_bytes(),  // actor
         &[0],                  // addresses
-        b"TDG7",               // magic
+        b"TDG8",               // magic
         b"a field of a later version",
     ]
     .concat();

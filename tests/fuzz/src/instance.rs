@@ -74,7 +74,11 @@ pub fn run(bytes: &[u8]) {
     platform.publish(PRIVATE, 2);
     let poison_event =
         PoisonEvent { group: AUDIT, topic: PRIVATE, offset: Offset::ZERO, n_crashes: 0 };
-    platform.command(Command::ReportCrash { events: vec![poison_event], may_be_late: false });
+    platform.command(Command::ReportCrash {
+        events: vec![poison_event],
+        may_be_late: false,
+        client: None,
+    });
     platform.command(Command::SetPaused { group: AUDIT, is_paused: false });
     let audit = |platform: &Platform| {
         platform.state().groups().all().find(|it| it.id == AUDIT).expect("the group exists")

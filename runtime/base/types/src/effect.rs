@@ -11,10 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::answer::Answer;
+use crate::claim::Claim;
 use crate::duplicate::Duplicate;
 use crate::erasure::Erasure;
 use crate::filter::EventFilters;
-use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::AckRange;
 use crate::layout::cancellation::{CancelCounts, CancelledTimer};
@@ -132,9 +132,9 @@ pub enum Effect {
     /// Another cell will handle these events, so their handlers must end. [`Effect::Settled`] follows for the same events.
     MovedAway { group: GroupId, events: Vec<TopicOffset> },
     /// These events and their keys are kept for the clients that run them.
-    HandedOver { group: GroupId, events: Vec<HandedOverEvent> },
-    /// The hand-overs of these events have ended.
-    HandOverEnded { group: GroupId, events: Vec<TopicOffset> },
+    Claimed { group: GroupId, claims: Vec<Claim> },
+    /// These claims have ended, unless later ones have replaced them.
+    ClaimsEnded { group: GroupId, claims: Vec<Claim> },
 }
 
 /// Why the answer to a ticket has done nothing.
@@ -153,6 +153,8 @@ pub enum MissedTicket {
 pub struct RemovalCount {
     pub process: ProcessId,
     pub n_removals: u32,
+    /// No other member can have taken the events that the process received in this epoch or later.
+    pub untaken_from: Option<GroupEpoch>,
 }
 
 /// The result of a producer's batch.
@@ -217,7 +219,7 @@ pub struct GroupSnapshot {
     /// number of crashes.
     pub poison_events: Vec<PoisonEvent>,
     /// The events that are kept for the clients that run them.
-    pub handed_over: Vec<HandedOverEvent>,
+    pub claims: Vec<Claim>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
     /// Whether it gets no events yet, because its cell was restored and does not know which partitions it still owns.

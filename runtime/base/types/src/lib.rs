@@ -69,7 +69,7 @@ pub mod ask;
 
 pub mod step;
 
-pub mod hand_over;
+pub mod claim;
 
 pub mod layout;
 

@@ -285,6 +285,8 @@ pub const ALL_CANCELLED_TIMERS_MAX: usize = 1_024;
 pub const EVENT_CRASHES_MAX: u32 = 3;
 /// The longest time for which an event that is delivered alone holds back other possible poison events.
 pub const POISON_EVENT_ALONE_MAX: Duration = Duration::from_secs(60);
+/// The time over which long jobs restart after their first crash, until they occupy all workers of their group.
+pub const CRASH_RAMP_UP: Duration = Duration::from_secs(20);
 /// How long a process takes no events so that the handlers in it can end, before an event is isolated there.
 pub const ISOLATION_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a process must be idle before an isolated event starts. Work that a handler has left behind, such as a
@@ -633,14 +635,12 @@ pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time that a stopping process may wait for running handlers.
 pub const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// How long a leader keeps [handed-over](crate::hand_over) events and their keys for their client.
-pub const HAND_OVER_KEPT_FOR: Duration = Duration::from_secs(60);
-/// How long a client may keep the handlers of such events running without a lease.
-pub const HAND_OVER_HOLD: Duration = HAND_OVER_KEPT_FOR.saturating_sub(Duration::from_secs(5));
-/// The handed-over events of one group.
-pub const GROUP_HANDED_OVER_MAX: usize = 8_192;
-/// The handed-over events of all groups.
-pub const ALL_HANDED_OVER_MAX: usize = 32_768;
+/// How long a leader keeps [claimed](crate::claim) events and their keys for their client.
+pub const CLAIM_KEPT_FOR: Duration = Duration::from_secs(60);
+/// The claimed events of one group.
+pub const GROUP_CLAIMS_MAX: usize = 16_384;
+/// The claimed events of all groups.
+pub const ALL_CLAIMS_MAX: usize = 32_768;
 /// How long a node that has stopped its own handlers waits for the handlers of other nodes that are
 /// shutting down too, at least.
 pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,6 +12,7 @@ use serde_json::{Number, Value};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
+use crate::claim::ClientKey;
 use crate::id::GroupId;
 pub use crate::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, STEP_RESULT_BYTES_MAX};
 use crate::limits::{STEP_INLINE_BYTES_MAX, STEP_OVERHEAD_BYTES};
@@ -113,6 +114,8 @@ pub struct StepRecord {
     pub event: TopicOffset,
     /// The hash of the event's key, by which an erasure finds the step.
     pub key_hash: u64,
+    /// The process that ran the step.
+    pub client: ClientKey,
     pub tag: EventTag,
     pub step: Step,
 }

@@ -11,7 +11,7 @@ use thiserror::Error;
 
 /// The magic number of formats and handshakes that have no other. Development builds before tidings 0.1 lack it or have
 /// another one, so their numbers never pass for the versions of releases.
-pub const MAGIC: [u8; 4] = *b"TDG7";
+pub const MAGIC: [u8; 4] = *b"TDG8";
 
 /// A number that rises with each release that changes a format or the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -77,9 +77,11 @@ pub(crate) async fn report_hangs(process: ProcessHandle, on_hang: OnHang) {
             continue;
         };
         if !is_reported {
-            let report = process
-                .pubsub()
-                .run(Command::ReportCrash { events: blockage.hung_events(), may_be_late: true });
+            let report = process.pubsub().run(Command::ReportCrash {
+                events: blockage.hung_events(),
+                may_be_late: true,
+                client: None,
+            });
             is_reported = matches!(timeout(HANG_REPORT_TIMEOUT, report).await, Ok(Ok(_)));
         }
         if on_hang == OnHang::Fail {

@@ -7,9 +7,9 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::claim::ClientKey;
 use tidings_types::cron::DeclaredSchedules;
 use tidings_types::filter::EventFilters;
-use tidings_types::hand_over::ClientKey;
 use tidings_types::limits::DELIVERY_EVENTS_DEFAULT;
 pub use tidings_types::priority::Priority;
 use tidings_types::timer::EXPIRY_TYPE;
@@ -23,7 +23,7 @@ pub struct Declaration {
     pub handled: Option<EventFilters>,
     /// The events that the service acknowledges without a handler, on purpose.
     pub ignored: EventFilters,
-    /// The client of a hosted instance, if it can resume events that were handed over.
+    /// The client of a hosted instance, if it can claim its running events.
     pub client: Option<ClientKey>,
     /// The events whose handler takes several events in one call.
     pub batched: EventFilters,

@@ -548,8 +548,9 @@ impl Member {
         self.newest_batch = self.newest_batch.max(batch);
         let service = self.groups.entry(group).or_default();
         service.batches.insert(batch, HeldBatch::new(&deliveries, redriven));
+        let is_held_back = service.is_on_hold && !deliveries.iter().any(|it| it.is_claimed);
         service.pool.push(batch, deliveries);
-        if service.drains_since.is_some() || service.is_on_hold {
+        if service.drains_since.is_some() || is_held_back {
             return self.recall(now, group, batch, Recall::Always, out);
         }
         self.start_batches(now, group, out);
@@ -561,7 +562,7 @@ impl Member {
     /// Gives waiting batches to idle workers.
     fn start_batches<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
         while let Some(Assignment { worker, batch, deliveries }) =
-            self.groups.get_mut(&group).filter(|it| !it.is_on_hold).and_then(|it| it.pool.assign())
+            self.groups.get_mut(&group).and_then(|it| it.pool.assign(it.is_on_hold))
         {
             let held = self.held(group, batch).expect("a batch in the queue is held");
             held.worker = Some(worker);

@@ -232,7 +232,7 @@ impl<'a> Principal<'a> {
                 self.check_membership(*group)
             }
             // An instance names the events that have made it hang. It could as well crash with them.
-            Command::ReportCrash { events, .. }
+            Command::ReportCrash { events, client: None, .. }
                 if (1..=HUNG_EVENTS_MAX).contains(&events.len()) =>
             {
                 events.iter().try_for_each(|event| {

@@ -27,7 +27,7 @@
 //!   outcome. After a dead letter, that outcome must be committed. A failing key blocks no other
 //!   key.
 //! - A key is in one batch at a time, unless a committed command has removed its member.
-//! - An event that was [handed over](tidings_types::hand_over) goes only to its client, and its key waits for it.
+//! - An event that was [claimed](tidings_types::claim) goes only to its client, and its key waits for it.
 //! - An event that a version of the service has declared, by its topic and type, goes only to a member that handles it
 //!   or ignores it on purpose.
 //! - Events in memory stay within the [`limits`](tidings_types::limits).
@@ -559,8 +559,8 @@ impl Dispatcher {
             | Effect::CrashCounted { group, .. }
             | Effect::AskDeferred { group, .. }
             | Effect::AttemptsRenewed { group, .. }
-            | Effect::HandedOver { group, .. }
-            | Effect::HandOverEnded { group, .. }
+            | Effect::Claimed { group, .. }
+            | Effect::ClaimsEnded { group, .. }
             | Effect::MovedAway { group, .. }
             | Effect::OutcomeRefused { group, .. }
             | Effect::Redriven { group, .. }

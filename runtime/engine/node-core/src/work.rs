@@ -51,6 +51,6 @@ pub enum WaitCause {
     ReadingLimit,
     /// An outcome or a change of the key is not committed yet.
     Commit,
-    /// A handler of the key may still run at a client whose lease was [handed over](tidings_types::hand_over).
-    HandOver,
+    /// A handler of the key may still run at a client that has [claimed](tidings_types::claim) its event.
+    Claim,
 }

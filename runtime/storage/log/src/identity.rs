@@ -39,7 +39,7 @@ pub(crate) const COPY: &str = "IDENTITY.copy";
 pub(crate) const FORMAT: u32 = 1;
 /// The magic numbers of development builds before tidings 0.1. Each must differ from [`MAGIC`] in at least two bits,
 /// or it would be corrected as bit rot.
-const UNRELEASED_MAGICS: [[u8; 4]; 4] = [*b"TIDN", *b"TDGS", *b"TDG1", *b"TDG4"];
+const UNRELEASED_MAGICS: [[u8; 4]; 5] = [*b"TIDN", *b"TDGS", *b"TDG1", *b"TDG4", *b"TDG7"];
 
 /// Owner of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -233,7 +233,7 @@ mod tests {
         golden.extend([7; 16]);
         [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));
-        assert_eq!(bytes[..4], *b"TDG7");
+        assert_eq!(bytes[..4], *b"TDG8");
         assert_eq!(bytes[8..], golden);
 
         let with_format = |format: u8, len: usize| {

@@ -612,7 +612,9 @@ fn command(op: Op, model: &Model) -> Command {
             incarnation: Incarnation::new(incarnation),
         },
         Op::ReportCrash { events } if events.len() == 7 => Command::RetractCrash { events },
-        Op::ReportCrash { events } => Command::ReportCrash { events, may_be_late: false },
+        Op::ReportCrash { events } => {
+            Command::ReportCrash { events, may_be_late: false, client: None }
+        }
         Op::Skip(events) => Command::SkipEvents { events: event_refs(&events) },
         Op::Checkpoint => Command::Checkpoint,
         Op::Purge { n_back } => Command::Purge { index: purge_point(n_back, model) },
@@ -1041,7 +1043,7 @@ proptest! {
         entries in entries(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), 1_u8..), 32),
     ) {
-        let _ = StateMachine::decode(&[b"TDG7\x01\0", &bytes[..]].concat());
+        let _ = StateMachine::decode(&[b"TDG8\x01\0", &bytes[..]].concat());
         let whole = compare(entries, &mut |_| {}).encode();
         for (at, flip) in flips {
             let mut flipped = whole.clone();

@@ -104,6 +104,9 @@ struct Group {
     originals: BTreeMap<EventRef, Bytes>,
     /// All removals ever.
     removals: Vec<ProcessId>,
+    /// The processes whose events nobody else can have taken, each with the first such epoch.
+    untaken_from: BTreeMap<ProcessId, u32>,
+    seek_epoch: u32,
     members: BTreeMap<NodeId, Incarnation>,
     /// When the last member left.
     idle_since_ms: u64,
@@ -606,8 +609,8 @@ impl Model {
                 self.redrive(group, read_at, dead_letters)
             }
             Command::RetractCrash { events } => Ok(self.retract_crash(&events)),
-            Command::HandOver { .. } | Command::EndHandOver { .. } => {
-                unreachable!("`hand_overs` has tests of its own")
+            Command::Claim { .. } | Command::EndClaims { .. } => {
+                unreachable!("`claims` has tests of its own")
             }
             Command::ReportCrash { events, .. } => {
                 self.report_crash(&events);
@@ -821,7 +824,13 @@ impl Model {
             return Err(Refused::StaleIncarnation);
         }
         found.members.remove(&node);
-        found.removals.push(ProcessId { node, incarnation: member });
+        let process = ProcessId { node, incarnation: member };
+        if found.members.is_empty() {
+            let from =
+                if found.removals.contains(&process) { found.epoch } else { found.seek_epoch };
+            found.untaken_from.entry(process).or_insert(from);
+        }
+        found.removals.push(process);
         found.idle_since_ms = now_ms;
         let epoch = found.next_epoch();
         let members = found.processes();
@@ -852,6 +861,7 @@ impl Model {
         }
         let before = found.members.insert(node, incarnation);
         if before != Some(incarnation) {
+            found.untaken_from.retain(|it, _| *it == ProcessId { node, incarnation });
             let epoch = found.next_epoch();
             let members = found.processes();
             let removals = found.removal_counts();
@@ -912,7 +922,8 @@ impl Model {
             .redriven
             .retain(|dead_letter| is_before((dead_letter.topic, dead_letter.offset.get())));
         found.originals.retain(|event_ref, _| is_before(*event_ref));
-        found.next_epoch();
+        found.seek_epoch = found.next_epoch().get();
+        found.untaken_from.clear();
         let (idx, _) = (0..).zip(&self.groups).find(|(n, _)| GroupId::new(n + 1) == group).unwrap();
         let snapshot = self.snapshot(group, &self.groups[idx as usize]);
         self.effects.push(Effect::SeekApplied(snapshot));
@@ -1029,7 +1040,8 @@ impl Model {
         found.settled.retain(|event_ref| event_ref.0 != topic);
         found.poison_events.retain(|event_ref, _| event_ref.0 != topic);
         found.failed.retain(|event_ref, _| event_ref.0 != topic);
-        found.next_epoch();
+        found.seek_epoch = found.next_epoch().get();
+        found.untaken_from.clear();
         found.filters = kept;
         let snapshot = self.snapshot(group, &self.groups[group.get() as usize - 1]);
         self.effects.push(Effect::GroupChanged(snapshot));
@@ -1107,6 +1119,8 @@ impl Model {
                 poison_events: BTreeMap::new(),
                 originals: BTreeMap::new(),
                 removals: Vec::new(),
+                untaken_from: BTreeMap::new(),
+                seek_epoch: 1,
                 members: BTreeMap::new(),
                 idle_since_ms: self.ts_ms,
                 n_missing: BTreeMap::new(),
@@ -1288,7 +1302,7 @@ impl Model {
                     n_crashes,
                 })
                 .collect(),
-            handed_over: Vec::new(),
+            claims: Vec::new(),
             is_paused: group.is_paused,
             timer_topic: None,
             cell_filters: BTreeMap::new(),
@@ -1420,7 +1434,8 @@ impl Group {
         let count = |node: NodeId| {
             let last = self.removals.iter().rfind(|it| it.node == node).unwrap();
             let n_removals = self.removals.iter().filter(|it| *it == last).count() as u32;
-            RemovalCount { process: *last, n_removals }
+            let untaken_from = self.untaken_from.get(last).copied().map(GroupEpoch::new);
+            RemovalCount { process: *last, n_removals, untaken_from }
         };
         nodes.into_iter().map(count).collect()
     }
@@ -1485,6 +1500,7 @@ impl Group {
             }
         };
         *failures = FailureRecord {
+            n_withdrawn: 0,
             attempts: failures.attempts + 1,
             n_uncounted: failures.n_uncounted + u32::from(!is_counted),
             next,

@@ -1,15 +1,16 @@
 //! Test helpers that apply single sections to a state.
 
+use tidings_types::claim::{Claim, ClaimKind, ClientKey};
 use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
 use tidings_types::filter::{EventFilter, EventFilters};
-use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, TopicId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::limits::MESSAGE_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::retention::EventsSize;
 use tidings_types::store::StoreWrite;
 
@@ -148,4 +149,21 @@ pub(super) fn ack(state: &mut StateMachine, start: u64, len: u32) {
 
 pub(super) fn event_state(state: &StateMachine, offset: u64) -> EventState {
     state.subscriptions().event_state(GROUP, TOPIC, Offset::new(offset))
+}
+
+/// Adds a member, and returns its claim on the first attempt of the first event.
+pub(super) fn join_to_claim(state: &mut StateMachine, node: u32) -> Claim {
+    let node = NodeId::new(node);
+    let incarnation = Incarnation::new(1);
+    command(state, Command::JoinGroup { group: GROUP, node, incarnation, n_removals: 0 }).unwrap();
+    Claim {
+        event: TopicOffset::new(TOPIC, Offset::ZERO),
+        key_hash: 7,
+        row_hash: None,
+        attempt: 1,
+        epoch: state.groups[&GROUP].epoch,
+        client: ClientKey::new(None, 7),
+        instance: ProcessId { node, incarnation },
+        kind: ClaimKind::Take,
+    }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::answer::Answer;
 use tidings_types::ask::{AskedRequest, EndedAsk, answers_type, is_answers_type};
+use tidings_types::claim::ClientKey;
 use tidings_types::codec;
 use tidings_types::derived_id::event_tag;
 use tidings_types::effect::GroupSnapshot;
@@ -350,7 +351,14 @@ impl Attempt<'_> {
             };
             let key_hash = self.event.key_hash;
             let tag = event_tag(self.event);
-            let record = StepRecord { group, event: self.position, key_hash, tag, step };
+            let record = StepRecord {
+                group,
+                event: self.position,
+                key_hash,
+                client: ClientKey::new(None, 7),
+                tag,
+                step,
+            };
             return Some(Command::RecordStep(record).into());
         }
         if self.n_failures > 0 {

@@ -11,10 +11,10 @@ use crate::erasure::ALL_ERASURES_BYTES_MAX;
 use crate::event::EventTiming;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
-    ALL_HANDED_OVER_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SOURCE_OFFSETS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
+    ALL_CLAIMS_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SOURCE_OFFSETS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
     ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX,
-    GROUP_HANDED_OVER_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX,
-    GROUPS_MAX, INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
+    GROUP_CLAIMS_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
+    INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
     SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
@@ -254,9 +254,9 @@ pub enum Refused {
     #[error(transparent)]
     Step(#[from] StepRefused),
     #[error(
-        "at most {GROUP_HANDED_OVER_MAX} running events of a service can be handed over, and {ALL_HANDED_OVER_MAX} in all"
+        "at most {GROUP_CLAIMS_MAX} running events of a service can be claimed at once, and {ALL_CLAIMS_MAX} in all"
     )]
-    TooManyHandOvers,
+    TooManyClaims,
     #[error(transparent)]
     Move(Box<MoveRefused>),
     #[error("the key has too many pending run cancellations")]
@@ -328,7 +328,7 @@ impl Refused {
             | Self::DiskQuotaUsedUp { .. }
             | Self::DiskFull
             | Self::TooManyInstances
-            | Self::TooManyHandOvers
+            | Self::TooManyClaims
             | Self::TooManyOpenRequests
             | Self::DeadLettersFull
             | Self::DeadLettersChanged

@@ -177,6 +177,8 @@ pub struct FailureRecord {
     pub attempts: u32,
     /// How many of these failures do not count against the retry policy.
     pub n_uncounted: u32,
+    /// How many of the latest failures were crash reports that have been withdrawn.
+    pub n_withdrawn: u8,
     pub next: NextAttempt,
     /// Time of the first failure, in milliseconds of cluster time.
     pub since_ms: u64,
@@ -190,7 +192,23 @@ impl FailureRecord {
         }
         self.attempts = self.attempts.saturating_add(1);
         self.n_uncounted = self.n_uncounted.saturating_add(!is_counted as u32);
+        self.n_withdrawn = 0;
         self.next = next;
+    }
+
+    /// Withdraws the failure that followed `before`, if it is the latest one. Its number stays used, because another
+    /// process may already be running the next attempt.
+    pub const fn withdraw(&mut self, before: Self) {
+        if self.attempts == before.attempts.saturating_add(1) {
+            self.n_uncounted = before.n_uncounted.saturating_add(1);
+            self.n_withdrawn = before.n_withdrawn.saturating_add(1);
+        }
+    }
+
+    /// Whether the attempt with this number may still be running, because nothing has failed since it started.
+    pub const fn is_current(&self, attempt: u32) -> bool {
+        let next = self.attempts.saturating_add(1);
+        attempt <= next && next - attempt <= self.n_withdrawn as u32
     }
 
     /// Notes that the event has made progress at the cluster time `now_ms`, so that no failure so far counts.

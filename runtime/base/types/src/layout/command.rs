@@ -25,12 +25,12 @@ use super::erasure_scope::{ErasureCut, ErasureScope};
 use super::scheduled::ScheduledRef;
 use crate::ask::AnswersRef;
 use crate::attachment::Attachment;
+use crate::claim::{Claim, ClientKey};
 use crate::codec;
 use crate::credential::{Credential, Expiry, Permissions, Verifier};
 use crate::cron::ScheduleChange;
 use crate::disk_quota::DiskQuotas;
 use crate::filter::EventFilters;
-use crate::hand_over::HandedOverEvent;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::layout::cell_command::CellCommand;
 use crate::layout::journal::EndedJournalRef;
@@ -149,8 +149,10 @@ pub enum Command {
         events: Vec<PoisonEvent>,
         /// Whether the events may already run elsewhere, as when a restarted node reports its own crash.
         may_be_late: bool,
+        /// Set if the process has only disconnected. The report is withdrawn when it rejoins or claims an event.
+        client: Option<ClientKey>,
     },
-    /// Takes back a [`Command::ReportCrash`] with these events, because the process is alive. An event that has
+    /// Takes back a [`Command::ReportCrash`] with these events, but not the attempt that it used. An event that has
     /// been in another crash since then is left as it is.
     RetractCrash { events: Vec<PoisonEvent> },
 
@@ -367,11 +369,11 @@ pub enum Command {
         workflows: Vec<DeclaredWorkflow>,
     },
 
-    // Hand-overs of leases
-    /// Keeps unsettled events and their keys for the client that runs them. A node that drains proposes it.
-    HandOver { group: GroupId, events: Vec<HandedOverEvent> },
-    /// Ends these hand-overs. A later hand-over of the same event stays.
-    EndHandOver { group: GroupId, events: Vec<HandedOverEvent> },
+    // Claims
+    /// Keeps unsettled events and their keys for the client that runs them. Outdated claims are left out.
+    Claim { group: GroupId, claims: Vec<Claim> },
+    /// Ends these claims. A later claim of the same event stays.
+    EndClaims { group: GroupId, claims: Vec<Claim> },
 
     // Corruption
     /// Gives up events of which no node has a good copy. Each replica that cannot read them puts gaps in their place.
@@ -560,8 +562,8 @@ impl Command {
             | Self::RetryNow { .. }
             | Self::ReportCrash { .. }
             | Self::RetractCrash { .. }
-            | Self::HandOver { .. }
-            | Self::EndHandOver { .. }
+            | Self::Claim { .. }
+            | Self::EndClaims { .. }
             | Self::GiveUpEvents { .. }
             | Self::AddDeadLetter { .. }
             | Self::EditDeadLetter { .. }
@@ -677,8 +679,8 @@ impl Command {
             | Self::RetryNow { .. }
             | Self::ReportCrash { .. }
             | Self::RetractCrash { .. }
-            | Self::HandOver { .. }
-            | Self::EndHandOver { .. }
+            | Self::Claim { .. }
+            | Self::EndClaims { .. }
             | Self::GiveUpEvents { .. }
             | Self::EditDeadLetter { .. }
             | Self::Redrive { .. }

@@ -345,7 +345,7 @@ fn command() -> impl Strategy<Value = Command> {
             .boxed(),
         prop::collection::vec(poison_event(), 0..9)
             .prop_map(|events| match events.len() % 2 {
-                0 => Command::ReportCrash { events, may_be_late: false },
+                0 => Command::ReportCrash { events, may_be_late: false, client: None },
                 _ => Command::RetractCrash { events },
             })
             .boxed(),
@@ -382,6 +382,7 @@ fn step_records() -> impl Strategy<Value = Command> {
             };
             let event = TopicOffset { topic, offset };
             Command::RecordStep(StepRecord {
+                client: crate::claim::ClientKey::new(None, 7),
                 group,
                 event,
                 key_hash,
@@ -484,8 +485,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::RecordStep(_) => 47,
         Command::Cancel(_) => 48,
         Command::DeclareHandlers { .. } => 49,
-        Command::HandOver { .. } => 50,
-        Command::EndHandOver { .. } => 51,
+        Command::Claim { .. } => 50,
+        Command::EndClaims { .. } => 51,
         Command::GiveUpEvents { .. } => 52,
         Command::DiscardJournals { .. } => 53,
         Command::LoadAsks { .. } => 54,

@@ -1,6 +1,6 @@
 //! Worker pool: the workers of one service, and the queue of batches that they share.
 //!
-//! [Spare workers](WorkerId::is_spare) have a queue of their own, for the events that were handed over.
+//! [Spare workers](WorkerId::is_spare) have a queue of their own, for claimed events.
 //!
 //! Invariant: a batch waits in a queue only while no worker of that queue is idle.
 
@@ -65,8 +65,8 @@ impl WorkerPool {
     }
 
     pub(super) fn push(&mut self, batch: BatchId, deliveries: Vec<Delivery>) {
-        let is_handed_over = deliveries.first().is_some_and(|it| it.resumption.is_some());
-        self.queue_mut(is_handed_over).queue.push_back((batch, deliveries));
+        let is_claimed = deliveries.first().is_some_and(|it| it.is_claimed);
+        self.queue_mut(is_claimed).queue.push_back((batch, deliveries));
     }
 
     /// Takes a batch out of the queue.
@@ -78,9 +78,10 @@ impl WorkerPool {
         }
     }
 
-    /// Gives the oldest batch to an idle worker, if there are both.
-    pub(super) fn assign(&mut self) -> Option<Assignment> {
-        let assignment = self.ordinary.assign().or_else(|| self.spare.assign())?;
+    /// Gives the oldest batch to an idle worker, if there are both. A hold does not stop spare workers.
+    pub(super) fn assign(&mut self, is_on_hold: bool) -> Option<Assignment> {
+        let ordinary = if is_on_hold { None } else { self.ordinary.assign() };
+        let assignment = ordinary.or_else(|| self.spare.assign())?;
         let before = self.workers.insert(assignment.worker, Some(assignment.batch));
         assert_eq!(before, Some(None), "an idle worker is in the pool, and has no batch");
         Some(assignment)

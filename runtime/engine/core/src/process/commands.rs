@@ -143,8 +143,11 @@ impl<R> Process<R> {
             return;
         }
         self.report_crash_at = now.mono + REPLY_TIMEOUT;
-        let command =
-            Command::ReportCrash { events: self.poison_events.clone(), may_be_late: true };
+        let command = Command::ReportCrash {
+            events: self.poison_events.clone(),
+            may_be_late: true,
+            client: None,
+        };
         self.send_request(now, command.into(), Requester::CrashReport, out);
     }
 

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use tidings_types::ask::is_answers_type;
 use tidings_types::disk_quota::Emission;
 use tidings_types::event::is_timer_type;
-use tidings_types::hand_over::Resumption;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
@@ -31,8 +30,10 @@ pub struct Delivery {
     pub attempt: u32,
     /// How many of the earlier attempts do not count against the retry policy.
     pub n_uncounted: u32,
-    /// Set if the event returns to its client after a hand-over. It is then alone in its batch.
-    pub resumption: Option<Resumption>,
+    /// Whether the event returns to the client that has [claimed](tidings_types::claim) it, alone in its batch.
+    pub is_claimed: bool,
+    /// Tells an event's redrives apart: 0 if it was never redriven, and otherwise derived from the redrive's number.
+    pub redrive_tag: u8,
     /// Time since the first failure; zero at the first attempt.
     pub failing_for: Duration,
     /// The number of processes that crashed while they handled the event. If there are any, the

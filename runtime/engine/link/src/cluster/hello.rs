@@ -251,7 +251,7 @@ mod tests {
         expected.extend_from_slice(&[1, 7, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]);
         let nodes = [(2, "b:2"), (4, "d:4")].map(|(id, at)| (NodeId::new(id), at.to_owned()));
         let hello = Hello { addresses: BTreeMap::from(nodes), ..hello() };
-        expected.extend_from_slice(b"\x02\x04\0\0\0\x03d:4\x02\0\0\0\x03b:2TDG7");
+        expected.extend_from_slice(b"\x02\x04\0\0\0\x03d:4\x02\0\0\0\x03b:2TDG8");
         assert_eq!(hello.encode(), expected);
         expected.extend_from_slice(b"added later");
         assert_eq!(Hello::decode(expected.into()), Ok(hello.clone()));

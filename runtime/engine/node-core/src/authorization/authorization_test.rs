@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_core::session::{Resume, ResumeBatch, SessionId};
 use tidings_core::worker_batches::{BatchId, BatchReport, Outcome, StateChange};
+use tidings_types::claim::ClientKey;
 use tidings_types::credential::{Credential, Verifier};
 use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
@@ -235,8 +236,14 @@ fn steps_are_json_of_an_own_group_and_never_bypass_the_leader() {
     assert!(matches!(cluster.run(request(FOREIGN, "7")), Some(Refused::Forbidden(_))));
     let malformed = Message::Request { id: Token::new(1), request: request(OWN, "{").into() };
     assert_eq!(cluster.send(malformed), Err(BadMessage::InvalidStep));
-    let record =
-        StepRecord { group: OWN, event, key_hash: 0, tag: Default::default(), step: step("7") };
+    let record = StepRecord {
+        group: OWN,
+        event,
+        key_hash: 0,
+        client: ClientKey::new(None, 7),
+        tag: Default::default(),
+        step: step("7"),
+    };
     assert_eq!(cluster.run(Command::RecordStep(record)), Some(Forbidden::Command.into()));
 }
 
@@ -268,7 +275,7 @@ fn an_instance_runs_only_its_own_commands() {
         Command::CreateAuditTopic,
         Command::AppendAudit { records: Bytes::new().into() },
         Command::RemoveGroup { group: OWN },
-        Command::ReportCrash { events: Vec::new(), may_be_late: false },
+        Command::ReportCrash { events: Vec::new(), may_be_late: false, client: None },
         Command::RetractCrash { events: Vec::new() },
         Command::AppendFromSource {
             source: "shop".to_owned(),
@@ -306,6 +313,7 @@ fn an_instance_may_blame_only_a_few_events_of_its_own_groups_for_a_hang() {
         cluster.run(Command::ReportCrash {
             events: groups.iter().map(event).collect(),
             may_be_late: false,
+            client: None,
         })
     };
     assert_eq!(report(&[OWN]), None);

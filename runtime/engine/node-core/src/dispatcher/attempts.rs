@@ -1,6 +1,7 @@
 //! Tells whether an attempt is the one in flight, so that only this attempt can open and record steps.
 
-use tidings_types::id::NodeId;
+use tidings_types::claim::ClientKey;
+use tidings_types::id::{GroupId, NodeId};
 use tidings_types::step::StepRequest;
 
 use crate::dispatcher::Dispatcher;
@@ -12,7 +13,7 @@ use crate::dispatcher::scheduler::EarlierEvents;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptState {
     /// It is in flight at that process.
-    Running { key_hash: u64, earlier: EarlierEvents },
+    Running { key_hash: u64, client: ClientKey, earlier: EarlierEvents },
     /// The process has not said yet which events it holds.
     Unknown,
     /// It does not count.
@@ -20,6 +21,12 @@ pub(crate) enum AttemptState {
 }
 
 impl Dispatcher {
+    /// The process that runs a member's handlers.
+    pub(crate) fn client_of(&self, group: GroupId, member: NodeId) -> Option<ClientKey> {
+        let members = &self.groups.get(&group)?.members;
+        Some(members.get(members.find(member)?).client())
+    }
+
     /// The state of the attempt for which a process has sent a request.
     pub(crate) fn attempt_state(&self, sender: NodeId, request: &StepRequest) -> AttemptState {
         let Some(GroupDispatcher { members, scheduler, .. }) = self.groups.get(&request.group)
@@ -34,12 +41,13 @@ impl Dispatcher {
         };
         let tracked = scheduler.get(id);
         let is_current = member == Some(scheduler.member_of(id))
-            && request.attempt == tracked.attempts().saturating_add(1)
+            && tracked.is_current(request.attempt)
             && !tracked.is_given_up();
         if !is_current {
             return AttemptState::Fenced;
         }
         let key_hash = scheduler.key_hash(id);
-        AttemptState::Running { key_hash, earlier: scheduler.earlier_events(id) }
+        let client = members.get(scheduler.member_of(id)).client();
+        AttemptState::Running { key_hash, client, earlier: scheduler.earlier_events(id) }
     }
 }

@@ -19,11 +19,11 @@ use crate::dispatcher::members::in_flight::MemberBatch;
 use crate::dispatcher::turn::TurnContext;
 
 impl Dispatcher {
-    /// Whether a member has got an unsettled event and has not reported on it, or has handed it over.
+    /// Whether a member has got an unsettled event and has not reported on it, or a client has claimed it.
     pub(crate) fn is_event_in_flight(&self, group: GroupId, event: TopicOffset) -> bool {
         self.groups.get(&group).is_some_and(|found| {
             let scheduler = &found.scheduler;
-            scheduler.is_handed_over(event)
+            scheduler.is_claimed(event)
                 || scheduler
                     .find(event)
                     .is_some_and(|id| scheduler.get(id).stage() == Stage::InFlight)

@@ -16,6 +16,7 @@ use tidings_core::{Note, Output};
 use tidings_log::Block;
 use tidings_replica::Proposal;
 use tidings_state_machine::{EventState, StateMachine};
+use tidings_types::claim::ClaimKind;
 use tidings_types::effect::{Accepted, Effect, OffsetRange, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{
@@ -164,6 +165,8 @@ pub(super) struct World {
     /// A member was removed or a group was moved, so work can have been repeated.
     pub(super) may_repeat: bool,
     pub(super) n_delivered: usize,
+    /// How many deliveries were claimed.
+    pub(super) n_claimed: usize,
     /// Number of seeks.
     pub(super) n_seeks: usize,
     /// Bytes of payloads and number of events that the dispatcher may hold.
@@ -233,6 +236,7 @@ impl World {
             mail_ids: BTreeSet::new(),
             may_repeat: false,
             n_delivered: 0,
+            n_claimed: 0,
             n_seeks: 0,
             pools: None,
         };
@@ -378,8 +382,16 @@ impl World {
         let result = call(&mut self.dispatcher, now);
         self.wake_at_ms = self.dispatcher.wake_at_ms();
         assert!(self.wake_at_ms.is_none_or(|at_ms| self.now_ms < at_ms), "a wake in the past");
-        let Outbox { messages, proposals, reads, store_reads, notices, retracted_crashes, .. } =
-            std::mem::take(self.dispatcher.outbox());
+        let Outbox {
+            messages,
+            proposals,
+            reads,
+            store_reads,
+            notices,
+            retracted_crashes,
+            ended_claims,
+            ..
+        } = std::mem::take(self.dispatcher.outbox());
         for Proposal { kind, may_wait, .. } in &proposals {
             assert!(self.is_leading, "proposed without leading");
             // The acks of gaps are urgent, because delivery waits for them.
@@ -393,6 +405,9 @@ impl World {
         self.notices.extend(notices);
         for (member, session, message) in messages {
             self.notify(member, session, message);
+        }
+        for command in ended_claims {
+            self.command(command);
         }
         if !retracted_crashes.is_empty() {
             self.command(Command::RetractCrash { events: retracted_crashes });
@@ -678,7 +693,16 @@ impl World {
         assert!(self.is_leading, "delivered without leading");
         assert!(!self.draining.contains(&group), "delivered while draining");
         let is_paused = self.state.groups().all().any(|found| found.id == group && found.is_paused);
-        assert!(!is_paused, "delivered while paused");
+        if let Some(claimed) = deliveries.iter().find(|delivery| delivery.is_claimed) {
+            let claim = self.state.groups().claim(group, claimed.address()).unwrap();
+            assert_eq!(
+                (claim.kind, claim.instance.node, deliveries.len()),
+                (ClaimKind::Take, node, 1)
+            );
+            self.n_claimed += 1;
+        } else {
+            assert!(!is_paused, "delivered while paused");
+        }
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()));
         let sizes = deliveries.iter().map(|delivery| delivery.event.encoded_bytes());
         assert!(deliveries.len() == 1 || sizes.sum::<usize>() <= DELIVERY_BYTES_MAX);

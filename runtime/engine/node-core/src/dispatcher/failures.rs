@@ -11,6 +11,8 @@ pub(super) mod isolation;
 mod isolation_test;
 pub(super) mod member_health;
 mod poison_events;
+#[cfg(test)]
+mod poison_events_test;
 pub(super) mod poison_turns;
 pub(super) mod reservations;
 pub(super) mod tail;

@@ -13,9 +13,9 @@
 //! delivers nothing until every listed member has resumed or was removed: a key that still runs at
 //! one member must not start at another.
 
+mod claims;
 mod delivery;
 mod effects;
-mod hand_overs;
 mod reports;
 mod status;
 mod work;
@@ -55,6 +55,8 @@ pub(super) struct GroupDispatcher {
     pub(super) outcome_queue: OutcomeQueue,
     gaps: Gaps,
     pub(super) isolation: Option<Isolation>,
+    /// Whether the latest crash has identified a poison event, which probably caused the earlier crashes too.
+    pub(super) has_found_poison: bool,
     /// The uncommitted outcomes and edits of keys; empty unless the group is stateful.
     pub(super) commits: KeyCommits,
     /// The timers of keys; `None` unless the group is stateful.
@@ -125,7 +127,7 @@ impl GroupDispatcher {
     /// unless that was requested before.
     pub(super) fn advance(&mut self, turn: &mut TurnContext<'_>) -> Option<u64> {
         self.is_dirty = false;
-        self.expire_hand_overs(turn);
+        self.expire_claims(turn);
         self.scheduler.set_workers(self.members.workers().sum());
         self.scheduler.set_candidates(self.members.candidates(turn.sessions));
         let poison_wait_ms = self.poison_events_wait_until_ms(turn);
@@ -189,7 +191,7 @@ impl GroupDispatcher {
         // Delivering makes room for new events, and new events give more to deliver.
         loop {
             let has_scanned = self.may_read() && self.scan_events(may_deliver, turn);
-            self.resume_hand_overs(self.may_read(), turn);
+            self.resume_claims(self.may_read(), turn);
             self.scheduler.open_gates();
             self.give_poison_events_their_turn(may_deliver, turn);
             self.isolate(may_deliver, turn);
@@ -258,7 +260,7 @@ impl GroupDispatcher {
             .chain(self.scheduler.read_wakes_ms())
             .chain(self.scan.wakes_ms())
             .chain(self.scheduler.row_wake_ms())
-            .chain(self.scheduler.hand_over_wake_ms())
+            .chain(self.scheduler.claim_wake_ms())
             .chain(self.commits.wake_ms())
             .chain(self.gaps.wake_ms())
             .chain(self.scan.filtered.wake_ms())

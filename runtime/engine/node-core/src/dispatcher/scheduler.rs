@@ -16,8 +16,8 @@ mod backlog;
 mod batch;
 mod blame;
 mod cache;
+mod claims;
 mod gates;
-mod hand_overs;
 mod routes;
 mod rows;
 mod shares;
@@ -56,7 +56,7 @@ use crate::held_keys::HeldKeys;
 
 pub(super) use batch::BatchSize;
 pub(super) use blame::Blame;
-pub(super) use hand_overs::Resumable;
+pub(super) use claims::Resumable;
 pub(super) use routes::Candidate;
 
 /// The unsettled events of one group, from their read until their settlement.
@@ -67,7 +67,7 @@ pub(super) struct Scheduler {
     batches: InFlightBatches,
     pub(super) types: EventTypes,
     pub(super) held_keys: HeldKeys,
-    hand_overs: hand_overs::HandOvers,
+    claims: claims::Claims,
     breakers: CircuitBreakers,
     breaker_names: BreakerNames,
     successes: Successes,
@@ -112,6 +112,10 @@ struct PoisonEvents {
     turns: BTreeMap<TrackedId, u64>,
     /// Whether the events wait for a node to restart.
     are_held: bool,
+    /// How long the turn of an event with one crash lasts; `None` until the workers are known.
+    first_turn_ms: Option<u64>,
+    /// How many events have started in a batch of their own.
+    n_starts: u32,
 }
 
 /// The events that members have reported, and that are not read yet.
@@ -226,7 +230,7 @@ impl Scheduler {
             TenantLimit { limit: first.limit.strictest(other.limit), ..first }
         });
         if self.tenants.set_limit(tenant_limit, self.turn.mono_ms) {
-            self.hand_overs.forget_tenants();
+            self.claims.forget_tenants();
             changed = self.table.all_keys();
             for &key in &changed {
                 let found = self.table.key_mut(key);
@@ -344,7 +348,7 @@ impl Scheduler {
     /// Marks an event as in flight at a resuming member, which holds the event or its outcome.
     pub(super) fn resume_event(&mut self, id: TrackedId, member: MemberIdx) {
         let key = self.get(id).key;
-        self.table.key_mut(key).member = member;
+        self.assign_key(key, member);
         self.set_stage(id, Stage::InFlight);
         if self.get(id).n_crashes() > 0 {
             self.start_poison_event(id);

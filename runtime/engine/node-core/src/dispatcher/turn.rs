@@ -42,8 +42,8 @@ pub struct Outbox {
     pub proposals: Vec<Proposal>,
     /// The events whose last crash the log should take back. If that is lost, the crash counts.
     pub retracted_crashes: Vec<PoisonEvent>,
-    /// The commands that end expired hand-overs. If one is lost, the next leader lets its events expire again.
-    pub ended_hand_overs: Vec<Command>,
+    /// The commands that end rejected and expired claims. If one is lost, a repeated claim is judged again.
+    pub ended_claims: Vec<Command>,
     /// Requests for events that are not in memory.
     pub reads: Vec<EventRead>,
     /// Requests for rows and timers.

@@ -147,7 +147,7 @@ impl<R> NodeProcess<R> {
         if !events.is_empty() {
             self.propose_command(Command::RetractCrash { events });
         }
-        for command in mem::take(&mut self.delivery.dispatcher.outbox().ended_hand_overs) {
+        for command in mem::take(&mut self.delivery.dispatcher.outbox().ended_claims) {
             self.propose_command(command);
         }
         if let Some(at_ms) = self.delivery.dispatcher.wake_at_ms() {
@@ -240,7 +240,6 @@ impl<R> NodeProcess<R> {
     /// follows all earlier messages to the member.
     fn reply_to_ping(&mut self, now: TurnTime, member: NodeId, session: SessionId, sent: Duration) {
         let process = ProcessId { node: member, incarnation: session.incarnation };
-        self.retract_crash_of(process);
         self.share_ping(now, process);
         let has_leader_lease = self.replica.has_leader_lease(now);
         if let Some(detector) = &mut self.delivery.detector

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tidings_state_machine::StateMachine;
 use tidings_types::id::{GroupId, NodeId, ProcessId};
-use tidings_types::layout::command::{Command, PoisonEvent};
+use tidings_types::layout::command::Command;
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 
 use crate::authorization::Principal;
@@ -16,17 +16,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// instance at another node, so nobody waits for the old instance.
 const HOSTED_SILENT_MAX: Duration = Duration::from_secs(3);
 
-/// The events of each group that were blamed for the crash of an instance.
-type CrashReports = BTreeMap<GroupId, Vec<PoisonEvent>>;
-
 /// The instances, as one node sees them.
 #[derive(Debug, Default)]
 pub(super) struct InstanceMonitor {
     linked: BTreeSet<NodeId>,
     /// The instances whose last link has ended without a goodbye, as after a crash.
     broken: BTreeSet<NodeId>,
-    /// The reported crashes, each kept until its instance returns or is closed.
-    crash_reports: BTreeMap<ProcessId, CrashReports>,
     /// For how many checks in a row each open instance has had no link to this leader. Checks are counted
     /// instead of time, so that a leader which was suspended closes no instance.
     n_silent_checks: BTreeMap<ProcessId, u32>,
@@ -50,19 +45,6 @@ impl InstanceMonitor {
 
     pub(super) fn is_broken(&self, instance: NodeId) -> bool {
         self.broken.contains(&instance)
-    }
-
-    pub(super) fn note_crash_report(
-        &mut self,
-        process: ProcessId,
-        group: GroupId,
-        events: Vec<PoisonEvent>,
-    ) {
-        self.crash_reports.entry(process).or_default().insert(group, events);
-    }
-
-    pub(super) fn take_crash_reports(&mut self, process: ProcessId) -> CrashReports {
-        self.crash_reports.remove(&process).unwrap_or_default()
     }
 
     /// Whether the pings of an instance must be ignored, so that the failure detector removes it from its
@@ -124,7 +106,6 @@ impl InstanceMonitor {
             .instances()
             .map(|(node, it)| ProcessId { node, incarnation: it.incarnation });
         self.n_silent_checks = open.map(count).collect();
-        self.crash_reports.retain(|&process, _| state.access().is_open(process));
         let silent = self.n_silent_checks.iter();
         let silent = silent.filter(|&(process, &n_checks)| {
             is_gone(process.node, n_checks * CHECK_INTERVAL, leader, state)

@@ -5,7 +5,7 @@
 //! - Its messages are [authorized](crate::authorization).
 //! - It has no disk on which to note its running events. If its link breaks without a goodbye and it does
 //!   not come back, the leader reports the crash for it. Silence alone blames no event, because a partition
-//!   must not create dead letters. If the instance comes back later, the leader retracts the report.
+//!   must not create dead letters. If the instance comes back later, its join withdraws the report.
 //! - It never restarts under its id. After a minute without a link, the leader closes it.
 //!
 //! A hosted instance needs no pings of its own while it holds no events: those of its host keep it in its groups. They
@@ -119,16 +119,9 @@ impl<R> NodeProcess<R> {
         if self.instances.monitor.is_broken(member) {
             let events = self.delivery.dispatcher.crash_suspects(group, member);
             if !events.is_empty() {
-                self.instances.monitor.note_crash_report(process, group, events.clone());
-                self.propose_command(Command::ReportCrash { events, may_be_late: false });
+                let client = self.delivery.dispatcher.client_of(group, member);
+                self.propose_command(Command::ReportCrash { events, may_be_late: false, client });
             }
-        }
-    }
-
-    /// Retracts the crash reports about a process that has sent a ping, and so has not crashed.
-    pub(super) fn retract_crash_of(&mut self, process: ProcessId) {
-        for events in self.instances.monitor.take_crash_reports(process).into_values() {
-            self.propose_command(Command::RetractCrash { events });
         }
     }
 

@@ -45,8 +45,8 @@ impl<R> NodeProcess<R> {
         } else {
             AttemptState::Fenced
         };
-        let (key_hash, earlier) = match attempt_state {
-            AttemptState::Running { key_hash, earlier } => (key_hash, earlier),
+        let (key_hash, client, earlier) = match attempt_state {
+            AttemptState::Running { key_hash, client, earlier } => (key_hash, client, earlier),
             AttemptState::Unknown => {
                 return self.reply(now, token, Err(CommandFailure::NotProposed), out);
             }
@@ -80,7 +80,7 @@ impl<R> NodeProcess<R> {
             }
             StepAction::Record { step, tag } => {
                 let step = Step { attempt, ..step };
-                self.propose_step(token, StepRecord { group, event, key_hash, tag, step })
+                self.propose_step(token, StepRecord { group, event, key_hash, client, tag, step })
             }
         };
         if let Some(result) = result {

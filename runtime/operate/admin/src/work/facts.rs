@@ -132,7 +132,7 @@ fn cause_info(cause: &WaitCause) -> WaitInfo {
         WaitCause::PublishRate => WaitReason::PublishRate,
         WaitCause::ReadingLimit => WaitReason::ReadingLimit,
         WaitCause::Commit => WaitReason::Commit,
-        WaitCause::HandOver => WaitReason::HandOver,
+        WaitCause::Claim => WaitReason::Claim,
     };
     WaitInfo::new(reason, None)
 }

@@ -15,7 +15,7 @@ use tidings_types::schema::RegisteredSchema;
 use crate::state::asks::{complete, delivery, spill};
 use crate::state::disk::burst_allowance;
 use crate::state::groups::table::group_mut;
-use crate::state::groups::{self, hand_overs};
+use crate::state::groups::{self, claims};
 use crate::state::retention::{self, archived_sizes};
 use crate::state::sources::table::Source;
 use crate::state::subscriptions::CrashChange;
@@ -153,19 +153,17 @@ fn execute(
         Command::RetryNow { group, events } => {
             subscriptions::retry_now(state, group, &events, effects).map(CommandReply::Retried)
         }
-        Command::ReportCrash { events, may_be_late } => Ok(subscriptions::count_crashes(
+        Command::ReportCrash { events, may_be_late, client } => Ok(subscriptions::count_crashes(
             state,
             &events,
-            CrashChange::Report { may_be_late },
+            CrashChange::Report { may_be_late, client },
             effects,
         )),
         Command::RetractCrash { events } => {
             Ok(subscriptions::count_crashes(state, &events, CrashChange::Retract, effects))
         }
-        Command::HandOver { group, events } => hand_overs::hand_over(state, group, events, effects),
-        Command::EndHandOver { group, events } => {
-            hand_overs::end_hand_over(state, group, &events, effects)
-        }
+        Command::Claim { group, claims } => claims::claim(state, group, claims, effects),
+        Command::EndClaims { group, claims } => claims::end_claims(state, group, claims, effects),
         Command::AddDeadLetter { dead_letter, wall_ms, is_forced, emitted } => {
             let group = dead_letter.group;
             let event = TopicOffset::new(dead_letter.topic, dead_letter.offset);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use tidings_types::erasure::ALL_ERASURES_BYTES_MAX;
 use tidings_types::limits::{
-    ALL_ASKS_BYTES_MAX, ALL_HANDED_OVER_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SOURCE_OFFSETS_BYTES_MAX,
+    ALL_ASKS_BYTES_MAX, ALL_CLAIMS_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SOURCE_OFFSETS_BYTES_MAX,
     ALL_STEPS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, ANSWER_INDEX_BYTES_MAX,
     CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_BYTES_MAX, GROUPS_MAX, ID_BYTES_MAX,
     INSTANCES_MAX, NAME_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX,
@@ -45,10 +45,10 @@ const SPAN_BYTES: usize = 40;
 /// Upper bound of a record's numbers and lengths.
 const FIELDS_BYTES: usize = 64;
 /// Size of an event that was read and is not settled: its gap in the cursor, and its failed attempts.
-const UNSETTLED_EVENT_BYTES: usize = 8 + 40;
+const UNSETTLED_EVENT_BYTES: usize = 8 + 41;
 /// The number of such events that a checkpoint has capacity for while everything else is at its limit too. The leader reads
-/// 2,000,000 for all groups and 10,000 more for each, so this covers 300 blocked groups.
-const UNSETTLED_EVENTS_BUDGETED: usize = 5_000_000;
+/// 2,000,000 for all groups and 10,000 more for each, so this covers 280 blocked groups.
+const UNSETTLED_EVENTS_BUDGETED: usize = 4_800_000;
 /// Size of a member of a group, with the count of its removals.
 const MEMBER_BYTES: usize = 28;
 /// The groups of an average instance that a checkpoint has capacity for.
@@ -77,8 +77,8 @@ const _: () = assert!(
         + ALL_TYPES_MAX * (3 * LENGTH_BYTES + NAME_BYTES_MAX + ID_BYTES_MAX)
         + ALL_SUBSCRIPTIONS_MAX * 2 * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
-        + POISON_EVENTS_MAX * FIELDS_BYTES
-        + ALL_HANDED_OVER_MAX * FIELDS_BYTES
+        + POISON_EVENTS_MAX * 4 * FIELDS_BYTES
+        + ALL_CLAIMS_MAX * 2 * FIELDS_BYTES
         + ALL_SOURCE_OFFSETS_BYTES_MAX
         + SOURCES_MAX * (FIELDS_BYTES + ID_BYTES_MAX)
         + SCHEDULES_MAX
@@ -242,13 +242,13 @@ mod tests {
     /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
     fn encoding_never_changes_within_a_version() {
-        assert_eq!(StateMachine::new().encode(), [&b"TDG7\x01\0"[..], &[0; 561]].concat());
+        assert_eq!(StateMachine::new().encode(), [&b"TDG8\x01\0"[..], &[0; 561]].concat());
         assert_eq!(xxh3_64(&sample().encode()[6..]), 0x423a7b88c0c8e3b3);
     }
 
     #[test]
     fn a_state_of_a_newer_version_is_not_taken_for_corruption() {
-        let refused = StateMachine::decode(b"TDG7\xE8\x03and fields of that version");
+        let refused = StateMachine::decode(b"TDG8\xE8\x03and fields of that version");
         assert_eq!(refused, Err(DecodeError::Version(UnknownVersion::Newer(1_000))));
     }
 

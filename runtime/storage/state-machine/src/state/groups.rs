@@ -1,6 +1,8 @@
 //! Consumer groups: the commands that create and remove them, and that change their topics and members.
 
-pub(crate) mod hand_overs;
+pub(crate) mod claims;
+#[cfg(test)]
+mod claims_test;
 pub(crate) mod queries;
 pub(crate) mod quota;
 pub(crate) mod table;
@@ -9,6 +11,7 @@ pub(crate) mod workflows;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use tidings_types::claim::ClientKey;
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::filter::EventFilters;
@@ -16,7 +19,7 @@ use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::command::{DeclaredTypes, GroupStart, ReplayEmits};
 use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
-use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::schema::SchemaOwner;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
@@ -63,6 +66,7 @@ pub(crate) fn create_group(
         let created = Group {
             state: totals,
             epoch: state.restore().first_epoch(),
+            seek_epoch: state.restore().first_epoch(),
             ..Group::new(name, state.ts_ms)
         };
         state.groups.insert(group, Arc::new(created));
@@ -260,6 +264,8 @@ pub(crate) fn join(
     if n_removals != n_actual {
         return Err(Refused::OutdatedJoin { n_removals: n_actual });
     }
+    let client = ClientKey::of_process(ProcessId { node, incarnation });
+    found.withdraw_crashes(group, client, GroupEpoch::ZERO, &mut state.quota, effects);
     if found.join(node, incarnation) {
         effects.push(found.members_changed(group));
     }

@@ -51,7 +51,9 @@ impl StateMachine {
         for group in self.groups.values_mut().map(Arc::make_mut) {
             group.members.clear();
             group.removals.clear();
-            group.handed_over.clear();
+            group.claims.clear();
+            group.sole_member = None;
+            group.seek_epoch = first_epoch;
             group.idle_since_ms = self.ts_ms;
             group.epoch = first_epoch;
         }

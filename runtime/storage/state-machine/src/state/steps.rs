@@ -38,7 +38,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::state::StateMachine;
 use crate::state::groups::table::group_mut;
 use crate::state::steps::ended::EndedJournals;
-use crate::state::steps::table::Reserve;
+use crate::state::steps::table::{Recorder, Reserve};
 
 /// The fraction of a used-up disk quota by which a group's result rows may still grow, so that its jobs can finish.
 const RESERVE_FRACTION: u64 = 32;
@@ -53,7 +53,7 @@ pub(crate) fn record_step(
     if let Some(reply) = state.steps().check(&record)? {
         return Ok(reply);
     }
-    let StepRecord { group, event, key_hash, tag, step } = record;
+    let StepRecord { group, event, key_hash, client, tag, step } = record;
     let found = group_mut(&mut state.groups, group)?;
     if matches!(step.result, StepResult::Running { is_after_failure: true }) {
         found.steps.mark_failures_handled(event);
@@ -61,6 +61,7 @@ pub(crate) fn record_step(
     if step.result == StepResult::Cancelled {
         found.steps.note_cancellation_seen(event);
     }
+    let recorder = Recorder { client, attempt: step.attempt, epoch: found.epoch };
     let is_progress = step.result.is_finished();
     let cancelling = found.steps.cancelling(event);
     let mut journal = found.steps.take(event, &mut state.quota).unwrap_or_else(|| {
@@ -79,6 +80,7 @@ pub(crate) fn record_step(
         }));
     }
     found.steps.insert(event, key_hash, journal, &mut state.quota);
+    found.steps.set_recorder(event, Some(recorder));
     if let Some(stage) = cancelling {
         found.steps.set_cancelling(event, stage);
     }

@@ -8,6 +8,7 @@ pub(crate) mod queries;
 pub(crate) mod subscription;
 
 use bytes::Bytes;
+use tidings_types::claim::ClientKey;
 use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
@@ -29,7 +30,7 @@ const EMITTED_HEADER_BYTES: u32 = 4;
 /// Whether a command reports a crash or takes one back.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CrashChange {
-    Report { may_be_late: bool },
+    Report { may_be_late: bool, client: Option<ClientKey> },
     Retract,
 }
 
@@ -44,8 +45,8 @@ pub(crate) fn count_crashes(
         let &PoisonEvent { group, topic, offset, .. } = poison_event;
         let Ok(found) = group_mut(groups, group) else { continue };
         let counted = match change {
-            CrashChange::Report { may_be_late } => {
-                found.count_crash(poison_event, may_be_late, *ts_ms, topics, quota)
+            CrashChange::Report { may_be_late, client } => {
+                found.count_crash(poison_event, may_be_late, client, *ts_ms, topics, quota)
             }
             CrashChange::Retract => found.retract_crash(poison_event, quota),
         };

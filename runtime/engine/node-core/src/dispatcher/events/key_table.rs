@@ -63,6 +63,8 @@ pub(crate) struct Key {
     name: Option<Box<str>>,
     /// The member that got the key last.
     pub(crate) member: MemberIdx,
+    /// A short hash of that member's client, because instances reuse their IDs; 0 if nobody has had the key.
+    pub(crate) client_tag: u32,
     /// The tenant of the key; `None` if the group has no limit per tenant, or no payload was read since it got that
     /// limit.
     pub(crate) tenant: Option<TenantId>,

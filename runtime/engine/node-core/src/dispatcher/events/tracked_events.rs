@@ -121,6 +121,11 @@ pub(crate) type Order = NonZeroU64;
 const _: () = assert!(size_of::<TrackedEvent>() <= 64, "a group can have a million of them");
 
 impl TrackedEvent {
+    /// Whether nothing has failed since the attempt with this number started.
+    pub(crate) fn is_current(&self, attempt: u32) -> bool {
+        self.history().map(|history| history.failures).unwrap_or_default().is_current(attempt)
+    }
+
     pub(crate) const fn address(&self) -> TopicOffset {
         TopicOffset::new(self.topic, self.offset)
     }

@@ -61,6 +61,8 @@ pub(crate) struct EventHistory {
     /// The number of processes that crashed while they handled the event. If there are any, the
     /// event is a possible poison event.
     pub(crate) n_crashes: u32,
+    /// Orders possible poison events by their latest start; 0 if this leader has not started the event.
+    pub(crate) start_number: u32,
     /// Whether its isolation has ended without a crash. It gets no other one until the number of its crashes changes.
     pub(crate) is_isolation_waived: bool,
     /// Number of the redrive, if the event was a dead letter before.

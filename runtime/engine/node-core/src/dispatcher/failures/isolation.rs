@@ -10,6 +10,9 @@
 //! failure, the leader takes the event's last crash back. The event then runs beside others again, and the next crash
 //! does not make it a dead letter. The limits double with each attempt, so an event that crashes its process late is
 //! found in the end.
+//!
+//! Once a poison event is found, the events that crashed with it are probably harmless. If they are long jobs, the leader
+//! takes back their last crash instead of isolating each of them.
 
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{EVENT_CRASHES_MAX, ISOLATION_WAIT_MAX, POISON_EVENT_ALONE_MAX};
@@ -26,8 +29,15 @@ use crate::output::Notice;
 /// How often the limits of an isolation double at most. After that, a crash counts even if the isolation has ended
 /// early.
 const DOUBLINGS_MAX: u32 = 6;
+/// How long an isolation lasts once a poison event is found.
+const AFTER_POISON_MS: u64 = 5_000;
 
 impl GroupDispatcher {
+    /// Notes an event's new number of crashes.
+    pub(crate) const fn note_crash_count(&mut self, n_crashes: u32) {
+        self.has_found_poison = n_crashes >= EVENT_CRASHES_MAX;
+    }
+
     /// Ends, begins or continues the isolation of this group.
     pub(crate) fn isolate(&mut self, may_deliver: bool, turn: &mut TurnContext<'_>) {
         let waiting = if may_deliver { self.scheduler.awaiting_isolation() } else { None };
@@ -132,7 +142,10 @@ impl GroupDispatcher {
         turn: &TurnContext<'_>,
     ) {
         let limit = if has_started { POISON_EVENT_ALONE_MAX } else { ISOLATION_WAIT_MAX };
-        let until_ms = turn.now_ms + (millis(limit) << self.n_doublings(id));
+        let n_doublings = self.n_doublings(id);
+        let is_short = self.has_found_poison && n_doublings < DOUBLINGS_MAX;
+        let until_ms =
+            turn.now_ms + if is_short { AFTER_POISON_MS } else { millis(limit) << n_doublings };
         let event = self.scheduler.get(id).address();
         self.isolation = Some(Isolation { event, member, has_started, until_ms });
         self.scheduler.extend_turn(id, until_ms);
@@ -145,6 +158,12 @@ impl GroupDispatcher {
             self.retract_crash(id, EVENT_CRASHES_MAX - 2, turn);
         }
         self.scheduler.change_history(id, |history| history.is_isolation_waived = true);
+        if self.has_found_poison {
+            for other in self.scheduler.queued_for_isolation() {
+                self.retract_crash(other, EVENT_CRASHES_MAX - 2, turn);
+            }
+            self.scheduler.shorten_turns(turn.now_ms + AFTER_POISON_MS);
+        }
     }
 
     /// Takes back the crash that followed an event's first `n_crashes` crashes.

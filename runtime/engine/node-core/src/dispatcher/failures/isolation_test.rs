@@ -41,7 +41,11 @@ impl Case {
     fn report_crash(&mut self, n_crashes: u32) {
         let event =
             PoisonEvent { group: self.group, topic: self.topic, offset: Offset::ZERO, n_crashes };
-        self.world.command(Command::ReportCrash { events: vec![event], may_be_late: false });
+        self.world.command(Command::ReportCrash {
+            events: vec![event],
+            may_be_late: false,
+            client: None,
+        });
     }
 
     fn n_crashes(&self) -> u32 {

@@ -31,7 +31,8 @@ impl GroupDispatcher {
         let is_its_turn = turn.poison_turns.is_free(turn.group, self.members.crash_domains());
         let n_workers = self.members.workers().max().unwrap_or_default();
         let may_start = may_deliver && is_its_turn && n_workers > 0;
-        self.scheduler.open_poison_event_gate(may_start, n_workers / WORKERS_PER_POISON_EVENT);
+        let n_at_once = n_workers / WORKERS_PER_POISON_EVENT;
+        self.scheduler.open_poison_event_gate(may_start, n_at_once, self.members.workers().sum());
         if self.scheduler.runs_poison_events() {
             turn.poison_turns.hold(turn.group, &self.members.crash_domains().collect::<Vec<_>>());
         } else {

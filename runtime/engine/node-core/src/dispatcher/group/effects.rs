@@ -38,7 +38,7 @@ impl GroupDispatcher {
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
         self.awaits_cell = snapshot.awaits_cell;
-        self.scheduler.begin_hand_overs(&snapshot.handed_over);
+        self.scheduler.begin_claims(&snapshot.claims);
         self.filters.clone_from(&snapshot.filters);
         for &PoisonEvent { topic, offset, n_crashes, .. } in &snapshot.poison_events {
             self.change_history(TopicOffset { topic, offset }, |history| {
@@ -78,9 +78,10 @@ impl GroupDispatcher {
                 }
             }
             &Effect::AskDeferred { key_hash, .. } => self.commits.defer(key_hash),
-            Effect::HandedOver { events, .. } => self.scheduler.begin_hand_overs(events),
-            Effect::HandOverEnded { events, .. } => self.scheduler.end_hand_overs(events),
+            Effect::Claimed { claims, .. } => self.scheduler.begin_claims(claims),
+            Effect::ClaimsEnded { claims, .. } => self.scheduler.end_claims(claims),
             &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
+                self.note_crash_count(n_crashes);
                 self.change_history(TopicOffset { topic, offset }, |history| {
                     history.n_crashes = n_crashes;
                     history.failures = failures;
@@ -203,16 +204,17 @@ impl GroupDispatcher {
         self.update_declarations();
     }
 
-    /// Takes back all events at a member. It can claim them when it resumes.
+    /// Takes back all events at a member. It may keep them when it resumes.
     pub(crate) fn take_back_events(&mut self, member_idx: MemberIdx) {
-        let claims = &mut self.members.get_mut(member_idx).process.claims;
-        claims.extend(self.scheduler.batches().ids(member_idx));
+        let taken_back = &mut self.members.get_mut(member_idx).process.taken_back;
+        taken_back.extend(self.scheduler.batches().ids(member_idx));
         self.scheduler.return_all_events(member_idx);
     }
 
     /// Updates the scheduler after members have come or gone, or have declared their services.
     pub(crate) fn update_declarations(&mut self) {
         let declarations: Vec<_> = self.members.declarations().collect();
+        self.scheduler.set_clients(self.members.declared_clients());
         self.scheduler.declare(&self.filters, &declarations);
     }
 }

@@ -34,8 +34,8 @@ impl GroupDispatcher {
 
     /// Why an event waits, given that it does not run.
     pub(crate) fn wait_of(&self, event: UnsettledEvent, sessions: &Sessions) -> EventWait {
-        if self.scheduler.is_handed_over(event.event) {
-            return EventWait::Own(WaitCause::HandOver);
+        if self.scheduler.is_claimed(event.event) {
+            return EventWait::Own(WaitCause::Claim);
         }
         let wait = self.scheduler.wait_of(event, self.outcome_queue.is_quota_full());
         match (wait, self.halt(sessions)) {

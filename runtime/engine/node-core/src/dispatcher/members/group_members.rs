@@ -6,10 +6,11 @@ use std::mem;
 use tidings_core::declaration::Declaration;
 use tidings_core::session::{MemberService, ToMember};
 use tidings_core::worker_batches::BatchId;
+use tidings_types::claim::ClientKey;
 use tidings_types::effect::RemovalCount;
-use tidings_types::hand_over::ClientKey;
 use tidings_types::id::{Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
+use tidings_types::offset::GroupEpoch;
 use tidings_types::seam::millis;
 
 use crate::backlog::{MemberLoad, UnhealthyMember};
@@ -51,6 +52,8 @@ pub(crate) struct GroupMember {
     member_incarnation: Option<Incarnation>,
     /// The declaration of its service; `None` unless the service is running and not draining.
     pub(crate) declaration: Option<Declaration>,
+    /// The client in its last declaration, which outlasts a drain.
+    declared_client: Option<ClientKey>,
     pub(crate) n_workers: usize,
     pub(crate) speed: HandlerSpeed,
     /// The topics whose names it has got in its current session.
@@ -67,7 +70,7 @@ pub(crate) struct MemberProcess {
     /// Since when this leader knows the process, in cluster time.
     since_ms: u64,
     /// The batches whose events the leader has taken back since the process last resumed as a member.
-    pub(crate) claims: BTreeSet<BatchId>,
+    pub(crate) taken_back: BTreeSet<BatchId>,
     /// Whether it has joined again, and gets no events until it has said which events it still has.
     must_resume: bool,
     /// Its recent removals while its service was running, and the time of the last one.
@@ -89,6 +92,14 @@ pub(crate) enum MemberChange {
 }
 
 impl GroupMember {
+    /// The process that runs its handlers.
+    pub(crate) fn client(&self) -> ClientKey {
+        self.declared_client.unwrap_or_else(|| {
+            let incarnation = self.process.incarnation.unwrap_or_default();
+            ClientKey::of_process(ProcessId { node: self.node, incarnation })
+        })
+    }
+
     /// Whether the connected process is the member. The node may have restarted since it joined.
     fn is_member(&self, sessions: &Sessions) -> bool {
         let session = sessions.get(&self.node);
@@ -169,6 +180,9 @@ impl GroupMembers {
 
     /// Sets the declaration of a member's service that has started, or `None` if it is draining.
     pub(crate) fn declare(&mut self, member_idx: MemberIdx, declaration: Option<Declaration>) {
+        if let Some(declaration) = &declaration {
+            self.get_mut(member_idx).declared_client = declaration.client;
+        }
         self.get_mut(member_idx).declaration =
             declaration.filter(|it| !self.needs_state || it.is_stateful());
     }
@@ -196,6 +210,7 @@ impl GroupMembers {
                 node,
                 member_incarnation: None,
                 declaration: None,
+                declared_client: None,
                 n_workers: 0,
                 speed: HandlerSpeed::default(),
                 named_topics: BTreeSet::new(),
@@ -308,6 +323,8 @@ impl GroupMembers {
         self.get_mut(member_idx).n_workers = service.as_ref().map_or(0, |it| it.n_workers as usize);
         self.get_mut(member_idx).process.must_resume = false;
         self.get_mut(member_idx).named_topics.clear();
+        self.get_mut(member_idx).declared_client =
+            service.as_ref().and_then(|it| it.declaration.client);
         self.declare(member_idx, service.filter(|it| !it.is_draining).map(|it| it.declaration));
         let member = self.get(member_idx);
         let resumed = member.node;
@@ -350,20 +367,28 @@ impl GroupMembers {
         best.map(|(.., member_idx)| member_idx)
     }
 
-    /// A member that is hosted for this client, and can take an event. A client can have several members, and ask only
-    /// one of them for events. So they take turns, beginning after `last`.
-    pub(crate) fn of_client(
-        &self,
-        client: ClientKey,
-        last: MemberIdx,
-        sessions: &Sessions,
-    ) -> Option<MemberIdx> {
-        let able = self.iter().filter(|(_, member)| {
-            member.declaration.as_ref().is_some_and(|it| it.client == Some(client))
-                && member.can_deliver(sessions)
-                && sessions.get(&member.node).is_some_and(|session| session.has_capacity())
-        });
-        able.map(|(member_idx, _)| member_idx).min_by_key(|&it| (it <= last, it))
+    /// The index of a process, if it is a member.
+    pub(crate) fn find_process(&self, process: ProcessId) -> Option<MemberIdx> {
+        self.find(process.node)
+            .filter(|&it| self.get(it).member_incarnation == Some(process.incarnation))
+    }
+
+    /// Whether a member can receive a claimed event, which needs no free worker.
+    pub(crate) fn can_receive(&self, member_idx: MemberIdx, sessions: &Sessions) -> bool {
+        let member = self.get(member_idx);
+        member.can_deliver(sessions)
+            && sessions.get(&member.node).is_some_and(|session| session.has_capacity())
+    }
+
+    /// The client that each member has declared, by index.
+    pub(crate) fn declared_clients(&self) -> impl Iterator<Item = Option<ClientKey>> {
+        self.members.iter().map(|member| member.declared_client)
+    }
+
+    /// See [`RemovalCount::untaken_from`].
+    pub(crate) fn untaken_from(&self, member_idx: MemberIdx) -> Option<GroupEpoch> {
+        let node = self.get(member_idx).node;
+        self.removals.iter().find(|it| it.process.node == node)?.untaken_from
     }
 
     /// Notes that a member has got a batch.

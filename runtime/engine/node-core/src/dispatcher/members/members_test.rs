@@ -200,7 +200,11 @@ fn poison_events_are_delivered_alone() {
     world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f"]);
     for (offset, n_crashes) in [(1, 0), (2, 0), (3, 0), (3, 1), (3, 2)] {
         let poison_event = PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes };
-        world.command(Command::ReportCrash { events: vec![poison_event], may_be_late: false });
+        world.command(Command::ReportCrash {
+            events: vec![poison_event],
+            may_be_late: false,
+            client: None,
+        });
     }
     let in_flight = |world: &World| -> Vec<u64> {
         (0..6).filter(|at| world.holder(group, topic, Offset::new(*at)).is_some()).collect()
@@ -227,7 +231,11 @@ fn group_without_workers_takes_no_poison_turn() {
     world.publish_keyed(topic, &["a"]);
     for group in [waiting, read_model] {
         let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
-        world.command(Command::ReportCrash { events: vec![poison_event], may_be_late: false });
+        world.command(Command::ReportCrash {
+            events: vec![poison_event],
+            may_be_late: false,
+            client: None,
+        });
         world.command(Command::SetPaused { group, is_paused: false });
     }
     assert_eq!(world.holder(read_model, topic, Offset::ZERO), Some(NODE));
@@ -245,7 +253,11 @@ fn poison_event_at_a_crashed_member() -> EventAtMember {
     world.command(Command::SetPaused { group, is_paused: true });
     world.publish_keyed(topic, &["poison"]);
     let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
-    world.command(Command::ReportCrash { events: vec![poison_event], may_be_late: false });
+    world.command(Command::ReportCrash {
+        events: vec![poison_event],
+        may_be_late: false,
+        client: None,
+    });
     world.command(Command::SetPaused { group, is_paused: false });
     world.transfer_all();
     let crashed = world.holder(group, topic, Offset::ZERO).unwrap();
@@ -276,7 +288,11 @@ fn poison_event_loses_its_turn_when_a_member_crashes() {
     let EventAtMember { mut world, group, topic, holder: busy } = one_event_at_one_of_two();
     world.publish_keyed(topic, &["second", "poison"]);
     let poison_event = PoisonEvent { group, topic, offset: Offset::new(2), n_crashes: 0 };
-    world.command(Command::ReportCrash { events: vec![poison_event], may_be_late: false });
+    world.command(Command::ReportCrash {
+        events: vec![poison_event],
+        may_be_late: false,
+        client: None,
+    });
     world.transfer_all();
     assert_eq!(world.holder(group, topic, Offset::new(2)), None, "both workers are busy");
     world.kill(busy);
@@ -357,6 +373,7 @@ fn poison_events_are_delivered_although_all_workers_are_busy() {
     world.command(Command::ReportCrash {
         events: vec![poison_event(0), poison_event(1)],
         may_be_late: false,
+        client: None,
     });
     world.publish_keyed(topic, &["c", "d", "e"]);
     world.command(Command::SetPaused { group, is_paused: false });
@@ -380,7 +397,11 @@ fn given_up_event_stays_given_up_after_a_crash() {
     world.give_up_elsewhere(group, topic, 0, "a");
     world.lead();
     let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
-    world.command(Command::ReportCrash { events: vec![poison_event], may_be_late: false });
+    world.command(Command::ReportCrash {
+        events: vec![poison_event],
+        may_be_late: false,
+        client: None,
+    });
     world.command(Command::SetPaused { group, is_paused: false });
     world.run(|_| false);
     assert!(world.is_dead(group, topic, Offset::ZERO));
@@ -401,6 +422,7 @@ fn poison_events_stay_alone_after_a_change_of_leader() {
     world.command(Command::ReportCrash {
         events: vec![poison_event(0), poison_event(1)],
         may_be_late: false,
+        client: None,
     });
     world.command(Command::SetPaused { group, is_paused: false });
     let is_in_flight = |world: &World, at| world.holder(group, topic, Offset::new(at)).is_some();
@@ -431,7 +453,11 @@ fn crash_that_is_reported_late_repeats_nothing() {
         // The second report counts as a failed attempt.
         for n_crashes in [0, 1] {
             let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes };
-            world.command(Command::ReportCrash { events: vec![poison_event], may_be_late: false });
+            world.command(Command::ReportCrash {
+                events: vec![poison_event],
+                may_be_late: false,
+                client: None,
+            });
         }
         if is_handled {
             world.work_at(NODE, group, worker);

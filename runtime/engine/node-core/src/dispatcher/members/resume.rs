@@ -100,10 +100,10 @@ impl GroupDispatcher {
         if is_member {
             // The batches of one key were delivered in this order.
             batches.sort_unstable_by_key(|batch| batch.batch);
-            let claims = mem::take(&mut self.members.get_mut(member_idx).process.claims);
+            let taken_back = mem::take(&mut self.members.get_mut(member_idx).process.taken_back);
             for resumed in batches {
                 let is_kept =
-                    !resumed.is_in_doubt || self.is_untaken(member_idx, &resumed, &claims);
+                    !resumed.is_in_doubt || self.is_untaken(member_idx, &resumed, &taken_back);
                 if resumed.is_in_doubt {
                     let group = turn.group;
                     let batch = resumed.batch;
@@ -127,18 +127,16 @@ impl GroupDispatcher {
         &self,
         member: MemberIdx,
         batch: &ResumeBatch,
-        claims: &BTreeSet<BatchId>,
+        taken_back: &BTreeSet<BatchId>,
     ) -> bool {
         let mut events = batch.events.iter();
-        if claims.contains(&batch.batch) {
+        if taken_back.contains(&batch.batch) {
             let mut unsettled =
                 events.filter_map(|it| self.scheduler.find(TopicOffset::new(it.topic, it.offset)));
             return unsettled.all(|id| self.scheduler.member_of(id) == member);
         }
-        // An earlier leader has delivered it. Two epochs leave room only for the member's own removal and return.
-        let epoch = self.outcome_queue.epoch().get();
-        self.members.n_members() == 1
-            && events.all(|it| it.epoch.get().checked_add(2) == Some(epoch))
+        // An earlier leader has delivered it, so only the log can tell.
+        self.members.untaken_from(member).is_some_and(|from| events.all(|it| it.epoch >= from))
     }
 
     fn resume_batch(
@@ -249,7 +247,7 @@ impl GroupDispatcher {
             return ResumeAction::Stale;
         };
         let tracked = self.scheduler.get(id);
-        let counts = event.counts_after(tracked.attempts())
+        let counts = (event.counts_after(tracked.attempts()) || tracked.is_current(event.attempt))
             && self.scheduler.key_hash(id) == event.key_hash
             // The event may have become a dead letter since, and been redriven again.
             && tracked.redrive() == event.redrive
@@ -287,7 +285,9 @@ impl GroupDispatcher {
         let at = TopicOffset::new(event.topic, event.offset);
         // Redriven events are all tracked, and their subscription has settled them.
         let history = self.scan.history_ahead(at).filter(|history| {
-            event.redrive.is_none() && event.counts_after(history.failures.attempts)
+            event.redrive.is_none()
+                && (event.counts_after(history.failures.attempts)
+                    || history.failures.is_current(event.attempt))
         })?;
         let history = history.has_failed().then(|| Box::new(history.clone()));
         Some(self.scheduler.add_unread(at, event.key_hash, history))

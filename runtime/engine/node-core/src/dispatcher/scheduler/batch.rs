@@ -70,7 +70,7 @@ impl Scheduler {
         self.events().n_delivered() < GROUP_IN_FLIGHT_EVENTS_MAX
             && !self.is_out_of_memory()
             && !self.is_at_limit()
-            && !self.is_at_limit_with_hand_overs()
+            && !self.is_at_limit_with_claims()
     }
 
     pub(super) const fn is_out_of_memory(&self) -> bool {
@@ -204,7 +204,8 @@ impl Scheduler {
             epoch,
             attempt: failures.attempts.saturating_add(1),
             n_uncounted: failures.n_uncounted,
-            resumption: self.resumption(id),
+            is_claimed: self.is_claimed(tracked.address()),
+            redrive_tag: tracked.redrive().map_or(0, |number| (number % 255) as u8 + 1),
             failing_for: Duration::from_millis(self.turn.now_ms.saturating_sub(since_ms)),
             n_crashes: tracked.n_crashes(),
             given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),
@@ -337,8 +338,12 @@ impl Scheduler {
         let has_permit = self.table.key(key).has_permit;
         self.return_permit(key);
         self.table.move_to(key, None);
-        self.table.key_mut(key).member = member;
+        self.assign_key(key, member);
         self.take_event(first, batch);
+        if is_alone {
+            self.poison_events.n_starts = self.poison_events.n_starts.wrapping_add(1);
+            self.history_mut(first).start_number = self.poison_events.n_starts;
+        }
         // An event that has failed will probably fail again, and then its followers would return.
         let tracked = self.get(first);
         let goes_alone = is_alone || tracked.has_failed() || tracked.must_run_alone();

@@ -1,7 +1,7 @@
 //! Gates: why the next event of a key waits, and when its key may pass.
 
 use tidings_types::layout::acks::NextAttempt;
-use tidings_types::limits::{GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX};
+use tidings_types::limits::{CRASH_RAMP_UP, GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX};
 use tidings_types::seam::millis;
 
 use super::Scheduler;
@@ -22,6 +22,8 @@ const READY_FOR_TYPE_MAX: usize = 256;
 /// The position of the crashes in a rank. The rank of a possible poison event is its number of crashes, followed by its
 /// order.
 const CRASHES_SHIFT: u32 = 56;
+/// The shortest turn of a possible poison event.
+const POISON_TURN_MIN_MS: u64 = 100;
 
 const fn at(queue: Queue, rank: u64) -> Option<Place> {
     Some(Place { queue, rank })
@@ -109,8 +111,8 @@ impl Scheduler {
         {
             self.learn_from(id, &event);
         }
-        if self.hand_overs.holds(hash) {
-            return self.handed_over_place(id, kind);
+        if self.claims.holds(hash) {
+            return self.claimed_place(id, kind);
         }
         if kind == AttemptKind::Retry
             && let Some(place) = self.failure_gate(key, id, order)
@@ -221,10 +223,15 @@ impl Scheduler {
         if n_crashes == 0 || self.poison_events.turns.contains_key(&id) {
             return None;
         }
-        // A process that has just restarted is idle, which is the best time for an isolation. Of the other events,
-        // those that were running in few crashes are probably harmless, so they go first.
-        let n_ranked = if self.needs_isolation(id) { 0 } else { n_crashes.min(u8::MAX.into()) };
-        let rank = u64::from(n_ranked) << CRASHES_SHIFT | order;
+        // Only the first isolation after a restart is sure to find an idle process. It goes to the likeliest cause: the
+        // event that started last. Of the other events, those with few crashes are probably harmless, so they go first.
+        let rank = if !history.needs_isolation() {
+            u64::from(n_crashes.min(u8::MAX.into())) << CRASHES_SHIFT | order
+        } else if history.start_number > 0 {
+            u64::from(u32::MAX - history.start_number)
+        } else {
+            u64::from(u32::MAX) + order
+        };
         at(Queue::PoisonEvent, rank)
     }
 
@@ -453,9 +460,16 @@ impl Scheduler {
     /// loses its turn.
     ///
     /// When a process is killed, all events that it runs become possible poison events. So up to
-    /// `n_at_once` events with one crash have their turn together. From its second crash on, an
-    /// event has the turn alone.
-    pub(crate) fn open_poison_event_gate(&mut self, may_start: bool, n_at_once: usize) {
+    /// `n_at_once` events with one crash have their turn together, and long jobs pass it on in time to occupy all
+    /// `n_workers` within [`CRASH_RAMP_UP`]. From its second crash on, an event has the turn alone.
+    pub(crate) fn open_poison_event_gate(
+        &mut self,
+        may_start: bool,
+        n_at_once: usize,
+        n_workers: usize,
+    ) {
+        let n_turns = n_workers.div_ceil(n_at_once.max(1)) as u64;
+        self.poison_events.first_turn_ms = millis(CRASH_RAMP_UP).checked_div(n_turns);
         let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.turn.now_ms;
         let overdue: Vec<_> =
             self.poison_events.turns.iter().filter(is_overdue).map(|(&id, _)| id).collect();
@@ -484,7 +498,30 @@ impl Scheduler {
     }
 
     pub(super) fn start_poison_event(&mut self, id: TrackedId) {
-        self.poison_events.turns.insert(id, self.turn.now_ms + millis(POISON_EVENT_ALONE_MAX));
+        let turn_ms = if self.get(id).n_crashes() == 1 {
+            self.poison_events
+                .first_turn_ms
+                .unwrap_or(millis(CRASH_RAMP_UP))
+                .max(POISON_TURN_MIN_MS)
+        } else {
+            millis(POISON_EVENT_ALONE_MAX)
+        };
+        self.poison_events.turns.insert(id, self.turn.now_ms + turn_ms);
+    }
+
+    /// The events that have yet to start their isolation.
+    pub(crate) fn queued_for_isolation(&self) -> Vec<TrackedId> {
+        let queues = self.table.queues();
+        let keys = queues.keys(Queue::PoisonEvent).chain(queues.keys(Queue::Isolation));
+        let ids = keys.filter_map(|key| self.table.key(key).first());
+        ids.filter(|&id| self.needs_isolation(id)).collect()
+    }
+
+    /// Ends the current turns by this time at the latest.
+    pub(crate) fn shorten_turns(&mut self, until_ms: u64) {
+        for end_ms in self.poison_events.turns.values_mut() {
+            *end_ms = until_ms.min(*end_ms);
+        }
     }
 
     /// Lets an event that has its turn keep it until this time.

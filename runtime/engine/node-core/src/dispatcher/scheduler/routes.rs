@@ -22,6 +22,8 @@ use crate::dispatcher::members::event_types::MemberIdx;
 /// How long a due retry waits for other members, before a healthy member where it has failed may take it.
 /// The other members may have far fewer workers.
 const OTHER_MEMBER_WAIT_MS: u64 = 5_000;
+/// The age from which a young process may take events with one crash. The old processes may be busy with long jobs.
+const STABLE_AFTER_MS: u64 = 15_000;
 /// How often a group with routed keys checks whether that time has passed, or a probe is due.
 pub(super) const ROUTE_CHECK_MS: u64 = 250;
 
@@ -87,6 +89,9 @@ impl Scheduler {
         }
         let handlers = Handlers { breaker: route.breaker, member };
         match (route.purpose, self.health.of(handlers)) {
+            (Purpose::AfterCrash, Health::Healthy) => {
+                self.is_stable_enough(member, key).then_some(Access::Full)
+            }
             (Purpose::Reaction | Purpose::AfterCrash, _) => None,
             (_, Health::Healthy) => self.has_waited_for_others(key).then_some(Access::Full),
             _ => self.health.is_probe_due(handlers, self.turn.now_ms).then_some(Access::Probe),
@@ -138,6 +143,12 @@ impl Scheduler {
         let age_ms = |it: &Candidate| self.turn.now_ms.saturating_sub(it.since_ms);
         let own_ms = self.takers(route).find(|it| it.member == member).map_or(0, age_ms);
         self.takers(route).any(|other| 2 * own_ms < age_ms(other))
+    }
+
+    fn is_stable_enough(&self, member: MemberIdx, key: KeyId) -> bool {
+        let candidate = self.candidates.iter().find(|it| it.member == member);
+        candidate.is_some_and(|it| it.since_ms + STABLE_AFTER_MS <= self.turn.now_ms)
+            && self.table.key(key).first().is_some_and(|id| self.get(id).n_crashes() == 1)
     }
 
     fn has_waited_for_others(&self, key: KeyId) -> bool {

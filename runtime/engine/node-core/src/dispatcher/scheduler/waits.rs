@@ -45,9 +45,7 @@ impl Scheduler {
             (Stage::DeadLettering, _) if is_quota_full => {
                 WaitCause::Backlog(WaitReason::DeadLetterQuota)
             }
-            (Stage::Waiting, None) if self.hand_overs.holds(self.key_hash(id)) => {
-                WaitCause::HandOver
-            }
+            (Stage::Waiting, None) if self.claims.holds(self.key_hash(id)) => WaitCause::Claim,
             _ => WaitCause::Commit,
         }
     }

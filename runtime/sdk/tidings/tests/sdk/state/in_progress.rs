@@ -193,7 +193,11 @@ async fn three_crashes_after_a_step_pause_its_key() {
     let crash =
         |n_crashes| PoisonEvent { group, topic: failed.topic, offset: failed.offset, n_crashes };
     handle
-        .run(Command::ReportCrash { events: (0..3).map(crash).collect(), may_be_late: false })
+        .run(Command::ReportCrash {
+            events: (0..3).map(crash).collect(),
+            may_be_late: false,
+            client: None,
+        })
         .await
         .unwrap();
     sleep(2.secs()).await;

@@ -1,9 +1,9 @@
 //! A cancellation settles open events once, is remembered within bounds, and is allowed handler by handler.
 
 use bytes::Bytes;
+use tidings_types::claim::{Claim, ClaimKind, ClientKey};
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
-use tidings_types::hand_over::{ClientKey, HandedOverEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, NextAttempt};
@@ -21,7 +21,8 @@ use tidings_types::store::StoreWrite;
 
 use crate::naive_test::records;
 use crate::support_test::{
-    GROUP, TOPIC, ack, add_dead_letter, apply, command, event_state, filters, redrive, with_events,
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, event_state, filters, join_to_claim,
+    redrive, with_events,
 };
 use crate::{EventState, StateMachine};
 
@@ -79,7 +80,14 @@ fn charge(offset: u64) -> StepRecord {
         attempt: 1,
         history: StepHistory::default(),
     };
-    StepRecord { group: GROUP, event: at(offset), key_hash: 7, tag: Default::default(), step }
+    StepRecord {
+        group: GROUP,
+        event: at(offset),
+        key_hash: 7,
+        client: ClientKey::new(None, 7),
+        tag: Default::default(),
+        step,
+    }
 }
 
 #[test]
@@ -274,20 +282,14 @@ fn a_replay_skips_an_event_whose_handler_caught_its_cancellation() {
 
 /// No later event of the key may start beside a handler that has yet to be interrupted.
 #[test]
-fn a_cancelled_event_is_handed_over_and_a_handled_event_is_not() {
+fn a_cancelled_event_is_kept_and_a_handled_event_is_not() {
     let mut state = with_events(2);
     command(&mut state, cancel([0])).unwrap();
     ack(&mut state, 1, 1);
-    let client = ClientKey::new(None, 7);
-    let events = [0, 1].map(|offset| HandedOverEvent {
-        event: at(offset),
-        key_hash: offset,
-        row_hash: None,
-        client,
-        lease: 1,
-    });
-    command(&mut state, Command::HandOver { group: GROUP, events: events.to_vec() }).unwrap();
-    assert_eq!(state.groups().handed_over().map(|(_, it)| it.event).collect::<Vec<_>>(), [at(0)]);
+    let claim = Claim { kind: ClaimKind::Keep, ..join_to_claim(&mut state, 1) };
+    let claims = [0, 1].map(|offset| Claim { event: at(offset), ..claim }).to_vec();
+    command(&mut state, Command::Claim { group: GROUP, claims }).unwrap();
+    assert_eq!(state.groups().claims(GROUP).collect::<Vec<_>>(), [&claim]);
 }
 
 #[test]

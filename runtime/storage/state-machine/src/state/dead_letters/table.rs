@@ -289,6 +289,13 @@ impl DeadLetters {
         }
     }
 
+    /// See [`FailureRecord::withdraw`].
+    pub(crate) fn withdraw_failure(&mut self, event: TopicOffset, before: FailureRecord) {
+        if let Some(redriving) = self.redriven.get_mut(&event) {
+            redriving.failed.failures.withdraw(before);
+        }
+    }
+
     /// The redriven events of these keys and topics.
     pub(crate) fn redriven_in(&self, scope: &ErasureScope) -> impl Iterator<Item = TopicOffset> {
         self.redriven.iter().filter_map(move |(&address, redriving)| {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use tidings_types::ask::is_answers_type;
+use tidings_types::claim::Claim;
 use tidings_types::credential::Permissions;
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::filter::{EventFilter, EventFilters};
-use tidings_types::hand_over::HandedOverEvent;
 use tidings_types::id::{GroupId, NodeId, ProcessId, TopicId};
 use tidings_types::name::{GroupName, groups_named};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::CellFilter;
 use tidings_types::timer::TIMER_TYPE;
 use tidings_types::workflow::{DeclaredWorkflow, WORKFLOW_TIMER_TYPE};
@@ -192,10 +192,14 @@ impl<'a> GroupQueries<'a> {
         self.state.topics.cell_filter(topic, &self.state.groups.get(&group)?.name)
     }
 
-    /// The handed-over events of all groups.
-    pub fn handed_over(self) -> impl Iterator<Item = (GroupId, &'a HandedOverEvent)> {
-        let groups = self.state.groups.iter();
-        groups.flat_map(|(&id, group)| group.handed_over.values().map(move |event| (id, event)))
+    /// The claim on an event.
+    pub fn claim(self, group: GroupId, event: TopicOffset) -> Option<&'a Claim> {
+        self.state.groups.get(&group)?.claims.get(&event)
+    }
+
+    /// All claims on a group's events.
+    pub fn claims(self, group: GroupId) -> impl Iterator<Item = &'a Claim> {
+        self.state.groups.get(&group).into_iter().flat_map(|found| found.claims.values())
     }
 
     /// Whether this group exists, and these permissions do not cover it.

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::ask::is_answers_type;
 use tidings_types::cell::SENDER_GROUP;
+use tidings_types::claim::{Claim, ClaimKind, ClientKey};
 use tidings_types::effect::{
     Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, RemovalCount,
 };
 use tidings_types::filter::EventFilters;
-use tidings_types::hand_over::HandedOverEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId, TypeHash};
 use tidings_types::layout::acks::{
     AckRange, Acks, Exception, FailedAttempt, FailureClass, IgnoredEvent, NextAttempt,
@@ -24,7 +24,7 @@ use tidings_types::layout::command::{PoisonEvent, ReplayEmits};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::RowTimer;
-use tidings_types::limits::GROUP_SHARED_SUBSCRIPTIONS_MAX;
+use tidings_types::limits::{EVENT_CRASHES_MAX, GROUP_SHARED_SUBSCRIPTIONS_MAX};
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
@@ -55,6 +55,23 @@ pub(crate) type Removals = BTreeMap<NodeId, (Incarnation, u32)>;
 /// number of crashes.
 pub(crate) type PoisonEvents = BTreeMap<TopicOffset, u32>;
 
+/// A disconnection that counts as a crash until its process returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SuspectedCrash {
+    client: ClientKey,
+    epoch: GroupEpoch,
+    /// The event's earlier failures, if the report has added one.
+    failures_before: Option<FailureRecord>,
+}
+
+/// A process that was removed as its group's only member. No other process has joined since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SoleMember {
+    process: ProcessId,
+    /// See [`RemovalCount::untaken_from`].
+    untaken_from: GroupEpoch,
+}
+
 /// Gives mutable access to a group, which copies it if a clone shares it.
 pub(crate) fn group_mut(groups: &mut Groups, group: GroupId) -> Result<&mut Group, Refused> {
     groups.get_mut(&group).map(Arc::make_mut).ok_or(Refused::NoSuchGroup { group })
@@ -77,12 +94,17 @@ pub(crate) struct Group {
     /// only later, it still skips the history.
     pub(crate) last_old_topic: TopicId,
     pub(crate) epoch: GroupEpoch,
+    /// The epoch that the last seek or restore started. Older deliveries cannot be claimed.
+    pub(crate) seek_epoch: GroupEpoch,
+    pub(crate) sole_member: Option<SoleMember>,
     pub(crate) dead_letters: DeadLetters,
     /// Whether an operator has paused the group.
     pub(crate) is_paused: bool,
     pub(crate) poison_events: PoisonEvents,
+    /// The crashes in `poison_events` that can still be withdrawn, oldest first.
+    pub(crate) suspected_crashes: BTreeMap<TopicOffset, Vec<SuspectedCrash>>,
     /// The events that are kept for the clients that run them. They may have been settled meanwhile.
-    pub(crate) handed_over: BTreeMap<TopicOffset, HandedOverEvent>,
+    pub(crate) claims: BTreeMap<TopicOffset, Claim>,
     /// Cluster time at which its last member has left, or an operator has last resumed or moved it. Only valid without members.
     pub(crate) idle_since_ms: u64,
     /// The size of its keyed state. `None` unless the group is stateful.
@@ -120,10 +142,13 @@ impl Group {
             matched_topics: BTreeSet::new(),
             last_old_topic: TopicId::default(),
             epoch: GroupEpoch::FIRST,
+            seek_epoch: GroupEpoch::FIRST,
+            sole_member: None,
             dead_letters: DeadLetters::new(),
             is_paused: false,
             poison_events: PoisonEvents::new(),
-            handed_over: BTreeMap::new(),
+            suspected_crashes: BTreeMap::new(),
+            claims: BTreeMap::new(),
             idle_since_ms: now_ms,
             state: None,
             large_states: LargeStates::default(),
@@ -219,6 +244,7 @@ impl Group {
         if self.members.insert(node, incarnation) == Some(incarnation) {
             return false;
         }
+        self.sole_member.take_if(|sole| sole.process != ProcessId { node, incarnation });
         self.fence();
         true
     }
@@ -229,6 +255,12 @@ impl Group {
         let n_removals = self.n_removals(node, incarnation).saturating_add(1);
         self.removals.insert(node, (incarnation, n_removals));
         self.idle_since_ms = now_ms;
+        if self.members.is_empty() && self.sole_member.is_none() {
+            // Other members may have taken its events after an earlier removal.
+            let untaken_from = if n_removals == 1 { self.seek_epoch } else { self.epoch };
+            let process = ProcessId { node, incarnation };
+            self.sole_member = Some(SoleMember { process, untaken_from });
+        }
         self.fence();
         true
     }
@@ -520,6 +552,7 @@ impl Group {
         &mut self,
         poison_event: &PoisonEvent,
         may_be_late: bool,
+        client: Option<ClientKey>,
         now_ms: u64,
         topics: &Topics,
         quota: &mut Quota,
@@ -528,6 +561,10 @@ impl Group {
         self.check_open(topic, offset, topics).ok()?;
         let failures = self.failures_of(topic, offset);
         let event = TopicOffset { topic, offset };
+        // The client has already reconnected elsewhere.
+        if self.claims.get(&event).is_some_and(|claim| Some(claim.client) == client) {
+            return None;
+        }
         let n_before = self.poison_events.get(&event).copied().unwrap_or(0);
         if n_known < n_before || (n_before == 0 && !quota.reserve_poison_event()) {
             return None;
@@ -538,7 +575,13 @@ impl Group {
         let is_counted = n_before > 0;
         // A step tells a crash from a deploy by the attempt's number. A late report would fence a healthy attempt.
         let interrupts_step = !may_be_late && self.steps.has_running(event);
-        if !is_counted && !interrupts_step {
+        let is_failure = is_counted || interrupts_step;
+        if let Some(client) = client.filter(|_| n_before <= EVENT_CRASHES_MAX) {
+            let failures_before = is_failure.then_some(failures);
+            let crash = SuspectedCrash { client, epoch: self.epoch, failures_before };
+            self.suspected_crashes.entry(event).or_default().push(crash);
+        }
+        if !is_failure {
             return Some((n_crashes, failures));
         }
         let failed_attempt = FailedAttempt {
@@ -563,10 +606,51 @@ impl Group {
         let &PoisonEvent { topic, offset, n_crashes: n_before, .. } = poison_event;
         let n_crashes = self.poison_events.get_mut(&TopicOffset { topic, offset });
         *n_crashes.filter(|it| it.checked_sub(1) == Some(n_before))? = n_before;
+        if let Some(crashes) = self.suspected_crashes.get_mut(&TopicOffset { topic, offset }) {
+            crashes.pop();
+        }
         if n_before == 0 {
             self.clear_poison_events(topic, offset..offset.next(), quota);
         }
         Some((n_before, self.failures_of(topic, offset)))
+    }
+
+    /// Withdraws the crashes that were reported for a client since this epoch, because it has been alive all along.
+    pub(crate) fn withdraw_crashes(
+        &mut self,
+        group: GroupId,
+        client: ClientKey,
+        since: GroupEpoch,
+        quota: &mut Quota,
+        effects: &mut Vec<Effect>,
+    ) {
+        let mut withdrawn = Vec::new();
+        for (&event, crashes) in &mut self.suspected_crashes {
+            if let Some(idx) =
+                crashes.iter().rposition(|it| it.client == client && it.epoch >= since)
+            {
+                withdrawn.push((event, crashes.remove(idx)));
+            }
+        }
+        for (event, crash) in withdrawn {
+            let TopicOffset { topic, offset } = event;
+            let Some(count) = self.poison_events.get_mut(&event) else { continue };
+            *count -= 1;
+            let n_crashes = *count;
+            if n_crashes == 0 {
+                self.poison_events.remove(&event);
+                self.suspected_crashes.remove(&event);
+                quota.release_poison_events(1);
+            }
+            if let Some(before) = crash.failures_before {
+                self.dead_letters.withdraw_failure(event, before);
+                if let Some(subscription) = self.subscriptions.get_mut(&topic) {
+                    subscription.withdraw_failure(offset, before);
+                }
+            }
+            let failures = self.failures_of(topic, offset);
+            effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });
+        }
     }
 
     /// The failed attempts on an unsettled or redriven event.
@@ -575,7 +659,7 @@ impl Group {
         failed.or_else(|| self.dead_letters.failed(topic, offset))
     }
 
-    fn failures_of(&self, topic: TopicId, offset: Offset) -> FailureRecord {
+    pub(super) fn failures_of(&self, topic: TopicId, offset: Offset) -> FailureRecord {
         self.failed(topic, offset).map(|failed| failed.failures).unwrap_or_default()
     }
 
@@ -585,6 +669,8 @@ impl Group {
         }
         let n_before = self.poison_events.len();
         self.poison_events
+            .retain(|event, _| event.topic != topic || !events.contains(&event.offset));
+        self.suspected_crashes
             .retain(|event, _| event.topic != topic || !events.contains(&event.offset));
         quota.release_poison_events(n_before - self.poison_events.len());
     }
@@ -671,6 +757,9 @@ impl Group {
         self.dead_letters.settle(topic, to..Offset::new(u64::MAX), quota);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
+        self.seek_epoch = self.epoch;
+        self.sole_member = None;
+        self.claims.retain(|_, claim| claim.kind == ClaimKind::Keep);
         Ok(())
     }
 
@@ -756,7 +845,7 @@ impl Group {
                     n_crashes,
                 })
                 .collect(),
-            handed_over: self.handed_over.values().copied().collect(),
+            claims: self.claims.values().copied().collect(),
             is_paused: self.is_paused,
             awaits_cell: topics.is_ownership_in_doubt && ownership.is_some(),
             ownership,
@@ -779,6 +868,10 @@ impl Group {
             .map(|(&node, &(incarnation, n_removals))| RemovalCount {
                 process: ProcessId { node, incarnation },
                 n_removals,
+                untaken_from: self
+                    .sole_member
+                    .filter(|it| it.process.node == node)
+                    .map(|it| it.untaken_from),
             })
             .collect()
     }

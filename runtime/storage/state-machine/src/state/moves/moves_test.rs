@@ -11,6 +11,7 @@ use tidings_types::cell::moves::{
     MoveLoad, MoveRefused, Offer, Release, RowTotals, ServiceLoad, TopicLoad,
 };
 use tidings_types::cell::{Cell, CellSettings, Channel, LogPlace, Partitioner};
+use tidings_types::claim::ClientKey;
 use tidings_types::codec;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{Effect, Refused};
@@ -210,7 +211,14 @@ impl TestCell {
             attempt: 1,
             history: StepHistory::default(),
         };
-        let record = StepRecord { group: GROUP, event, key_hash: 0, tag: Default::default(), step };
+        let record = StepRecord {
+            group: GROUP,
+            event,
+            key_hash: 0,
+            client: ClientKey::new(None, 7),
+            tag: Default::default(),
+            step,
+        };
         self.run(Command::RecordStep(record)).unwrap();
     }
 

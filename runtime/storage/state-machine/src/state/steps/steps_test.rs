@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use tidings_types::claim::ClientKey;
 use tidings_types::derived_id::event_identity;
 use tidings_types::disk_quota::{DiskQuotas, Holder};
 use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
@@ -54,7 +55,14 @@ fn step(name: &str, n_bytes: usize) -> Step {
 }
 
 fn record_of(offset: u64, step: Step) -> StepRecord {
-    StepRecord { group: GROUP, event: at(offset), key_hash: 7, tag: Default::default(), step }
+    StepRecord {
+        group: GROUP,
+        event: at(offset),
+        key_hash: 7,
+        client: ClientKey::new(None, 7),
+        tag: Default::default(),
+        step,
+    }
 }
 
 fn record(state: &mut StateMachine, offset: u64, step: Step) -> Result<CommandReply, Refused> {
@@ -123,8 +131,11 @@ fn only_a_new_step_renews_the_attempts() {
     };
     fail(&mut state);
     let crashed = PoisonEvent { group: GROUP, topic: TOPIC, offset: Offset::ZERO, n_crashes: 0 };
-    command(&mut state, Command::ReportCrash { events: vec![crashed], may_be_late: false })
-        .unwrap();
+    command(
+        &mut state,
+        Command::ReportCrash { events: vec![crashed], may_be_late: false, client: None },
+    )
+    .unwrap();
     assert_eq!(record(&mut state, 0, step("a", 1)), NEW);
     assert!(state.groups().snapshots()[0].poison_events.is_empty());
     fail(&mut state);
@@ -444,7 +455,11 @@ fn a_first_crash_in_a_step_starts_a_new_attempt_unless_its_report_may_be_late() 
         let running = StepResult::Running { is_after_failure: false };
         assert_eq!(record(&mut state, 0, call("ship", 1, running)), NEW);
         let event = PoisonEvent { group: GROUP, topic: TOPIC, offset: Offset::ZERO, n_crashes: 0 };
-        command(&mut state, Command::ReportCrash { events: vec![event], may_be_late }).unwrap();
+        command(
+            &mut state,
+            Command::ReportCrash { events: vec![event], may_be_late, client: None },
+        )
+        .unwrap();
         assert_eq!(state.subscriptions().failing(GROUP).count(), usize::from(!may_be_late));
     }
 }

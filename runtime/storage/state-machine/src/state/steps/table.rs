@@ -16,13 +16,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::claim::{Claim, ClientKey};
 use tidings_types::fair_quota::FairQuota;
 use tidings_types::layout::journal::Journal;
 use tidings_types::limits::{
     ALL_STEPS_BYTES_MAX, JOURNAL_OVERHEAD_BYTES, KEY_BYTES_MAX, STEP_OUTLINE_BYTES_MAX,
     STEP_RESULT_BYTES_MAX,
 };
-use tidings_types::offset::TopicOffset;
+use tidings_types::offset::{GroupEpoch, TopicOffset};
 use tidings_types::step::{Step, StepResult};
 
 use crate::state::groups::quota::Quota;
@@ -73,6 +74,16 @@ struct EventSteps {
     /// It has at least one step.
     journal: Journal,
     cancelling: Option<Cancelling>,
+    recorder: Option<Recorder>,
+}
+
+/// The attempt that has recorded an event's latest step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recorder {
+    pub(crate) client: ClientKey,
+    pub(crate) attempt: u32,
+    /// The group's epoch when the step was recorded.
+    pub(crate) epoch: GroupEpoch,
 }
 
 /// The stage of a cancelled event that stays unsettled, so that its handler can compensate for its steps.
@@ -149,6 +160,20 @@ impl StepTable {
             }
         }
         has_seen_failure
+    }
+
+    pub(crate) fn set_recorder(&mut self, event: TopicOffset, recorder: Option<Recorder>) {
+        if let Some(found) = self.events.get_mut(&event) {
+            Arc::make_mut(found).recorder = recorder;
+        }
+    }
+
+    /// Whether another client may have recorded a step since the claimed attempt started.
+    pub(crate) fn has_unseen_steps(&self, claim: &Claim) -> bool {
+        let recorder = self.events.get(&claim.event).and_then(|found| found.recorder);
+        recorder.is_some_and(|it| {
+            it.client != claim.client && it.epoch >= claim.epoch && it.attempt >= claim.attempt
+        })
     }
 
     /// Marks an event as cancelling for as long as it has steps.
@@ -236,7 +261,7 @@ impl StepTable {
     ) {
         assert!(quota.reserve_steps(journal.n_bytes()), "checked by the caller");
         self.count(event, &journal);
-        let steps = EventSteps { key_hash, journal, cancelling: None };
+        let steps = EventSteps { key_hash, journal, cancelling: None, recorder: None };
         assert!(self.events.insert(event, Arc::new(steps)).is_none(), "an event has one journal");
     }
 

@@ -214,6 +214,13 @@ impl Subscription {
         true
     }
 
+    /// See [`FailureRecord::withdraw`].
+    pub(crate) fn withdraw_failure(&mut self, offset: Offset, before: FailureRecord) {
+        if let Some(failed) = self.failed.get_mut(offset) {
+            failed.failures.withdraw(before);
+        }
+    }
+
     /// See [`FailureRecord::renew`].
     pub(crate) fn renew_attempts(&mut self, offset: Offset, now_ms: u64) {
         if let Some(failed) = self.failed.get_mut(offset) {

@@ -193,12 +193,43 @@ async fn an_instance_that_returns_again_and_again_keeps_its_job_and_is_named() {
     }
 }
 
+impl<P: Version> Jobs<P> {
+    async fn in_step(&mut self, job: Job, cx: &mut Cx) -> Handled {
+        cx.step("work", |_| self.0.run(vec![job.task.clone()])).attempts(3).await
+    }
+}
+
+version!(Stepping, |plan| plan.on(Jobs::in_step));
+
+/// The job is inside a step, so each gap is first recorded as a failed attempt.
+#[tokio::test(start_paused = true)]
+async fn the_only_instance_keeps_its_job_through_gaps_and_a_leader_change() {
+    let mut platform = Platform::new(&[]).await;
+    let instance = platform.start::<Stepping>().await;
+    publish::<Job>(platform.node(), one_key("long", 1, 25_000)).await;
+    until(|| !platform.calls.of("long").is_empty()).await;
+    for loses_leader in [false, true] {
+        instance.disconnect();
+        sleep(4.secs()).await;
+        assert_eq!(platform.n_blamed().await, 1);
+        if loses_leader {
+            platform.cluster.crash(platform.cluster.leader().await).await;
+            sleep(3.secs()).await;
+        }
+        instance.reconnect();
+        sleep(5.secs()).await;
+        assert_eq!(platform.n_blamed().await, 0);
+    }
+    assert_eq!((platform.n_dead_letters().await, platform.calls.of("long").len()), (0, 1));
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_only_instance_keeps_its_job_when_it_returns_to_another_leader() {
     let mut platform = Platform::new(&[]).await;
     let instance = platform.start::<Plain>().await;
     publish::<Job>(platform.node(), one_key("long", 1, 10_000)).await;
     sleep(1.secs()).await;
+    platform.start::<Plain>().await.stop().await;
     instance.isolate();
     platform.cluster.crash(platform.cluster.leader().await).await;
     sleep(5.secs()).await;

@@ -1,0 +1,119 @@
+//! Long jobs resume soon after a crash, and only the event that causes it is given up.
+
+use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
+use tidings_types::layout::command::{Command, PoisonEvent};
+use tidings_types::limits::{CRASH_RAMP_UP, EVENT_CRASHES_MAX};
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+
+use crate::dispatcher::driver_test::{NODE, World};
+
+const TICK_MS: u64 = 250;
+
+/// Each worker of one process has a job that never ends.
+struct Jobs {
+    world: World,
+    group: GroupId,
+    topic: TopicId,
+}
+
+impl Jobs {
+    fn new(mut world: World, n_jobs: u32) -> Self {
+        world.fail_percent = 0;
+        world.lead();
+        world.heal();
+        let group = world.groups[0];
+        let topic = world.topics[0];
+        world.command(Command::SetPaused { group: world.groups[1], is_paused: true });
+        for number in 0..n_jobs {
+            world.publish_keyed(topic, &[number.to_string()]);
+        }
+        Self { world, group, topic }
+    }
+
+    fn running(&self) -> Vec<PoisonEvent> {
+        self.world.dispatcher.crash_suspects(self.group, NODE)
+    }
+
+    fn crash(&mut self, n_workers: u32) {
+        let group = self.group;
+        self.world.command(Command::SetPaused { group, is_paused: true });
+        self.world.command(Command::ReportCrash {
+            events: self.running(),
+            may_be_late: false,
+            client: None,
+        });
+        for worker in (0..n_workers).map(WorkerId::new) {
+            self.world.lose_worker(NODE, group, worker);
+            self.world.worker_up_at(NODE, group, worker);
+        }
+        self.world.command(Command::SetPaused { group, is_paused: false });
+    }
+
+    fn pass(&mut self, ms: u64) {
+        for _ in 0..ms / TICK_MS {
+            self.world.pass(TICK_MS);
+            self.world.reply_to_read(false);
+            self.world.transfer_all();
+        }
+    }
+
+    fn given_up(&self) -> Vec<u64> {
+        let events = self.world.state.groups().snapshots().swap_remove(0).poison_events;
+        events
+            .iter()
+            .filter(|it| it.n_crashes >= EVENT_CRASHES_MAX)
+            .map(|it| it.offset.get())
+            .collect()
+    }
+}
+
+#[test]
+fn all_jobs_run_again_after_the_ramp_up() {
+    for n_jobs in [8, 200] {
+        let mut jobs = Jobs::new(World::new(7, n_jobs), n_jobs);
+        jobs.crash(n_jobs);
+        assert_eq!(jobs.running().len(), n_jobs as usize / 8);
+        jobs.pass(millis(CRASH_RAMP_UP));
+        assert_eq!(jobs.running().len(), n_jobs as usize);
+    }
+}
+
+#[test]
+fn a_new_process_takes_a_job_while_the_old_one_is_busy() {
+    let mut jobs = Jobs::new(World::with_nodes(7, 1, 1), 2);
+    jobs.pass(120_000);
+    let Jobs { group, topic, .. } = jobs;
+    let offset = Offset::new(1);
+    let events = vec![PoisonEvent { group, topic, offset, n_crashes: 0 }];
+    jobs.world.command(Command::ReportCrash { events, may_be_late: false, client: None });
+    let new = NodeId::new(2);
+    jobs.world.add_member(new);
+    jobs.world.link(new);
+    jobs.pass(10_000);
+    assert_eq!(jobs.world.holder(group, topic, offset), None, "it may be in a crash loop");
+    jobs.pass(10_000);
+    assert_eq!(jobs.world.holder(group, topic, offset), Some(new));
+}
+
+#[test]
+fn only_the_poison_event_is_given_up_and_the_others_then_resume() {
+    for (poison, crashes_after_ms) in [(0, 20_000), (4, 20_000), (7, 20_000), (4, 500)] {
+        let mut jobs = Jobs::new(World::new(7, 8), 8);
+        let deadline_ms = jobs.world.now_ms + 15 * 60_000;
+        let mut n_crashes = 0;
+        while jobs.given_up().is_empty() {
+            assert!(jobs.world.now_ms < deadline_ms, "job {poison} is not found");
+            if jobs.running().iter().any(|it| it.offset.get() == poison) {
+                jobs.pass(crashes_after_ms);
+                jobs.crash(8);
+                n_crashes += 1;
+            }
+            jobs.pass(TICK_MS);
+        }
+        assert_eq!(jobs.given_up(), [poison]);
+        assert!(n_crashes <= 4, "job {poison} has caused {n_crashes} crashes");
+        jobs.pass(45_000);
+        assert_eq!(jobs.running().iter().filter(|it| it.offset.get() != poison).count(), 7);
+    }
+}

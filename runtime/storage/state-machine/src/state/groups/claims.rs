@@ -1,0 +1,96 @@
+//! [Claims](tidings_types::claim), and the checks that must hold across leader changes.
+
+use std::collections::BTreeSet;
+
+use tidings_types::claim::{Claim, ClaimKind};
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::id::GroupId;
+use tidings_types::limits::{ALL_CLAIMS_MAX, GROUP_CLAIMS_MAX};
+use tidings_types::offset::TopicOffset;
+
+use crate::state::StateMachine;
+use crate::state::groups::table::{Group, group_mut};
+
+/// Records the valid claims of one client. Each replaces its event's earlier claim.
+pub(crate) fn claim(
+    state: &mut StateMachine,
+    group: GroupId,
+    mut claims: Vec<Claim>,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let n_everywhere: usize = state.groups.values().map(|it| it.claims.len()).sum();
+    let found = group_mut(&mut state.groups, group)?;
+    let n_new = claims.iter().filter(|it| !found.claims.contains_key(&it.event)).count();
+    if found.claims.len() + n_new > GROUP_CLAIMS_MAX || n_everywhere + n_new > ALL_CLAIMS_MAX {
+        return Err(Refused::TooManyClaims);
+    }
+    // Even a rejected claim proves that its client has been alive since that delivery.
+    let taking = claims.iter().filter(|it| it.kind == ClaimKind::Take);
+    if let Some(oldest) = taking.min_by_key(|it| it.epoch) {
+        found.withdraw_crashes(group, oldest.client, oldest.epoch, &mut state.quota, effects);
+    }
+    let cancelled: BTreeSet<_> = found.cancellations.latest().map(|it| it.event).collect();
+    claims.retain(|claim| {
+        if found.members.get(&claim.instance.node) != Some(&claim.instance.incarnation) {
+            return false;
+        }
+        let TopicOffset { topic, offset } = claim.event;
+        let is_open = found.check_open(topic, offset, &state.topics).is_ok();
+        match claim.kind {
+            ClaimKind::Take => is_open && may_take(found, claim),
+            ClaimKind::Keep => {
+                (is_open || cancelled.contains(&claim.event)) && !has_moved(found, claim)
+            }
+        }
+    });
+    for &claim in &claims {
+        if claim.kind == ClaimKind::Keep {
+            // The instance still has the event, so its client knows every step.
+            found.steps.set_recorder(claim.event, None);
+        }
+        found.claims.insert(claim.event, claim);
+    }
+    effects.push(Effect::Claimed { group, claims });
+    Ok(CommandReply::Done)
+}
+
+/// Whether nothing in the log has superseded the claimed attempt.
+fn may_take(group: &Group, claim: &Claim) -> bool {
+    (group.seek_epoch..=group.epoch).contains(&claim.epoch)
+        && group.failures_of(claim.event.topic, claim.event.offset).is_current(claim.attempt)
+        && !group.steps.has_unseen_steps(claim)
+        && group.claims.get(&claim.event).is_none_or(|other| other.client == claim.client)
+}
+
+/// Whether the client is already taking the event to another instance.
+fn has_moved(group: &Group, claim: &Claim) -> bool {
+    group.claims.get(&claim.event).is_some_and(|other| {
+        other.kind == ClaimKind::Take
+            && other.client == claim.client
+            && other.instance != claim.instance
+    })
+}
+
+/// Ends the claims that no later one has replaced.
+pub(crate) fn end_claims(
+    state: &mut StateMachine,
+    group: GroupId,
+    claims: Vec<Claim>,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let current = &mut group_mut(&mut state.groups, group)?.claims;
+    let mut events = Vec::new();
+    for claim in &claims {
+        if current.get(&claim.event) == Some(claim) {
+            current.remove(&claim.event);
+            events.push(claim.event);
+        }
+    }
+    effects.push(Effect::ClaimsEnded { group, claims });
+    // No interruption has reached the handlers while their client was away.
+    events.retain(|&event| state.cancellations().is_unseen(group, event));
+    if !events.is_empty() {
+        effects.push(Effect::Cancelling { group, events });
+    }
+    Ok(CommandReply::Done)
+}

@@ -1,0 +1,154 @@
+//! Tests which claims the log accepts, and which crash reports they withdraw.
+
+use tidings_types::claim::{Claim, ClaimKind, ClientKey};
+use tidings_types::effect::Refused;
+use tidings_types::layout::command::{Command, PoisonEvent, ReplayEmits};
+use tidings_types::limits::GROUP_CLAIMS_MAX;
+use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::step::{Step, StepHistory, StepRecord, StepResult};
+
+use crate::state::StateMachine;
+use crate::state::groups::table::group_mut;
+use crate::support_test::{GROUP, TOPIC, ack, command, join_to_claim, with_events};
+
+fn setup() -> (StateMachine, Claim) {
+    let mut state = with_events(1);
+    let claim = join_to_claim(&mut state, 1);
+    (state, claim)
+}
+
+/// Makes a claim after a restart from a checkpoint.
+fn is_accepted(state: &mut StateMachine, claim: Claim) -> bool {
+    *state = StateMachine::decode(&state.encode()).unwrap();
+    command(state, Command::Claim { group: GROUP, claims: vec![claim] }).unwrap();
+    state.groups().claim(GROUP, claim.event) == Some(&claim)
+}
+
+fn end(state: &mut StateMachine, claim: Claim) {
+    command(state, Command::EndClaims { group: GROUP, claims: vec![claim] }).unwrap();
+}
+
+fn n_crashes(state: &StateMachine) -> u32 {
+    state.groups[&GROUP].poison_events.values().sum()
+}
+
+fn report_crash(state: &mut StateMachine, client: ClientKey) {
+    let n_crashes = n_crashes(state);
+    let events = vec![PoisonEvent { group: GROUP, topic: TOPIC, offset: Offset::ZERO, n_crashes }];
+    command(state, Command::ReportCrash { events, may_be_late: false, client: Some(client) })
+        .unwrap();
+}
+
+fn start_step(state: &mut StateMachine, client: ClientKey) {
+    let step = Step {
+        name: "charge".to_owned(),
+        input_hash: None,
+        result: StepResult::Running { is_after_failure: false },
+        started_ms: 1,
+        duration_ms: 0,
+        attempt: 1,
+        history: StepHistory::default(),
+    };
+    let event = TopicOffset::new(TOPIC, Offset::ZERO);
+    let record =
+        StepRecord { group: GROUP, event, key_hash: 7, client, tag: Default::default(), step };
+    command(state, Command::RecordStep(record)).unwrap();
+}
+
+fn other_client() -> ClientKey {
+    ClientKey::new(None, 8)
+}
+
+#[test]
+fn late_commands_of_the_old_instance_spare_the_new_claim() {
+    let (mut state, old) = setup();
+    let keep = Claim { kind: ClaimKind::Keep, ..old };
+    let take = join_to_claim(&mut state, 2);
+    assert!(is_accepted(&mut state, keep));
+    assert!(!is_accepted(&mut state, Claim { client: other_client(), ..take }));
+    assert!(is_accepted(&mut state, take));
+    assert!(!is_accepted(&mut state, keep));
+    end(&mut state, keep);
+    report_crash(&mut state, take.client);
+    assert_eq!(n_crashes(&state), 0);
+    assert_eq!(state.groups().snapshots()[0].claims, [take]);
+    let restored = state.for_new_cluster("lost", 1, &mut Vec::new());
+    assert_eq!(restored.groups().claims(GROUP).count(), 0);
+}
+
+#[test]
+fn an_ack_a_seek_or_a_failed_attempt_rejects_a_claim() {
+    let (mut state, claim) = setup();
+    ack(&mut state, 0, 1);
+    assert!(!is_accepted(&mut state, claim));
+
+    let (mut state, claim) = setup();
+    assert!(is_accepted(&mut state, claim));
+    let group = group_mut(&mut state.groups, GROUP).unwrap();
+    group.seek(claim.event, ReplayEmits::default(), &state.topics, &mut state.quota).unwrap();
+    assert!(!is_accepted(&mut state, claim));
+
+    let (mut state, claim) = setup();
+    report_crash(&mut state, other_client());
+    report_crash(&mut state, other_client());
+    assert!(!is_accepted(&mut state, claim));
+}
+
+#[test]
+fn another_clients_step_rejects_only_earlier_attempts_and_still_withdraws_the_crash() {
+    let (mut state, claim) = setup();
+    report_crash(&mut state, claim.client);
+    start_step(&mut state, other_client());
+    assert!(!is_accepted(&mut state, claim));
+    assert_eq!(n_crashes(&state), 0);
+    let later = join_to_claim(&mut state, 2);
+    assert!(is_accepted(&mut state, later));
+}
+
+#[test]
+fn gaps_during_a_step_cost_no_attempt() {
+    let (mut state, claim) = setup();
+    start_step(&mut state, claim.client);
+    for _ in 0..5 {
+        report_crash(&mut state, claim.client);
+        assert_eq!(n_crashes(&state), 1);
+        assert!(is_accepted(&mut state, claim));
+        end(&mut state, claim);
+    }
+    let failures = state.groups[&GROUP].failures_of(TOPIC, Offset::ZERO);
+    assert_eq!((n_crashes(&state), failures.attempts - failures.n_uncounted), (0, 0));
+}
+
+#[test]
+fn a_claim_withdraws_a_third_crash_exactly_once() {
+    let (mut state, claim) = setup();
+    for client in [other_client(), other_client(), claim.client] {
+        report_crash(&mut state, client);
+    }
+    for _ in 0..2 {
+        assert!(is_accepted(&mut state, Claim { attempt: 2, ..claim }));
+        let failures = state.groups[&GROUP].failures_of(TOPIC, Offset::ZERO);
+        assert_eq!((n_crashes(&state), failures.attempts - failures.n_uncounted), (2, 1));
+    }
+}
+
+#[test]
+fn a_restarted_client_with_the_same_id_withdraws_nothing() {
+    let (mut state, claim) = setup();
+    report_crash(&mut state, claim.client);
+    let restarted = join_to_claim(&mut state, 2);
+    assert!(is_accepted(&mut state, restarted));
+    assert_eq!(n_crashes(&state), 1);
+}
+
+#[test]
+fn claims_are_bounded() {
+    let n_max = GROUP_CLAIMS_MAX as u64;
+    let mut state = with_events(n_max as u32 + 1);
+    let first = join_to_claim(&mut state, 1);
+    let at = |offset| Claim { event: TopicOffset::new(TOPIC, Offset::new(offset)), ..first };
+    let mut claim = |claims| command(&mut state, Command::Claim { group: GROUP, claims }).map(drop);
+    assert_eq!(claim((0..n_max).map(at).collect()), Ok(()));
+    assert_eq!(claim(vec![at(n_max)]), Err(Refused::TooManyClaims));
+    assert_eq!(claim(vec![first]), Ok(()));
+}
